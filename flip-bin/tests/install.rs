@@ -13,7 +13,7 @@ use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::until;
 
 const LIMIT: Duration = Duration::from_secs(30);
-const PACKAGE: &str = "flip-cluster_0.1.0_amd64.deb";
+const PACKAGE: &str = concat!("flip-cluster_", env!("CARGO_PKG_VERSION"), "_amd64.deb");
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")

@@ -57,7 +57,8 @@ impl Config {
     pub(super) fn pools_of(&self, server: usize) -> impl Iterator<Item = &Arc<Pool>> {
         let mine = |system: &usize| self.systems.get(*system).map(|system| &system.name);
         let names = move |pool: &&Arc<Pool>| {
-            self.servers[server].systems.iter().filter_map(mine).any(|name| *name == pool.system)
+            let systems = self.servers.get(server).into_iter().flat_map(|server| &server.systems);
+            systems.filter_map(mine).any(|name| *name == pool.system)
         };
         self.pools.iter().filter(names)
     }

@@ -144,7 +144,8 @@ impl Config {
     }
 
     /// Returns the changes that the daemon of a server makes to its privileges, as far as the
-    /// settings that all servers share say so.
+    /// settings that all servers share say so. A server that the config does not name takes part in
+    /// nothing.
     #[must_use]
     pub fn privilege_plan_of(&self, server: usize) -> Plan {
         let programs = self.programs(server);
@@ -180,7 +181,7 @@ impl Config {
         // Scripts manage addresses with `flip.ip`.
         let addresses = ip || self.script(server).is_some();
         let ports = [
-            self.servers[server].addr.port(),
+            self.servers.get(server).map_or(u16::MAX, |server| server.addr.port()),
             self.admin.as_ref().map_or(u16::MAX, |admin| admin.listen.port()),
         ];
         chosen([
@@ -210,7 +211,8 @@ impl Config {
     }
 
     fn systems_of(&self, server: usize) -> impl Iterator<Item = &System> {
-        self.servers[server].systems.iter().map(|system| &self.systems[*system])
+        let systems = self.servers.get(server).into_iter().flat_map(|server| &server.systems);
+        systems.map(|system| &self.systems[*system])
     }
 
     fn checks_of(&self, server: usize) -> impl Iterator<Item = (&System, &Check)> {

@@ -45,18 +45,34 @@ pub(crate) struct Pulls {
     /// there. A removal that only one of the two has forgotten remains a difference until both may
     /// forget it.
     idle: BTreeMap<ShortId, (u64, u64)>,
-    /// True if the next comparison goes through all records, because this disk is old and may have
-    /// some that were removed. Then the keys that the other server has.
-    all: Option<BTreeSet<Key>>,
+    /// True if comparisons go through all records, because this disk is old and may have some that
+    /// were removed.
+    needs_all: bool,
+    /// The number of questions so far.
+    questions: u64,
+    /// For each server, an entry that it has and that cannot be merged here, because it is older
+    /// than the floor.
+    pub(super) refused: BTreeMap<ShortId, Key>,
 }
 
 /// A question that waits for its answer.
-#[derive(Clone)]
 struct PullRequest {
     server: ShortId,
+    /// The value of [`Exchange::asker`] in the question and its answer. Only this tells whether an
+    /// answer is a difference or a full list, and which page of it.
+    id: u64,
     after: After,
+    /// Some if the comparison goes through all records.
+    full: Option<FullList>,
     at: Time,
     tries: u32,
+}
+
+/// The pages so far of the list of all records of another server.
+struct FullList {
+    keys: BTreeSet<Key>,
+    /// The lowest floor of these pages; zero if one came from an incomplete catalog.
+    floor: u64,
 }
 
 impl Pulls {
@@ -122,7 +138,9 @@ impl Cluster {
             // All servers knew everything up to the floor, and this disk does not. So it is older,
             // like that of a machine that went back to a snapshot.
             replica.set_complete(false);
-            replica.pulls.all.get_or_insert_default();
+            replica.pulls.needs_all = true;
+            // An answer on its way would be a difference, which does not show what was removed.
+            replica.pulls.asked.take_if(|asked| asked.full.is_none());
         }
         // If nobody has ever changed anything, nothing can be missing.
         let untouched = replica.catalog.is_empty() && own.floor.max(brief.floor) == 0;
@@ -145,11 +163,12 @@ impl Cluster {
         }
         let (newer, mut stored) = (ranks.1 > ranks.0, false);
         let idle = replica.pulls.idle.get(&short) == Some(&(own.records, brief.records));
-        let worth_asking =
-            newer || own.records != brief.records && !idle || replica.catalog.asks_for_file_of(short);
+        let has_list = replica.pulls.needs_all && brief.complete;
+        let worth_asking = newer || has_list || !is_same && !idle || replica.catalog.asks_for_file_of(short);
         if own.records == brief.records && ranks.0 == ranks.1 {
             replica.differing.remove(&short);
             replica.pulls.next.remove(&short);
+            replica.pulls.refused.remove(&short);
             if own.file == brief.file {
                 replica.same.insert(short);
                 stored = brief.complete;
@@ -213,14 +232,14 @@ impl Cluster {
         let Some(replica) = &mut self.replica else { return };
         let patience = patience(replica.is_busy());
         let pulls = &mut replica.pulls;
-        if let Some(asked) = pulls.asked.clone() {
+        if let Some(asked) = &mut pulls.asked {
             if base.cx.now < asked.at + PULL_LIMIT {
                 return;
             }
             let server =
                 base.cx.config.server_index(asked.server).filter(|server| base.members.view.is_up(*server));
             if let Some(server) = server.filter(|_| asked.tries < PULL_TRIES) {
-                return self.pull(base, server, asked.after, asked.tries + 1);
+                return self.send_pull(base, server);
             }
             // The next brief of that server shows whether a difference is left.
             pulls.next.remove(&asked.server);
@@ -240,27 +259,34 @@ impl Cluster {
         if let Some(server) =
             base.cx.config.server_index(server).filter(|server| base.members.view.is_up(*server))
         {
-            self.pull(base, server, None, 1);
+            let full = pulls.needs_all.then(|| FullList { keys: BTreeSet::new(), floor: u64::MAX });
+            self.pull(base, server, None, full);
         }
     }
 
-    /// Asks a server for the records that differ, after this bucket and key.
-    pub(crate) fn pull(&mut self, base: &mut Base, server: usize, after: After, tries: u32) {
+    /// Asks a server for the page after this bucket and key: of all its records if `full` is some,
+    /// otherwise of those that differ.
+    fn pull(&mut self, base: &mut Base, server: usize, after: After, full: Option<FullList>) {
+        let Some(Replica { pulls, .. }) = &mut self.replica else { return };
+        pulls.questions += 1;
+        // The session is random, so no answer to an earlier process fits.
+        let id = base.cx.channel.seals.session().wrapping_add(pulls.questions);
         let short = base.cx.config.servers[server].short;
+        pulls.asked = Some(PullRequest { server: short, id, after, full, at: base.cx.now, tries: 0 });
+        self.send_pull(base, server);
+    }
+
+    /// Sends the question that waits for its answer.
+    fn send_pull(&mut self, base: &mut Base, server: usize) {
         let Some(replica) = &mut self.replica else { return };
-        replica.pulls.asked =
-            Some(PullRequest { server: short, after: after.clone(), at: base.cx.now, tries });
-        let is_first = after.is_none();
-        let mut question = Exchange {
-            asker: base.cx.channel.seals.session(),
-            ..Exchange::question(&replica.catalog, after)
-        };
-        if let Some(theirs) = &mut replica.pulls.all {
+        let Some(asked) = &mut replica.pulls.asked else { return };
+        asked.at = base.cx.now;
+        asked.tries += 1;
+        let mut question =
+            Exchange { asker: asked.id, ..Exchange::question(&replica.catalog, asked.after.clone()) };
+        if asked.full.is_some() {
             // Compared with nothing, every record differs.
             question.sums.fill(0);
-            if is_first {
-                theirs.clear();
-            }
         }
         base.cx.ask_long(server, &Message::Exchange(question), true);
         self.plan_catalog_timer(base);
@@ -305,15 +331,8 @@ impl Cluster {
     pub(crate) fn on_exchange_reply(&mut self, base: &mut Base, server: usize, exchange: Exchange) -> bool {
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return false };
-        let asked = replica.pulls.asked.as_ref().filter(|asked| asked.server == short);
-        let Some(asked) = asked.filter(|_| exchange.asker == base.cx.channel.seals.session()) else {
-            return false;
-        };
-        if exchange.after.is_some() && exchange.after == asked.after {
-            // This is the previous page, which was asked for twice.
-            return false;
-        }
-        replica.pulls.asked = None;
+        let is_answered = |asked: &mut PullRequest| asked.server == short && asked.id == exchange.asker;
+        let Some(mut asked) = replica.pulls.asked.take_if(is_answered) else { return false };
         if exchange.entries.iter().any(|entry| !Catalog::is_sound(entry)) {
             return false;
         }
@@ -325,15 +344,30 @@ impl Cluster {
             }
             file => replica.catalog.note_file_of(short, file),
         }
-        if let Some(theirs) = &mut replica.pulls.all {
-            theirs.extend(exchange.entries.iter().map(|(key, _)| key.clone()));
-            if exchange.after.is_none() && exchange.brief.complete {
-                let theirs = std::mem::take(theirs);
-                replica.pulls.all = None;
-                replica.forget_removed(exchange.brief.floor, &theirs);
+        // Only in a complete catalog is a missing record one that was removed.
+        let floor = if exchange.brief.complete { exchange.brief.floor } else { 0 };
+        if let Some(full) = &mut asked.full {
+            full.keys.extend(exchange.entries.iter().map(|(key, _)| key.clone()));
+            full.floor = full.floor.min(floor);
+            if exchange.after.is_none() && exchange.brief.complete && full.floor == floor {
+                replica.pulls.needs_all = false;
+                replica.forget_removed(floor, &full.keys);
             }
         }
         let catalog = &replica.catalog;
+        if asked.after.is_none() {
+            replica.pulls.refused.remove(&short);
+        }
+        let is_refused = |(key, record): &&Entry| {
+            let is_settled = record.value.is_some() && record.bound.is_none() && record.stamp.count <= floor;
+            is_settled
+                && floor >= catalog.floor()
+                && catalog.get(key).is_none()
+                && !catalog.wants(key, record)
+        };
+        if let Some((key, _)) = exchange.entries.iter().find(is_refused) {
+            replica.pulls.refused.insert(short, key.clone());
+        }
         let known = replica.waiting.entries.len();
         let new = exchange.entries.into_iter().filter(|(key, record)| catalog.wants(key, record));
         replica.waiting.entries.extend(new);
@@ -344,7 +378,7 @@ impl Cluster {
             replica.waiting.vouchers.insert(short, exchange.brief.floor);
         }
         match exchange.after {
-            Some(after) => self.pull(base, server, Some(after), 1),
+            Some(after) => self.pull(base, server, Some(after), asked.full),
             // The next brief shows whether a difference is left.
             None => self.plan_catalog_timer(base),
         }

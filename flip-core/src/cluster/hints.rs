@@ -52,6 +52,16 @@ impl Cluster {
         if !replica.catalog.others().is_empty() {
             hints.push(files_differ(&replica.catalog, &base.cx.config.my().id, name));
         }
+        let mut refused = replica.pulls.refused.iter();
+        if let Some((server, key)) =
+            refused.find(|(server, _)| base.cx.config.server_index(**server).is_some())
+        {
+            let server = name(server);
+            let trouble =
+                format!("{key} is missing here, but {server} has it, and flip cannot tell who is right");
+            hints
+                .push(OperatorHint::new(trouble).act(format!("add it again here, or remove it on {server}")));
+        }
         hints.extend(replica.invalid.iter().map(|why| {
             OperatorHint::new(format!(
                 "cannot apply the latest changes here: {why}; still running the previous config"

@@ -80,6 +80,8 @@ pub(crate) struct Replica {
     /// The reason why the node does not run the catalog on its disk.
     pub(crate) invalid: Option<String>,
     pub(crate) pushes: BTreeMap<u64, Push>,
+    /// True from the end of a write until its edits are pushed.
+    unpushed: bool,
     pulls: Pulls,
     /// Servers that were seen to have the same catalog since it last changed.
     same: BTreeSet<ShortId>,
@@ -239,6 +241,14 @@ impl Cluster {
         self.replica.as_ref().is_some_and(|replica| replica.differing.contains(&short))
     }
 
+    /// Returns whether an edit that is stored here still waits for other servers.
+    pub(crate) fn awaits_majority(&self) -> bool {
+        let has_askers = |push: &Push| !push.askers.is_empty();
+        self.replica
+            .as_ref()
+            .is_some_and(|replica| replica.unpushed || replica.pushes.values().any(has_askers))
+    }
+
     /// Begins to write the changes that wait, unless a write is under way.
     pub(crate) fn write_next(&mut self, base: &mut Base) {
         let Some(mut replica) = self.replica.take() else { return };
@@ -291,6 +301,7 @@ impl Cluster {
             return None;
         }
         replica.trouble = None;
+        replica.unpushed = true;
         replica.whole = false;
         if !batch.entries.is_empty() || batch.file.is_some() {
             replica.same.clear();
@@ -328,6 +339,9 @@ impl Cluster {
 
     /// Sends a stored batch to the others, after the config that follows from it took effect.
     pub(crate) fn share_written(&mut self, base: &mut Base, written: WrittenBatch) {
+        if let Some(replica) = &mut self.replica {
+            replica.unpushed = false;
+        }
         self.acknowledge(base, written.acks, written.count);
         self.push_own(base, written.own, written.askers, written.former);
         self.repeat_pull(base);
@@ -442,6 +456,7 @@ impl Replica {
             trouble: None,
             invalid,
             pushes: BTreeMap::new(),
+            unpushed: false,
             pulls: Pulls::default(),
             same: BTreeSet::new(),
             differing: BTreeSet::new(),

@@ -4,6 +4,7 @@
 mod joins;
 mod names;
 mod places;
+mod restarts;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -81,6 +82,8 @@ pub(crate) struct ClusterWorld {
     disks: Vec<TestDisk>,
     post: VecDeque<(Time, Post)>,
     loss: f64,
+    /// The longest time by which the answer in a stream is later than a datagram.
+    stream_delay: Duration,
     /// Results by asker.
     answers: BTreeMap<u64, Result<String, String>>,
     asked: u64,
@@ -122,6 +125,7 @@ impl ClusterWorld {
             disks: (0..count).map(|_| TestDisk::default()).collect(),
             post: VecDeque::new(),
             loss: 0.0,
+            stream_delay: Duration::ZERO,
             answers: BTreeMap::new(),
             asked: 0,
             events: Vec::new(),
@@ -157,8 +161,10 @@ impl ClusterWorld {
         *last = Some(begun.config.my().addr);
         self.lives[at] += 1;
         let start = Start { generation: self.now.as_nanos(), seed: self.rng.random(), keys: None };
+        let privileges = begun.config.privilege_plan();
         let mut node = Node::new(Arc::new(begun.config), start, self.now);
         node.set_catalog(begun.catalog, local);
+        node.set_kept(privileges);
         self.nodes[at] = Some(node);
         self.feed(at, Input::Timeout);
     }
@@ -196,7 +202,10 @@ impl ClusterWorld {
                     self.post.push_back((later, Post::Request { from: at, to, data }))
                 }
                 Output::StreamReply { data, .. } => match self.asker_of_conn {
-                    Some(to) => self.post.push_back((later, Post::Reply { to, data })),
+                    Some(to) => {
+                        let delay = self.stream_delay.mul_f64(self.rng.random());
+                        self.post.push_back((later + delay, Post::Reply { to, data }));
+                    }
                     None => self.reply = Some(data),
                 },
                 Output::Hook(call) => {

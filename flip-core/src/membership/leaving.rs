@@ -22,6 +22,9 @@ pub(crate) struct Leaving {
     /// Members that have not acknowledged the goodbye; none until the items are released.
     pub(crate) waiting: Option<BTreeSet<usize>>,
     pub(crate) tries: u32,
+    /// True while the edit that removes this server waits for its majority. After the goodbye, the
+    /// others would not acknowledge it any more.
+    pub(crate) awaits_edit: bool,
     /// The address of another daemon with this id. If there is one, this node says no goodbye.
     pub(crate) refused: Option<SocketAddr>,
     pub(crate) done: bool,
@@ -65,6 +68,7 @@ impl Membership {
             }
         } else if let Some(leaving) = &mut self.leaving
             && leaving.waiting.is_none()
+            && !leaving.awaits_edit
         {
             leaving.waiting = Some(up);
             self.repeat_goodbye(cx);

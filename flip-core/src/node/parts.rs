@@ -134,6 +134,9 @@ impl NodeParts {
         loop {
             base.members.update_quorum(&mut base.cx);
             items.take_news(base);
+            if let Some(leaving) = &mut base.members.leaving {
+                leaving.awaits_edit = base.cx.config.my().retired && cluster.awaits_majority();
+            }
             items.step_all(base);
             if !cluster.can_drop_leftovers(base, items, base.cx.now) {
                 break;

@@ -470,8 +470,8 @@ pub struct Exchange {
     pub entries: Vec<Entry>,
     /// As in [`Entries::push`]; zero if no acknowledgement is needed.
     pub push: u64,
-    /// A number that the asking node chooses and the other one returns. It tells answers to an
-    /// earlier life apart.
+    /// A number that the asking node chooses and the other one returns. It ties an answer to
+    /// its question.
     pub asker: u64,
 }
 

@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use flip_core::status::Status;
+use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{INTERFACE, Lab, Process, Who, host_ip, root_or_skip, vip};
 use flip_tests::local::Local;
 use flip_tests::until::until;
@@ -326,4 +327,38 @@ fn what_is_wrong_with_the_user_is_said_with_its_remedy() {
     assert_eq!(code, Some(1), "{error}");
     let path = closed.path().display().to_string();
     assert!(error.contains(&format!("{path} is closed to it")) && error.contains("chmod a+x"), "{error}");
+}
+
+#[test]
+fn a_voter_that_gets_addresses_takes_none_before_its_restart() {
+    if !root_or_skip("a_voter_that_gets_addresses_takes_none_before_its_restart") {
+        return;
+    }
+    let spec = ClusterSpec { arbiters: 1, ..ClusterSpec::new(2, 6, "balanced") };
+    let mut cluster = Cluster::start(spec, flip()).unwrap();
+    cluster.wait_healthy(LIMIT).unwrap();
+    let mut edit = Command::new(flip());
+    let edit = edit.args(["server", "set", "h2", r#"systems=["ip"]"#, "--socket"]).arg(cluster.socket(1));
+    let said = String::from_utf8(edit.output().unwrap().stdout).unwrap();
+    assert!(said.contains("restart flip on h2"), "{said}");
+
+    let all_on = |cluster: &Cluster, host: usize| {
+        let is_there = |n: usize| cluster.real_holders(vip(n)).unwrap().contains(&host);
+        until("one server has all addresses", LIMIT, || cluster.log(2), || (0..6).all(is_there));
+    };
+    cluster.lab().unplug(0).unwrap();
+    all_on(&cluster, 1);
+
+    cluster.lab().plug(0).unwrap();
+    cluster.term(2).unwrap();
+    cluster.wait_exit(2, LIMIT).unwrap();
+    cluster.restart(2).unwrap();
+    cluster.wait_healthy(LIMIT).unwrap();
+    for host in ["h0", "h1"] {
+        let mut drain = Command::new(flip());
+        assert!(
+            drain.args(["drain", host, "--socket"]).arg(cluster.socket(1)).output().unwrap().status.success()
+        );
+    }
+    all_on(&cluster, 2);
 }

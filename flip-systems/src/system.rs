@@ -460,7 +460,7 @@ impl Systems {
             }
             jobs.push(Job { position, number: position, system: system.clone() });
         }
-        systems.leftovers = systems.open_all(registry, config, jobs)?;
+        systems.leftovers = systems.open_all(registry, config, &jobs)?;
         Ok(systems)
     }
 
@@ -491,12 +491,10 @@ impl Systems {
     {
         let ItemRef { system, item } = call.item;
         let found = self.served.find(call.item);
-        let trouble = self.served.trouble(system);
         async move {
             let context = Context { reason: call.reason, timeout: call.timeout, lifetime: first.await? };
             let Some((found, item)) = found else {
-                let missing = || format!("this server has no item {item} of system {system}");
-                return Err(trouble.unwrap_or_else(missing));
+                return Err(format!("this server has no item {item} of system {system}"));
             };
             let (name, hook) = match call.action {
                 HookAction::Alive => ("alive", found.alive(item, &context)),

@@ -177,6 +177,7 @@ pub struct EditArgs {
     pub local: bool,
     /// Answers for servers that are silent: changes voters without their agreement, and several at
     /// once. Use it only if they are down; otherwise both sides of a split may have a majority.
+    /// Also makes a change that needs privileges which flip has only after a restart.
     #[arg(long)]
     pub force: bool,
     /// Time to wait until a majority of the voters has saved the change: 1 to 60.

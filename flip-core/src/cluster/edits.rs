@@ -457,7 +457,7 @@ impl Replica {
             // Changes of the voters are tried one by one.
             if let Ok(good) = self.settle(changes, base, made, running)
                 && voters::changed(running, good.config()).is_empty()
-                && self.has_rights(running, good.config()).is_ok()
+                && self.restart_warning(running, good.config()).is_empty()
                 && self.warnings(changes, base, &good).is_empty()
             {
                 answers.append(&mut refused);
@@ -472,11 +472,12 @@ impl Replica {
                 let present = composed.as_ref().map_or(running, |composed| composed.config());
                 let good = self.settle(changes, mark, made, present)?;
                 match wish.what {
-                    Request::Edits(_) => self.has_rights(present, good.config())?,
+                    Request::Edits(_) if !wish.force => self.has_rights(present, good.config())?,
                     Request::File(..) if !wish.force => loses_no_script(present, good.config())?,
-                    Request::File(..) | Request::Stays(_) => {}
+                    Request::Edits(_) | Request::File(..) | Request::Stays(_) => {}
                 }
                 let ask = self.may_change_voters(running, good.config(), &wish)?;
+                let what = what + &self.restart_warning(present, good.config());
                 Ok((what, good, ask))
             });
             if !matches!(result, Ok((_, _, false))) {

@@ -11,13 +11,16 @@
 //! its system touches nothing when other items come or go.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::sync::Arc;
 
-use flip_core::RefreshCall;
 use flip_core::config::{Config, Item, System as Spec};
 use flip_core::id::{ItemId, ItemRef};
+use flip_core::{Lifetime, RefreshCall};
 
-use super::{Assigned, Leftover, OpenError, Registry, System, Systems};
+use super::{
+    Assigned, Context, HookFuture, Leftover, ObserveFuture, OpenError, Registry, System, Systems, Word,
+};
 use crate::trial::Trial;
 
 /// All systems that are served.
@@ -37,11 +40,11 @@ struct ServedSystem {
     /// As it was when its items were last compared.
     spec: Spec,
     shares: Vec<Share>,
-    /// By position of the item: its share and its position there; `None` if no share could be
-    /// opened.
+    /// By position of the item: its share and its position there; `None` until a share is
+    /// opened for it.
     places: Vec<Option<(usize, usize)>>,
-    /// The reason why some items are not served.
-    trouble: Option<String>,
+    /// The numbers of the shares that could not be opened. The next config tries again.
+    unopened: Vec<usize>,
 }
 
 struct Share {
@@ -49,6 +52,28 @@ struct Share {
     number: usize,
     /// The position of each of its items in the config; `None` for those that are no longer served.
     items: Vec<Option<usize>>,
+}
+
+/// Stands in for a share that could not be opened, with the reason. It never has an item, so each
+/// one can leave for another server.
+struct UnopenedSystem(String);
+
+impl System for UnopenedSystem {
+    fn alive(&self, _: usize, _: &Context) -> HookFuture {
+        Box::pin(ready(Err(self.0.clone())))
+    }
+
+    fn refresh(&self, items: &[usize], _: Lifetime) -> Vec<usize> {
+        items.to_vec()
+    }
+
+    fn down(&self, _: usize, _: &Context) -> HookFuture {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn observe(&self) -> ObserveFuture {
+        Box::pin(ready(Ok(Default::default())))
+    }
 }
 
 /// A share to be opened. `system` lists only the share's items.
@@ -61,7 +86,7 @@ pub(super) struct Job {
 impl ServedSystem {
     fn new(spec: &Spec) -> Self {
         let places = vec![None; spec.items.len()];
-        Self { spec: spec.clone(), shares: Vec::new(), places, trouble: None }
+        Self { spec: spec.clone(), shares: Vec::new(), places, unopened: Vec::new() }
     }
 }
 
@@ -81,11 +106,6 @@ impl Served {
         let one = self.systems.get(&at.system)?;
         let (share, item) = (*one.places.get(at.item)?)?;
         Some((Arc::clone(&one.shares[share].object), item))
-    }
-
-    /// Returns why items of a system are not served, if there is a reason.
-    pub(super) fn trouble(&self, system: usize) -> Option<String> {
-        self.systems.get(&system)?.trouble.clone()
     }
 
     pub(super) fn locate(&self, item: ItemRef) -> Option<ItemRef> {
@@ -197,6 +217,7 @@ impl ServedSystem {
             .iter()
             .zip(&self.places)
             .filter_map(|(item, place)| Some((item.id, (item, (*place)?))))
+            .filter(|(_, (_, (share, _)))| !self.unopened.contains(&self.shares[*share].number))
             .collect();
         let mut fresh = Vec::new();
         let mut places = Vec::with_capacity(spec.items.len());
@@ -226,7 +247,9 @@ impl ServedSystem {
             }
             // A share without items ends. The last one stays if its system is unchanged and has no
             // items.
-            if !kept[at].is_empty() || same && spec.items.is_empty() && left.is_empty() {
+            if !kept[at].is_empty()
+                || same && spec.items.is_empty() && left.is_empty() && self.unopened.is_empty()
+            {
                 moved[at] = Some(left.len());
                 left.push(share);
             } else {
@@ -236,7 +259,7 @@ impl ServedSystem {
         for place in &mut places {
             *place = place.and_then(|(share, item)| Some((moved[share]?, item)));
         }
-        (Self { spec: spec.clone(), shares: left, places, trouble: None }, fresh)
+        (Self { spec: spec.clone(), shares: left, places, unopened: Vec::new() }, fresh)
     }
 }
 
@@ -256,11 +279,11 @@ impl Systems {
         &mut self,
         registry: &Registry,
         config: &Config,
-        jobs: Vec<Job>,
+        jobs: &[Job],
     ) -> Result<Vec<Leftover>, OpenError> {
         let mut by_handler: BTreeMap<usize, Vec<&Job>> = BTreeMap::new();
         let mut opened: Vec<(&Job, Arc<dyn System>)> = Vec::new();
-        for job in &jobs {
+        for job in jobs {
             match registry.external(config, &job.system) {
                 Some(made) => opened.push((job, made?)),
                 None => by_handler.entry(registry.find(&job.system)?).or_default().push(job),
@@ -280,6 +303,16 @@ impl Systems {
         Ok(leftovers)
     }
 
+    /// Reports whether the items of a share can be held here. The core knows of missing scripts.
+    fn report_usable(&self, config: &Config, job: &Job, trouble: Option<String>) {
+        if config.missing_script(job.position).is_some() {
+            return;
+        }
+        for item in 0..job.system.items.len() {
+            self.drift.say(ItemRef { system: job.number, item }, Word::Usable(trouble.clone()));
+        }
+    }
+
     fn assigned<'a>(&self, job: &'a Job, config: &'a Config) -> Assigned<'a> {
         Assigned { position: job.number, system: &job.system, siblings: self.siblings, config }
     }
@@ -291,14 +324,16 @@ impl Systems {
     /// From here on, all positions in calls and reports refer to `config`.
     ///
     /// # Errors
-    /// Each system that could not be opened, with the reason; hooks of its new items fail with it.
-    /// Everything else continues.
+    /// Each system that could not be opened, with the reason. Its new items are reported as not
+    /// usable here, and their `alive` hooks fail. Everything else continues.
     pub fn adopt(&mut self, registry: &Registry, config: &Config) -> Vec<(String, OpenError)> {
         let numbers = self.served.number_servers(config);
         self.bus.set_numbers(numbers);
         self.me = config.me;
         // Finished shares are dropped only after the new ones are opened, because they may share
         // resources of their handler.
+        let failed = self.served.systems.values().filter(|one| !one.unopened.is_empty());
+        let failed: Vec<_> = failed.map(|one| one.spec.name.clone()).collect();
         let (jobs, done) = self.served.adopt(config);
         let mut errors = Vec::new();
         for (position, one) in &self.served.systems {
@@ -314,13 +349,16 @@ impl Systems {
         }
         // Opened one by one, so that a failure does not affect the others.
         for job in jobs {
-            let (position, name) = (job.position, job.system.name.clone());
-            if let Err(error) = self.open_all(registry, config, vec![job]) {
-                if let Some(one) = self.served.systems.get_mut(&position) {
-                    one.trouble = Some(error.to_string());
-                }
-                errors.push((name, error));
+            if failed.contains(&job.system.name) {
+                self.report_usable(config, &job, None);
             }
+            let Err(error) = self.open_all(registry, config, std::slice::from_ref(&job)) else { continue };
+            self.report_usable(config, &job, Some(error.to_string()));
+            self.served.put(&job, Arc::new(UnopenedSystem(error.to_string())), &config.systems[job.position]);
+            if let Some(one) = self.served.systems.get_mut(&job.position) {
+                one.unopened.push(job.number);
+            }
+            errors.push((job.system.name, error));
         }
         drop(done);
         self.posts.clear();

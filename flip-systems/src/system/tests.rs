@@ -280,7 +280,7 @@ fn items_stay_with_who_serves_them_while_others_come_and_go() {
     told.say(at(0, 1), Word::Usable(None));
     assert_eq!(systems.word_now(), None, "nobody has it any more");
 
-    // Hooks of a system that cannot be opened return the reason, and the others go on.
+    // Items of a system that cannot be opened are not usable and can leave, and the others go on.
     let mut wrong = last.clone();
     let mut more = wrong.systems[1].clone();
     (more.name, more.alive) = ("more".to_owned(), "nobody".to_owned());
@@ -288,7 +288,11 @@ fn items_stay_with_who_serves_them_while_others_come_and_go() {
     wrong.servers[0].systems.push(2);
     let errors = systems.adopt(&registry, &wrong);
     assert_eq!(errors.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["more"]);
+    let unusable = Word::Usable(Some(errors[0].1.to_string()));
+    let words: Vec<_> = std::iter::from_fn(|| systems.word_now()).collect();
+    assert_eq!(words, [(at(2, 0), unusable.clone()), (at(2, 1), unusable)]);
     on_runtime(async {
+        systems.run(call(2, 0, HookAction::Down)).await.unwrap();
         let error = systems.run(call(2, 0, HookAction::Alive)).await.unwrap_err();
         assert!(error.contains("unknown handler \"nobody\""), "{error}");
         systems.run(call(1, 1, HookAction::Down)).await.unwrap();

@@ -81,8 +81,8 @@ groups:
         for: 4h
         labels: {severity: ticket}
         annotations:
-          summary: "servers that could take {{ $value }} items are drained or stopped"
-          description: "Type `flip status` on any server: it names them. `flip undrain SERVER` ends a drain."
+          summary: "servers that could take {{ $value }} items are drained, stopped or standbys"
+          description: "Type `flip status` on any server: it names them. `flip undrain SERVER` ends a drain; `passes_on` says that a check is for one server."
       - alert: FlipSiteDown
         expr: max by (cluster, job, site) (flip_site_up) == 0
         for: 5m

@@ -92,7 +92,8 @@ pub struct ExposedStatus {
 pub enum ExposedBy {
     /// Something is wrong on a server that should be able to take them.
     Trouble,
-    /// All servers that could take them were drained or stopped, or have just started.
+    /// All servers that could take them were drained or stopped, have just started, or fail a check
+    /// that only one server has passed at a time so far.
     Operator,
     /// The config lets no other server take them over, even while all are well.
     Config,

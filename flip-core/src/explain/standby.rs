@@ -146,6 +146,13 @@ impl Observer<'_> {
             return trouble(&gossip.inactive_reasons(members, server).join(", "));
         }
         let told = self.told_trouble(at, server);
+        if items.may_be_standby(base, server, at) {
+            let why = told.unwrap_or_else(|| "unhealthy".to_owned());
+            return (
+                format!("{why}; if that is normal for a standby, give the check \"passes_on\": \"one\""),
+                true,
+            );
+        }
         if items.failed_on(base, server, at) {
             return (told.unwrap_or_else(|| "its hooks fail there".to_owned()), false);
         }

@@ -48,6 +48,7 @@ use std::collections::BTreeMap;
 use crate::config::Config;
 use crate::items::base::Base;
 use crate::items::health::Health;
+use crate::items::health::passes::PassHistory;
 use crate::items::host_items::HostItems;
 use crate::items::link_state::LinkTroubles;
 use crate::items::places::InReach;
@@ -60,6 +61,7 @@ use crate::translation::Translation;
 pub(crate) struct Items {
     pub(crate) table: ItemTable,
     pub(crate) health: Health,
+    pub(crate) passes: PassHistory,
     pub(crate) links: LinkTroubles,
     pub(crate) host_items: HostItems,
     /// Since when the host has lacked the address that this node uses to talk to its peers.
@@ -77,6 +79,7 @@ impl Items {
         Self {
             table: ItemTable::new(config, now),
             health: Health::new(config, now),
+            passes: PassHistory::default(),
             links: LinkTroubles::default(),
             host_items: HostItems::default(),
             own_address_gone: None,
@@ -97,6 +100,7 @@ impl Items {
         let Self {
             table,
             health,
+            passes,
             links,
             host_items,
             own_address_gone: _,
@@ -110,6 +114,7 @@ impl Items {
             // The other servers still keep these items away from this host, or leave them to it.
             table.fitness_changed();
         }
+        passes.translate(to, old, new);
         in_reach.forget();
         without_skewed.clear();
         health.translate(to, new, now)

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::DefaultValue::Required;
 use super::{Key, Place, Values, is, key, ms, none, number, place, text, words};
 use crate::config::bounds;
-use crate::config::checks::{CheckKind, Encryption, FALL, INTERVAL, METHODS, RISE, Role, TIMEOUT};
+use crate::config::checks::{CheckKind, Encryption, FALL, INTERVAL, METHODS, PassesOn, RISE, Role, TIMEOUT};
 
 pub(super) fn places() -> Vec<Place> {
     vec![
@@ -67,6 +67,13 @@ fn all() -> Vec<Key> {
             is(FALL),
             "After so many failures in a row it counts as unhealthy.",
             r#""fall": 2"#,
+        ),
+        key(
+            "passes_on",
+            words(&PassesOn::NAMES),
+            none("[by the check](checks.md#active-and-standby)"),
+            "Which servers pass it while all is well: all, or one at a time, such as a primary.",
+            r#""passes_on": "one""#,
         ),
     ]
 }

@@ -1,0 +1,161 @@
+//! Tells whether a check looks for a role that one server has at a time: the key `passes_on`, and the
+//! default for a check without it.
+
+use super::{Check, CheckKind, Role};
+
+/// The servers that pass a check while all is well (the key `passes_on`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PassesOn {
+    /// All of them. A server that fails it has a problem.
+    All,
+    /// One at a time, such as a primary or a leader. The others are standbys.
+    One,
+}
+
+impl PassesOn {
+    /// The values in the config.
+    pub(in crate::config) const NAMES: [(&'static str, Self); 2] = [("all", Self::All), ("one", Self::One)];
+}
+
+impl Check {
+    /// Returns whether it succeeds on one server at most while all is well.
+    #[must_use]
+    pub const fn asks_for_one(&self) -> bool {
+        matches!(self.kind, CheckKind::Postgres { role: Some(Role::Primary), .. })
+    }
+
+    /// Returns whether other servers may fail it while all is well, because it looks for a role
+    /// that one server has at a time.
+    #[must_use]
+    pub fn looks_for_role(&self) -> bool {
+        self.expected_passes() == Some(PassesOn::One)
+    }
+
+    /// Returns which servers should pass it; none if the config does not tell.
+    pub(crate) fn expected_passes(&self) -> Option<PassesOn> {
+        self.passes_on.or_else(|| match &self.kind {
+            _ if self.asks_for_one() => Some(PassesOn::One),
+            CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. } | CheckKind::Ping { .. } => {
+                Some(PassesOn::All)
+            }
+            kind => names_role(kind).then_some(PassesOn::One),
+        })
+    }
+}
+
+/// Returns whether a check has the name of a role as a whole word. Released configs rely on that.
+fn names_role(kind: &CheckKind) -> bool {
+    match kind {
+        CheckKind::Http(http) => has_role(&words(&http.path), true),
+        CheckKind::Exec { command, args } => {
+            is_named_for_role(command) || args.iter().any(|arg| is_role_argument(arg))
+        }
+        CheckKind::Lua { script } => is_named_for_role(script),
+        _ => false,
+    }
+}
+
+/// Returns whether a program is called like `is-primary` or `check_master.sh`. Postfix has one that is
+/// called `master`.
+fn is_named_for_role(program: &str) -> bool {
+    let name = program.rsplit('/').next().unwrap_or(program);
+    has_role(&words(name), name != "master")
+}
+
+/// Many processes and units are called "master", so that word counts only in the path of a URL, or in
+/// a question for the role.
+fn is_role_argument(argument: &str) -> bool {
+    let paths = argument.split_whitespace().filter_map(|word| word.split_once("://")?.1.split_once('/'));
+    let all = words(argument);
+    let asks = all.contains(" role ") || all.contains(" is master ");
+    has_role(&all, asks) || paths.into_iter().any(|(_, path)| has_role(&words(path), true))
+}
+
+fn has_role(words: &str, master_counts: bool) -> bool {
+    let roles = [" primary ", " leader ", " read write ", " isprimary ", " isleader ", " ismaster "];
+    roles.iter().any(|role| words.contains(role)) || master_counts && words.contains(" master ")
+}
+
+/// Returns the words of a text in lower case, with a space before and after each.
+fn words(text: &str) -> String {
+    let mut words = String::from(" ");
+    for word in text.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| !word.is_empty()) {
+        let mut after_lower = false;
+        for letter in word.chars() {
+            if after_lower && letter.is_ascii_uppercase() {
+                words.push(' ');
+            }
+            after_lower = letter.is_ascii_lowercase();
+            words.push(letter.to_ascii_lowercase());
+        }
+        words.push(' ');
+    }
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::config::{self, Failback, Overrides, Source};
+
+    /// Returns the default of `failback` for an item with this check; none if it is refused.
+    fn failback(check: &Value) -> Option<Failback> {
+        let system = json!({"alive": "memory_up", "down": "memory_down", "data": ["x"], "checks": [check]});
+        let server = json!({"ip": "127.0.0.1", "systems": ["job"]});
+        let text =
+            json!({"id": "a", "servers": {"a": server}, "cluster": {"system": {"job": system}}}).to_string();
+        let loaded = config::load(&Source { file: "test", text: &text }, &Overrides::default()).ok()?;
+        Some(loaded.config.systems[0].items[0].policy.failback)
+    }
+
+    /// Returns a check for a path, or for a command line with `,` between the arguments.
+    fn check(text: &str) -> Value {
+        if let Some(path) = text.strip_prefix("GET ") {
+            return json!({"type": "http", "url": format!("http://127.0.0.1{path}")});
+        }
+        let mut words = text.split(',');
+        json!({"type": "exec", "command": words.next(), "args": words.collect::<Vec<_>>()})
+    }
+
+    #[test]
+    fn only_a_question_for_a_role_switches_failback_off() {
+        for text in [
+            "/usr/bin/pgrep,-x,master",
+            "/usr/bin/pgrep,-f,nginx: master",
+            "/bin/sh,-c,systemctl is-active salt-master",
+            "/usr/lib/postfix/sbin/master,-t",
+            "/home/master/check.sh",
+            "/usr/bin/curl,-sf,http://master.example.org/health",
+            "GET /webmaster",
+            "GET /leaderboard",
+        ] {
+            assert_eq!(failback(&check(text)), Some(Failback::Auto), "{text}");
+        }
+        for text in [
+            "GET /primary",
+            "GET /master",
+            "GET /read-write",
+            "GET /v1/sys/health?leader",
+            "GET /api/isLeader",
+            "/usr/local/bin/check_master.sh",
+            "/usr/bin/curl,-sf,http://127.0.0.1:8008/master",
+            "/bin/sh,-c,redis-cli role | grep -q master",
+            "/usr/bin/mongosh,--eval,db.isMaster()",
+        ] {
+            assert_eq!(failback(&check(text)), Some(Failback::Never), "{text}");
+        }
+    }
+
+    #[test]
+    fn passes_on_overrides_the_words() {
+        let with = |mut check: Value, passes_on: &str| {
+            check["passes_on"] = passes_on.into();
+            failback(&check)
+        };
+        assert_eq!(with(check("GET /primary"), "all"), Some(Failback::Auto));
+        assert_eq!(with(check("/bin/is-active"), "one"), Some(Failback::Never));
+        assert_eq!(with(json!({"type": "postgres", "role": "primary"}), "all"), None);
+    }
+}

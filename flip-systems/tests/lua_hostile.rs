@@ -7,6 +7,8 @@ use flip_systems::lua::{Call, Engine, Hook, Limits, Report, Said, Script, Script
 
 const MEMORY: usize = 32 << 20;
 const TIMEOUT: Duration = Duration::from_millis(200);
+/// The deadline of a script that ends for another reason. A busy machine may give it little of that time.
+const AMPLE: Duration = Duration::from_secs(60);
 /// How much processor time a script may use after its deadline.
 const GRACE: Duration = Duration::from_millis(10);
 
@@ -166,7 +168,10 @@ fn engine(limits: Limits) -> Engine {
 
 fn call(engine: &Engine, name: &str) -> Call {
     let script = engine.script(name).expect("a script of the list");
-    Call { timeout: TIMEOUT, ..Call::new(&script, Hook::Alive, "s", "x") }
+    let needs_deadline =
+        |(known, end, _): &(&str, End, &str)| *known == name && matches!(end, End::Time | End::Either);
+    let timeout = if SCRIPTS.iter().any(needs_deadline) { TIMEOUT } else { AMPLE };
+    Call { timeout, ..Call::new(&script, Hook::Alive, "s", "x") }
 }
 
 fn check(name: &str, end: End, report: &Report) -> Result<(), String> {
@@ -178,7 +183,7 @@ fn check(name: &str, end: End, report: &Report) -> Result<(), String> {
         End::Time => in_time,
         End::Memory => in_memory,
         End::Either => in_time || in_memory || text.contains("overflow"),
-        End::Error(part) => !in_time && text.contains(part),
+        End::Error(part) => !text.contains("took longer") && text.contains(part),
         End::Held => text == "bad.lua: held",
     };
     if !as_expected || !text.starts_with("bad.lua") {
@@ -220,10 +225,9 @@ fn hostile_scripts_are_stopped_and_none_escapes() {
 fn steps_are_counted() {
     let engine = engine(Limits { steps: 10_000, ..Limits::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let report = runtime.block_on(engine.call(call(&engine, "endless loop")));
+    let report = runtime.block_on(engine.call(Call { timeout: AMPLE, ..call(&engine, "endless loop") }));
     let error = report.result.unwrap_err();
     assert_eq!(error, "bad.lua:1: made more than 10000 steps (`lua_steps`) and was stopped");
-    assert!(report.wall < TIMEOUT);
 }
 
 #[test]

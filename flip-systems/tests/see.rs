@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flip_core::config::{Overrides, Source};
 use flip_core::plan::WhatIf;
@@ -73,6 +73,23 @@ fn is_active(record: &Record, item: &str) -> bool {
     record.item.as_deref() == Some(item) && record.to.is_some_and(|to| to.name() == "active")
 }
 
+/// Waits until the metrics of a node have these values, and returns them all. After each pause of a
+/// busy machine, a node rightly opens cases and sees no quorum for a moment.
+async fn until_metrics(node: &Handle, expected: &[(&str, f64)]) -> BTreeMap<String, f64> {
+    let deadline = Instant::now() + LONG / 2;
+    loop {
+        let samples = parse(&node.metrics().await.unwrap());
+        let wrong: Vec<_> =
+            expected.iter().filter(|(sample, wanted)| value(&samples, sample) != *wanted).collect();
+        if wrong.is_empty() && value(&samples, "flip_probe_round_trip_seconds_count") > 0.0 {
+            return samples;
+        }
+        assert!(Instant::now() < deadline, "expected {wrong:?} in {samples:#?}");
+        // The end of a case is no event.
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 /// Parses metrics like a strict reader. Returns the samples with their labels as written.
 fn parse(text: &str) -> BTreeMap<String, f64> {
     assert!(text.ends_with("# EOF\n"), "it is whole");
@@ -140,8 +157,7 @@ fn a_death_shows_in_history_why_plan_and_metrics() {
         until(&mut on_b, |record| is_active(record, "y")).await;
         let mut on_a = nodes[0].history(0);
         until(&mut on_a, |record| is_active(record, "x")).await;
-        let before = parse(&nodes[0].metrics().await.unwrap());
-        for (sample, expected) in [
+        let at_rest = [
             ("flip_members{state=\"up\"}", 3.0),
             ("flip_members{state=\"down\"}", 0.0),
             ("flip_member_up{server=\"b\"}", 1.0),
@@ -152,10 +168,8 @@ fn a_death_shows_in_history_why_plan_and_metrics() {
             ("flip_cases_open", 0.0),
             ("flip_moves_total{direction=\"in\",cause=\"failover\"}", 0.0),
             ("flip_hook_duration_seconds_count{system=\"m\",action=\"alive\",result=\"ok\"}", 1.0),
-        ] {
-            assert_eq!(value(&before, sample), expected, "{sample}");
-        }
-        assert!(value(&before, "flip_probe_round_trip_seconds_count") > 0.0);
+        ];
+        let before = until_metrics(&nodes[0], &at_rest).await;
         assert!(value(&before, "flip_messages_total{kind=\"ping\",direction=\"sent\"}") > 0.0);
         assert!(value(&before, "flip_datagram_bytes_total{direction=\"received\"}") > 0.0);
 
@@ -185,8 +199,7 @@ fn a_death_shows_in_history_why_plan_and_metrics() {
         let last = why.moves.last().unwrap();
         assert_eq!((last.server.as_str(), last.trigger.as_deref()), (why.node.as_str(), Some("failover")));
 
-        let samples = parse(&heir.metrics().await.unwrap());
-        for (sample, expected) in [
+        let after_death = [
             ("flip_members{state=\"up\"}", 2.0),
             ("flip_members{state=\"down\"}", 1.0),
             ("flip_member_up{server=\"b\"}", 0.0),
@@ -196,9 +209,8 @@ fn a_death_shows_in_history_why_plan_and_metrics() {
             ("flip_failover_seconds_count{part=\"hook\"}", 1.0),
             ("flip_failover_seconds_count{part=\"total\"}", 1.0),
             ("flip_items_wrong{what=\"unheld\"}", 0.0),
-        ] {
-            assert_eq!(value(&samples, sample), expected, "{sample}");
-        }
+        ];
+        let samples = until_metrics(heir, &after_death).await;
         let opened: f64 =
             samples.iter().filter(|(s, _)| s.starts_with("flip_cases_opened_total")).map(|(_, v)| v).sum();
         assert!(opened >= 1.0 && value(&samples, "flip_cases_closed_total{outcome=\"verdict\"}") >= 1.0);

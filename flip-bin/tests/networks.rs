@@ -31,11 +31,8 @@ fn status(cluster: &Cluster) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[test]
-fn a_network_fails_and_no_address_moves() {
-    if !root_or_skip("a_network_fails_and_no_address_moves") {
-        return;
-    }
+/// Starts servers whose first address is that of the lab.
+fn with_two_networks() -> Cluster {
     let spec = ClusterSpec::new(HOSTS, HOSTS, "fast");
     let mut config = spec.config();
     for host in 0..HOSTS {
@@ -49,7 +46,44 @@ fn a_network_fails_and_no_address_moves() {
         cluster.restart(host).unwrap();
     }
     cluster.wait_healthy(LIMIT).unwrap();
+    cluster
+}
 
+#[test]
+fn a_server_works_and_starts_without_its_first_address() {
+    if !root_or_skip("a_server_works_and_starts_without_its_first_address") {
+        return;
+    }
+    let mut cluster = with_two_networks();
+    let first = format!("{}/24", host_ip(Who::Host(0)));
+    run(&cluster, Who::Host(0), "ip", &["address", "del", &first, "dev", INTERFACE]);
+    // This hint comes long after the time in which a server with one network lets go.
+    until(
+        "the status names the dead network",
+        LIMIT,
+        || status(&cluster),
+        || status(&cluster).contains("nothing comes from h1 at 10.77.0.2"),
+    );
+    assert_eq!(cluster.real_holders(vip(0)).unwrap(), BTreeSet::from([0]), "{}", cluster.log(0));
+    assert!(!status(&cluster).contains("TCP"), "no firewall is to blame\n{}", status(&cluster));
+
+    cluster.term(0).unwrap();
+    cluster.wait_exit(0, LIMIT).unwrap();
+    cluster.restart(0).unwrap();
+    until(
+        "its address comes home",
+        LIMIT,
+        || cluster.log(0),
+        || cluster.real_holders(vip(0)).unwrap() == BTreeSet::from([0]),
+    );
+}
+
+#[test]
+fn a_network_fails_and_no_address_moves() {
+    if !root_or_skip("a_network_fails_and_no_address_moves") {
+        return;
+    }
+    let cluster = with_two_networks();
     let held = |n: usize| cluster.real_holders(vip(n)).unwrap();
     let before: Vec<_> = (0..HOSTS).map(held).collect();
     let probe = Probe::start(cluster.lab(), vip(1), Duration::from_millis(2)).unwrap();

@@ -206,8 +206,9 @@ fn own_address(host: &Host, config: &Config, found: &mut Vec<Finding>) {
         help,
     }));
     for nic in &host.nics {
-        if let Some((text, help)) = duplicate(nic, own) {
-            let text = format!("{text}; the other servers cannot reach {}", config.my().id);
+        for (text, help) in config.my().ips().filter_map(|own| duplicate(nic, own)) {
+            let there = if config.my().more.is_empty() { "" } else { " there" };
+            let text = format!("{text}; the other servers cannot reach {}{there}", config.my().id);
             found.push(Finding { item: None, text, help });
         }
     }

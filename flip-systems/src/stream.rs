@@ -24,6 +24,7 @@ use flip_core::io::StreamFault;
 use flip_core::limits::{self, FRAME};
 use flip_core::wire::filter::Filter;
 use flip_core::wire::seal::HEADER;
+use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -78,6 +79,16 @@ pub enum Frame {
         /// How far the exchange got.
         fault: StreamFault,
     },
+}
+
+/// Listens at an address that this host may only get later.
+pub(crate) fn listen_ahead(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(addr), Type::STREAM.nonblocking().cloexec(), None)?;
+    if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&addr.into())?;
+    socket.listen(libc::SOMAXCONN)?;
+    TcpListener::from_std(socket.into())
 }
 
 /// Serves peers until it is dropped; exchanges in progress are then completed. `filter` follows the

@@ -121,6 +121,12 @@ pub fn is_here(ip: IpAddr) -> bool {
     !tried.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable) && is_listed(ip)
 }
 
+/// Returns the first address of a server that this host has, or else its first one.
+pub(crate) fn first_here(server: &flip_core::config::Server) -> IpAddr {
+    let first = server.addr.ip();
+    if server.more.is_empty() { first } else { server.ips().find(|ip| is_here(*ip)).unwrap_or(first) }
+}
+
 /// Returns whether an address is on an interface. A bind alone does not tell: with
 /// `ip_nonlocal_bind`, which flip switches on itself, it succeeds for every address.
 #[cfg(feature = "ip")]

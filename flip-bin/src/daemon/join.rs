@@ -139,8 +139,10 @@ fn lacks(read: &Read, known: Option<&Catalog>, last: Option<SocketAddr>) -> Opti
         return Some(Lacking { why, addresses: Vec::new() });
     }
     // The start reports a config that cannot be used.
-    let known = catalog::begin(&read.file, &read.local, known.cloned()).ok()?.config.my().addr;
+    let config = catalog::begin(&read.file, &read.local, known.cloned()).ok()?.config;
+    let known = config.my().addr;
     let mut addresses: Vec<_> = [known, own.addr].into_iter().chain(last).collect();
+    addresses.extend(&config.my().more);
     addresses.dedup();
     if addresses.iter().copied().any(|addr| is_here(addr.ip())) {
         return None;

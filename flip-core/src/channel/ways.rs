@@ -147,6 +147,11 @@ impl ServerWays {
         })
     }
 
+    /// Returns whether a server is reached by a further network, because the first one has failed.
+    pub(crate) fn avoids_first(&self, server: SocketAddr) -> bool {
+        self.servers.get(&server).is_some_and(|ways| ways.ways[ways.best].to.address != server)
+    }
+
     /// Returns whether a server is reached by TCP too.
     pub(crate) fn has_stream(&self, server: SocketAddr) -> bool {
         self.servers.get(&server).is_some_and(|ways| ways.stream().is_some())

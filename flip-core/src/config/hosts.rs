@@ -81,6 +81,11 @@ impl Server {
         !self.addr.ip().is_unspecified()
     }
 
+    /// Returns its IP address in each network between the servers, the first network first.
+    pub fn ips(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        std::iter::once(&self.addr).chain(&self.more).map(SocketAddr::ip)
+    }
+
     /// Returns whether the config or its host name leads to this address.
     pub(crate) fn has_address(&self, addr: SocketAddr) -> bool {
         self.addr == addr || self.other_addresses().any(|other| other == addr)

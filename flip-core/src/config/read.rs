@@ -78,8 +78,10 @@ pub fn server_here(source: &Source, host_name: &str, is_here: impl Fn(IpAddr) ->
     let Value::Object(listed) = servers.value else { return None };
     let mut here = listed.properties.iter().filter(|server| {
         let ip = servers.child(server.name.as_str()).and_then(|server| server.child("ip"));
-        let ip = ip.and_then(|ip| ip.value.as_string_lit()?.value.parse::<IpAddr>().ok());
-        ip.is_some_and(|ip| !ip.is_loopback() && is_here(ip))
+        let Some(ip) = ip else { return false };
+        let all = ip.value.as_array().map_or(std::slice::from_ref(ip.value), |list| &list.elements);
+        let mut all = all.iter().filter_map(|ip| ip.as_string_lit()?.value.parse::<IpAddr>().ok());
+        all.any(|ip| !ip.is_loopback() && is_here(ip))
     });
     let only = here.next()?.name.as_str().to_owned();
     here.next().is_none().then_some(only)

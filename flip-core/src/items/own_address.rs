@@ -10,7 +10,8 @@
 //! ```
 //!
 //! It waits because network managers remove an address for a moment when they set up an interface
-//! again.
+//! again. With a second network it lets go only while it reaches none of the others: those that hear
+//! it take nothing.
 
 use crate::channel::ctx::Timer;
 use crate::config::Isolated;
@@ -35,7 +36,8 @@ impl Items {
 
     /// Returns whether that address has been gone for so long that the peers miss this server.
     pub(crate) fn is_own_address_gone(&self, base: &Base, now: Time) -> bool {
-        self.own_address_gone.is_some_and(|since| now.since(since) >= base.cx.config.timing.ping_timeout)
+        let timeout = base.cx.config.timing.ping_timeout;
+        self.own_address_gone.is_some_and(|since| now.since(since) >= timeout) && !has_other_network(base)
     }
 
     /// Returns whether other servers take an item when they miss this one. They are assumed to hear
@@ -53,6 +55,13 @@ impl Items {
         self.own_address_gone?;
         let addr = base.cx.here().ip();
         let id = &base.cx.config.my().id;
+        if has_other_network(base) {
+            let trouble =
+                format!("this server's own address {addr} is gone from the host; it uses its other network");
+            return Some(
+                OperatorHint::new(trouble).act("put the address back before that network fails too"),
+            );
+        }
         let trouble = format!(
             "this server's own address {addr} is gone from the host, so the others cannot hear it: it \
              releases the items that they take"
@@ -62,4 +71,15 @@ impl Items {
              another server, then start this daemon again)"
         )))
     }
+}
+
+/// Returns whether this server still reaches another one by a further address of its own.
+fn has_other_network(base: &Base) -> bool {
+    let config = &base.cx.config;
+    let is_reached = |server: usize| {
+        !config.servers[server].more.is_empty()
+            && base.members.view.is_up(server)
+            && !base.members.is_out_of_reach(server)
+    };
+    !config.my().more.is_empty() && base.cx.others().any(is_reached)
 }

@@ -128,6 +128,10 @@ impl Membership {
             return Some(blocked);
         }
         let heard = self.is_in_touch(server);
+        // TCP uses the first network, whose failure has a hint of its own.
+        if heard && cx.channel.ways.avoids_first(cx.addr_of(server)) {
+            return None;
+        }
         // The loss has a hint of its own, and explains all the rest.
         if heard && self.pings.loss(server) >= limits::MUCH_LOSS {
             return None;

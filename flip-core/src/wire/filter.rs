@@ -106,7 +106,7 @@ impl Filter {
     /// Returns the number of servers in the config with this IP address, on any port.
     #[must_use]
     pub fn servers_at(&self, ip: IpAddr) -> usize {
-        self.config.servers.iter().filter(|server| server.addr.ip() == ip).count()
+        self.config.servers.iter().filter(|server| server.ips().any(|own| own == ip)).count()
     }
 }
 

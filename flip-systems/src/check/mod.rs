@@ -138,7 +138,7 @@ impl Checks {
     fn source(&self, login: &flip_core::config::checks::Login) -> Option<std::net::IpAddr> {
         use flip_core::config::checks::SourceAddress;
         login.source.map(|source| match source {
-            SourceAddress::Server => self.config.my().addr.ip(),
+            SourceAddress::Server => crate::udp::first_here(self.config.my()),
             SourceAddress::Ip(ip) => ip,
         })
     }

@@ -473,8 +473,13 @@ impl Builder {
         if self.ports.is_none() {
             self.find_own_address().await?;
             let addr = self.config.my().addr;
-            let port = UdpPort::bind(addr).map_err(Error::Bind)?;
-            let listener = TcpListener::bind(addr).await.map_err(|source| Error::Listen { addr, source })?;
+            // A server with several networks starts while the first one is down.
+            let is_ahead = crate::udp::first_here(self.config.my()) != addr.ip();
+            let port = if is_ahead { UdpPort::bind_ahead(addr) } else { UdpPort::bind(addr) };
+            let port = port.map_err(Error::Bind)?;
+            let listener =
+                if is_ahead { crate::stream::listen_ahead(addr) } else { TcpListener::bind(addr).await };
+            let listener = listener.map_err(|source| Error::Listen { addr, source })?;
             self.ports = Some((port, listener));
         }
         Ok(self)

@@ -86,15 +86,15 @@ pub(super) struct Outside {
     /// `None` for addresses that belong to no system: then no other server is involved.
     pub(super) bus: Option<Arc<Bus>>,
     /// The other servers that may be asked who answers for an address, in this order, each with its
-    /// own address.
-    peers: Mutex<Vec<(usize, IpAddr)>>,
+    /// own addresses.
+    peers: Mutex<Vec<(usize, Vec<IpAddr>)>>,
     /// Wakes the announcer when there is something to do before the end of its sleep.
     pub(super) bell: Arc<Bell>,
     task: OnceLock<AbortHandle>,
 }
 
 impl Outside {
-    pub(super) fn new(bus: Option<Arc<Bus>>, peers: Vec<(usize, IpAddr)>) -> Self {
+    pub(super) fn new(bus: Option<Arc<Bus>>, peers: Vec<(usize, Vec<IpAddr>)>) -> Self {
         Self { bus, peers: Mutex::new(peers), bell: Arc::default(), task: OnceLock::new() }
     }
 
@@ -102,16 +102,20 @@ impl Outside {
         self.known().iter().map(|(number, _)| *number).collect()
     }
 
-    /// Returns the own address of the server with this number.
-    pub(super) fn address_of(&self, number: usize) -> Option<IpAddr> {
-        self.known().iter().find(|(known, _)| *known == number).map(|(_, address)| *address)
+    /// Returns the own addresses of the server with this number.
+    pub(super) fn addresses_of(&self, number: usize) -> Vec<IpAddr> {
+        self.known()
+            .iter()
+            .find(|(known, _)| *known == number)
+            .map(|(_, all)| all.clone())
+            .unwrap_or_default()
     }
 
-    fn known(&self) -> MutexGuard<'_, Vec<(usize, IpAddr)>> {
+    pub(super) fn known(&self) -> MutexGuard<'_, Vec<(usize, Vec<IpAddr>)>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set_peers(&self, peers: Vec<(usize, IpAddr)>) {
+    pub(super) fn set_peers(&self, peers: Vec<(usize, Vec<IpAddr>)>) {
         *self.known() = peers;
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct Holdings {
 /// Returns the addresses at which this server reaches the others.
 pub(super) fn servers(config: &Config) -> Vec<IpAddr> {
     let others = config.servers.iter().enumerate().filter(|(at, _)| *at != config.me);
-    others.filter(|(_, server)| server.is_found()).map(|(_, server)| server.addr.ip()).collect()
+    others.filter(|(_, server)| server.is_found()).flat_map(|(_, server)| server.ips()).collect()
 }
 
 impl Holdings {

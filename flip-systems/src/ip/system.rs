@@ -79,16 +79,16 @@ impl Handler for Ip {
     }
 }
 
-/// Returns the other servers that share an ip system with this one: the number and the address of
+/// Returns the other servers that share an ip system with this one: the number and the addresses of
 /// each. The list starts after this server's own place, so that not all servers ask the same one.
-pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, IpAddr)> {
+pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, Vec<IpAddr>)> {
     let shared = |system: &usize| {
         let is_ip = config.systems.get(*system).is_some_and(|spec| spec.alive == HANDLERS[0].0);
         is_ip && config.my().systems.contains(system)
     };
     let others = (config.me + 1..config.servers.len()).chain(0..config.me.min(config.servers.len()));
     let own = |server: &usize| config.servers[*server].systems.iter().any(shared);
-    others.filter(own).map(|server| (bus.number(server), config.servers[server].addr.ip())).collect()
+    others.filter(own).map(|server| (bus.number(server), config.servers[server].ips().collect())).collect()
 }
 
 struct IpSystem {

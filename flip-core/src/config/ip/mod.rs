@@ -297,13 +297,17 @@ fn check_interface(written: &Written, system: &WrittenSystem, problems: &mut Pro
 /// Reports the address of a server's daemon among the items, because the daemon would remove it
 /// from its own host.
 fn refuse_own_address(address: IpAddr, at: &At, written: &Written, problems: &mut Problems) {
-    let owns =
-        |server: &&WrittenServer| server.ip.as_ref().is_some_and(|ip| ip.value == address.to_canonical());
-    if let Some(server) = written.servers.iter().find(owns) {
-        let id = clip(&server.id.value);
-        let message =
-            format!("found {address}, the address of server `{id}` itself, expected one that may move");
-        problems.error_help(at, message, format!("remove it from `data`, or correct `ip` of `{id}`"));
+    let is_it = |ip: &Spanned<IpAddr>| ip.value == address.to_canonical();
+    let owns = |server: &&WrittenServer| server.ip.iter().chain(&server.more).any(is_it);
+    let Some(server) = written.servers.iter().find(owns) else { return };
+    let id = clip(&server.id.value);
+    let message = format!("found {address}, the address of server `{id}` itself, expected one that may move");
+    let help = format!("remove it from `data`, or correct `ip` of `{id}`");
+    if server.ip.iter().any(is_it) {
+        problems.error_help(at, message, help);
+    } else {
+        // Edits are refused for it, but a released config that has it stays valid.
+        problems.stray(at, message, help);
     }
 }
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{RecordedLan, SECOND};
+use crate::io::Input;
 use crate::testing;
 use crate::view::Life;
 
@@ -88,6 +89,30 @@ fn a_network_can_fail_in_any_way() {
             assert!(first * 10 > lan.record.len() * 7, "{first} of {}", lan.record.len());
         }
     }
+}
+
+#[test]
+fn a_server_without_its_first_address_lets_go_only_when_no_network_is_left() {
+    let mut lan = lan(2);
+    let cut = |lan: &mut RecordedLan, network: u8| {
+        for other in [1, 2] {
+            lan.cut.push((at(0, network), at(other, network)));
+        }
+    };
+    let lets_go = |lan: &RecordedLan| {
+        let parts = &lan.nodes[0].1.parts;
+        parts.items.is_own_address_gone(&parts.base, lan.now)
+    };
+    cut(&mut lan, 0);
+    lan.feed(0, Input::OwnAddress { present: false });
+    for _ in 0..300 {
+        lan.run(SECOND / 10);
+        assert!(!lets_go(&lan));
+    }
+    assert!(lan.hints(0).contains("it uses its other network"), "{}", lan.hints(0));
+    cut(&mut lan, 1);
+    lan.run(5 * SECOND);
+    assert!(lets_go(&lan));
 }
 
 #[test]

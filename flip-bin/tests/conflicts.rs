@@ -92,6 +92,24 @@ fn what_a_foreign_host_has_is_not_taken_until_it_lets_go() {
     }
 }
 
+/// The others declare the home down, which looks like a failover. And the foreign host might be that
+/// server, because it never told its MAC address.
+#[test]
+fn a_home_that_starts_late_does_not_make_the_others_take_a_foreign_address() {
+    if !root_or_skip("a_home_that_starts_late_does_not_make_the_others_take_a_foreign_address") {
+        return;
+    }
+    let mut cluster = prepared("defend");
+    cluster.lab().add_address(Who::Client, vip(0)).unwrap();
+    let mac = client_mac(&cluster);
+    let holders = Holders::start(cluster.lab()).unwrap();
+    [1, 2].into_iter().for_each(|n| cluster.restart(n).unwrap());
+    for host in [1, 2] {
+        until_logged(&cluster, &[host], &["hook failed", &vip(0).to_string(), &mac], LIMIT);
+    }
+    assert_eq!(holders.stop().unwrap().moves(vip(0)), 0, "nobody had it");
+}
+
 /// A gateway or the switch of a cloud may answer for every address of the network. Here, the client
 /// does so for the item and for the servers, which know each other's hardware addresses.
 #[test]

@@ -12,6 +12,7 @@ use crate::view::Life;
 impl Items {
     /// Returns why placement puts an item where it is.
     pub(crate) fn why(&self, base: &Base, at: ItemRef) -> Reason {
+        let is_address = base.cx.config.systems[at.system].items[at.item].ip.is_some();
         match self.table.home(at) {
             _ if !base.members.has_quorum => Reason::Isolated,
             Some(_) if self.is_where_it_stays(base, at) && !self.table.placed => Reason::Home,
@@ -22,6 +23,9 @@ impl Items {
             }
             Some(home) if base.members.view.get(home).life == Life::Left => Reason::Leave,
             Some(home) if self.failed_on(base, home, at) => Reason::HookFailed,
+            // No client waits for an address that no server has had, so there is time to probe for
+            // another host that uses it.
+            Some(_) if is_address && !self.table.at(at).was_held => Reason::Home,
             Some(_) => Reason::Failover,
             // A replicated item has no home but this node.
             None if base.gossip.is_drained(&base.cx, base.cx.config.me) => Reason::Drain,
@@ -48,6 +52,7 @@ impl Items {
         item.since = base.cx.now;
         item.decided |= reason != Reason::Adopted;
         item.fresh &= to != ItemState::Active;
+        item.was_held |= to == ItemState::Active;
         item.here.unwanted = None;
         if to == ItemState::Standby {
             (item.here.rival, item.here.taken) = (None, false);

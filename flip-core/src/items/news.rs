@@ -23,7 +23,12 @@ impl Items {
             base.leases.claim_soon(&mut base.cx, item);
         }
         let misplaced = news.moved.iter().any(|(server, changes)| self.is_elsewhere(base, *server, changes));
-        for (server, _) in news.moved {
+        for (server, changes) in news.moved {
+            for (id, _, state) in changes {
+                if let (Some(ItemState::Active), Some(at)) = (state, base.cx.find(id)) {
+                    self.table.at_mut(at).was_held = true;
+                }
+            }
             self.note_rivals(base, server);
         }
         for item in news.confirmed {

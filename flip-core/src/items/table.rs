@@ -67,6 +67,8 @@ pub(crate) struct LocalItem {
     pub(crate) decided: bool,
     /// It came into the config while this node ran, and has not been here since.
     pub(crate) fresh: bool,
+    /// Some server has had it, as far as this node has learned since it started.
+    pub(crate) was_held: bool,
 }
 
 /// The hooks of an item: the one that runs, and the results of the last ones.
@@ -164,15 +166,41 @@ impl LocalItem {
             before: None,
             decided: false,
             fresh: false,
+            was_held: false,
         }
     }
 
     fn translate(self, to: &Translation) -> Self {
-        let Self { state, since, reason, hooks, taking, here, announcing, found, before, decided, fresh } =
-            self;
+        let Self {
+            state,
+            since,
+            reason,
+            hooks,
+            taking,
+            here,
+            announcing,
+            found,
+            before,
+            decided,
+            fresh,
+            was_held,
+        } = self;
         let confirmation = announcing.confirmation.and_then(|confirmation| confirmation.translate(to));
         let announcing = Announcing { confirmation, ..announcing };
-        Self { state, since, reason, hooks, taking, here, announcing, found, before, decided, fresh }
+        Self {
+            state,
+            since,
+            reason,
+            hooks,
+            taking,
+            here,
+            announcing,
+            found,
+            before,
+            decided,
+            fresh,
+            was_held,
+        }
     }
 }
 

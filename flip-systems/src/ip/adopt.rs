@@ -166,7 +166,7 @@ impl World {
     ) {
         if let Some(bus) = &self.outside.bus {
             let peers = peers(assigned.config, bus);
-            self.lock().others.members.set(peers.iter().map(|(number, _)| *number));
+            self.lock().others.set_peers(&peers);
             self.outside.set_peers(peers);
         }
         let voices = Voices::read(assigned.system);

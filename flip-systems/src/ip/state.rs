@@ -12,13 +12,12 @@ use tokio::sync::watch;
 
 use super::address::{self, Bound, Maker};
 use super::announcer::{AnnounceQueue, Outside};
-use super::conflicts::{Members, Others};
+use super::conflicts::Others;
 use super::fence::{Fence, Place};
 use super::item::{HeldItem, Holdings, Part};
 use super::link_state::Ground;
 use super::macvlan::Struggle;
 use super::plan::{self, Links, There, WantedAddress};
-use crate::clock;
 use crate::interfaces::Link;
 use crate::netlink::Netlink;
 use crate::system::Leftover;
@@ -66,7 +65,7 @@ impl AddressState {
         let places = |held: (usize, &HeldItem)| held.1.parts.clone().map(move |_| held.0);
         let item_of = items.iter().enumerate().flat_map(places);
         let addresses = item_of.zip(parts.iter().map(|part: &Part| part.net.addr()));
-        let others = Others::new(Members::new(outside.peers(), clock::now()), rules, addresses);
+        let others = Others::new(outside.known().iter().cloned().collect(), rules, addresses);
         let (links, ground) = (Links::new(), Ground::default());
         let (there, unlinking) = (Vec::new(), BTreeMap::new());
         Self {

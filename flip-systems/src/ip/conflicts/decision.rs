@@ -14,8 +14,9 @@
 //! In an overlapping move the present holder answers, as it should. So it matters whose answer it
 //! is: members send each other their hardware addresses ([`Members`]). As long as some member has
 //! not done so, an unknown host may be that member; it is asked for them, and ignored until it is
-//! identified. A member may also have changed a network card since, so all members that are up are
-//! asked once more before a host counts as foreign.
+//! identified. If that member does not run, a host that does not answer for the member's own address
+//! is another one. A member may also have changed a network card since, so all members that are up
+//! are asked once more before a host counts as foreign.
 //!
 //! A gateway or the switch of a cloud may answer for every address of its network (proxy ARP). So an
 //! unknown host is also asked about addresses that are known to be those of others. If it answers
@@ -43,7 +44,7 @@ const TELL_INTERVAL: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(60);
 
 /// How long members may take to say whether an unknown hardware address is theirs.
-const DOUBT: Duration = Duration::from_secs(1);
+pub(super) const DOUBT: Duration = Duration::from_secs(1);
 
 /// How long an unknown host may take to answer for the addresses of others.
 const CONTROL: Duration = Duration::from_millis(100);
@@ -304,6 +305,13 @@ impl Members {
         }
         self.doubts.remove(&mac.0);
         self.proxies.insert(mac.0, now).is_none()
+    }
+
+    /// Returns whether a host was asked about one of these addresses, and did not answer for it. Then
+    /// it is not the server that has them.
+    pub(super) fn denies(&self, mac: Mac, addresses: &[IpAddr], now: Time) -> bool {
+        let closed = self.doubts.get(&mac.0).filter(|doubt| !doubt.is_open(now));
+        closed.is_some_and(|doubt| addresses.iter().any(|address| doubt.controls.contains(address)))
     }
 
     /// Returns whether some host is still being identified.

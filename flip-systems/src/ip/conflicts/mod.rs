@@ -12,8 +12,8 @@ use flip_core::Time;
 use flip_core::config::{Isolated, PROBE, PROBE_MOST, read_conflict, read_probe};
 use flip_core::event::Reason;
 
-use self::decision::{Act, AddressGuard, Policy, ProbeAnswer};
-pub(super) use self::decision::{Members, Who};
+pub(super) use self::decision::Who;
+use self::decision::{Act, AddressGuard, Members, Policy, ProbeAnswer};
 use super::neighbour::{self, AddressUse, sighting};
 use super::neighbours::is_host_of;
 use super::{AddressState, Part, World, announce};
@@ -82,6 +82,8 @@ impl Rules {
 /// The knowledge about other hosts that may use the addresses of this server.
 pub(super) struct Others {
     pub(super) members: Members,
+    /// The members' own addresses, by their numbers.
+    peers: BTreeMap<usize, Vec<IpAddr>>,
     /// By part.
     guards: Vec<AddressGuard>,
     /// By item.
@@ -100,7 +102,7 @@ pub(super) struct Others {
 
 impl Others {
     pub(super) fn new(
-        members: Members,
+        peers: BTreeMap<usize, Vec<IpAddr>>,
         rules: Vec<Rules>,
         parts: impl Iterator<Item = (usize, IpAddr)>,
     ) -> Self {
@@ -111,7 +113,14 @@ impl Others {
             guards.push(AddressGuard::Idle);
         }
         let (unsure, sought) = (BTreeSet::new(), BTreeMap::new());
-        Self { members, guards, rules, places, unsure, sought, said: Vec::new(), up: Vec::new() }
+        let members = Members::new(peers.keys().copied(), clock::now());
+        Self { members, peers, guards, rules, places, unsure, sought, said: Vec::new(), up: Vec::new() }
+    }
+
+    /// Sets the other members, each with its number and its own addresses.
+    pub(super) fn set_peers(&mut self, peers: &[(usize, Vec<IpAddr>)]) {
+        self.peers = peers.iter().cloned().collect();
+        self.members.set(self.peers.keys().copied());
     }
 
     /// Sets the rules and addresses of an item that is new at this position, which is vacant.
@@ -211,7 +220,9 @@ impl World {
         let _groups = self.join_groups(item);
         // Repeated while a member has yet to say whether it was the one that answered. An item
         // under a lease has less time.
-        for _ in 0..if breaks { 2 } else { ROUNDS } {
+        let rounds = if breaks { 2 } else { ROUNDS };
+        let deadline = clock::now() + 2 * decision::DOUBT;
+        for round in 1.. {
             for nth in 0..PROBES {
                 // The repetitions are left out where many items come at once.
                 if nth == 0 || self.is_quiet() {
@@ -223,7 +234,9 @@ impl World {
                     return Err(error);
                 }
             }
-            if !self.is_unsure(item) {
+            // Where nobody has the item, a member on a busy host is waited for.
+            let is_patient = is_nowhere && !breaks && clock::now() < deadline && self.awaits_member();
+            if !self.is_unsure(item) || round >= rounds && !is_patient {
                 break;
             }
             self.ask_silent();
@@ -361,6 +374,13 @@ impl World {
             "{address} is in use on {interface} by {mac}, which is not in the cluster: take it off that host, or out of \
              the config"
         ))
+    }
+
+    /// Returns whether a member that is up has yet to report its hardware addresses.
+    fn awaits_member(&self) -> bool {
+        let up = self.up();
+        let members = &self.lock().others.members;
+        members.any_doubt(clock::now()) || members.silent().any(|server| up.contains(&server))
     }
 
     fn is_unsure(&self, item: usize) -> bool {
@@ -539,7 +559,12 @@ impl AddressState {
         }
         let controls = self.addresses_of_others(part, now);
         let (open, first) = self.others.members.doubt(mac, up, &controls, now);
-        (if open { Who::Unknown } else { who }, first.then_some(controls))
+        let Others { members, peers, .. } = &self.others;
+        let is_ruled_out = |server: usize| {
+            !up.contains(&server) && peers.get(&server).is_some_and(|own| members.denies(mac, own, now))
+        };
+        let is_foreign = !open && (who == Who::Foreign || members.silent().all(is_ruled_out));
+        (if is_foreign { Who::Foreign } else { Who::Unknown }, first.then_some(controls))
     }
 
     /// Returns two addresses on the network of one of ours that different hosts have, this one
@@ -550,10 +575,13 @@ impl AddressState {
         let own = self.own_address(lan).filter(|own| own.is_ipv4() && !own.is_unspecified());
         let is_there = |ip: &IpAddr| is_host_of(&lan.1, *ip);
         let mut others: Vec<_> = self.servers.iter().copied().filter(is_there).collect();
+        // Those of members without a report come first: the answer also tells whether it is one of them.
+        let Others { members, peers, .. } = &self.others;
+        let silent: Vec<_> = members.silent().filter_map(|server| peers.get(&server)).flatten().collect();
+        others.sort_by_key(|ip| !silent.contains(&ip));
         if others.is_empty() {
             // The servers reach each other by another network, and report their addresses on this
             // one. Each may have several.
-            let members = &self.others.members;
             let told = self.voice.told.current(now).filter(|(ip, _)| is_there(ip));
             let told: BTreeMap<_, _> = told.filter_map(|(ip, mac)| Some((members.find(mac)?, ip))).collect();
             others.extend(told.into_values());

@@ -55,7 +55,11 @@ impl Observer<'_> {
             };
             let planned = against.iter().all(|(_, (_, planned))| *planned);
             let by = if planned { ExposedBy::Operator } else { ExposedBy::Trouble };
-            let why = against.into_iter().map(|(server, (why, _))| (server, why)).collect();
+            let mut why: Vec<_> = against.into_iter().map(|(server, (why, _))| (server, why)).collect();
+            let has_standby = why.iter().any(|(server, _)| self.items.may_be_standby(self.base, *server, at));
+            if let Some((_, last)) = why.last_mut().filter(|_| has_standby) {
+                last.push_str(r#"; if that is normal for a standby, give the check "passes_on": "one""#);
+            }
             groups.entry((by, why)).or_default().push(at);
         }
         Some(groups.iter().map(|((by, why), items)| self.exposed_status(*by, why, items)).collect())
@@ -147,11 +151,7 @@ impl Observer<'_> {
         }
         let told = self.told_trouble(at, server);
         if items.may_be_standby(base, server, at) {
-            let why = told.unwrap_or_else(|| "unhealthy".to_owned());
-            return (
-                format!("{why}; if that is normal for a standby, give the check \"passes_on\": \"one\""),
-                true,
-            );
+            return (told.unwrap_or_else(|| "unhealthy".to_owned()), true);
         }
         if items.failed_on(base, server, at) {
             return (told.unwrap_or_else(|| "its hooks fail there".to_owned()), false);

@@ -225,6 +225,11 @@ pub const PROPOSAL_LIFE: Duration = Duration::from_secs(10);
 pub const EDITS: usize = 20_000;
 /// Number of edits that wait for a disk or for other servers.
 pub const EDITS_WAITING: usize = 10_000;
+/// Largest number of events in one plan.
+pub(crate) const PLAN_EVENTS: usize = 256;
+/// Largest cost of a plan with several events, in visits of an item. The node does nothing else
+/// meanwhile.
+pub(crate) const PLAN_COST: usize = 1_000_000;
 /// Length of a joining server's question, in bytes: its entry for the catalog and some room.
 pub const JOIN_QUESTION: usize = 2 * CATALOG_ENTRY;
 /// Number of servers that one member lets in at once.

@@ -333,8 +333,8 @@ impl Node {
     /// Returns what would become of the items if all of this happened at once.
     ///
     /// # Errors
-    /// If a server or a system is unknown, or an item to be added exists: one line for the
-    /// operator.
+    /// If a server or a system is unknown, an item to be added exists, or there are so many
+    /// events that they would hold up the node: one line for the operator.
     pub fn plan(&self, what_if: &[WhatIf], now: Time) -> Result<Plan, String> {
         self.observer().plan(what_if, now)
     }

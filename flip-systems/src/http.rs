@@ -41,12 +41,22 @@ pub(crate) struct Answered {
 
 /// Sends a request, and reads the whole answer.
 pub(crate) async fn ask(ask: HttpRequest) -> Result<Answered, String> {
-    let (url, timeout) = (ask.url.clone(), ask.timeout);
+    let (url, timeout) = (origin(&ask.url), ask.timeout);
     match tokio::time::timeout(timeout, exchange(ask)).await {
         Ok(Ok(answered)) => Ok(answered),
         Ok(Err(error)) => Err(format!("http: {url}: {error}")),
         Err(_) => Err(format!("http: {url}: no answer within {timeout:?}")),
     }
+}
+
+/// Returns the scheme, host and port of a URL, for errors. All other parts may be secrets, and errors
+/// reach the log and the other servers.
+fn origin(url: &str) -> String {
+    let origin = url.parse::<Uri>().ok().and_then(|uri| {
+        let port = uri.port().map(|port| format!(":{port}")).unwrap_or_default();
+        Some(format!("{}://{}{port}", uri.scheme_str()?, uri.host()?))
+    });
+    origin.unwrap_or_else(|| "`url`".to_owned())
 }
 
 async fn exchange(ask: HttpRequest) -> Result<Answered, String> {
@@ -144,4 +154,21 @@ async fn client(ca_file: Option<String>, identity: Option<[String; 2]>) -> Resul
         }
     });
     made.await.map_err(|error| error.to_string())?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_name_only_the_origin_of_a_url() {
+        for (url, shown) in [
+            ("https://shop:SECRET@example.org/hooks/SECRET?token=SECRET", "https://example.org"),
+            ("http://[fd00::1]:81?SECRET", "http://[fd00::1]:81"),
+            ("example.org/SECRET", "`url`"),
+            ("http://example.org/a SECRET", "`url`"),
+        ] {
+            assert_eq!(origin(url), shown);
+        }
+    }
 }

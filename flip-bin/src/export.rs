@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use flip_core::catalog::{File, LOCAL_KEYS, Listing};
-use flip_core::config;
+use flip_core::config::{self, Source};
 
 use crate::Outcome;
 use crate::cli::{ExportArgs, StateArgs};
@@ -26,7 +26,17 @@ pub fn run(args: &ExportArgs) -> Outcome {
         )?;
     }
     // JSON can always be written.
-    writeln!(io::stdout(), "{:#}", list.to_file(own))?;
+    let text = format!("{:#}", list.to_file(own));
+    let secrets = config::secret_paths(&Source { file: "", text: &text });
+    if let Some(first) = secrets.first() {
+        writeln!(
+            io::stderr(),
+            "warning: this config has secrets, such as `{}`: write it to a file that other users cannot read \
+             (umask 077)",
+            first.join(".")
+        )?;
+    }
+    writeln!(io::stdout(), "{text}")?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -194,7 +194,27 @@ fn read_as(
         let source = files.source(&source);
         warnings.push(Problem::at(&source, Severity::Warning, &["key_file"], message, Some(help)));
     }
+    warnings.extend(exposed_secret(&files));
     Ok(Read { config, warnings, scripts, known, file, local, files, joining, members, elsewhere })
+}
+
+/// Warns about a secret in a config that every user of this host can read. It is no error, because
+/// such a config has always started.
+fn exposed_secret(files: &Files) -> Option<Problem> {
+    use std::os::unix::fs::PermissionsExt as _;
+    let found = std::fs::metadata(&files.path).ok().filter(Metadata::is_file)?;
+    let mode = Some(found.permissions().mode() & 0o777).filter(|mode| mode & 0o004 != 0)?;
+    let file = files.file();
+    let source = files.source(&file);
+    let secrets = config::secret_paths(&source);
+    let path: Vec<_> = secrets.first()?.iter().map(String::as_str).collect();
+    let (secret, or) = match path[..] {
+        ["key"] => ("the key in it, and so forge messages of this cluster", ", or use `key_file`"),
+        _ => ("the password or token in it", ""),
+    };
+    let message = format!("everybody on this host can read this config (mode {mode:03o}) and {secret}");
+    let help = format!("chmod o-r {}{or}", files.path.display());
+    Some(Problem::at(&source, Severity::Warning, &path, &message, Some(&help)))
 }
 
 /// Returns the scripts that a config names, without the native handlers.

@@ -13,7 +13,7 @@ use jsonc_parser::{CollectOptions, ParseOptions, parse_to_ast};
 use super::nearest::{elsewhere, nearest};
 use super::problem::Problems;
 use super::reference;
-use super::source::{At, Span, Spanned, is_secret};
+use super::source::{At, Span, Spanned};
 
 /// Standard JSON with comments and trailing commas. Other extensions are off, because people type
 /// them by mistake.
@@ -294,16 +294,9 @@ impl<'t> Fields<'t> {
     }
 }
 
-/// Returns the places of the cluster's key, also under a misspelt name.
+/// Returns the places of the secrets, and of the cluster's key also under a misspelt name.
 pub(super) fn secrets(root: &Value) -> Vec<Span> {
-    let Value::Object(object) = root else { return Vec::new() };
-    let secret = object.properties.iter().filter(|property| is_secret(property.name.as_str()));
-    secret
-        .map(|property| {
-            let range = property.value.range();
-            Span::new(range.start, range.end)
-        })
-        .collect()
+    super::secrets::find(root).into_iter().map(|(_, span)| span).collect()
 }
 
 /// Returns the part of a value that a message marks: a whole scalar, or the opening bracket of an

@@ -1,0 +1,133 @@
+//! Finds the secrets in the text of a config: the cluster's key, and passwords and tokens in
+//! settings, URLs and commands. Messages hide them, and no other user should read a file with one.
+//!
+//! Settings of scripts have no schema, so only their names tell what is a secret.
+
+use jsonc_parser::ast::Value;
+use jsonc_parser::common::Ranged as _;
+
+use super::raw;
+use super::source::{Source, Span, is_secret};
+
+/// The endings of the names of secrets, in lower case.
+const NAMES: [&str; 10] = [
+    "key",
+    "secret",
+    "pass",
+    "passwd",
+    "password",
+    "passphrase",
+    "token",
+    "credentials",
+    "authorization",
+    "cookie",
+];
+
+/// Returns the key paths of the values in a config that are secrets, in the order of the file.
+#[must_use]
+pub fn secret_paths(source: &Source) -> Vec<Vec<String>> {
+    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
+    let Ok(Some(root)) = raw::parse(text) else { return Vec::new() };
+    find(&root)
+        .into_iter()
+        .filter(|(_, span)| &text[span.start..span.end] != "\"\"")
+        .map(|(path, _)| path)
+        .collect()
+}
+
+/// Returns the key path and the place of each secret.
+pub(super) fn find(root: &Value) -> Vec<(Vec<String>, Span)> {
+    let Value::Object(object) = root else { return Vec::new() };
+    let mut found = Vec::new();
+    for property in &object.properties {
+        let (name, value) = (property.name.as_str(), &property.value);
+        // `admin` only names files, one of them under `key`.
+        if is_secret(name) {
+            found.push((vec![name.to_owned()], span(value)));
+        } else if name != "admin" {
+            search(value, name, &mut vec![name.to_owned()], &mut found);
+        }
+    }
+    found
+}
+
+/// Adds the secrets in a value. `name` is its key, or the option before it in a list of arguments.
+fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Vec<String>, Span)>) {
+    match value {
+        Value::StringLit(text) if is_named(name, &text.value) || contains_secret(&text.value) => {
+            found.push((path.clone(), span(value)));
+        }
+        Value::Object(object) => {
+            for property in &object.properties {
+                path.push(property.name.as_str().to_owned());
+                search(&property.value, property.name.as_str(), path, found);
+                path.pop();
+            }
+        }
+        Value::Array(array) => {
+            let mut option = "";
+            for (at, element) in array.elements.iter().enumerate() {
+                path.push(at.to_string());
+                search(element, option, path, found);
+                path.pop();
+                option = match element {
+                    Value::StringLit(text) if text.value.starts_with("--") => &text.value,
+                    _ => "",
+                };
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Returns whether a text is a secret by its name. The path of a file is none.
+fn is_named(name: &str, text: &str) -> bool {
+    let ends_with = |ending: &&str| {
+        let start = name.len().checked_sub(ending.len());
+        start.is_some_and(|start| name.as_bytes()[start..].eq_ignore_ascii_case(ending.as_bytes()))
+    };
+    NAMES.iter().any(ends_with) && !text.is_empty() && !text.starts_with(['/', '$'])
+}
+
+/// Returns whether a URL or a command has `USER:PASSWORD@`, or a secret as `NAME=VALUE`.
+fn contains_secret(text: &str) -> bool {
+    let has_password = |url: &str| {
+        let authority = url.split(['/', ' ']).next().unwrap_or_default();
+        authority.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'))
+    };
+    text.split("://").skip(1).any(has_password)
+        || text.match_indices('=').any(|(at, _)| is_named(&text[..at], &text[at + 1..]))
+}
+
+fn span(value: &Value) -> Span {
+    Span::new(value.range().start, value.range().end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Problem, Severity};
+
+    #[test]
+    fn secrets_are_found_and_hidden_in_messages() {
+        for (text, path) in [
+            (r#"{"key": "SECRET"}"#, "key"),
+            (r#"{"servers": {"a": {"config": {"secret_key": "SECRET"}}}}"#, "servers.a.config.secret_key"),
+            (r#"{"data": [{"name": "www", "apiToken": "SECRET"}]}"#, "data.0.apiToken"),
+            (r#"{"headers": {"Authorization": "Bearer SECRET"}}"#, "headers.Authorization"),
+            (r#"{"url": "http://a/?deep=1&token=SECRET"}"#, "url"),
+            (r#"{"dsn": "postgres://shop:SECRET@db/shop"}"#, "dsn"),
+            (r#"{"start": "mount -o user=shop,password=SECRET /srv"}"#, "start"),
+            (r#"{"args": ["--password", "SECRET", "shop"]}"#, "args.1"),
+            (r#"{"key": "", "key_file": "key", "admin": {"tls": {"key": "key.pem"}}}"#, ""),
+            (r#"{"config": {"ssh_key": "/root/id", "password_file": "db", "url": "ssh://git@a/?x=1"}}"#, ""),
+            (r#"{"data": ["token", "b"], "start": "TOKEN=$(cat /etc/token) run"}"#, ""),
+        ] {
+            let source = Source { file: "", text };
+            let found: Vec<_> = secret_paths(&source).iter().map(|path| path.join(".")).collect();
+            assert_eq!(found.join(" "), path, "{text}");
+            let message = Problem::at(&source, Severity::Warning, &[], "", None).to_string();
+            assert!(!message.contains("SECRET"), "{message}");
+        }
+    }
+}

@@ -53,7 +53,7 @@ use crate::config::{self, Refused};
 use crate::journal::{self, Priority};
 use crate::shared::service::Service;
 use crate::{Failure, Outcome, paths};
-use api::{Access, Api, Socket, Tcp};
+use api::{Access, Api, Snapshot, Socket, Tcp};
 use federation::Federation;
 use outages::{Recorder, WatchedNames};
 use reload::{FileKey, Reload};
@@ -294,9 +294,9 @@ fn raise_priority() {
 /// Runs the node until it has left or a second signal ends it.
 async fn serve(
     flip: Flip,
-    (mut sockets, tcp): ([Socket; 2], Option<Tcp>),
+    ([mut socket, mut read_only], tcp): ([Socket; 2], Option<Tcp>),
     (reload, federation, recorder): (Arc<Reload>, Option<Federation>, Recorder),
-    changes: watch::Receiver<Arc<str>>,
+    changes: watch::Receiver<Option<Arc<Snapshot>>>,
 ) -> Outcome {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -310,12 +310,8 @@ async fn serve(
     }
     let api = Api::new(node.clone(), Arc::clone(&reload), (federation, recorder.clone()), changes);
     let router = api.router();
-    for socket in &mut sockets {
-        tokio::spawn(socket.serve(router.clone()));
-    }
-    if let Some(tcp) = tcp {
-        tokio::spawn(tcp.serve(router));
-    }
+    tokio::spawn(socket.serve(router.clone()));
+    api::serve_readers(&mut read_only, tcp, router).context("cannot start the thread of the API")?;
     tokio::spawn(async {
         // In a container, the daemon may be the first process. It is then the parent of all
         // processes that checks and hooks leave behind.

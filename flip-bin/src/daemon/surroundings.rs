@@ -16,6 +16,7 @@ use flip_systems::flip::{Program, Question, Stored};
 use flip_systems::lua::Plugins;
 use tokio::sync::watch;
 
+use super::api::Snapshot;
 use super::disk::Disk;
 use super::farewell::Farewell;
 use super::federation::Federation;
@@ -58,7 +59,7 @@ pub struct Parts {
 
 pub struct Surroundings {
     parts: Parts,
-    changes: watch::Sender<Arc<str>>,
+    changes: watch::Sender<Option<Arc<Snapshot>>>,
     /// The status that watchers got last, as [`still`] leaves it.
     shown: Option<Status>,
     throttle: StatusThrottle,
@@ -75,9 +76,9 @@ pub struct Surroundings {
 }
 
 impl Surroundings {
-    /// Also returns a receiver that gets the status as one line after each change.
-    pub fn new(parts: Parts) -> (Self, watch::Receiver<Arc<str>>) {
-        let (changes, watched) = watch::channel(Arc::from(""));
+    /// Also returns a receiver that gets the status after each change.
+    pub fn new(parts: Parts) -> (Self, watch::Receiver<Option<Arc<Snapshot>>>) {
+        let (changes, watched) = watch::channel(None);
         let (throttle, log) = (StatusThrottle::default(), Log::default());
         (
             Self {
@@ -107,10 +108,7 @@ impl Surroundings {
             return;
         }
         self.shown = Some(still);
-        // A status can always be written as JSON.
-        if let Ok(line) = serde_json::to_string(&status) {
-            self.changes.send_replace(Arc::from(line));
-        }
+        self.changes.send_replace(Some(Snapshot::new(Arc::new(status))));
     }
 }
 

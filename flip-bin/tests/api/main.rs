@@ -5,6 +5,8 @@ mod events;
 mod http;
 mod limits;
 mod link;
+mod readers;
+mod secrets;
 mod tls;
 
 use std::collections::BTreeSet;

@@ -21,6 +21,8 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use zeroize::Zeroizing;
 
+use super::readers::Redact;
+
 /// The largest file of tokens, in bytes.
 const FILE: u64 = 64 * 1024;
 /// The shortest token. A shorter one could be guessed.
@@ -30,11 +32,21 @@ const SHORTEST: usize = 16;
 /// a proxy in `Authorization`. It is empty if the page has no token.
 pub const TOKEN: &str = "flip-token";
 
-/// The rights of a token.
+/// The rights of a client. The guard adds them to the extensions of its requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Read,
     Admin,
+}
+
+impl Role {
+    /// Returns an answer as such a client gets it.
+    pub fn shown<T: Redact>(self, mut answer: T) -> T {
+        if self == Self::Read {
+            answer.redact();
+        }
+        answer
+    }
 }
 
 /// The token of a request.

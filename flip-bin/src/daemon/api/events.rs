@@ -1,5 +1,6 @@
 //! Streams events from a given number on, without gaps.
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
@@ -8,6 +9,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::Api;
+use super::access::Role;
 use super::error::{ApiError, Refusals};
 use super::json::AskedQuery;
 use super::stream::StreamWriter;
@@ -53,6 +55,7 @@ pub struct From {
 )]
 pub async fn events(
     State(api): State<Api>,
+    Extension(role): Extension<Role>,
     AskedQuery(asked): AskedQuery<From>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -68,7 +71,7 @@ pub async fn events(
     };
     let follow = asked.follow.unwrap_or(true);
     let mut reader = api.node.history(from);
-    let (writer, response) = StreamWriter::begin(&api.streams)?;
+    let (writer, response) = StreamWriter::begin(api.streams(role))?;
     tokio::spawn(async move {
         loop {
             let told = match follow {
@@ -77,7 +80,7 @@ pub async fn events(
             };
             let sent = match told {
                 Ok(Some(Told::Record(record))) => {
-                    let Ok(line) = serde_json::to_string(&*record) else { return };
+                    let Ok(line) = serde_json::to_string(&role.shown((*record).clone())) else { return };
                     writer.send(Some(record.seq), None, &line).await
                 }
                 Ok(Some(Told::Lost { records })) => {

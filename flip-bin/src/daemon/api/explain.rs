@@ -1,5 +1,6 @@
 //! Routes that explain the cluster: why an item is where it is, what would move, and metrics.
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
@@ -12,6 +13,7 @@ use flip_systems::flip::Refusal;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::access::Role;
 use super::error::{ApiError, Refusals};
 use super::json::{self, AskedQuery, Json, Name};
 use super::{Api, LIMIT, in_time};
@@ -46,10 +48,11 @@ pub struct Format {
 )]
 pub async fn why(
     State(api): State<Api>,
+    Extension(role): Extension<Role>,
     Name(item): Name,
     AskedQuery(format): AskedQuery<Format>,
 ) -> Result<Response, ApiError> {
-    let why = api.node.why(&item);
+    let why = async { api.node.why(&item).await.map(|why| role.shown(why)) };
     if format.text {
         return Ok(explain::show(&in_time(LIMIT, why).await?).into_response());
     }
@@ -84,7 +87,7 @@ pub async fn moves(State(api): State<Api>) -> Result<Response, ApiError> {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Question {
-    /// All of them happen at once.
+    /// All of them happen at once. At most 256, and fewer with many items.
     pub what_if: Vec<WhatIf>,
 }
 
@@ -109,8 +112,12 @@ pub async fn plan_now(State(api): State<Api>) -> Result<Response, ApiError> {
         Refusals,
     ),
 )]
-pub async fn plan(State(api): State<Api>, Json(question): Json<Question>) -> Result<Response, ApiError> {
-    answer(api.node.plan(question.what_if)).await
+pub async fn plan(
+    State(api): State<Api>,
+    Extension(role): Extension<Role>,
+    Json(question): Json<Question>,
+) -> Result<Response, ApiError> {
+    answer(async { api.node.plan(question.what_if).await.map(|plan| role.shown(plan)) }).await
 }
 
 /// The time that a report begins with.

@@ -4,11 +4,10 @@
 //! | request | who may send it |
 //! | --- | --- |
 //! | over the Unix socket `flip.sock` | everybody who can open the socket |
-//! | over the one to look: the status, items, events and the like, but no settings | every user of the host |
 //! | `/healthz` and `/readyz`, which tell no secret | everybody, in every way that load balancers ask |
 //! | the page at `/`, which has no data itself | everybody |
-//! | GET, HEAD, plans | any token; without configured tokens, everybody on this host |
-//! | `/v1/catalog`, all others | a token of `token_file` |
+//! | the routes of [`readers`] | every user of the host by the read-only socket; any token; without configured tokens, everybody on this host |
+//! | all others | a token of `token_file` |
 //!
 //! By TCP, two checks protect browsers: after DNS rebinding, `Host` has a name that is not allowed,
 //! and `Origin` shows that a page of another site sends the request. If no token is needed, a wrong
@@ -18,16 +17,21 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{CACHE_CONTROL, HOST, ORIGIN, USER_AGENT, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_TYPE, HOST, ORIGIN, USER_AGENT, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::Api;
 use super::access::{Access, Given, Role, TOKEN};
 use super::error::ApiError;
+use super::listen::Slot;
+use super::queue::Cost;
+use super::{Api, json, readers};
 use crate::shared::api::FEDERATION;
 
 /// The origin of a request.
@@ -45,25 +49,22 @@ pub enum Peer {
 #[derive(Clone, Debug)]
 pub struct Audited(pub Result<String, String>);
 
-pub async fn guard(State(api): State<Api>, request: Request, next: Next) -> Response {
+pub async fn guard(State(api): State<Api>, mut request: Request, next: Next) -> Response {
     let Some(peer) = request.extensions().get::<Peer>().cloned() else {
         // Cannot happen: every listener adds the peer.
         return ApiError::new(StatusCode::FORBIDDEN, "forbidden", "the sender of the request is unknown")
             .into_response();
     };
     let (method, what) = (request.method().clone(), format!("{} {}", request.method(), request.uri().path()));
-    // A plan changes nothing, and neither does a command that waits for its item. They are POSTs
-    // because they have a body.
-    let path = request.uri().path();
-    let path = path.strip_prefix(FEDERATION).unwrap_or(path);
-    let probes = is_probe(&method, path);
-    let waits = path.starts_with("/v1/run/");
-    let looks = matches!(method, Method::GET | Method::HEAD) || path == "/v1/plan" || waits || probes;
-    // The catalog may have secrets of checks and scripts.
-    let rights = !looks || path == "/v1/catalog";
-    let who = if probes { Ok("anybody".to_owned()) } else { who(&peer, &request, !rights) };
-    let by = match who {
-        Ok(by) => by,
+    let whole = request.uri().path();
+    let path = whole.strip_prefix(FEDERATION).unwrap_or(whole);
+    // Another server may have to answer for the federation.
+    let cost = readers::allowed(&method, path).map(|cost| if path == whole { cost } else { Cost::Peers });
+    // A command that waits for its item changes nothing. It is a POST because it has a body.
+    let changes =
+        cost.is_none() && !matches!(method, Method::GET | Method::HEAD) && !path.starts_with("/v1/run/");
+    let (by, role) = match who(&peer, &request, cost) {
+        Ok(client) => client,
         Err(error) => {
             // The page asks without a token first, to see whether one is needed.
             if request.headers().get(TOKEN).is_some_and(HeaderValue::is_empty) {
@@ -77,8 +78,18 @@ pub async fn guard(State(api): State<Api>, request: Request, next: Next) -> Resp
             return with_headers(offer(error.into_response(), request.headers()));
         }
     };
-    let mut response = next.run(request).await;
-    if !looks {
+    request.extensions_mut().insert(role);
+    let answer = match (role, cost, &peer) {
+        (Role::Read, Some(cost), _) => for_reader(&api, cost, request, next).await,
+        (_, _, Peer::Local { .. }) => Ok(next.run(request).await),
+        _ => {
+            Slot::keep(request.extensions());
+            // What a change starts, such as plugins, belongs to the runtime of the loop.
+            api.runtime.spawn(next.run(request)).await.map_err(|_| ApiError::ending())
+        }
+    };
+    let mut response = answer.unwrap_or_else(IntoResponse::into_response);
+    if changes {
         let audited = response.extensions_mut().remove::<Audited>();
         let result = audited.map_or_else(
             || match response.status() {
@@ -92,19 +103,18 @@ pub async fn guard(State(api): State<Api>, request: Request, next: Next) -> Resp
     with_headers(response)
 }
 
-/// Returns whether a load balancer asks for the health of this server. HAProxy sends OPTIONS, and
-/// others the name of their service as `Host`, or HTTP/1.0 without one.
-fn is_probe(method: &Method, path: &str) -> bool {
-    let looks = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
-    looks && matches!(path.strip_suffix('/').unwrap_or(path), "/healthz" | "/readyz")
-}
-
-/// Returns whether everybody on this host may see the answer. Settings may have secrets of scripts.
-fn tells_no_settings(path: &str) -> bool {
-    const SHOWN: [&str; 9] =
-        ["status", "members", "items", "events", "outages", "moves", "why", "plan", "keys"];
-    let first = path.strip_prefix("/v1/").and_then(|path| path.split('/').next());
-    path == "/metrics" || first.is_some_and(|first| SHOWN.contains(&first))
+/// Answers a reader in its turn.
+async fn for_reader(api: &Api, cost: Cost, request: Request, next: Next) -> Result<Response, ApiError> {
+    // A slow body must not hold up the queue.
+    let (head, body) = request.into_parts();
+    let body = json::body(Request::from_parts(head.clone(), body)).await?;
+    let extensions = head.extensions.clone();
+    let response = api.queues.run(cost, next.run(Request::from_parts(head, Body::from(body)))).await?;
+    // Streams have a limit of their own.
+    if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream") {
+        Slot::keep(&extensions);
+    }
+    Ok(response)
 }
 
 /// The number of refusals that are logged one by one.
@@ -150,14 +160,19 @@ fn from(peer: &Peer) -> String {
     }
 }
 
-/// Returns the name of the client, or an error if it lacks the right.
-fn who(peer: &Peer, request: &Request, looks: bool) -> Result<String, ApiError> {
+/// Returns the name and the role of the client, or an error if it lacks the right. `cost` is none
+/// for a request that readers may not send.
+fn who(peer: &Peer, request: &Request, cost: Option<Cost>) -> Result<(String, Role), ApiError> {
+    let looks = cost.is_some();
+    let anybody = || Ok(("anybody".to_owned(), Role::Read));
     let (tls, access) = match peer {
-        Peer::Local { uid, pid: Some(pid) } => return Ok(format!("user {uid}, process {pid}")),
-        Peer::Local { uid, pid: None } => return Ok(format!("user {uid}")),
-        Peer::Looks { uid } if looks && tells_no_settings(request.uri().path()) => {
-            return Ok(format!("user {uid}"));
+        Peer::Local { uid, pid: Some(pid) } => {
+            return Ok((format!("user {uid}, process {pid}"), Role::Admin));
         }
+        Peer::Local { uid, pid: None } => return Ok((format!("user {uid}"), Role::Admin)),
+        // Load balancers send the name of their service as `Host`, or HTTP/1.0 without one.
+        _ if looks && is_probe(request.uri().path()) => return anybody(),
+        Peer::Looks { uid } if looks => return Ok((format!("user {uid}"), Role::Read)),
         Peer::Looks { .. } => {
             let message = "this user may look at the status, items and events, but not do this";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", message)
@@ -169,19 +184,19 @@ fn who(peer: &Peer, request: &Request, looks: bool) -> Result<String, ApiError> 
     let host = check_host(headers, access)?;
     check_origin(headers, host, tls)?;
     if looks && path == "/" {
-        return Ok("anybody".to_owned());
+        return anybody();
     }
     let refuse = |message: &str| ApiError::new(StatusCode::FORBIDDEN, "forbidden", message);
     match access.find(headers) {
-        Given::Token(name, role) if looks || role == Role::Admin => Ok(format!("token {name}")),
+        Given::Token(name, role) if looks || role == Role::Admin => Ok((format!("token {name}"), role)),
         Given::Token(name, _) => {
-            Err(refuse(&format!("token {name} may only read")).hint("use one of admin.token_file"))
+            Err(refuse(&format!("token {name} may only read, and not the settings")).hint("use one of admin.token_file"))
         }
         // No token is configured, so this one cannot be for flip: a proxy passes on its own
         // password.
-        Given::Nothing | Given::Wrong if looks && access.is_open() => Ok("anybody".to_owned()),
+        Given::Nothing | Given::Wrong if looks && access.is_open() => anybody(),
         Given::Nothing | Given::Wrong if !looks && !access.has_admin() => {
-            Err(refuse("nobody may change anything by this address, because admin.token_file is not set")
+            Err(refuse("nobody may change anything or read the settings by this address, because admin.token_file is not set")
                 .hint("set it, or use the Unix socket"))
         }
         Given::Nothing => {
@@ -191,6 +206,12 @@ fn who(peer: &Peer, request: &Request, looks: bool) -> Result<String, ApiError> 
         Given::Wrong => Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "the token is wrong")
             .hint("the header is Authorization: Bearer TOKEN, with a token of admin.token_file")),
     }
+}
+
+/// Returns whether a load balancer asks for the health of this server or of its site.
+fn is_probe(path: &str) -> bool {
+    let path = path.strip_prefix(FEDERATION).unwrap_or(path);
+    matches!(path.strip_suffix('/').unwrap_or(path), "/healthz" | "/readyz")
 }
 
 /// Checks the host name in a request. A page that reaches this server by DNS rebinding sends its

@@ -4,11 +4,13 @@
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
 use axum::Router;
+use axum::http::Extensions;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -16,7 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
@@ -26,11 +28,12 @@ use super::stalled::{STALLED, Stalled};
 use crate::daemon::state::is_full;
 use crate::paths;
 
-/// The number of connections at a time, by the socket and by TCP each: a flood of one does not
-/// block the other.
+/// The number of connections at a time, by each socket and by TCP: a flood of one does not block
+/// the others.
 pub const SERVED: usize = 128;
-/// The number of TLS handshakes at a time: each keeps the thread of the loop busy for a moment.
-const HANDSHAKES: usize = 4;
+/// How long a connection by TCP keeps its slot in any case. Only its request shows who the client
+/// is, so without eviction readers could lock out those with full rights.
+const EVICTION_DELAY: Duration = Duration::from_secs(1);
 /// How long a client may take for a handshake, for the head of a request, or until its next
 /// request.
 const HEAD: Duration = Duration::from_secs(5);
@@ -42,12 +45,48 @@ const BUFFER: usize = 64 * 1024;
 /// The slot of a connection, in the extensions of its requests. A handler that has a limit of its
 /// own takes it, and frees it for other clients.
 #[derive(Clone)]
-pub struct Slot(pub Arc<Mutex<Option<OwnedSemaphorePermit>>>);
+pub struct Slot {
+    pub permit: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
+    is_kept: Arc<AtomicBool>,
+}
+
+impl Slot {
+    fn new(permit: OwnedSemaphorePermit) -> Self {
+        Self { permit: Arc::new(Mutex::new(Some(permit))), is_kept: Arc::default() }
+    }
+
+    /// Exempts the connection of a request from eviction.
+    pub fn keep(request: &Extensions) {
+        if let Some(slot) = request.get::<Self>() {
+            slot.is_kept.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Completes when the connection has to make room for one that waits.
+    async fn evicted(self, mut is_full: watch::Receiver<bool>) {
+        tokio::time::sleep(EVICTION_DELAY).await;
+        if is_full.wait_for(|is_full| *is_full).await.is_err() || self.is_kept.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Serves the read-only socket and TCP on a thread of their own until the process ends, so that the
+/// loop waits for nothing that their clients send or read.
+pub fn serve_readers(socket: &mut Socket, tcp: Option<Tcp>, router: Router) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.spawn(socket.serve(router.clone()));
+    if let Some(tcp) = tcp {
+        runtime.spawn(tcp.serve(router));
+    }
+    let run = move || runtime.block_on(std::future::pending::<()>());
+    std::thread::Builder::new().name("api".to_owned()).spawn(run).map(drop)
+}
 
 /// A Unix socket, removed when this is dropped.
 pub struct Socket {
     path: PathBuf,
-    listener: Option<UnixListener>,
+    listener: Option<std::os::unix::net::UnixListener>,
     /// True if its clients may only look.
     looks: bool,
 }
@@ -99,6 +138,10 @@ impl Socket {
                 None if looks => return,
                 None => listen_later(&path).await,
             };
+            let listener = match UnixListener::from_std(listener) {
+                Ok(listener) => listener,
+                Err(error) => return tracing::error!(%error, "cannot serve {}", path.display()),
+            };
             let slots = Arc::new(Semaphore::new(SERVED));
             while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
                 match listener.accept().await {
@@ -109,7 +152,7 @@ impl Socket {
                         });
                         // Changes by an unknown peer could not be attributed to anybody.
                         let Ok(peer) = peer else { continue };
-                        tokio::spawn(serve(stream, peer, router.clone(), slot));
+                        tokio::spawn(serve(stream, peer, router.clone(), Slot::new(slot)));
                     }
                     Err(error) => pause(&error).await,
                 }
@@ -119,18 +162,18 @@ impl Socket {
 }
 
 /// Creates a socket in place of an old one.
-fn listen(path: &Path, mode: u32) -> io::Result<UnixListener> {
+fn listen(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixListener> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     let listener = UnixListener::bind(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
-    Ok(listener)
+    listener.into_std()
 }
 
 /// Creates the socket as soon as the disk has room for it.
-async fn listen_later(path: &Path) -> UnixListener {
+async fn listen_later(path: &Path) -> std::os::unix::net::UnixListener {
     loop {
         // There is no notification of free space.
         tokio::time::sleep(ROOM).await;
@@ -150,7 +193,7 @@ impl Drop for Socket {
 
 /// The address of `admin.listen`.
 pub struct Tcp {
-    listener: TcpListener,
+    listener: std::net::TcpListener,
     access: Arc<Access>,
 }
 
@@ -160,7 +203,7 @@ impl Tcp {
         let listener = TcpListener::bind(listen).await.with_context(|| {
             format!("cannot listen at {listen}; choose another address with admin.listen")
         })?;
-        Ok(Self { listener, access: Arc::new(access) })
+        Ok(Self { listener: listener.into_std()?, access: Arc::new(access) })
     }
 
     pub fn access(&self) -> Arc<Access> {
@@ -168,17 +211,32 @@ impl Tcp {
     }
 
     /// Serves clients until the future is dropped.
-    pub async fn serve(self, router: Router) {
-        let slots = Arc::new(Semaphore::new(SERVED));
-        let handshakes = Arc::new(Semaphore::new(HANDSHAKES));
-        while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-            match self.listener.accept().await {
-                Ok((stream, _)) => {
-                    let (access, handshakes) = (self.access(), Arc::clone(&handshakes));
-                    tokio::spawn(greet(stream, access, router.clone(), slot, handshakes));
+    async fn serve(self, router: Router) {
+        let listener = match TcpListener::from_std(self.listener) {
+            Ok(listener) => listener,
+            Err(error) => return tracing::error!(%error, "cannot serve {}", self.access.listen()),
+        };
+        let (slots, is_full) = (Arc::new(Semaphore::new(SERVED)), watch::Sender::new(false));
+        loop {
+            let stream = match listener.accept().await {
+                Ok((stream, _)) => stream,
+                Err(error) => {
+                    pause(&error).await;
+                    continue;
                 }
-                Err(error) => pause(&error).await,
-            }
+            };
+            is_full.send_replace(slots.available_permits() == 0);
+            let Ok(permit) = Arc::clone(&slots).acquire_owned().await else { return };
+            is_full.send_replace(false);
+            let slot = Slot::new(permit);
+            let evicted = slot.clone().evicted(is_full.subscribe());
+            let served = greet(stream, Arc::clone(&self.access), router.clone(), slot);
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = served => {}
+                    () = evicted => {}
+                }
+            });
         }
     }
 }
@@ -189,25 +247,14 @@ async fn pause(error: &io::Error) {
 }
 
 /// Performs the TLS handshake, if TLS is configured, and serves the client.
-async fn greet(
-    stream: TcpStream,
-    access: Arc<Access>,
-    router: Router,
-    slot: OwnedSemaphorePermit,
-    handshakes: Arc<Semaphore>,
-) {
+async fn greet(stream: TcpStream, access: Arc<Access>, router: Router, slot: Slot) {
     let Ok(addr) = stream.peer_addr() else { return };
     // Answers are small, and a client waits for each of them.
     let _ = stream.set_nodelay(true);
     let tls = access.tls();
     let peer = Peer::Remote { addr, tls: tls.is_some(), access };
     let Some(tls) = tls else { return serve(stream, peer, router, slot).await };
-    let shaken = timeout(HEAD, async {
-        // A client that times out in this queue loses nothing: it has not sent a request yet.
-        let _turn = handshakes.acquire().await;
-        TlsAcceptor::from(tls).accept(stream).await
-    });
-    match shaken.await {
+    match timeout(HEAD, TlsAcceptor::from(tls).accept(stream)).await {
         Ok(Ok(stream)) => serve(stream, peer, router, slot).await,
         Ok(Err(error)) => tracing::debug!(%addr, %error, "API: no TLS"),
         Err(_) => tracing::debug!(%addr, "API: no TLS within {HEAD:?}"),
@@ -219,11 +266,10 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
     peer: Peer,
     router: Router,
-    slot: OwnedSemaphorePermit,
+    slot: Slot,
 ) {
     let inner = TowerToHyperService::new(router);
-    let (from, slot) = (peer.clone(), Slot(Arc::new(Mutex::new(Some(slot)))));
-    let shared = slot.clone();
+    let (from, shared) = (peer.clone(), slot.clone());
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(from.clone());
         request.extensions_mut().insert(shared.clone());

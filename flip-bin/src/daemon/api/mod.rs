@@ -2,11 +2,12 @@
 //! to use it.
 //!
 //! ```text
-//!  listen ─► guard (client, rights, record of changes) ─► routes ─► Handle ─► the loop
+//!  listen ─► guard (client, rights, record of changes) ─┬──────────► routes ─► Handle ─► the loop
+//!                                               readers └► queue ─┘
 //! ```
 //!
-//! It runs beside the loop on one thread: handlers only wait for answers of the loop, and slow work
-//! (files, large answers) is done on other threads.
+//! Requests with full rights run on the thread of the loop: handlers only wait for its answers, and
+//! slow work (files, large answers) is done on other threads. Those of readers have their own thread.
 
 mod access;
 mod commands;
@@ -20,6 +21,8 @@ pub mod json;
 mod link;
 mod listen;
 mod page;
+mod queue;
+mod readers;
 pub mod run;
 mod sites;
 mod stalled;
@@ -43,8 +46,10 @@ use utoipa_axum::routes;
 
 pub use access::Access;
 pub use error::ApiError;
-pub use listen::{Socket, Tcp};
+pub use listen::{Socket, Tcp, serve_readers};
+pub use status::Snapshot;
 
+use self::access::Role;
 use super::federation::Federation;
 use super::outages::Recorder;
 use super::reload::Reload;
@@ -73,10 +78,15 @@ pub struct Inner {
     federation: Option<Federation>,
     /// None for the node of a site in a federation.
     recorder: Option<Recorder>,
-    /// The status as a line, after each change.
-    changes: watch::Receiver<Arc<str>>,
-    /// Free slots for streams.
-    streams: Arc<Semaphore>,
+    /// The runtime of the loop.
+    runtime: tokio::runtime::Handle,
+    /// The status after each change.
+    changes: watch::Receiver<Option<Arc<Snapshot>>>,
+    /// Free slots for the streams of clients with full rights.
+    admin_streams: Arc<Semaphore>,
+    /// Free slots for the streams of readers.
+    reader_streams: Arc<Semaphore>,
+    queues: queue::Queues,
     /// Free slots for the streams of `flip run`.
     commands: Arc<Semaphore>,
     /// The number of requests that the guard has refused.
@@ -95,33 +105,43 @@ impl Api {
         node: Handle,
         reload: Arc<Reload>,
         (federation, recorder): (Option<Federation>, Recorder),
-        changes: watch::Receiver<Arc<str>>,
+        changes: watch::Receiver<Option<Arc<Snapshot>>>,
     ) -> Self {
         Self::of(node, Some(reload), (federation, Some(recorder)), changes)
     }
 
     /// Returns the API of the node that a site has in its federation.
     pub fn of_federation(node: Handle) -> Self {
-        Self::of(node, None, (None, None), watch::channel(Arc::from("")).1)
+        Self::of(node, None, (None, None), watch::channel(None).1)
     }
 
     fn of(
         node: Handle,
         reload: Option<Arc<Reload>>,
         (federation, recorder): (Option<Federation>, Option<Recorder>),
-        changes: watch::Receiver<Arc<str>>,
+        changes: watch::Receiver<Option<Arc<Snapshot>>>,
     ) -> Self {
-        let streams = Arc::new(Semaphore::new(stream::STREAMS));
         Self(Arc::new(Inner {
             node,
             reload,
             federation,
             recorder,
+            runtime: tokio::runtime::Handle::current(),
             changes,
-            streams,
+            admin_streams: Arc::new(Semaphore::new(stream::STREAMS)),
+            reader_streams: Arc::new(Semaphore::new(stream::STREAMS)),
+            queues: queue::Queues::default(),
             commands: Arc::new(Semaphore::new(run::COMMANDS)),
             refused: AtomicU64::new(0),
         }))
+    }
+
+    /// Returns the free slots for the streams of such a client.
+    fn streams(&self, role: Role) -> &Arc<Semaphore> {
+        match role {
+            Role::Admin => &self.admin_streams,
+            Role::Read => &self.reader_streams,
+        }
     }
 
     /// Returns the router of all paths, behind the guard.

@@ -61,8 +61,8 @@ pub async fn run(
     }
     let (writer, response) = StreamWriter::begin(&api.commands)?;
     // Commands wait for days. They must not take the connections of everybody else.
-    if let Some(Slot(slot)) = request.extensions().get() {
-        drop(slot.lock().ok().and_then(|mut slot| slot.take()));
+    if let Some(Slot { permit, .. }) = request.extensions().get() {
+        drop(permit.lock().ok().and_then(|mut permit| permit.take()));
     }
     let start = Start {
         grace: Duration::from_millis(asked.grace_ms),

@@ -1,5 +1,6 @@
 //! Routes for the sites of a federation. The server that speaks for this site answers them.
 
+use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -9,18 +10,22 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
 use super::Api;
+use super::access::Role;
 use super::error::{ApiError, Refusals};
 use super::guard::Audited;
 use super::json::{self, Json, Name};
 use crate::daemon::federation::{self, Reply};
 use crate::shared::api::{Done, FEDERATION, NewSite};
 
-async fn pass(api: &Api, method: &str, path: &str, body: String) -> Result<Response, ApiError> {
+async fn pass(api: &Api, role: Role, method: &str, path: &str, body: String) -> Result<Response, ApiError> {
     let Some(federation) = &api.federation else {
         let message = "this cluster is not a site: its config has no `federation`";
         return Err(ApiError::not_found(message).hint("docs/federation.md says how to set it up"));
     };
-    let request = federation::Request::new(method, path, body);
+    let request = match role {
+        Role::Admin => federation::Request::new(method, path, body),
+        Role::Read => federation::Request::of_reader(method, path, body),
+    };
     let unreachable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no_voice", why);
     let Reply { status, body } = federation.request(request).await.map_err(unreachable)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
@@ -43,8 +48,8 @@ async fn pass(api: &Api, method: &str, path: &str, body: String) -> Result<Respo
     get, path = "/v1/sites", operation_id = "sites", tag = "sites",
     responses((status = 200, body = Sites, description = "the sites"), Refusals),
 )]
-pub async fn list(State(api): State<Api>) -> Result<Response, ApiError> {
-    pass(&api, "GET", "/v1/sites", String::new()).await
+pub async fn list(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
+    pass(&api, role, "GET", "/v1/sites", String::new()).await
 }
 
 /// Adds a site to the federation. Answers when it has joined, or when everything is undone.
@@ -55,7 +60,7 @@ pub async fn list(State(api): State<Api>) -> Result<Response, ApiError> {
 )]
 pub async fn add(State(api): State<Api>, Json(site): Json<NewSite>) -> Result<Response, ApiError> {
     let body = String::from_utf8_lossy(&json::bytes(&site)).into_owned();
-    pass(&api, "POST", "/v1/sites", body).await
+    pass(&api, Role::Admin, "POST", "/v1/sites", body).await
 }
 
 /// Removes a site from the federation, after its global items are elsewhere.
@@ -65,27 +70,32 @@ pub async fn add(State(api): State<Api>, Json(site): Json<NewSite>) -> Result<Re
     responses((status = 200, body = Done, description = "what was done"), Refusals),
 )]
 pub async fn remove(State(api): State<Api>, Name(site): Name) -> Result<Response, ApiError> {
-    pass(&api, "DELETE", &format!("/v1/sites/{site}"), String::new()).await
+    pass(&api, Role::Admin, "DELETE", &format!("/v1/sites/{site}"), String::new()).await
 }
 
 /// Passes a request to the node of this site in the federation. Its API is the same, with sites
 /// instead of servers.
-pub async fn federation(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+pub async fn federation(
+    State(api): State<Api>,
+    Extension(role): Extension<Role>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let method = request.method().to_string();
     let whole = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
     let path = whole.strip_prefix(FEDERATION).unwrap_or(&whole).to_owned();
     let body = json::body(request).await?;
-    pass(&api, &method, &path, String::from_utf8_lossy(&body).into_owned()).await
+    pass(&api, role, &method, &path, String::from_utf8_lossy(&body).into_owned()).await
 }
 
 impl Api {
     /// Answers a request that another daemon has checked.
     pub async fn answer(self, request: federation::Request) -> Reply {
-        let federation::Request { method, path, body, .. } = request;
+        let federation::Request { method, path, body, read_only, .. } = request;
         let endless = ["/v1/status/watch", "/v1/events"].iter().any(|stream| path.starts_with(stream));
         let request = Request::builder()
             .method(method.as_str())
             .uri(&path)
+            .extension(if read_only { Role::Read } else { Role::Admin })
             .header("content-type", "application/json")
             .body(axum::body::Body::from(body));
         let response = match request {

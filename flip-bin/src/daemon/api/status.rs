@@ -1,36 +1,72 @@
 //! Routes for the status, whole and in parts.
 
-use std::sync::Arc;
+use std::borrow::Cow;
+use std::sync::{Arc, OnceLock};
 
+use axum::Extension;
 use axum::extract::State;
 use axum::response::Response;
+use bytes::Bytes;
 use flip_core::config::SystemKind;
 use flip_core::status::{ItemStatus, KeyStatus, MemberStatus, Status};
 use flip_systems::flip::Refusal;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::access::Role;
 use super::error::{ApiError, Refusals};
 use super::json::{self, AskedQuery, Name};
-use super::stream::StreamWriter;
+use super::stream::{self, StreamWriter};
 use super::{Api, LIMIT, in_time};
 
-/// From this number of items on, another thread writes the answer.
-const MANY: usize = 200;
+/// A status for watchers. It is written once for all of them that have the same role.
+pub struct Snapshot {
+    status: Arc<Status>,
+    for_admins: OnceLock<Bytes>,
+    for_readers: OnceLock<Bytes>,
+}
 
-/// Returns the current status.
+impl Snapshot {
+    pub fn new(status: Arc<Status>) -> Arc<Self> {
+        Arc::new(Self { status, for_admins: OnceLock::new(), for_readers: OnceLock::new() })
+    }
+
+    /// Returns the status as an event of a stream.
+    fn event(&self, role: Role) -> Bytes {
+        let written = match role {
+            Role::Admin => &self.for_admins,
+            Role::Read => &self.for_readers,
+        };
+        let write = || {
+            // A status can always be written as JSON.
+            let line = serde_json::to_string(&shown(&self.status, role)).unwrap_or_default();
+            stream::event(None, None, &line)
+        };
+        written.get_or_init(write).clone()
+    }
+}
+
+/// Returns the status as a client with this role gets it.
+fn shown(status: &Status, role: Role) -> Cow<'_, Status> {
+    match role {
+        Role::Admin => Cow::Borrowed(status),
+        Role::Read => Cow::Owned(role.shown(status.clone())),
+    }
+}
+
+/// Returns the current status, with everything that only clients with full rights may get.
 pub async fn current_status(api: &Api) -> Result<Arc<Status>, ApiError> {
     in_time(LIMIT, async { api.node.status().await.ok_or(Refusal::Ended) }).await
 }
 
 /// Answers with a part of the current status.
-async fn answer<T, F>(api: &Api, part: F) -> Result<Response, ApiError>
+async fn answer<T, F>(api: &Api, role: Role, part: F) -> Result<Response, ApiError>
 where
     T: Serialize,
     F: FnOnce(&Status) -> Result<T, ApiError> + Send + 'static,
 {
     let status = current_status(api).await?;
-    let written = move || part(&status).map(|part| json::response(&part));
+    let written = move || part(&shown(&status, role)).map(|part| json::response(&part));
     json::written(written).await
 }
 
@@ -39,12 +75,9 @@ where
     get, path = "/v1/status", tag = "look",
     responses((status = 200, body = Status, description = "the whole picture"), Refusals),
 )]
-pub async fn status(State(api): State<Api>) -> Result<Response, ApiError> {
+pub async fn status(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
     let status = current_status(&api).await?;
-    if status.items.len() < MANY {
-        return Ok(json::response(&*status));
-    }
-    json::written(move || Ok(json::response(&*status))).await
+    json::written(move || Ok(json::response(&shown(&status, role)))).await
 }
 
 /// The whole status, at once and after every change.
@@ -63,19 +96,20 @@ pub async fn status(State(api): State<Api>) -> Result<Response, ApiError> {
         Refusals,
     ),
 )]
-pub async fn watch(State(api): State<Api>) -> Result<Response, ApiError> {
+pub async fn watch(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
     // Subscribe before the first status is made, so that no change is lost in between.
     let mut changes = api.changes.clone();
     changes.mark_unchanged();
-    let first = current_status(&api).await?;
-    let first = tokio::task::spawn_blocking(move || serde_json::to_string(&*first)).await;
-    let Ok(Ok(first)) = first else { return Err(ApiError::ending()) };
-    let (writer, response) = StreamWriter::begin(&api.streams)?;
+    let (writer, response) = StreamWriter::begin(api.streams(role))?;
+    let mut next = Some(Snapshot::new(current_status(&api).await?));
     tokio::spawn(async move {
-        let mut next = Arc::from(first);
-        while writer.send(None, None, &next).await.is_ok() {
+        while let Some(snapshot) = next {
+            let Ok(event) = tokio::task::spawn_blocking(move || snapshot.event(role)).await else { return };
+            if writer.put(event).await.is_err() {
+                return;
+            }
             match writer.wait(changes.changed()).await {
-                Ok(Ok(())) => next = Arc::clone(&changes.borrow_and_update()),
+                Ok(Ok(())) => next = changes.borrow_and_update().clone(),
                 Ok(Err(_)) => return writer.end(&ApiError::ending()),
                 Err(_) => return,
             }
@@ -95,8 +129,8 @@ pub struct Members {
     get, path = "/v1/members", tag = "look",
     responses((status = 200, body = Members, description = "all servers"), Refusals),
 )]
-pub async fn members(State(api): State<Api>) -> Result<Response, ApiError> {
-    answer(&api, |status| Ok(Members { members: status.members.clone() })).await
+pub async fn members(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
+    answer(&api, role, |status| Ok(Members { members: status.members.clone() })).await
 }
 
 /// One server.
@@ -105,8 +139,12 @@ pub async fn members(State(api): State<Api>) -> Result<Response, ApiError> {
     params(("server" = String, Path, description = "its id")),
     responses((status = 200, body = MemberStatus, description = "the server"), Refusals),
 )]
-pub async fn member(State(api): State<Api>, Name(server): Name) -> Result<Response, ApiError> {
-    answer(&api, move |status| {
+pub async fn member(
+    State(api): State<Api>,
+    Extension(role): Extension<Role>,
+    Name(server): Name,
+) -> Result<Response, ApiError> {
+    answer(&api, role, move |status| {
         let found = status.members.iter().find(|member| member.id == server).cloned();
         found.ok_or_else(|| {
             ApiError::not_found(format!("there is no server {server}")).hint("GET /v1/members lists them")
@@ -140,9 +178,10 @@ pub struct Items {
 )]
 pub async fn items(
     State(api): State<Api>,
+    Extension(role): Extension<Role>,
     AskedQuery(filter): AskedQuery<ItemFilter>,
 ) -> Result<Response, ApiError> {
-    answer(&api, move |status| {
+    answer(&api, role, move |status| {
         let wanted = |item: &&ItemStatus| {
             filter.system.as_ref().is_none_or(|system| item.system == *system)
                 && filter
@@ -163,10 +202,11 @@ pub async fn items(
 )]
 pub async fn item(
     State(api): State<Api>,
+    Extension(role): Extension<Role>,
     Name(name): Name,
     AskedQuery(filter): AskedQuery<ItemFilter>,
 ) -> Result<Response, ApiError> {
-    answer(&api, move |status| {
+    answer(&api, role, move |status| {
         let in_system =
             |item: &&ItemStatus| filter.system.as_ref().is_none_or(|system| item.system == *system);
         let mut found = status.items.iter().filter(in_system).filter(|item| item.item == name);
@@ -249,6 +289,6 @@ pub struct Keys {
     get, path = "/v1/keys", tag = "keys",
     responses((status = 200, body = Keys, description = "the keys, by their ids"), Refusals),
 )]
-pub async fn keys(State(api): State<Api>) -> Result<Response, ApiError> {
-    answer(&api, |status| Ok(Keys { keys: status.keys.clone() })).await
+pub async fn keys(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
+    answer(&api, role, |status| Ok(Keys { keys: status.keys.clone() })).await
 }

@@ -16,7 +16,8 @@ use tokio::time::timeout;
 
 use super::error::ApiError;
 
-/// The number of streams at a time. Each takes a connection that another client could have.
+/// The number of streams at a time, of readers and of clients with full rights each. A stream takes
+/// a connection that another client could have.
 pub const STREAMS: usize = 64;
 /// The number of pieces that wait for a slow reader. After that, the writer waits too.
 const WAITING: usize = 16;
@@ -71,7 +72,8 @@ impl StreamWriter {
         }
     }
 
-    async fn put(&self, piece: Bytes) -> Result<(), Gone> {
+    /// Sends a piece, such as an [`event`], once there is room for it.
+    pub async fn put(&self, piece: Bytes) -> Result<(), Gone> {
         match timeout(SLOW, self.pieces.send(piece)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(Gone),
@@ -95,7 +97,7 @@ impl StreamWriter {
 }
 
 /// Formats an event as in the HTML standard. `data` is one line.
-fn event(id: Option<u64>, kind: Option<&str>, data: &str) -> Bytes {
+pub fn event(id: Option<u64>, kind: Option<&str>, data: &str) -> Bytes {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     let kind = kind.map(|kind| format!("event: {kind}\n")).unwrap_or_default();
     format!("{id}{kind}data: {data}\n\n").into()

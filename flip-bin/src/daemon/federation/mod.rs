@@ -72,6 +72,9 @@ pub struct Request {
     pub method: String,
     pub path: String,
     pub body: String,
+    /// True if a reader asks, so that the answer is redacted.
+    #[serde(default)]
+    pub read_only: bool,
 }
 
 impl Request {
@@ -80,7 +83,12 @@ impl Request {
         let mut id = [0; 8];
         // Without random bytes, a repeated request is carried out again.
         let _ = flip_systems::entropy(&mut id);
-        Self { id: u64::from_be_bytes(id), method: method.to_owned(), path: path.to_owned(), body }
+        Self { id: u64::from_be_bytes(id), read_only: false, ..Self::of_reader(method, path, body) }
+    }
+
+    /// Returns a request of a reader. It may be carried out again, so no answer is kept for it.
+    pub fn of_reader(method: &str, path: &str, body: String) -> Self {
+        Self { id: 0, method: method.to_owned(), path: path.to_owned(), body, read_only: true }
     }
 }
 
@@ -171,8 +179,7 @@ impl Federation {
         let mut known: Option<Sites> = None;
         loop {
             looks.tick().await;
-            let (method, path) = ("GET".to_owned(), "/v1/sites".to_owned());
-            let request = Request { id: 0, method, path, body: String::new() };
+            let request = Request::of_reader("GET", "/v1/sites", String::new());
             let reply = self.request_within(request, EACH).await;
             let seen: Option<Sites> = reply.ok().and_then(|reply| serde_json::from_str(&reply.body).ok());
             let before = std::mem::replace(&mut *self.seen(), seen.clone());

@@ -32,6 +32,9 @@ use self::change::{Change, of_pool};
 use super::meeting;
 use crate::shared::spans::minutes;
 
+/// The beginning of the hint about a pool in trouble.
+pub const HINT: &str = "the pool of system";
+
 /// The time from one look at a pool to the next.
 const EACH: Duration = Duration::from_millis(500);
 /// The same after an entry was refused. Only its owner can mend it.
@@ -57,7 +60,7 @@ impl Troubles {
         let now = clock::now();
         let line = |(system, (why, since)): (&String, &(String, Time))| {
             let time = minutes(now.since(*since).as_millis() as u64);
-            format!("the pool of system {system} has been in trouble for {time}: {why}")
+            format!("{HINT} {system} has been in trouble for {time}: {why}")
         };
         self.all().iter().map(line).collect()
     }

@@ -1,0 +1,82 @@
+//! Queues for the requests of readers, so that no number of them keeps the loop busy or fills its
+//! inbox. Requests with full rights wait in none of them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+use super::error::ApiError;
+
+/// The pause after a request, as a multiple of the time that it took.
+const PAUSE: u32 = 2;
+/// The longest pause. A request also takes long if the daemon was stopped meanwhile.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// What a request takes from the daemon. Each cost has its own queue, so that no probe of a load
+/// balancer waits behind plans, and no status behind a server that does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cost {
+    /// Nothing of the loop.
+    Free,
+    /// An empty turn of the loop.
+    Liveness,
+    /// A status, for a probe.
+    Readiness,
+    /// Time of the loop that grows with the number of items.
+    Loop,
+    /// Connections to other servers, which accept only a few from each address.
+    Peers,
+}
+
+/// For each cost, the time at which its next request may begin.
+#[derive(Default)]
+pub struct Queues([Arc<Mutex<Option<Instant>>>; Cost::Peers as usize + 1]);
+
+impl Queues {
+    /// Runs a request after all earlier ones of its cost.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        cost: Cost,
+        request: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let pause = match cost {
+            Cost::Free => return Ok(request.await),
+            Cost::Liveness | Cost::Peers => 0,
+            Cost::Readiness | Cost::Loop => PAUSE,
+        };
+        let mut not_before = Arc::clone(&self.0[cost as usize]).lock_owned().await;
+        if let Some(time) = not_before.filter(|time| *time > Instant::now()) {
+            sleep_until(time).await;
+        }
+        // In a task, because the loop does the work even if the client hangs up.
+        let task = tokio::spawn(async move {
+            let began = Instant::now();
+            let answer = request.await;
+            *not_before = Some(Instant::now() + (began.elapsed() * pause).min(MAX_PAUSE));
+            answer
+        });
+        task.await.map_err(|_| ApiError::ending())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_keeps_its_turn_after_its_client_hung_up_and_delays_no_other_cost() {
+        let queues = Queues::default();
+        let short = Duration::from_millis(20);
+        let (finish, finished) = oneshot::channel::<()>();
+        assert!(timeout(short, queues.run(Cost::Loop, finished)).await.is_err());
+        assert!(timeout(short, queues.run(Cost::Loop, async {})).await.is_err(), "it overtook");
+        queues.run(Cost::Liveness, async {}).await.unwrap();
+        finish.send(()).unwrap();
+        queues.run(Cost::Loop, async {}).await.unwrap();
+    }
+}

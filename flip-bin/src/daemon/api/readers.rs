@@ -1,0 +1,237 @@
+//! What readers get. A reader is a client of the read-only socket, one with a token of
+//! `read_token_file`, or one without a token where TCP needs none. All have the same rights.
+//!
+//! Readers learn names, states, and that something fails. They get no settings, and no text that a
+//! check, a hook, a script or the config parser wrote, because such a text may quote a setting.
+
+use axum::http::Method;
+use flip_core::plan::Plan;
+use flip_core::record::Record;
+use flip_core::status::{CheckStatus, FailureStatus, Status};
+use flip_core::why::{Obstacle, Wait, Why};
+
+use super::queue::Cost;
+use crate::daemon::pool;
+
+/// The routes for readers, each with all paths below it. Any other route needs full rights.
+const ROUTES: [(&str, Cost); 18] = [
+    ("/", Cost::Free),
+    ("/openapi.json", Cost::Free),
+    ("/version", Cost::Free),
+    ("/v1/events", Cost::Free),
+    ("/healthz", Cost::Liveness),
+    ("/readyz", Cost::Readiness),
+    ("/metrics", Cost::Loop),
+    ("/v1/status", Cost::Loop),
+    ("/v1/members", Cost::Loop),
+    ("/v1/items", Cost::Loop),
+    ("/v1/keys", Cost::Loop),
+    ("/v1/moves", Cost::Loop),
+    ("/v1/why", Cost::Loop),
+    ("/v1/plan", Cost::Loop),
+    ("/ips", Cost::Loop),
+    ("/endpoints", Cost::Loop),
+    ("/v1/outages", Cost::Peers),
+    ("/v1/sites", Cost::Peers),
+];
+
+/// Replaces a text that readers do not get.
+const REDACTED: &str = "details only for root or an admin token";
+
+/// The kinds of events whose `error` is flip's own text about a link or a disk.
+const PUBLIC_ERRORS: [&str; 3] = ["usable", "same_mac", "catalog_not_stored"];
+
+/// Returns the cost of a request that readers may send; none if they may not.
+pub fn allowed(method: &Method, path: &str) -> Option<Cost> {
+    let covers = |route: &str| {
+        path.strip_prefix(route).is_some_and(|rest| rest.is_empty() || route != "/" && rest.starts_with('/'))
+    };
+    let (_, cost) = ROUTES.into_iter().find(|(route, _)| covers(route))?;
+    let is_probe = matches!(cost, Cost::Liveness | Cost::Readiness);
+    match *method {
+        Method::GET | Method::HEAD => Some(cost),
+        Method::OPTIONS if is_probe => Some(cost),
+        Method::POST if path == "/v1/plan" => Some(cost),
+        _ => None,
+    }
+}
+
+/// Removes from a part of an answer what readers do not get.
+pub trait Redact {
+    fn redact(&mut self);
+}
+
+impl Redact for String {
+    fn redact(&mut self) {
+        REDACTED.clone_into(self);
+    }
+}
+
+impl<T: Redact> Redact for Option<T> {
+    fn redact(&mut self) {
+        self.iter_mut().for_each(T::redact);
+    }
+}
+
+impl<T: Redact> Redact for Vec<T> {
+    fn redact(&mut self) {
+        self.iter_mut().for_each(T::redact);
+    }
+}
+
+impl Redact for CheckStatus {
+    fn redact(&mut self) {
+        cut_url_path(&mut self.check);
+        self.error.redact();
+    }
+}
+
+impl Redact for FailureStatus {
+    fn redact(&mut self) {
+        self.error.redact();
+    }
+}
+
+impl Redact for Status {
+    fn redact(&mut self) {
+        for item in &mut self.items {
+            item.checks.redact();
+            item.failure.redact();
+        }
+        // Sentences of the status quote these. One of them may be a part of a longer one.
+        let troubles = self.members.iter_mut().flat_map(|member| member.troubles.values_mut());
+        let invalid = self.catalog.iter_mut().flat_map(|catalog| &mut catalog.invalid);
+        let mut quoted: Vec<_> =
+            troubles.chain(invalid).map(|text| std::mem::replace(text, REDACTED.to_owned())).collect();
+        quoted.retain(|text| !text.is_empty());
+        quoted.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
+        quoted.dedup();
+        let exposed = self.exposed.iter_mut().flatten().map(|exposed| &mut exposed.text);
+        let details = self.hint_details.iter_mut().map(|hint| &mut hint.trouble);
+        for sentence in exposed.chain(details).chain(&mut self.hints) {
+            for text in &quoted {
+                *sentence = sentence.replace(&format!(": {text}"), &format!(": {REDACTED}"));
+            }
+            if sentence.starts_with(pool::HINT) {
+                cut_reason(sentence);
+            }
+        }
+        self.summary = self.in_one_line();
+    }
+}
+
+impl Redact for Why {
+    fn redact(&mut self) {
+        self.checks.redact();
+        self.failure.redact();
+        for candidate in &mut self.servers {
+            for obstacle in &mut candidate.against {
+                match obstacle {
+                    Obstacle::Unhealthy { checks, trouble } => {
+                        for failed in checks {
+                            cut_url_path(&mut failed.check);
+                            failed.error.redact();
+                        }
+                        // Of the answering server, it is only the trouble of a link.
+                        if candidate.server != self.node {
+                            trouble.redact();
+                        }
+                    }
+                    Obstacle::HooksFailing { error } => error.redact(),
+                    _ => {}
+                }
+            }
+        }
+        for wait in &mut self.waits {
+            if let Wait::Retry { error, .. } = wait {
+                error.redact();
+            }
+        }
+    }
+}
+
+impl Redact for Plan {
+    fn redact(&mut self) {
+        self.against.iter_mut().for_each(cut_parenthesis);
+    }
+}
+
+impl Redact for Record {
+    fn redact(&mut self) {
+        self.check.iter_mut().for_each(cut_url_path);
+        if !PUBLIC_ERRORS.contains(&&*self.kind) {
+            self.error.redact();
+        }
+        match &*self.kind {
+            "asked" | "reloaded" => cut_reason(self.text.to_mut()),
+            "standby" => cut_parenthesis(self.text.to_mut()),
+            _ => {}
+        }
+    }
+}
+
+/// Redacts what follows the first colon of a sentence.
+fn cut_reason(sentence: &mut String) {
+    if let Some((fact, _)) = sentence.split_once(": ") {
+        *sentence = format!("{fact}: {REDACTED}");
+    }
+}
+
+/// Redacts a sentence from its first parenthesis on, where the troubles of other servers begin.
+fn cut_parenthesis(sentence: &mut String) {
+    if let Some((fact, _)) = sentence.split_once(" (") {
+        *sentence = format!("{fact} ({REDACTED})");
+    }
+}
+
+/// Cuts the URL in the name of a check after its port: the path of a webhook is its password.
+fn cut_url_path(check: &mut String) {
+    let Some((kind, url)) = check.split_once("://") else { return };
+    if let Some((authority, _)) = url.split_once('/').filter(|(_, path)| !path.is_empty()) {
+        *check = format!("{kind}://{authority}/…");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flip_core::hint::OperatorHint;
+    use flip_core::status::CatalogStatus;
+
+    use super::*;
+
+    #[test]
+    fn readers_may_ask_only_for_what_is_listed() {
+        for (method, path, is_allowed) in [
+            (Method::GET, "/", true),
+            (Method::HEAD, "/v1/items/10.0.0.1/24", true),
+            (Method::POST, "/v1/plan", true),
+            (Method::OPTIONS, "/readyz/", true),
+            (Method::OPTIONS, "/v1/status", false),
+            (Method::POST, "/v1/keys", false),
+            (Method::POST, "/v1/run/one", false),
+            (Method::GET, "/v1/systems", false),
+            (Method::GET, "//v1/systems", false),
+            (Method::GET, "/v1/statuses", false),
+        ] {
+            assert_eq!(allowed(&method, path).is_some(), is_allowed, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn the_reason_against_a_catalog_is_redacted_in_its_hint_too() {
+        let mut status: Status = serde_json::from_str(include_str!("../../top/status.json")).unwrap();
+        let why = "system web: found \"SECRET\"";
+        status.catalog = Some(CatalogStatus { invalid: Some(why.to_owned()), ..CatalogStatus::default() });
+        status.add_hint(&OperatorHint::new(format!("cannot apply the latest changes here: {why}; still")));
+        status.redact();
+        let json = serde_json::to_string(&status).unwrap();
+        assert!(json.contains("cannot apply the latest changes here") && !json.contains("SECRET"), "{json}");
+    }
+
+    #[test]
+    fn an_event_about_exposed_items_names_them_without_the_troubles_of_servers() {
+        let mut record = Record::standby("no other server could take web (b: SECRET (x))".to_owned(), true);
+        record.redact();
+        assert_eq!(record.text, format!("no other server could take web ({REDACTED})"));
+    }
+}

@@ -257,7 +257,7 @@ fn search_for_secrets() {
     let mut leaks = Vec::new();
     for (method, path, body) in questions(&admin(0, "GET", "/openapi.json", None).json(), &ip) {
         let asked = request(method, &path, &[("Flip-Token", READ)], body.as_deref());
-        let has_settings = ["/v1/catalog", "/v1/systems", "/v1/reload"].contains(&path.as_str());
+        let has_settings = ["/v1/catalog", "/v1/reload"].contains(&path.as_str());
         for (n, port) in ports.iter().enumerate() {
             let socket = by_socket(&dir.join(".look").join(name(n)));
             for answer in [fetch(socket, &asked), fetch(by_tcp(*port), &asked)] {

@@ -14,7 +14,7 @@ use super::queue::Cost;
 use crate::daemon::pool;
 
 /// The routes for readers, each with all paths below it. Any other route needs full rights.
-const ROUTES: [(&str, Cost); 18] = [
+const ROUTES: [(&str, Cost); 19] = [
     ("/", Cost::Free),
     ("/openapi.json", Cost::Free),
     ("/version", Cost::Free),
@@ -25,6 +25,7 @@ const ROUTES: [(&str, Cost); 18] = [
     ("/v1/status", Cost::Loop),
     ("/v1/members", Cost::Loop),
     ("/v1/items", Cost::Loop),
+    ("/v1/systems", Cost::Loop),
     ("/v1/keys", Cost::Loop),
     ("/v1/moves", Cost::Loop),
     ("/v1/why", Cost::Loop),
@@ -64,6 +65,12 @@ pub trait Redact {
 impl Redact for String {
     fn redact(&mut self) {
         REDACTED.clone_into(self);
+    }
+}
+
+impl Redact for serde_json::Map<String, serde_json::Value> {
+    fn redact(&mut self) {
+        self.clear();
     }
 }
 
@@ -209,8 +216,8 @@ mod tests {
             (Method::OPTIONS, "/v1/status", false),
             (Method::POST, "/v1/keys", false),
             (Method::POST, "/v1/run/one", false),
-            (Method::GET, "/v1/systems", false),
-            (Method::GET, "//v1/systems", false),
+            (Method::GET, "/v1/catalog", false),
+            (Method::GET, "//v1/catalog", false),
             (Method::GET, "/v1/statuses", false),
         ] {
             assert_eq!(allowed(&method, path).is_some(), is_allowed, "{method} {path}");

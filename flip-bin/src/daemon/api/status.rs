@@ -242,7 +242,7 @@ pub struct SystemInfo {
     pub alive: String,
     /// The handler that runs when an item leaves.
     pub down: String,
-    /// Its settings, as they are on the answering server.
+    /// Its settings, as they are on the answering server. Empty for readers.
     pub config: serde_json::Map<String, serde_json::Value>,
     /// The number of its items.
     pub items: usize,
@@ -255,7 +255,7 @@ pub struct SystemInfo {
     get, path = "/v1/systems", tag = "look",
     responses((status = 200, body = Systems, description = "all systems"), Refusals),
 )]
-pub async fn systems(State(api): State<Api>) -> Result<Response, ApiError> {
+pub async fn systems(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
     let config = api.node.config();
     json::written(move || {
         let systems = config.systems.iter().enumerate().map(|(at, system)| SystemInfo {
@@ -266,7 +266,7 @@ pub async fn systems(State(api): State<Api>) -> Result<Response, ApiError> {
             },
             alive: system.alive.clone(),
             down: system.down.clone(),
-            config: system.config.clone(),
+            config: role.shown(system.config.clone()),
             items: system.items.iter().filter(|item| !item.retired).count(),
             servers: (0..config.servers.len())
                 .filter(|server| config.takes_part(*server, at))

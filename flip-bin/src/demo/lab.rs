@@ -1,99 +1,98 @@
-//! The demo for root: hosts in network namespaces, virtual IPs, and a client that pings one of
-//! them.
+//! The demo with real addresses: servers in network namespaces, and a client that asks one of the
+//! addresses all the time.
 
-use std::io::Write;
-use std::net::IpAddr;
+use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
-use flip_core::status::MemberState;
+use anyhow::{Context, anyhow, ensure};
 use flip_lab::cluster::{Cluster, ClusterSpec};
-use flip_lab::lab::vip;
+use flip_lab::lab::{Who, available, vip};
 use flip_lab::probe::{Probe, Report, wait_held};
+use rustix::thread::{CapabilitySet, capabilities};
 
 use super::{LIMIT, show, span, tell};
 
-/// How often the client sends a ping.
+/// How often the client sends a datagram.
 const EACH: Duration = Duration::from_millis(2);
 /// How long the client goes on after an address has arrived.
 const REST: Duration = Duration::from_millis(300);
+/// The server that fails, which is the home of the first address.
+const HOME: usize = 0;
+/// The server whose status is shown.
+const OBSERVER: usize = 2;
 
-pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
-    tell(&format!("Three servers h0, h1 and h2 in network namespaces on one bridge, profile {profile}."))?;
-    let mut cluster = Cluster::start(ClusterSpec::new(3, 2, profile), binary)?;
-    cluster.wait_healthy(LIMIT)?;
-    let (ip, holder) = (vip(0), 0);
-    wait_held(cluster.lab(), ip, LIMIT, |hosts| hosts.iter().eq([&holder]))?;
-    show(&cluster.status(2)?)?;
+/// Builds the namespaces and their network, or says in a few words why this machine cannot.
+pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
+    ensure!(rustix::process::geteuid().is_root(), "network namespaces need root");
+    let held = capabilities(None)?.effective;
+    for (capability, name) in [
+        (CapabilitySet::SYS_ADMIN, "CAP_SYS_ADMIN"),
+        (CapabilitySet::NET_ADMIN, "CAP_NET_ADMIN"),
+        (CapabilitySet::NET_RAW, "CAP_NET_RAW"),
+    ] {
+        ensure!(held.contains(capability), "root lacks {name} here");
+    }
+    ensure!(available().is_ok(), "nftables is not installed");
+    Cluster::prepare(ClusterSpec::new(3, 2, profile), binary).map_err(|error| {
+        let causes: Vec<_> = error.chain().map(ToString::to_string).collect();
+        // The last two say what was tried, and what the kernel answered.
+        anyhow!(causes[causes.len().saturating_sub(2)..].join(": "))
+    })
+}
+
+pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
+    let (ip, profile) = (vip(0), &cluster.spec().profile);
+    writeln!(io::stdout(), "Three servers in network namespaces, with the profile {profile}.")?;
+    tell(&format!("They start. A client asks {ip} every {} ms.", EACH.as_millis()))?;
+    (0..cluster.lab().hosts()).try_for_each(|n| cluster.restart(n))?;
+    show_at_home(&cluster)?;
     let probe = Probe::start(cluster.lab(), ip, EACH)?;
     probe.wait_answered(LIMIT)?;
 
-    tell(&format!(
-        "h{holder}, which holds {ip}, loses its power; a client asks {ip} every {} ms.",
-        EACH.as_millis()
-    ))?;
+    tell(&format!("h{HOME} loses power. The others agree that it is down, and take over."))?;
     let dead = probe.mark();
     // The daemon is suspended first: if it lived a moment longer than its link, it would release
     // the addresses.
-    cluster.stop(holder)?;
-    cluster.lab().unplug(holder)?;
-    cluster.kill(holder)?;
-    // Usually the server is suspect now. It is down at once if the last ballot arrives together
-    // with this server's own.
-    show(&cluster.wait_for(2, LIMIT, |status| status.members[holder].state != MemberState::Up)?)?;
-    tell(&format!("The others agree that h{holder} is down, and {ip} moves."))?;
-    cluster.wait_settled(LIMIT)?;
-    show(&cluster.status(2)?)?;
+    cluster.stop(HOME)?;
+    cluster.lab().unplug(HOME)?;
+    cluster.kill(HOME)?;
+    show(&cluster.wait_settled(LIMIT)?[&OBSERVER])?;
     std::thread::sleep(REST);
 
-    tell(&format!("h{holder} has power again, and takes back what is its own."))?;
+    tell(&format!("h{HOME} has power again, and takes its address back."))?;
     let back = probe.mark();
     // A host that loses its power also loses its addresses.
-    cluster.lab().delete_address(flip_lab::lab::Who::Host(holder), ip)?;
-    cluster.lab().plug(holder)?;
-    cluster.restart(holder)?;
-    home(&cluster, ip, holder)?;
+    cluster.lab().delete_address(Who::Host(HOME), ip)?;
+    cluster.lab().plug(HOME)?;
+    cluster.restart(HOME)?;
+    show_at_home(&cluster)?;
+    std::thread::sleep(REST);
 
-    tell(&format!("h{holder} is asked to stop (SIGTERM): it says goodbye, and nobody waits."))?;
+    tell(&format!("h{HOME} is stopped (SIGTERM), and hands its address over first."))?;
     let term = probe.mark();
-    cluster.term(holder)?;
-    let status = cluster.wait_exit(holder, LIMIT)?;
-    cluster.wait_settled(LIMIT)?;
-    show(&cluster.status(2)?)?;
+    cluster.term(HOME)?;
+    let exit = cluster.wait_exit(HOME, LIMIT)?;
+    ensure!(exit.success(), "h{HOME} ended with {exit}\n{}", cluster.log(HOME));
+    show(&cluster.wait_settled(LIMIT)?[&OBSERVER])?;
     std::thread::sleep(REST);
     let end = probe.mark();
 
     let seen = probe.stop()?;
-    tell("What the client saw:")?;
-    let mut out = std::io::stdout();
-    writeln!(out)?;
+    tell(&format!("The client got {} answers to {} requests:", seen.answered(), seen.sent()))?;
     for (what, from, to) in [("power lost", dead, back), ("power back", back, term), ("SIGTERM", term, end)] {
-        writeln!(
-            out,
-            "    {what:10}  no answer for {:>8}   ({})",
-            span(seen.outage(from, to)),
-            served(&seen, from, to)
-        )?;
+        let (outage, served) = (span(seen.outage(from, to)), served(&seen, from, to));
+        writeln!(io::stdout(), "    {what:10}  no answer for {outage:>7}  ({served})")?;
     }
-    writeln!(
-        out,
-        "\n    {} datagrams sent, {} answered; h{holder} ended with {status}",
-        seen.sent(),
-        seen.answered()
-    )?;
-    drop(cluster);
-    tell("Everything is cleaned up. This was `flip demo`; `flip demo --profile turbo` is faster.")?;
     Ok(())
 }
 
-fn home(cluster: &Cluster, ip: IpAddr, holder: usize) -> anyhow::Result<()> {
+/// Waits until the cluster is healthy and the address is at home alone, and shows that.
+fn show_at_home(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.wait_healthy(LIMIT)?;
-    wait_held(cluster.lab(), ip, LIMIT, |hosts| hosts.iter().eq([&holder]))
-        .context("waiting for the return")?;
-    show(&cluster.status(2)?)?;
-    std::thread::sleep(REST);
-    Ok(())
+    wait_held(cluster.lab(), vip(0), LIMIT, |hosts| hosts.iter().eq([&HOME]))
+        .context("waiting for the address to come home")?;
+    Ok(show(&cluster.wait_settled(LIMIT)?[&OBSERVER])?)
 }
 
 fn served(seen: &Report, from: Instant, to: Instant) -> String {

@@ -1,66 +1,51 @@
-//! The demo for other users: the same daemons on loopback, with items in memory.
+//! The demo without privileges: the same daemons on loopback, with items in memory.
 
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::Path;
 use std::time::Instant;
 
-use flip_core::event::ItemState;
-use flip_core::status::{MemberState, Status};
+use anyhow::ensure;
+use flip_core::status::Status;
 use flip_lab::local::Local;
 use rustix::process::Signal;
 use serde_json::{Map, Value};
 
-use super::{LIMIT, show, span, tell};
+use super::{LIMIT, holder, show, span, tell};
 
 pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
-    tell(&format!(
-        "Not root: three servers on loopback, two of them with items in memory, profile {profile}. As root, \
-         the demo moves real addresses."
-    ))?;
-    let mut extra = Map::new();
-    extra.insert("profile".to_owned(), Value::from(profile));
-    let mut local = Local::prepare(binary, 3, 1, &["one", "two"], extra)?;
-    for n in 0..3 {
-        local.start(n)?;
-    }
-    let watch = local.watch(2)?;
-    show(&watch.until(LIMIT, Status::healthy)?)?;
+    writeln!(io::stdout(), "Servers a and b share two jobs, and c only votes. The profile is {profile}.")?;
+    let extra = Map::from_iter([("profile".to_owned(), Value::from(profile))]);
+    let mut local = Local::prepare(binary, 3, 1, &["job1", "job2"], extra)?;
+    let is_at_home = |status: &Status| status.healthy() && holder(&status.items[0]) == Some("a");
+    let is_on_b = |status: &Status| holder(&status.items[0]) == Some("b");
+    let is_gone = |status: &Status| !status.members[0].state.is_up() && is_on_b(status);
 
-    tell("a is killed; the kernel of its host says that nobody listens there any more.")?;
+    tell("They start.")?;
+    (0..3).try_for_each(|n| local.start(n))?;
+    let watch = local.watch(2)?;
+    show(&watch.until(LIMIT, is_at_home)?)?;
+
+    tell("a is killed. The others agree that it is down, and b takes over.")?;
     let killed = Instant::now();
     local.kill(0)?;
-    let during = watch.until(LIMIT, |status| status.members[0].state != MemberState::Up)?;
-    show(&during)?;
-    tell("The others agree that a is down, and its item moves.")?;
-    let after = watch.until(LIMIT, |status| holds(status, "b"))?;
-    let moved = killed.elapsed();
-    show(&after)?;
+    let status = watch.until(LIMIT, is_gone)?;
+    let failover = killed.elapsed();
+    show(&status)?;
 
-    tell("a is back, and takes back what is its own.")?;
+    tell("a starts again, and takes its job back.")?;
     local.start(0)?;
-    show(&watch.until(LIMIT, |status| status.healthy() && holds(status, "a"))?)?;
+    show(&watch.until(LIMIT, is_at_home)?)?;
 
-    tell("a is asked to stop (SIGTERM): it says goodbye, and nobody waits.")?;
+    tell("a is stopped (SIGTERM), and hands its job over first.")?;
     let asked = Instant::now();
     local.signal(0, Signal::TERM)?;
-    let after = watch.until(LIMIT, |status| holds(status, "b"))?;
-    let left = asked.elapsed();
-    let status = local.wait(0)?;
-    show(&after)?;
+    watch.until(LIMIT, is_on_b)?;
+    let handover = asked.elapsed();
+    let exit = local.wait(0)?;
+    ensure!(exit.success(), "a ended with {exit}\n{}", local.log(0));
+    show(&local.watch(2)?.until(LIMIT, is_gone)?)?;
 
-    tell("How long until the arbiter saw the item on b:")?;
-    writeln!(
-        std::io::stdout(),
-        "\n    killed   {}\n    SIGTERM  {}   (a ended with {status})",
-        span(moved),
-        span(left)
-    )?;
-    drop((watch, local));
-    tell("Everything is cleaned up.")?;
+    tell("Time until the status of c showed job1 on b:")?;
+    writeln!(io::stdout(), "    killed   {:>7}\n    SIGTERM  {:>7}", span(failover), span(handover))?;
     Ok(())
-}
-
-/// Returns whether only this server holds the first item.
-fn holds(status: &Status, server: &str) -> bool {
-    matches!(&status.items[0].holders[..], [one] if one.server == server && one.state == ItemState::Active)
 }

@@ -1,4 +1,5 @@
 //! `flip demo`: shows what happens in a small cluster on this machine when a server dies.
+//! All of it fits one screen of 24 lines and 80 columns.
 
 mod lab;
 mod local;
@@ -7,22 +8,25 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use flip_core::status::Status;
+use flip_core::event::ItemState;
+use flip_core::status::{ItemStatus, MemberState, Status};
 
 use crate::Outcome;
 use crate::cli::DemoArgs;
-use crate::status::render;
 
 /// The limit of every wait: far longer than any of them takes.
 const LIMIT: Duration = Duration::from_secs(15);
 
 pub fn run(args: &DemoArgs) -> Outcome {
     let binary = std::env::current_exe()?;
-    if rustix::process::geteuid().is_root() {
-        lab::run(&binary, &args.profile)?;
-    } else {
-        local::run(&binary, &args.profile)?;
+    match lab::prepare(&binary, &args.profile) {
+        Ok(cluster) => lab::run(cluster)?,
+        Err(reason) => {
+            writeln!(io::stdout(), "On loopback, without real addresses: {reason}.")?;
+            local::run(&binary, &args.profile)?;
+        }
     }
+    writeln!(io::stdout(), "\nEverything is cleaned up.")?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -33,15 +37,28 @@ fn tell(text: &str) -> io::Result<()> {
     writeln!(io::stdout(), "\n{on}==> {text}{off}")
 }
 
-/// Prints the status as one server sees it, indented.
+/// Prints in one line the state of each server, and where the first item is.
 fn show(status: &Status) -> io::Result<()> {
-    let table = render(status, Duration::ZERO, crate::status::colour());
-    writeln!(io::stdout())?;
-    for line in table.lines() {
-        let line = if line.is_empty() { String::new() } else { format!("    {line}") };
-        writeln!(io::stdout(), "{line}")?;
+    let state = |state| match state {
+        MemberState::Unknown => "not seen yet",
+        MemberState::Up => "up",
+        MemberState::Suspect => "suspect",
+        MemberState::Down => "down",
+        MemberState::Left => "stopped",
+    };
+    let servers: Vec<_> =
+        status.members.iter().map(|member| format!("{} {}", member.id, state(member.state))).collect();
+    let item = &status.items[0];
+    let place = holder(item).map_or_else(|| "is moving".to_owned(), |server| format!("is on {server}"));
+    writeln!(io::stdout(), "    {}; {} {place}", servers.join(", "), item.item)
+}
+
+/// Returns the server on which an item is active, unless another one has it too.
+fn holder(item: &ItemStatus) -> Option<&str> {
+    match &item.holders[..] {
+        [one] if one.state == ItemState::Active => Some(&one.server),
+        _ => None,
     }
-    io::stdout().flush()
 }
 
 /// Formats a time: in milliseconds below one second.

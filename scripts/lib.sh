@@ -8,11 +8,23 @@ if ! command -v cargo >/dev/null && [[ -x "${CARGO_HOME:-${HOME:-}/.cargo}/bin/c
 fi
 
 MIN_RUST=1.88
+# The commits that count as releases: the last one, and those before it.
+# shellcheck disable=SC2034
+RELEASED=a547dcd OLDER_RELEASES=(a7e94e9 98c8019)
 
 # Continuous integration builds once and runs everything. There it pays to optimize the core, whose tests then need a
 # third of the time.
 cargo_settings=()
 [[ -z ${CI:-} ]] || cargo_settings=(--config profile.dev.package.flip-core.opt-level=1)
+
+# run_nextest ARGUMENTS…: always with the same selection of programs, so that they are built once.
+run_nextest() {
+    local profile=default
+    [[ -z ${CI:-} ]] || profile=ci
+    # Labs with real daemons mostly wait: .config/nextest.toml says which.
+    NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 3))} \
+        cargo nextest run --workspace --lib --bins --tests --profile "$profile" "${cargo_settings[@]}" "$@"
+}
 
 # Progress and complaints go to standard error: standard output belongs to the programs.
 say() {
@@ -63,6 +75,8 @@ purpose() {
         nginx) echo "nginx, to look at the page through a proxy" ;;
         tmux) echo "tmux, to try the terminal view" ;;
         */systemd) echo "systemd, to try the packages under it" ;;
+        python3) echo "Python, for the tools that compare the API and make packages" ;;
+        strip) echo "binutils, to take the symbols out of the packaged program" ;;
         setpriv) echo "util-linux, to run PostgreSQL without rights" ;;
         *) echo "the command $1" ;;
     esac
@@ -93,13 +107,26 @@ apt_install() {
     return 1
 }
 
+can_install() {
+    command -v apt-get >/dev/null && can_be_root
+}
+
+# how_to_install PACKAGE…
+how_to_install() {
+    if command -v apt-get >/dev/null; then
+        say "to install, run as root: apt-get update && apt-get install --no-install-recommends $*"
+    else
+        say "install the packages of this system for that; on Debian they are: $*"
+    fi
+}
+
 # need_package COMMAND PACKAGE…: makes sure that the command is there; installs the packages when it is
 # not, this is Debian or a relative, and we may. Otherwise says what is missing and returns 1.
 need_package() {
     local command=$1
     shift
     ! command -v "$command" >/dev/null || return 0
-    if command -v apt-get >/dev/null && can_be_root; then
+    if can_install; then
         say "installing $*: $(purpose "$command")"
         if apt_install "$@"; then
             hash -r
@@ -107,11 +134,7 @@ need_package() {
         fi
     fi
     say "missing: the command $command ($(purpose "$command"))"
-    if command -v apt-get >/dev/null; then
-        say "install it as root: apt-get install --no-install-recommends $*"
-    else
-        say "install it with the packages of this system; on Debian they are: $*"
-    fi
+    how_to_install "$@"
     return 1
 }
 
@@ -136,26 +159,27 @@ need_postgres() {
     need_service pgbouncer pgbouncer pgbouncer
 }
 
+# Prints in one line which Rust is needed and how to get it, unless cargo can build flip.
+rust_problem() {
+    local version need="Rust $MIN_RUST or later"
+    if ! command -v cargo >/dev/null; then
+        echo "$need; https://rustup.rs says how to get it, in one command"
+    elif ! version=$(cargo --version 2>/dev/null); then
+        echo "$need, but cargo does not run; with rustup, this gives it a toolchain: rustup default stable"
+    elif ! [[ $version =~ ^cargo\ ([0-9]+)\.([0-9]+) ]]; then
+        echo "$need, but the version of cargo cannot be read from: $version"
+    elif ((BASH_REMATCH[1] * 1000 + BASH_REMATCH[2] < ${MIN_RUST%.*} * 1000 + ${MIN_RUST#*.})); then
+        echo "$need, not $version; run \`rustup update stable\`, or see https://rustup.rs"
+    fi
+}
+
 # Makes sure that there is a cargo that can build flip, or says how to get one and returns 1.
 need_rust() {
-    local version
-    if ! command -v cargo >/dev/null; then
-        say "missing: Rust $MIN_RUST or later; https://rustup.rs says how to get it, in one command"
-        return 1
-    fi
-    if ! version=$(cargo --version); then
-        say "cargo does not run; with rustup, this gives it a toolchain: rustup default stable"
-        return 1
-    fi
-    if ! [[ $version =~ ^cargo\ ([0-9]+)\.([0-9]+) ]]; then
-        say "cannot read the version of cargo from: $version"
-        return 1
-    fi
-    if ((BASH_REMATCH[1] * 1000 + BASH_REMATCH[2] < ${MIN_RUST%.*} * 1000 + ${MIN_RUST#*.})); then
-        say "found $version, expected $MIN_RUST or later"
-        say "with rustup: rustup update stable; without it, see https://rustup.rs"
-        return 1
-    fi
+    local problem
+    problem=$(rust_problem)
+    [[ -n $problem ]] || return 0
+    say "missing: $problem"
+    return 1
 }
 
 # build ARGUMENTS…: cargo build --release, with its progress only where somebody sees it.
@@ -165,7 +189,11 @@ build() {
     cargo build --release "${quiet[@]}" "$@"
 }
 
+target_dir() {
+    echo "${CARGO_TARGET_DIR:-${CARGO_BUILD_TARGET_DIR:-target}}"
+}
+
 # Where `build` puts the programs.
 release_dir() {
-    echo "${CARGO_TARGET_DIR:-${CARGO_BUILD_TARGET_DIR:-target}}/release"
+    echo "$(target_dir)/release"
 }

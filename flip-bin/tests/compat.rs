@@ -1,6 +1,26 @@
-//! Everything that earlier releases had still works: commands, flags, routes, metrics, fields and
-//! state dirs (`released/` is what they printed and stored), and clusters that are half old and half
-//! new. `scripts/dev/compat` runs all of it.
+//! Everything that earlier releases had still works: commands, flags, config keys, routes, metrics,
+//! fields, the Lua API, state dirs and programs (`released/` has these of each release), clusters
+//! that are half old and half new, and how situations end. `scripts/dev/compat` runs all of it.
+
+#[path = "compat/ends_alike.rs"]
+mod ends_alike;
+#[path = "compat/surface.rs"]
+mod surface;
+
+/// Programs that were written against releases. They must compile as they are.
+#[allow(warnings, reason = "they are never called, and never edited")]
+#[path = "released"]
+#[rustfmt::skip]
+mod programs {
+    #[path = "98c8019/embed.rs"]
+    mod embed_98c8019;
+    #[path = "a7e94e9/embed.rs"]
+    mod embed_a7e94e9;
+    #[path = "a547dcd/embed.rs"]
+    mod embed_a547dcd;
+    #[path = "a547dcd/programs/lib.rs"]
+    mod joining_a547dcd;
+}
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,14 +40,16 @@ use flip_tests::until::until;
 use serde_json::{Value, json};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// The variable with the path of the released flip, for
-/// [`a_cluster_is_upgraded_one_by_one_and_back`].
-const RELEASED: &str = "FLIP_RELEASED";
 /// The number of items without addresses in a cluster that is upgraded.
 const MANY: usize = 130;
 
 fn flip() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_flip"))
+}
+
+/// Returns the path of the released program that this one is tested against.
+fn released() -> PathBuf {
+    std::env::var_os("FLIP_RELEASED").expect("scripts/dev/compat sets it").into()
 }
 
 /// Returns the path of a file or folder of a release.
@@ -42,7 +64,7 @@ fn read(release: &str, name: &str) -> String {
 #[test]
 fn every_command_and_flag_is_still_there() {
     let mut missing = Vec::new();
-    let all = ["98c8019", "a7e94e9"].map(|release| read(release, "commands.txt")).concat();
+    let all = ["98c8019", "a7e94e9", "a547dcd"].map(|release| read(release, "commands.txt")).concat();
     for part in all.split("## ").filter(|part| !part.is_empty()) {
         let (name, options) = part.split_once('\n').unwrap();
         let words: Vec<_> = name.split(' ').skip(1).collect();
@@ -116,6 +138,13 @@ fn a_state_dir_of_a7e94e9_opens_whole_and_answers_as_before() {
     }
 }
 
+#[test]
+fn a_state_dir_of_a547dcd_opens_whole_and_answers_as_before() {
+    if root_or_skip("a_state_dir_of_a547dcd_opens_whole_and_answers_as_before") {
+        opens("a547dcd");
+    }
+}
+
 /// Starts three servers of a release, with edits, a drained server and a second key, as this version.
 fn opens(release: &str) {
     let dir = tempfile::tempdir().unwrap();
@@ -171,6 +200,7 @@ fn opens(release: &str) {
     assert_eq!(keys(&now), keys(&then));
     let catalog = |status: &Status| status.catalog.as_ref().map(|found| (found.version, found.hash.clone()));
     assert_eq!(catalog(&now), catalog(&then));
+    assert_eq!(now.frozen.map(|frozen| frozen.since_ms), then.frozen.map(|frozen| frozen.since_ms));
     let mut missing = Vec::new();
     lost(&before, &serde_json::from_str(&get(&socket, "/v1/status")).unwrap(), "status", &mut missing);
     let metrics = get(&socket, "/metrics");
@@ -222,7 +252,7 @@ fn a_killed_daemon_leaves_neither_its_leased_addresses_nor_their_fence() {
 #[test]
 #[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
 fn a_cluster_is_upgraded_one_by_one_and_back() {
-    let released = PathBuf::from(std::env::var_os(RELEASED).expect("scripts/dev/compat sets it"));
+    let released = released();
     let spec = ClusterSpec::new(3, 6, "balanced");
     let (addresses, mut config) = (spec.addresses(), spec.config());
     let (keep, drop) = addresses.split_at(3);
@@ -284,8 +314,8 @@ fn a_cluster_is_upgraded_one_by_one_and_back() {
 /// An older server cannot start what comes before an address, so it must not take that address.
 #[test]
 #[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
-fn an_older_server_does_not_take_an_address_that_needs_a_service() {
-    let released = PathBuf::from(std::env::var_os(RELEASED).expect("scripts/dev/compat sets it"));
+fn a_server_before_a547dcd_does_not_take_an_address_that_needs_a_service() {
+    let released = released();
     let spec = ClusterSpec { lease: Some(Duration::from_secs(4)), ..ClusterSpec::new(3, 2, "fast") };
     let (addresses, mut config) = (spec.addresses(), spec.config());
     config["cluster"]["system"]["ip"]["data"] = json!([addresses[0]]);

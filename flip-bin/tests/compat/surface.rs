@@ -1,0 +1,111 @@
+//! The config keys and the Lua API of the last release are still there.
+
+use std::fmt::Write as _;
+use std::fs;
+
+use flip_core::config::Profile;
+use flip_core::config::reference::{DefaultValue, Key, Values, places};
+use flip_tests::local::Local;
+use flip_tests::until::until;
+use serde_json::{Map, Value, json};
+
+use super::{LIMIT, flip, read};
+
+const RELEASE: &str = "a547dcd";
+
+/// Returns whether a key takes the values that it took, and has the same default. What is said in
+/// prose may be reworded.
+fn is_as_released(key: &Key, values: &str, default: &str) -> bool {
+    let takes_them = match (&key.values, &values.split(' ').collect::<Vec<_>>()[..]) {
+        (Values::Number(range, _), [least, "to", most, ..]) => {
+            [least, most].iter().all(|end| end.parse().is_ok_and(|end| range.contains(&end)))
+        }
+        (now, _) => values.split('"').skip(1).step_by(2).all(|word| now.to_string().contains(word)),
+    };
+    let has_it = match (&key.default, serde_json::from_str::<Value>(default)) {
+        (DefaultValue::Is(now), then) => then.is_ok_and(|then| then == *now),
+        (DefaultValue::Required, _) => default == "required",
+        (DefaultValue::Text(now), then) => then.is_err() || now.replace('`', "") == default,
+    };
+    takes_them && has_it
+}
+
+/// Returns the timings of a profile as the release's list has them.
+fn timings(name: &str, profile: Profile) -> String {
+    let (few, many) = (profile.timing(9), profile.timing(10));
+    let times = [
+        few.ping_timeout,
+        few.probe_interval,
+        many.probe_interval,
+        few.settle,
+        few.mature,
+        few.lease(),
+        few.digest_interval,
+    ];
+    format!("\"{name}\" | {}", times.map(|time| time.as_millis().to_string()).join(" | "))
+}
+
+#[test]
+fn every_config_key_is_still_there_with_its_values_and_default() {
+    let (places, list) = (places(), read(RELEASE, "config-keys.txt"));
+    let profiles = Profile::NAMES.map(|(name, profile)| timings(name, profile));
+    let mut changed = Vec::new();
+    for part in list.split("## ").skip(1) {
+        let (place, rows) = part.split_once('\n').unwrap();
+        let keys = places.iter().find(|each| each.name == place).map_or(&[][..], |place| &place.keys);
+        for row in rows.lines() {
+            let holds = match row.split('|').map(str::trim).collect::<Vec<_>>()[..] {
+                // Another spelling of a key.
+                [name, "", ""] => keys.iter().any(|key| key.name == name),
+                [name, values, default] => {
+                    keys.iter().any(|key| key.name == name && is_as_released(key, values, default))
+                }
+                ["profile", ..] => true,
+                _ => profiles.iter().any(|timings| timings == row.trim()),
+            };
+            if !holds {
+                changed.push(format!("{place}:{row}"));
+            }
+        }
+    }
+    assert!(changed.is_empty(), "{changed:#?}");
+}
+
+/// Returns Lua that fails unless all that a part of `lua-api.txt` lists is there.
+fn assertions(part: &str) -> String {
+    let mut lua = String::new();
+    for (name, rest) in part.lines().filter_map(|line| line.split_once(": ")) {
+        let tests: Vec<_> = match name {
+            "globals" => rest.split(' ').map(|each| format!("{each} ~= nil")).collect(),
+            "events" => rest.split(' ').map(|each| format!("pcall(flip.on, '{each}', print)")).collect(),
+            _ if name.starts_with("flip.") && !name.ends_with(']') => {
+                vec![format!("type({name}) == '{rest}'")]
+            }
+            _ => rest.split(' ').map(|each| format!("{name}.{each} ~= nil")).collect(),
+        };
+        for test in tests {
+            writeln!(lua, "assert({test}, \"{test}\")").unwrap();
+        }
+    }
+    lua
+}
+
+#[test]
+fn hooks_and_plugins_still_find_all_of_the_lua_api() {
+    let list = read(RELEASE, "lua-api.txt");
+    let (hooks, plugins) = list.split_once("# In plugins").unwrap();
+    let scripts = tempfile::tempdir().unwrap();
+    for (name, part) in [("items_up", hooks), ("items_down", ""), ("watch", plugins)] {
+        let lua = format!("{}print('{name} found all')", assertions(part));
+        fs::write(scripts.path().join(format!("{name}.lua")), lua).unwrap();
+    }
+    let extra = Map::from_iter([
+        ("scripts_dir".to_owned(), json!(scripts.path())),
+        ("plugins".to_owned(), json!(["watch"])),
+        ("cluster".to_owned(), json!({"system": {"items": {"data": ["one"]}}})),
+    ]);
+    let mut local = Local::prepare(flip(), 1, 0, &[], extra).unwrap();
+    local.start(0).unwrap();
+    let found = |name| local.log(0).contains(&format!("{name} found all"));
+    until("both scripts end", LIMIT, || local.log(0), || found("items_up") && found("watch"));
+}

@@ -611,7 +611,8 @@ def breaks(released: Api, present: Api) -> list[str]:
 def rustdoc(arguments: Iterable[str]) -> int:
     """Runs rustdoc for JSON. RUSTC_BOOTSTRAP is for it alone: cargo would rebuild dependencies."""
     command = ["rustdoc", *arguments, *JSON_FLAGS]
-    return subprocess.run(command, env={**os.environ, "RUSTC_BOOTSTRAP": "1"}, check=False).returncode
+    # Cargo's jobserver is among the open files.
+    return subprocess.call(command, env=os.environ | {"RUSTC_BOOTSTRAP": "1"}, close_fds=False)
 
 
 def stand_in_for_rustdoc(arguments: list[str]) -> int:

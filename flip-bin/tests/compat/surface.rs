@@ -71,6 +71,14 @@ fn every_config_key_is_still_there_with_its_values_and_default() {
     assert!(changed.is_empty(), "{changed:#?}");
 }
 
+#[test]
+fn the_ip_settings_that_a7e94e9_listed_for_programs_are_still_settings() {
+    let settings = places().into_iter().find(|place| place.name == "settings").unwrap();
+    for name in flip_core::config::IP_CONFIG_KEYS {
+        assert!(settings.keys.iter().any(|key| key.name == name), "{name}");
+    }
+}
+
 /// Returns Lua that fails unless all that a part of `lua-api.txt` lists is there.
 fn assertions(part: &str) -> String {
     let mut lua = String::new();

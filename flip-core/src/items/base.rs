@@ -16,11 +16,12 @@ pub(crate) struct Base {
 
 impl Base {
     /// Sends the messages that this input has caused. A lease renewal that is nearly due goes along
-    /// with each ping.
+    /// with each ping, and a change of the membership wakes the leases.
     pub(crate) fn flush(&mut self) {
         for to in self.cx.channel.outbox.take_pinged() {
             self.leases.renew_along(&mut self.cx, &self.members, to);
         }
+        self.leases.follow_membership(&mut self.cx, &self.members);
         self.cx.flush();
     }
 }

@@ -71,8 +71,25 @@ impl NodeLeases {
             .then(|| u32::try_from(orphan.as_secs()).unwrap_or(Lifetime::FOREVER - 1))
     }
 
-    /// Notes the lifetime that the kernel gets for an address.
+    /// Plans a turn if the quorum or the view has changed, on which [`Self::orphan`] and the pace
+    /// of renewals depend.
+    pub(crate) fn follow_membership(&mut self, cx: &mut Ctx, members: &Membership) {
+        if !self.used {
+            return;
+        }
+        let membership = (members.has_quorum, members.view.digest());
+        if std::mem::replace(&mut self.membership, membership) != membership {
+            cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
+        }
+    }
+
+    /// Notes the lifetime that a hook gives an address, and plans its first refresh.
     pub(crate) fn note_lifetime(&mut self, cx: &mut Ctx, at: ItemRef, given: Lifetime) {
+        self.set_lifetime(cx, at, given);
+        cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
+    }
+
+    fn set_lifetime(&mut self, cx: &Ctx, at: ItemRef, given: Lifetime) {
         let kept = match given.seconds {
             Lifetime::FOREVER => KernelLifetime::Forever,
             0 => KernelLifetime::Until(given.latest.unwrap_or(cx.now)),
@@ -80,13 +97,12 @@ impl NodeLeases {
         };
         let at = cx.row.at(at);
         self.kernel[at] = Some(kept);
-        cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
     }
 
     /// Gives items of one system a new lifetime.
     pub(crate) fn refresh(&mut self, cx: &mut Ctx, system: usize, items: &[usize], lifetime: Lifetime) {
         for item in items {
-            self.note_lifetime(cx, ItemRef { system, item: *item }, lifetime);
+            self.set_lifetime(cx, ItemRef { system, item: *item }, lifetime);
         }
         let id = self.next_refresh;
         self.next_refresh += 1;

@@ -68,6 +68,8 @@ pub(crate) struct NodeLeases {
     fenced: bool,
     /// True if some item needs a lease or has an address with a lifetime.
     pub(crate) used: bool,
+    /// Whether this node saw a quorum after the last input, and the digest of its view.
+    membership: (bool, u64),
 }
 
 /// The state of an item's lease, for the operator.
@@ -183,6 +185,7 @@ impl NodeLeases {
             commands_until: Time::ZERO,
             fenced: false,
             used: is_used(config),
+            membership: (false, 0),
         }
     }
 
@@ -240,6 +243,7 @@ impl NodeLeases {
             commands_until: _,
             fenced: _,
             used,
+            membership: _,
         } = self;
         voter.translate(to, (items, &place), |before| old.id(before));
         clocks.translate(to);
@@ -300,7 +304,7 @@ impl NodeLeases {
         u32::try_from(self.lease.as_millis()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the pause between two turns of claims, renewals and releases.
+    /// Returns the shortest pause between two turns of claims, renewals and releases.
     pub(crate) fn step(&self) -> Duration {
         self.lease / 32
     }

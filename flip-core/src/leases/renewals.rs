@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::channel::ctx::{Ctx, Timer};
-use crate::leases::NodeLeases;
+use crate::leases::{MANY, NodeLeases};
 use crate::limits;
 use crate::membership::Membership;
 use crate::time::Time;
@@ -28,12 +28,15 @@ impl NodeLeases {
         }
     }
 
+    /// Returns the time between two renewals. A voter gets several within a lease, but only a few
+    /// per second, unless the lease is very short.
+    pub(crate) fn renewal_interval(&self) -> Duration {
+        (self.lease / 8).max(UNHURRIED.min(self.lease / 4))
+    }
+
     /// Returns whether a voter has to get a renewal now, even if nothing else is sent to it.
     pub(crate) fn renewal_due(&self, members: &Membership, voter: usize, now: Time) -> bool {
-        // A voter gets several renewals within a lease, but only a few per second, unless the lease
-        // is very short.
-        let (least, most) = (self.lease / 8, self.lease / 4);
-        self.renewal_is_older(members, voter, least.max(UNHURRIED.min(most)), now)
+        self.next_renewal(members, voter, self.renewal_interval()).is_some_and(|due| due <= now)
     }
 
     /// Notes that a server has to get all claims if it grants leases and has granted none of this
@@ -55,33 +58,22 @@ impl NodeLeases {
         }
     }
 
-    /// Returns whether the newest renewal is older than `pause`, or had no answer for a step. False
-    /// if there is nothing to renew, or if the voter got claims a moment ago and has not answered
-    /// them.
-    pub(crate) fn renewal_is_older(
-        &self,
-        members: &Membership,
-        voter: usize,
-        pause: Duration,
-        now: Time,
-    ) -> bool {
-        if self.holder.digest(voter).is_none() {
-            return false;
-        }
-        let Some(renewal) = self.renewals.get(&voter) else { return true };
-        if renewal.claimed.is_some_and(|at| now.since(at) < 2 * self.step()) {
-            return false;
-        }
-        let Some(sent) = renewal.sent else { return true };
+    /// Returns when a voter gets its next renewal: `pause` after the newest one, or a step after it
+    /// while that has no answer. It waits for the answer to claims that were sent a moment ago.
+    /// None if there is nothing to renew.
+    pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
+        self.holder.digest(voter)?;
+        let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
         let eager = !renewal.answered() && renewal.unanswered < 16 && members.view.is_up(voter);
-        now.since(sent) >= if eager { self.step() } else { pause }
+        let due = renewal.sent.map(|sent| sent + if eager { self.step() } else { pause });
+        Some(due.max(renewal.claimed.map(|at| at + 2 * self.step())).unwrap_or(Time::ZERO))
     }
 
     /// Sends a renewal that is nearly due along with something else for the same server.
     pub(crate) fn renew_along(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
         if self.holder.count() > 0
             && cx.grants(to)
-            && self.renewal_is_older(members, to, self.lease / 16, cx.now)
+            && self.next_renewal(members, to, self.lease / 16).is_some_and(|due| due <= cx.now)
         {
             self.renew(cx, to);
         }
@@ -102,6 +94,7 @@ impl NodeLeases {
             digest,
         };
         cx.send(voter, &Message::Renew(renew));
+        cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
     }
 
     /// Handles a holder's renewal, as a voter.
@@ -134,6 +127,10 @@ impl NodeLeases {
         }
         if renewed.done {
             self.holder.renewed(voter, sent, cx.now);
+            // The next turn passes the new deadline on to the fence. A short one runs while the
+            // process is awake anyway.
+            let pause = if self.holder.count() > MANY { self.step() } else { Duration::ZERO };
+            cx.timers.set_earlier(Timer::Lease, cx.now + pause);
         } else if self.disagree.insert(voter) {
             let pause = self.step();
             cx.timers.set_earlier(Timer::Lease, cx.now + pause);

@@ -145,6 +145,9 @@ impl Membership {
     pub(crate) fn on_pong(&mut self, cx: &mut Ctx, server: usize, pong: Ping) {
         let Some(ping) = self.pings.answered(pong.nonce, server, cx.now) else { return };
         cx.tally.round_trips.add(cx.now.since(ping.sent));
+        if self.turns.answered(server, ping.sent) {
+            cx.timers.cancel(Timer::Answer(server));
+        }
         let record = self.records.at(server);
         record.proven = record.proven.max(Some(ping.sent));
         if record.asked.take().is_some() {

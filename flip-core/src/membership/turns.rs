@@ -79,6 +79,12 @@ impl Turns {
         self.peers.get_mut(&server)?.asked.take()
     }
 
+    /// Notes that a peer answered a ping that left at `sent`. Returns true if that makes the
+    /// planned check of its answer needless.
+    pub(crate) fn answered(&mut self, server: usize, sent: Time) -> bool {
+        self.peers.get_mut(&server).is_some_and(|peer| peer.asked.take_if(|asked| *asked <= sent).is_some())
+    }
+
     /// Notes that a peer pings this node. `proven` is the time of the newest ping of this node that
     /// the peer answered. Returns when it is this node's turn.
     pub(crate) fn is_pinged(

@@ -11,9 +11,9 @@ use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::io::Errno;
-use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::io::Interest;
-use tokio::net::UdpSocket;
+use tokio::io::unix::AsyncFd;
 
 use crate::sys;
 
@@ -51,7 +51,8 @@ const PRIORITY: u32 = 6;
 /// ```
 #[derive(Debug)]
 pub struct UdpPort {
-    socket: UdpSocket,
+    /// Registered for reading only: otherwise each datagram that has left would wake the process.
+    socket: AsyncFd<Socket>,
     counters: Counters,
 }
 
@@ -204,11 +205,11 @@ impl UdpPort {
         Ok(Self { socket, counters: Counters::default() })
     }
 
-    fn open(addr: SocketAddr) -> io::Result<UdpSocket> {
+    fn open(addr: SocketAddr) -> io::Result<AsyncFd<Socket>> {
         Self::open_at(addr, false)
     }
 
-    fn open_at(addr: SocketAddr, ahead: bool) -> io::Result<UdpSocket> {
+    fn open_at(addr: SocketAddr, ahead: bool) -> io::Result<AsyncFd<Socket>> {
         let socket =
             Socket::new(Domain::for_address(addr), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
         sys::enable_error_queue(socket.as_fd(), addr.is_ipv6())?;
@@ -232,7 +233,7 @@ impl UdpPort {
             if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
         }
         socket.bind(&addr.into())?;
-        UdpSocket::from_std(socket.into())
+        sys::watch(socket)
     }
 
     /// Returns the address to which the socket is bound.
@@ -240,7 +241,7 @@ impl UdpPort {
     /// # Errors
     /// Those of getsockname(2).
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+        self.socket.get_ref().local_addr()?.as_socket().ok_or_else(|| Errno::AFNOSUPPORT.into())
     }
 
     /// Waits until [`UdpPort::try_recv`] may return something. Cancel safe.
@@ -257,7 +258,7 @@ impl UdpPort {
         // Errors come first: they are rare and urgent, and asking for them costs nothing while
         // there are none.
         while let Ok(error) =
-            self.socket.try_io(Interest::ERROR, || sys::take_queued_error(self.socket.as_fd()))
+            self.socket.try_io(Interest::ERROR, |socket| sys::take_queued_error(socket.as_fd()))
         {
             if let Some(received) = self.unreachable(error) {
                 return Some(received);
@@ -266,7 +267,7 @@ impl UdpPort {
         // Each error reported here is in the error queue as well. The limit is for a kernel that
         // would report one forever.
         for _ in 0..4 {
-            match self.socket.try_recv_from(buffer) {
+            match self.socket.try_io(Interest::READABLE, |socket| recv_from(socket, buffer)) {
                 Ok((len, from)) => {
                     count(&self.counters.received);
                     return Some(Received::Datagram { from, len });
@@ -317,7 +318,7 @@ impl UdpPort {
     /// Sends a datagram, without waiting and without failing. A datagram that can't be sent is
     /// lost, as any may be, and counted.
     pub fn send_to(&self, data: &[u8], to: SocketAddr) {
-        let socket = SockRef::from(&self.socket);
+        let socket = self.socket.get_ref();
         let address = SockAddr::from(to);
         let mut result = socket.send_to(data, &address);
         if let Err(error) = &result
@@ -358,6 +359,11 @@ impl UdpPort {
             other_errors: get(&c.other_errors),
         }
     }
+}
+
+fn recv_from(socket: &Socket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+    let (len, _, from) = rustix::net::recvfrom(socket, buffer, rustix::net::RecvFlags::empty())?;
+    Ok((len, from.ok_or(Errno::AFNOSUPPORT)?.try_into()?))
 }
 
 fn is_full(error: &io::Error) -> bool {

@@ -41,21 +41,11 @@ impl Alarm {
         Ok(())
     }
 
-    /// Waits until the alarm goes off. Cancel safe.
+    /// Waits until the alarm goes off. It may also return for an earlier setting. Cancel safe.
     pub async fn ring(&mut self) -> io::Result<()> {
-        loop {
-            let mut ready = self.fd.readable().await?;
-            let mut count = [0; 8];
-            let read = ready.try_io(|fd| Ok(rustix::io::read(fd.get_ref(), &mut count)?));
-            match read {
-                Ok(result) => {
-                    result?;
-                    self.set = None;
-                    return Ok(());
-                }
-                // The alarm was set again after it went off.
-                Err(_would_block) => {}
-            }
-        }
+        // The timer need not be read: each expiry is an edge for epoll, and setting it clears it.
+        self.fd.readable().await?.clear_ready();
+        self.set = None;
+        Ok(())
     }
 }

@@ -2,23 +2,26 @@
 //! each server has recorded ([`Span`]). It believes kernels and answers, never flip's item states.
 //!
 //! ```text
-//!  spans of all servers ─► slices in which nothing changes ─► verdict of each ─► outages
+//!  spans of all servers ─► facts ─► slices in which nothing changes ─► verdict of each ─► outages
 //! ```
 //!
 //! | verdict | when |
 //! | --- | --- |
-//! | nobody | every server that asks gets no answer; or, if none asks, no living host has the address |
-//! | two | the kernels of two servers have it |
+//! | nobody | every server that asks gets no answer; or, if none asks, each server that may have the address is known to lack it, or to be down |
+//! | two | the kernels of two hosts have it |
 //! | partly | one server that asks gets no answer, and another one does |
+//! | unknown | a server without a record may have had it, or the servers have all lost each other |
 //!
-//! A server does not count while it has the address itself, sees no quorum, or recorded nothing.
-//! For the items of a trial, the same rules say what flip would have had.
-//!
-//! A daemon that dies leaves a record without an end (`completed`).
+//! A missing answer does not count while the server that asks sees no quorum. For the items of a
+//! trial, the same rules say what flip would have had.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod facts;
+mod verdicts;
 
 use serde::{Deserialize, Serialize};
+
+use facts::Facts;
+use verdicts::{ItemFacts, Subject, Trouble, Verdict};
 
 /// What a server can record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,6 +46,48 @@ pub enum Seen {
 /// Stands in place of the item of [`Seen::Watched`] for a time in which the host was up, and its
 /// daemon was not.
 pub const HOST: &str = "host";
+
+/// What a server records about another one. It stands in place of the item of [`Seen::Watched`],
+/// where older releases ignore it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Peer {
+    /// The config allows it to have addresses. A server also records this of itself.
+    Member,
+    /// It stopped in order.
+    Left,
+    /// It was declared down before it was ever heard.
+    NeverSeen,
+    /// It was declared down, but its kernel still answered.
+    HostAnswers,
+    /// It runs on the same host.
+    SameHost,
+}
+
+impl Peer {
+    const ALL: [Self; 5] = [Self::Member, Self::Left, Self::NeverSeen, Self::HostAnswers, Self::SameHost];
+
+    /// Returns the item of a span that says this of a server.
+    #[must_use]
+    pub fn of(self, server: &str) -> String {
+        format!("{} {server}", self.word())
+    }
+
+    fn parse(item: &str) -> Option<(Self, &str)> {
+        let (word, server) = item.split_once(' ')?;
+        Some((Self::ALL.into_iter().find(|peer| peer.word() == word)?, server))
+    }
+
+    const fn word(self) -> &'static str {
+        match self {
+            Self::Member => "member",
+            Self::Left => "left",
+            Self::NeverSeen => "never_seen",
+            Self::HostAnswers => "host_answers",
+            Self::SameHost => "same_host",
+        }
+    }
+}
 
 /// A time in which a server saw something.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +154,60 @@ pub struct Report {
     pub missing: Vec<String>,
     /// The outages, oldest first.
     pub outages: Vec<Outage>,
+}
+
+/// A time for which the records do not show whether clients reached an item. It is no outage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct UnknownTime {
+    /// The item as `system/name`.
+    pub item: String,
+    /// Its start, in milliseconds since 1970.
+    pub from_ms: u64,
+    /// Its end.
+    pub to_ms: u64,
+}
+
+/// A report, and the times for which it has no evidence.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct FullReport {
+    /// The outages.
+    #[serde(flatten)]
+    pub report: Report,
+    /// The times without evidence, oldest first.
+    #[serde(default)]
+    pub unknown: Vec<UnknownTime>,
+}
+
+impl FullReport {
+    /// Judges these items between two times. Each item is `system/name`, with whether it is in a
+    /// trial. A server whose record is missing has one without spans. The caller fills in
+    /// [`Report::servers`] and [`Report::missing`].
+    #[must_use]
+    pub fn new(records: &[Recorded], items: &[(String, bool)], from_ms: u64, to_ms: u64) -> Self {
+        let facts = Facts::new(records);
+        let (mut outages, mut unknown) = (Vec::new(), Vec::new());
+        for (item, trial) in items {
+            let own = facts.of_items.get(item.as_str()).map_or(&[][..], Vec::as_slice);
+            let troubles = ItemFacts { facts: &facts, own, trial: *trial }.troubles(from_ms, to_ms);
+            let gaps =
+                troubles.iter().filter(|one| (one.subject, one.verdict) == (Subject::Had, Verdict::Unknown));
+            unknown.extend(gaps.map(|gap| UnknownTime {
+                item: item.clone(),
+                from_ms: gap.from,
+                to_ms: gap.to,
+            }));
+            for (outage, end) in merged(item, *trial, &troubles) {
+                outages.push(Outage { saw: facts.causes((outage.from_ms, end), to_ms), ..outage });
+            }
+        }
+        outages.sort_by(|a, b| (a.from_ms, &a.item).cmp(&(b.from_ms, &b.item)));
+        unknown.sort_by_key(|gap| gap.from_ms);
+        Self { report: Report { from_ms, to_ms, outages, ..Report::default() }, unknown }
+    }
 }
 
 /// The questions of one server whether an address answers.
@@ -183,17 +282,6 @@ impl Questions {
     }
 }
 
-/// Returns how long a trouble must last to count. Kernels are looked at several times a second, and
-/// not at the same moment; flip's own decisions are recorded at once.
-const fn least(whose: Whose, verdict: OutageVerdict) -> u64 {
-    match (whose, verdict) {
-        (Whose::Had, OutageVerdict::Nobody) => 300,
-        (Whose::Flip, OutageVerdict::Nobody) => 100,
-        (_, OutageVerdict::Two) => 700,
-        (_, OutageVerdict::Partly) => 1_000,
-    }
-}
-
 /// Troubles of an item with less time in between are one outage.
 const TOGETHER: u64 = 5_000;
 /// How long a host keeps its addresses without a daemon, unless `on_daemon_death` says otherwise,
@@ -202,228 +290,45 @@ pub const KEPT: u64 = 60_000;
 /// A cause may be recorded this much before its effect, or after it.
 const NEAR: u64 = 2_000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum OutageVerdict {
-    Nobody,
-    Two,
-    Partly,
-}
-
-/// Whether a verdict is about what clients had, or about what flip would have had.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Whose {
-    Had,
-    Flip,
-}
-
-/// The servers for which each kind of span lasts at the moment.
-#[derive(Default)]
-struct Now<'a>(BTreeMap<Seen, BTreeMap<&'a str, usize>>);
-
-impl<'a> Now<'a> {
-    fn change(&mut self, what: Seen, server: &'a str, begins: bool) {
-        let count = self.0.entry(what).or_default().entry(server).or_default();
-        *count = if begins { *count + 1 } else { count.saturating_sub(1) };
-    }
-
-    fn all(&self, what: Seen) -> BTreeSet<&'a str> {
-        let servers = self.0.get(&what).into_iter().flatten();
-        servers.filter(|(_, count)| **count > 0).map(|(server, _)| *server).collect()
-    }
-
-    fn verdicts(&self, trial: bool) -> BTreeSet<(Whose, OutageVerdict)> {
-        let (watched, blind, lost) = (self.all(Seen::Watched), self.all(Seen::Blind), self.all(Seen::Lost));
-        let hears: BTreeSet<_> = watched.difference(&blind).copied().collect();
-        let mut verdicts = BTreeSet::new();
-        // Nobody can tell.
-        if hears.is_empty() {
-            return verdicts;
-        }
-        let mut judge = |whose, holders: &BTreeSet<&str>| {
-            let there: Vec<_> = holders.intersection(&watched).collect();
-            if there.len() > 1 {
-                verdicts.insert((whose, OutageVerdict::Two));
-            }
-            if !there.iter().any(|server| hears.contains(*server) && !lost.contains(*server)) {
-                verdicts.insert((whose, OutageVerdict::Nobody));
-            }
-        };
-        let has = self.all(Seen::Has);
-        judge(Whose::Had, &has);
-        if trial {
-            judge(Whose::Flip, &self.all(Seen::Flip));
-        }
-        let asks = self.all(Seen::Asks);
-        let asks: BTreeSet<_> = asks.intersection(&hears).filter(|server| !has.contains(*server)).collect();
-        let silent = self.all(Seen::Silent);
-        let silent = asks.iter().filter(|server| silent.contains(**server)).count();
-        if !asks.is_empty() {
-            // Answers are what clients get, whatever the kernels have.
-            verdicts.remove(&(Whose::Had, OutageVerdict::Nobody));
-            if silent == asks.len() {
-                verdicts.insert((Whose::Had, OutageVerdict::Nobody));
-            } else if silent > 0 {
-                verdicts.insert((Whose::Had, OutageVerdict::Partly));
-            }
-        }
-        verdicts
-    }
-}
-
 /// Returns the outages of these items, oldest first. Each item is `system/name`, with whether it is
 /// in a trial.
 #[must_use]
 pub fn outages(records: &[Recorded], items: &[(String, bool)], from: u64, to: u64) -> Vec<Outage> {
-    let records = &completed(records);
-    let mut all: Vec<_> =
-        items.iter().flat_map(|(item, trial)| of_item(records, item, *trial, from, to)).collect();
-    all.sort_by(|a, b| (a.from_ms, &a.item).cmp(&(b.from_ms, &b.item)));
-    all
+    FullReport::new(records, items, from, to).report.outages
 }
 
-/// Returns the records without what a server only took for an outage, and with what a daemon that
-/// died could no longer record:
-///
-/// - Its host went on with the addresses, if it was up all the time, and still had them when the next
-///   daemon looked. The others took it for dead, and clients reached it.
-/// - Otherwise the host died when the others heard it last. Its own record may end earlier, because a
-///   disk without power lacks the last seconds.
-fn completed(records: &[Recorded]) -> Vec<Recorded> {
-    let mut all = records.to_vec();
-    for (at, Recorded { server, spans }) in records.iter().enumerate() {
-        let of = |item: &'static str| spans.iter().filter(move |s| s.what == Seen::Watched && s.item == item);
-        for end in of("").map(|life| life.to) {
-            let next = of("").map(|life| life.from).filter(|from| *from >= end).min().unwrap_or(u64::MAX);
-            let lives_on = of(HOST).any(|host| host.from <= end && host.to >= next);
-            let others = records.iter().flat_map(|record| &record.spans);
-            let lost = others.filter(|span| span.what == Seen::Lost && span.item == *server);
-            let heard = lost.map(|span| span.from).filter(|from| (end..next.min(end + KEPT)).contains(from));
-            let until = if lives_on { Some(next.min(end + KEPT)) } else { heard.min() };
-            let Some(until) = until else { continue };
-            let is_back = |had: &Span| {
-                let again = |span: &&Span| span.what == had.what && span.item == had.item;
-                spans.iter().filter(again).any(|span| (next..next + NEAR).contains(&span.from))
-            };
-            let goes_on = |span: &Span| match span.what {
-                Seen::Watched => span.item.is_empty(),
-                Seen::Has => !lives_on || is_back(span),
-                Seen::Flip => true,
-                Seen::Blind | Seen::Lost | Seen::Asks | Seen::Silent => false,
-            };
-            all[at].spans.iter_mut().filter(|s| s.to == end && goes_on(s)).for_each(|span| span.to = until);
-            if lives_on {
-                let spans = all.iter_mut().flat_map(|record| &mut record.spans);
-                let wrong = spans.filter(|span| span.what == Seen::Lost && span.item == *server);
-                wrong.filter(|span| span.to > end && span.from < until).for_each(|span| span.from = until);
-            }
-        }
-    }
-    // A server that lost sight of the others, and that they did not lose, was only busy.
-    let lost: Vec<_> =
-        all.iter().flat_map(|record| &record.spans).filter(|s| s.what == Seen::Lost).cloned().collect();
-    for Recorded { server, spans } in &mut all {
-        let is_missed = |blind: &Span| {
-            lost.iter().any(|lost| lost.item == *server && lost.from < blind.to && lost.to > blind.from)
-        };
-        let counts = |span: &Span| span.what != Seen::Blind || !span.item.is_empty() || is_missed(span);
-        spans.retain(|span| span.from < span.to && counts(span));
-    }
-    all
-}
-
-fn of_item(records: &[Recorded], item: &str, trial: bool, from: u64, to: u64) -> Vec<Outage> {
-    let mut changes = Vec::new();
-    for recorded in records {
-        for span in recorded.spans.iter().filter(|span| span.to > from && span.from < to) {
-            let server = match span.what {
-                Seen::Lost => span.item.as_str(),
-                _ if span.item.is_empty() || span.item == item => recorded.server.as_str(),
-                _ => continue,
-            };
-            changes.push((span.from.max(from), span.what, server, true));
-            changes.push((span.to.min(to), span.what, server, false));
-        }
-    }
-    changes.sort_unstable();
-    let (mut now, mut open, mut troubles) = (Now::default(), BTreeMap::new(), Vec::new());
-    for (at, slice) in changes.chunk_by(|a, b| a.0 == b.0).map(|slice| (slice[0].0, slice)) {
-        for (_, what, server, begins) in slice {
-            now.change(*what, server, *begins);
-        }
-        let verdicts = if at < to { now.verdicts(trial) } else { BTreeSet::new() };
-        let ended: Vec<_> = open.keys().filter(|known| !verdicts.contains(*known)).copied().collect();
-        for (whose, verdict) in ended {
-            let began = open.remove(&(whose, verdict)).unwrap_or(at);
-            if at - began >= least(whose, verdict) {
-                troubles.push((began, at, whose, verdict));
-            }
-        }
-        for verdict in verdicts {
-            open.entry(verdict).or_insert(at);
-        }
-    }
-    troubles.sort_unstable();
+/// Merges the troubles of an item into outages, and returns each with its end.
+fn merged(item: &str, trial: bool, troubles: &[Trouble]) -> Vec<(Outage, u64)> {
     let mut outages: Vec<(Outage, u64)> = Vec::new();
-    for (began, ended, whose, verdict) in troubles {
-        if outages.last().is_none_or(|(_, end)| began > end + TOGETHER) {
+    for &Trouble { from, to, subject, verdict } in troubles {
+        let part: fn(&mut Times) -> &mut u64 = match verdict {
+            Verdict::Nobody => |times| &mut times.nobody_ms,
+            Verdict::Two => |times| &mut times.two_ms,
+            Verdict::Partly => |times| &mut times.partly_ms,
+            Verdict::Unknown => continue,
+        };
+        if outages.last().is_none_or(|(_, end)| from > end + TOGETHER) {
             let (had, flip) = (Times::default(), trial.then(Times::default));
-            outages
-                .push((Outage { item: item.to_owned(), from_ms: began, had, flip, saw: Vec::new() }, ended));
+            outages.push((Outage { item: item.to_owned(), from_ms: from, had, flip, saw: Vec::new() }, to));
         }
         let Some((outage, end)) = outages.last_mut() else { continue };
-        *end = ended.max(*end);
-        let times = match whose {
-            Whose::Had => &mut outage.had,
-            Whose::Flip => outage.flip.get_or_insert_default(),
-        };
-        *match verdict {
-            OutageVerdict::Nobody => &mut times.nobody_ms,
-            OutageVerdict::Two => &mut times.two_ms,
-            OutageVerdict::Partly => &mut times.partly_ms,
-        } += ended - began;
+        *end = to.max(*end);
+        *part(match subject {
+            Subject::Had => &mut outage.had,
+            Subject::Flip => outage.flip.get_or_insert_default(),
+        }) += to - from;
     }
-    let saw =
-        |(outage, end): (Outage, u64)| Outage { saw: saw(records, (outage.from_ms, end), to), ..outage };
-    outages.into_iter().map(saw).collect()
-}
-
-/// Returns what happened to servers near a time, in a report that ends at `end`.
-fn saw(records: &[Recorded], (from, to): (u64, u64), end: u64) -> Vec<String> {
-    let near = |at: u64| at + NEAR >= from && at <= to + NEAR;
-    let seconds = |span: &Span| (span.to - span.from) as f64 / 1000.0;
-    let mut saw = BTreeSet::new();
-    for Recorded { server, spans } in records {
-        let of = |what| spans.iter().filter(move |span| span.what == what && span.item.is_empty());
-        for span in spans.iter().filter(|span| span.item == HOST && near(span.from)) {
-            saw.insert(format!("the daemon of {server} did not run for {:.1} s", seconds(span)));
-        }
-        for span in of(Seen::Blind).filter(|span| near(span.from)) {
-            saw.insert(format!("{server} was cut off or stood still for {:.1} s", seconds(span)));
-        }
-        // Its daemon ended, or its host died.
-        let away = of(Seen::Watched).filter(|span| near(span.to) && span.to + NEAR < end);
-        for span in away {
-            let back = of(Seen::Watched).map(|next| next.from).filter(|next| *next >= span.to).min();
-            if back == Some(span.to) {
-                continue;
-            }
-            saw.insert(match back {
-                Some(back) => {
-                    format!("{server} recorded nothing for {:.1} s", (back - span.to) as f64 / 1000.0)
-                }
-                None => format!("{server} has recorded nothing since"),
-            });
-        }
-    }
-    saw.into_iter().collect()
+    outages
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
-    /// Reads one record per line: `a: watched 0-100, has ip/x 0-50`. Times are in tenths of a
-    /// second.
+    /// Reads one record per line: `a: watched 0-100, has 0-50, left b 20-30`. Times are in tenths
+    /// of a second. `lost` is about a, unless it names a server, and `members ab` about both.
     fn records(text: &str) -> Vec<Recorded> {
         let words: BTreeMap<_, _> = [
             ("watched", Seen::Watched),
@@ -438,9 +343,21 @@ mod tests {
         ]
         .into();
         let span = |text: &str| {
-            let (word, times) = text.trim().split_once(' ').expect("what, when");
+            let (word, times) = text.trim().rsplit_once(' ').expect("what, when");
             let (from, to) = times.split_once('-').expect("from, to");
-            let (what, at) = (words[word], |text: &str| text.parse::<u64>().expect("a number") * 100);
+            let at = |text: &str| text.parse::<u64>().expect("a number") * 100;
+            let span = |what, item: &str| Span { what, item: item.to_owned(), from: at(from), to: at(to) };
+            let what = match word.split_once(' ') {
+                Some(("members", ids)) => {
+                    return ids
+                        .chars()
+                        .map(|id| span(Seen::Watched, &Peer::Member.of(&id.to_string())))
+                        .collect();
+                }
+                Some(("lost", server)) => return vec![span(Seen::Lost, server)],
+                Some(_) => return vec![span(Seen::Watched, word)],
+                None => words[word],
+            };
             let item = match what {
                 Seen::Watched if word == "host" => HOST,
                 Seen::Blind if word == "unknown" => "ip/x",
@@ -448,11 +365,14 @@ mod tests {
                 Seen::Lost => "a",
                 _ => "ip/x",
             };
-            Span { what, item: item.to_owned(), from: at(from), to: at(to) }
+            vec![span(what, item)]
         };
         let record = |line: &str| {
-            let (server, spans) = line.trim().split_once(": ").expect("a server");
-            Recorded { server: server.to_owned(), spans: spans.split(", ").map(span).collect() }
+            let (server, spans) = line.trim().split_once(':').expect("a server");
+            Recorded {
+                server: server.to_owned(),
+                spans: spans.split_terminator(", ").flat_map(span).collect(),
+            }
         };
         text.lines().filter(|line| !line.trim().is_empty()).map(record).collect()
     }
@@ -537,6 +457,149 @@ mod tests {
         assert_eq!(judged(text, true), [(100, times(30, 0, 0), Some(times(6, 0, 0)))]);
         let saw = &outages(&records(text), &[("ip/x".to_owned(), true)], 0, 100_000)[0].saw;
         assert_eq!(saw, &["a has recorded nothing since"]);
+    }
+
+    /// Returns a report in words, with times in tenths of a second.
+    fn told(text: &str, trial: bool) -> String {
+        let full = FullReport::new(&records(text), &[("ip/x".to_owned(), trial)], 0, 100_000);
+        let mut words = Vec::new();
+        for outage in &full.report.outages {
+            let (had, flip) = (outage.had, outage.flip.unwrap_or_default());
+            let parts = [
+                ("nobody", had.nobody_ms),
+                ("two", had.two_ms),
+                ("partly", had.partly_ms),
+                ("flip", flip.nobody_ms),
+            ];
+            words.extend(
+                parts.iter().filter(|(_, ms)| *ms > 0).map(|(word, ms)| format!("{word} {}", ms / 100)),
+            );
+            words.push(format!("({})", outage.saw.join("; ")));
+        }
+        words.extend(
+            full.unknown.iter().map(|gap| format!("unknown {}-{}", gap.from_ms / 100, gap.to_ms / 100)),
+        );
+        words.join(" ")
+    }
+
+    #[test]
+    fn time_without_evidence_is_unknown_and_a_failover_is_an_outage() {
+        let failover = "nobody 7 (a was declared down) unknown 0-500";
+        for (name, text, expected) in [
+            ("dead", "a:\n b: watched 0-1000, members ab 0-1000, lost 500-1000, has 507-1000", failover),
+            (
+                "removed",
+                "b: watched 0-1000, members b 0-1000, members a 0-600, lost 500-1000, has 507-1000",
+                failover,
+            ),
+            ("removed, in a record of 0.1.0", "b: watched 0-1000, lost 500-1000, has 507-1000", failover),
+            (
+                "back without its state dir",
+                "a: watched 700-1000, members ab 700-1000\n b: watched 0-1000, members ab 0-1000, lost 500-701, has 507-1000",
+                failover,
+            ),
+            (
+                "back with it",
+                "a: watched 0-495, has 0-495, watched 700-1000\n b: watched 0-1000, lost 500-701, has 507-1000",
+                "nobody 7 (a recorded nothing for 20.0 s)",
+            ),
+            (
+                "a fast profile",
+                "b: watched 0-1000, members ab 0-1000, lost 500-1000, has 502-1000",
+                "nobody 2 (a was declared down) unknown 0-500",
+            ),
+            (
+                "nobody takes over",
+                "b: watched 0-1000, members ab 0-1000, lost 500-1000",
+                "nobody 500 (a was declared down) unknown 0-500",
+            ),
+            (
+                "only its daemon is dead",
+                "b: watched 0-1000, members ab 0-1000, lost 500-1000, host_answers a 500-1000, has 507-1000",
+                "unknown 0-507",
+            ),
+            ("it is up and gives no record", "a:\n b: watched 0-1000, members ab 0-1000", "unknown 0-1000"),
+            ("the same, in a record of 0.1.0", "a:\n b: watched 0-1000", "unknown 0-1000"),
+            (
+                "drained, stopped and removed",
+                "b: watched 0-1000, members b 0-1000, members a 0-700, has 500-1000, left a 600-1000",
+                "unknown 0-500",
+            ),
+            (
+                "upgraded from a release without records",
+                "a: watched 520-1000, members ab 520-1000, has 600-1000\n \
+                 b: watched 0-1000, members ab 0-1000, has 500-601, left a 501-521",
+                "unknown 0-500",
+            ),
+            (
+                "a missing arbiter hides no outage",
+                "b: watched 0-1000, members b 0-1000, has 0-100, has 200-1000, lost 50-1000",
+                "nobody 100 (a was declared down)",
+            ),
+            (
+                "a stopped server hides none",
+                "b: watched 0-1000, members ab 0-1000, has 0-100, has 200-1000, left a 50-1000",
+                "nobody 100 (a was stopped)",
+            ),
+            (
+                "no daemon runs",
+                "a: watched 0-100, has 0-100, watched 400-1000, has 400-1000",
+                "unknown 100-400",
+            ),
+            (
+                "daemons of one host",
+                "a: watched 0-1000, has 0-1000\n b: watched 0-1000, has 0-1000, same_host a 0-1000",
+                "",
+            ),
+        ] {
+            assert_eq!(told(text, false), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_first_start_is_no_outage() {
+        let late = "a: watched 0-1000, members abc 0-1000, blind 0-82, never_seen c 90-1000, has 110-1000\n \
+                    b: watched 80-1000, members abc 80-1000, blind 80-82";
+        assert_eq!(told(late, false), "unknown 0-90");
+        assert_eq!(told("a: watched 0-1000, has 30-1000\n b: watched 0-1000", false), "");
+        assert_eq!(told("a: watched 0-1000\n b: watched 0-1000", false), "nobody 1000 ()", "it never comes");
+    }
+
+    #[test]
+    fn a_pair_knows_only_what_both_kernels_show() {
+        let both = |ms: &str| {
+            format!("(a saw no quorum or stood still for {ms}; b saw no quorum or stood still for {ms})")
+        };
+        // The cable of the master is out, and keepalived gives up the address.
+        let master = "a: watched 0-1000, has 0-100, flip 0-100, blind 100-350, asks 0-1000, silent 100-350\n \
+                      b: watched 0-1000, blind 100-350, asks 0-1000, silent 100-130, has 130-1000, flip 106-1000";
+        assert_eq!(told(master, true), format!("nobody 30 flip 6 {} unknown 130-350", both("25.0 s")));
+        let standby = "a: watched 0-1000, has 0-1000, flip 0-1000, blind 100-350\n \
+                       b: watched 0-1000, blind 100-350, asks 0-1000, silent 100-350";
+        assert_eq!(told(standby, true), "unknown 100-350");
+        // With `quorum: 1`, each declares the other down.
+        let mutual =
+            "a: watched 0-1000, has 0-1000, lost b 101-350\n b: watched 0-1000, lost 100-350, has 106-351";
+        assert_eq!(told(mutual, false), "two 245 (a was declared down; b was declared down) unknown 101-350");
+        let dead = "a:\n b: watched 0-1000, members ab 0-1000, blind 500-1000";
+        assert_eq!(told(dead, false), "unknown 0-1000", "b may be the one that is cut off");
+        assert_eq!(
+            told(&format!("{dead}, has 507-1000"), false),
+            "nobody 7 (a has no record of that time; b saw no quorum or stood still for 50.0 s) unknown 0-500"
+        );
+        let rebooted =
+            "a: watched 0-500, has 0-500, watched 800-1000, has 810-1000\n b: watched 0-1000, blind 500-802";
+        assert!(told(rebooted, false).starts_with("nobody 310 ("), "{}", told(rebooted, false));
+    }
+
+    #[test]
+    fn older_releases_read_a_full_report_and_the_other_way_round() {
+        let text = "b: watched 0-1000, lost 500-1000, has 507-1000";
+        let full = FullReport::new(&records(text), &[("ip/x".to_owned(), false)], 0, 100_000);
+        let old: Report = serde_json::from_value(serde_json::to_value(&full).unwrap()).unwrap();
+        assert_eq!(old, full.report);
+        let new: FullReport = serde_json::from_value(serde_json::to_value(&old).unwrap()).unwrap();
+        assert_eq!(new, FullReport { unknown: Vec::new(), ..full });
     }
 
     #[test]

@@ -1,14 +1,16 @@
 //! Shows for how long addresses had no host, or two.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use flip_core::outages::{Outage, Report, Times};
+use flip_core::outages::{FullReport, Outage, Times, UnknownTime};
 
 use super::events::utc;
 use crate::status::{Cell, head, table};
 
 /// Formats the report. Ends with a line feed.
-pub fn show(report: &Report, colour: bool) -> String {
+pub fn show(full: &FullReport, colour: bool) -> String {
+    let report = &full.report;
     let mut out = String::new();
     let second = |ms: u64| utc(ms)[..19].replace('T', " ");
     // Writing to a string does not fail.
@@ -22,10 +24,15 @@ pub fn show(report: &Report, colour: bool) -> String {
     for missing in &report.missing {
         let _ = writeln!(out, "no record of {missing}");
     }
+    out.extend(unknown(&full.unknown));
     let trial = report.outages.iter().any(|outage| outage.flip.is_some());
     out.push('\n');
     if report.outages.is_empty() {
-        out.push_str("no outage: each address was on one host all the time\n");
+        out.push_str(if full.unknown.is_empty() && report.missing.is_empty() {
+            "no outage: each address was on one host all the time\n"
+        } else {
+            "no outage in the time that was recorded\n"
+        });
         return out;
     }
     type Part = fn(Times) -> u64;
@@ -64,13 +71,31 @@ pub fn show(report: &Report, colour: bool) -> String {
         if trial {
             row.push(Cell::plain(outage.flip.map_or_else(|| "-".to_owned(), words)));
         }
-        let saw =
-            if outage.saw.is_empty() { "all servers were well".to_owned() } else { outage.saw.join(", ") };
+        let saw = match (outage.saw.is_empty(), report.missing.is_empty()) {
+            (false, _) => outage.saw.join(", "),
+            (true, true) => "all servers were well".to_owned(),
+            (true, false) => "nothing, in the records that are there".to_owned(),
+        };
         row.push(Cell::plain(saw));
         rows.push(row);
     }
     table(&mut out, &rows, colour);
     out
+}
+
+/// Returns a line about the time without evidence, with the items that have the most of it.
+fn unknown(times: &[UnknownTime]) -> Option<String> {
+    const NAMED: usize = 3;
+    let mut by_item: BTreeMap<&str, u64> = BTreeMap::new();
+    for time in times {
+        *by_item.entry(&time.item).or_default() += time.to_ms.saturating_sub(time.from_ms);
+    }
+    let mut items: Vec<_> = by_item.into_iter().collect();
+    items.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
+    let mut named: Vec<_> =
+        items.iter().take(NAMED).map(|(item, ms)| format!("{} of {item}", seconds(*ms))).collect();
+    named.extend((items.len() > NAMED).then(|| format!("and {} more items", items.len() - NAMED)));
+    (!named.is_empty()).then(|| format!("unknown, and not counted: {}\n", named.join(", ")))
 }
 
 fn seconds(ms: u64) -> String {
@@ -86,6 +111,8 @@ fn words(times: Times) -> String {
 
 #[cfg(test)]
 mod tests {
+    use flip_core::outages::Report;
+
     use super::*;
 
     #[test]
@@ -98,7 +125,8 @@ mod tests {
             flip: Some(times(600, 0)),
             saw: vec!["web1 recorded nothing for 10.0 s".to_owned()],
         };
-        let mut report = Report {
+        let mut full = FullReport::default();
+        full.report = Report {
             from_ms: 1_763_769_000_000,
             to_ms: 1_763_770_000_000,
             servers: vec!["web1".to_owned(), "web2".to_owned()],
@@ -106,7 +134,7 @@ mod tests {
             outages: vec![outage],
         };
         assert_eq!(
-            show(&report, false),
+            show(&full, false),
             "\
 2025-11-21 23:50:00 to 2025-11-22 00:06:40 UTC, as web1, web2 recorded it
 no record of web3: it does not answer
@@ -120,7 +148,14 @@ TIME                 ITEM     NOW           FLIP          SEEN
 2025-11-21 23:59:59  ip/SHOP  nobody 2.4 s  nobody 0.6 s  web1 recorded nothing for 10.0 s
 "
         );
-        report.outages.clear();
-        assert!(show(&report, false).ends_with("on one host all the time\n"));
+        full.report.outages[0].saw.clear();
+        assert!(!show(&full, false).contains("were well"), "nothing is known of web3");
+        full.report.outages.clear();
+        full.report.missing.clear();
+        assert!(show(&full, false).ends_with("on one host all the time\n"));
+        full.unknown =
+            serde_json::from_str(r#"[{"item": "ip/SHOP", "from_ms": 1000, "to_ms": 28100}]"#).unwrap();
+        let end = "unknown, and not counted: 27.1 s of ip/SHOP\n\nno outage in the time that was recorded\n";
+        assert!(show(&full, false).ends_with(end), "{}", show(&full, false));
     }
 }

@@ -14,8 +14,6 @@ use super::paper::Paper;
 const NAME: &str = "outages";
 /// The largest file, in bytes.
 const MOST: u64 = 4 << 20;
-/// The time between two signs of life. After a power cut, the record ends with the last one.
-const ALIVE: u64 = 1_000;
 /// How long the end of the daemon waits for the disk.
 const PATIENCE: Duration = Duration::from_millis(500);
 
@@ -33,8 +31,6 @@ struct BookLine {
 pub(super) struct Book {
     paper: Paper,
     size: u64,
-    /// The time of the last sign of life.
-    alive: u64,
     closed: Vec<Span>,
     open: BTreeMap<(Seen, String), u64>,
 }
@@ -42,17 +38,16 @@ pub(super) struct Book {
 impl Book {
     /// Reads what an earlier life recorded, and begins the record of this one.
     ///
-    /// The host has been up since `booted`.
-    pub(super) fn open(dir: &Path, booted: u64, now: u64) -> Self {
+    /// The host has been up since `booted`. `clock` gives the signs of life their time.
+    pub(super) fn open(dir: &Path, booted: u64, now: u64, clock: impl Fn() -> u64 + Send + 'static) -> Self {
         let path = dir.join(NAME);
         let text = fs::read_to_string(&path).unwrap_or_default();
         let last = fs::metadata(&path).and_then(|found| found.modified()).ok();
         let last =
             last.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(now, |at| at.as_millis() as u64);
         let mut book = Self {
-            paper: Paper::open(&path),
+            paper: Paper::open(&path, clock),
             size: text.len() as u64,
-            alive: now,
             closed: Vec::new(),
             open: BTreeMap::new(),
         };
@@ -98,17 +93,9 @@ impl Book {
         }
     }
 
-    /// Notes that the daemon runs.
-    pub(super) fn live(&mut self, at: u64) {
-        if at >= self.alive + ALIVE {
-            self.lived_until(at);
-        }
-    }
-
     /// Notes the end of this life as far as it is known. What ended earlier did not end with it.
-    pub(super) fn lived_until(&mut self, at: u64) {
-        self.alive = at;
-        self.paper.touch(UNIX_EPOCH + Duration::from_millis(at));
+    pub(super) fn lived_until(&self, at: u64) {
+        self.paper.end(at);
     }
 
     /// Records that an item came into the config just now: before, nobody could miss it.
@@ -148,9 +135,18 @@ impl Book {
         self.size += text.len() as u64;
         self.paper.append(text);
         if self.size > MOST {
-            self.closed.drain(..self.closed.len() / 2);
+            self.forget_older_half();
             self.rewrite();
         }
+    }
+
+    /// Lets the record begin later. A life that went on from before would claim to have watched a
+    /// time of which the addresses are forgotten.
+    fn forget_older_half(&mut self) {
+        let horizon = self.closed.drain(..self.closed.len() / 2).map(|span| span.to).max().unwrap_or(0);
+        self.closed.retain(|span| span.to > horizon);
+        let starts = self.closed.iter_mut().map(|span| &mut span.from).chain(self.open.values_mut());
+        starts.for_each(|from| *from = horizon.max(*from));
     }
 
     /// Replaces the file by what is left.
@@ -185,14 +181,14 @@ mod tests {
     fn what_is_released_before_an_orderly_end_does_not_end_with_the_daemon() {
         let dir = tempfile::tempdir().unwrap();
         let now = flip_systems::clock::wall_millis();
-        let mut book = Book::open(dir.path(), now - 9_000, now - 5_000);
+        let mut book = Book::open(dir.path(), now - 9_000, now - 5_000, move || now);
         for item in ["ip/released", "ip/kept"] {
             book.note(Seen::Has, item, true, now - 5_000);
         }
         book.note(Seen::Has, "ip/released", false, now - 2_000);
         book.lived_until(now - 1_999);
         book.finish();
-        let spans = Book::open(dir.path(), now - 9_000, now).since(0, now);
+        let spans = Book::open(dir.path(), now - 9_000, now, move || now).since(0, now);
         let end = |what: Seen, item: &str| {
             let span = spans.iter().find(|span| span.what == what && span.item == item);
             span.map(|span| now - span.to)
@@ -200,5 +196,18 @@ mod tests {
         assert_eq!(end(Seen::Has, "ip/released"), Some(2_000));
         assert_eq!(end(Seen::Has, "ip/kept"), Some(1_999));
         assert_eq!(end(Seen::Watched, ""), Some(1_999));
+    }
+
+    #[test]
+    fn a_full_record_claims_nothing_about_the_time_that_it_forgot() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut book = Book::open(dir.path(), 1_000, 1_000, || 0);
+        for (from, to) in [(1_000, 5_000), (6_000, 9_000)] {
+            book.note(Seen::Has, "ip/x", true, from);
+            book.note(Seen::Has, "ip/x", false, to);
+        }
+        book.forget_older_half();
+        let spans: Vec<_> = book.since(0, 10_000).iter().map(|span| (span.what, span.from)).collect();
+        assert_eq!(spans, [(Seen::Has, 6_000), (Seen::Watched, 5_000)]);
     }
 }

@@ -2,7 +2,7 @@
 //! the others.
 //!
 //! ```text
-//!  kernel's list, several times a second ─┐
+//!  the kernel's notices of addresses ─────┐
 //!  questions to the addresses of a trial ─┼─► Book ─► file in the state dir
 //!  members that come and go, flip's items ┘    │
 //!                                              └─► answers: GET /v1/outages, other servers
@@ -11,32 +11,38 @@
 mod book;
 mod paper;
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::config::{ClusterKey, Config, System, SystemKind};
+use flip_core::config::{ClusterKey, Config, Server, System, SystemKind};
 use flip_core::event::ItemState;
-use flip_core::outages::{self, Heard, Questions, Recorded, Report, Seen, Span};
+use flip_core::outages::{self, FullReport, Heard, Peer, Questions, Recorded, Seen, Span};
 use flip_core::record::Record;
 use flip_systems::flip::Question;
+use flip_systems::interfaces::AddressWatch;
 use flip_systems::witness::Witness;
 use flip_systems::{Handle, clock, interfaces, join};
 use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use book::Book;
 
-/// How often the kernel's list is read, if it is short.
-const LOOK: Duration = Duration::from_millis(200);
-/// The part of the time that reading it may take.
+/// The shortest pause after the kernel's notices were lost, before its list is read again.
+const RELIST_DELAY: Duration = Duration::from_millis(200);
+/// The part of the time that reading the list may take.
 const SHARE: u32 = 100;
-/// A look that is this late shows that the process stood still.
+/// A shorter stall of the process is not recorded, in milliseconds.
 const STALL: u64 = 1_000;
+/// How long the kernel of a server that was declared down may take to answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between two questions to an address, and between two while one was in vain.
 const ASK: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(100)];
 /// How many questions are asked a second, at most.
@@ -52,6 +58,7 @@ pub struct Recorder {
     book: Arc<Mutex<Book>>,
     clock: SteadyClock,
     node: Handle,
+    config_changed: Arc<Notify>,
 }
 
 /// The time since 1970, in milliseconds, as it was at the start of the daemon. Somebody may set the
@@ -94,10 +101,13 @@ impl Recorder {
         let steady = SteadyClock::new();
         let now = steady.now();
         let booted = now.saturating_sub(clock::now().since(Time::ZERO).as_millis() as u64);
-        let mut book = Book::open(dir, booted, now);
+        let mut book = Book::open(dir, booted, now, move || steady.now());
         // Until it has found the others.
         book.note(Seen::Blind, "", true, now);
-        Self { book: Arc::new(Mutex::new(book)), clock: steady, node }
+        for id in members(&node.config()) {
+            book.note(Seen::Watched, &Peer::Member.of(&id), true, now);
+        }
+        Self { book: Arc::new(Mutex::new(book)), clock: steady, node, config_changed: Arc::default() }
     }
 
     fn book(&self) -> MutexGuard<'_, Book> {
@@ -112,13 +122,28 @@ impl Recorder {
     pub fn event(&self, record: &Record) {
         let at = self.clock.now();
         match (&*record.kind, &record.server) {
-            ("member_down", Some(server)) => {
-                // It has been silent for that long.
-                let silent = self.node.config().timing.ping_timeout.as_millis() as u64;
-                self.note(Seen::Lost, server, true, at - silent);
+            ("member_down", Some(server)) if record.generation == Some(0) => {
+                self.note(Seen::Watched, &Peer::NeverSeen.of(server), true, at);
             }
-            ("member_up", Some(server)) => self.note(Seen::Lost, server, false, at),
-            ("isolated", _) => self.note(Seen::Blind, "", true, at),
+            ("member_down", Some(server)) => {
+                let since = self.silent_since(at);
+                self.note(Seen::Lost, server, true, since);
+                tokio::spawn(self.clone().probe_host(server.clone(), since));
+            }
+            ("member_left", Some(server)) => self.note(Seen::Watched, &Peer::Left.of(server), true, at),
+            ("member_up", Some(server)) => {
+                self.note(Seen::Lost, server, false, at);
+                for peer in [Peer::Left, Peer::NeverSeen] {
+                    self.note(Seen::Watched, &peer.of(server), false, at);
+                }
+            }
+            ("stalled", _) => {
+                if let Some(late) = record.late_ms.map(|late| late as u64).filter(|late| *late > STALL) {
+                    self.book().stood_still(at.saturating_sub(late), at);
+                }
+            }
+            ("config_changed", _) => self.config_changed.notify_one(),
+            ("isolated", _) => self.note(Seen::Blind, "", true, self.silent_since(at)),
             ("quorum_seen", _) => self.note(Seen::Blind, "", false, at),
             _ => {}
         }
@@ -127,45 +152,67 @@ impl Recorder {
         }
     }
 
+    /// Estimates when a silence began that was noticed at `at`. The first ping without an answer
+    /// left a `ping_timeout` ago, and on average a third of an interval after the failure.
+    fn silent_since(&self, at: u64) -> u64 {
+        let timing = &self.node.config().timing;
+        at.saturating_sub((timing.ping_timeout + timing.probe_interval / 3).as_millis() as u64)
+    }
+
+    /// Records whether the host of a server that was declared down still answers. Then only its
+    /// daemon is dead or frozen, and clients may have noticed nothing.
+    async fn probe_host(self, id: String, since: u64) {
+        let config = self.node.config();
+        let Some(server) = config.servers.iter().find(|server| server.id == id) else { return };
+        let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(server.addr)).await else { return };
+        if connected.err().is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            let item = Peer::HostAnswers.of(&id);
+            self.note(Seen::Watched, &item, true, since);
+            self.note(Seen::Watched, &item, false, self.clock.now());
+        }
+    }
+
     /// Records until the daemon ends. `known` has the items of this server's last life.
     pub async fn run(self, mut known: WatchedNames) {
-        let mut pause = LOOK;
-        let (mut last, mut questions) = (self.clock.now(), JoinSet::new());
-        let (mut config, mut items, mut had): (Option<Arc<Config>>, Vec<WatchedItem>, Vec<bool>) =
-            Default::default();
+        let mut recorded_members = members(&self.node.config());
         loop {
-            sleep(pause).await;
-            let at = self.clock.now();
-            if at.saturating_sub(last) > STALL + pause.as_millis() as u64 {
-                self.book().stood_still(last, at);
+            let (config, at) = (self.node.config(), self.clock.now());
+            let items = WatchedItem::all(&config);
+            let before = std::mem::replace(&mut known, WatchedNames::of_items(&items));
+            known.0.difference(&before.0).for_each(|name| self.book().added(name, at));
+            before.0.difference(&known.0).for_each(|name| self.note(Seen::Has, name, false, at));
+            let before = std::mem::replace(&mut recorded_members, members(&config));
+            for id in before.symmetric_difference(&recorded_members) {
+                self.note(Seen::Watched, &Peer::Member.of(id), recorded_members.contains(id), at);
             }
-            last = at;
-            let present = self.node.config();
-            if config.as_ref().is_none_or(|config| !Arc::ptr_eq(config, &present)) {
-                // An item that is gone from the config is no longer looked for.
-                items.iter().for_each(|item: &WatchedItem| self.note(Seen::Has, &item.name, false, at));
-                items = WatchedItem::all(&present);
-                let before = std::mem::replace(&mut known, WatchedNames::of_items(&items));
-                known.0.difference(&before.0).for_each(|name| self.book().added(name, at));
-                config = Some(present);
-                had = vec![false; items.len()];
-                questions.shutdown().await;
-                questions = self.ask_all(&items);
+            let _questions = self.ask_all(&items);
+            tokio::select! {
+                () = self.config_changed.notified() => {}
+                () = self.follow_kernel(&items), if !items.is_empty() => {}
             }
-            self.book().live(at);
-            if items.is_empty() {
-                continue;
-            }
-            // A list that cannot be read now can be read in a moment.
+        }
+    }
+
+    /// Records which of these items the kernel has, for as long as it is polled.
+    async fn follow_kernel(&self, items: &[WatchedItem]) {
+        let by_address: BTreeMap<_, _> =
+            items.iter().flat_map(|item| item.addresses.iter().map(move |ip| (*ip, item))).collect();
+        let note = |item: &WatchedItem, watch: &AddressWatch| {
+            let has = item.addresses.iter().any(|ip| watch.contains(*ip));
+            self.note(Seen::Has, &item.name, has, self.clock.now());
+        };
+        loop {
             let began = clock::now();
-            let Ok(here) = interfaces::addresses() else { continue };
-            pause = LOOK.max(clock::now().since(began) * SHARE);
-            for (item, had) in items.iter().zip(&mut had) {
-                let has = item.addresses.iter().any(|ip| here.contains(ip));
-                if std::mem::replace(had, has) != has {
-                    self.note(Seen::Has, &item.name, has, at);
+            let opened = AddressWatch::open();
+            let pause = RELIST_DELAY.max(clock::now().since(began) * SHARE);
+            // A list that cannot be read now can be read in a moment.
+            if let Ok(mut watch) = opened {
+                items.iter().for_each(|item| note(item, &watch));
+                while let Ok(changed) = watch.changed().await {
+                    changed.iter().filter_map(|ip| by_address.get(ip)).for_each(|item| note(item, &watch));
                 }
             }
+            sleep(pause.saturating_sub(clock::now().since(began))).await;
         }
     }
 
@@ -218,7 +265,15 @@ impl Recorder {
 
     fn since(&self, from: u64) -> Answer {
         let wall_ms = self.clock.now();
-        let spans = self.book().since(from, wall_ms);
+        let mut spans = self.book().since(from, wall_ms);
+        let (config, here) = (self.node.config(), interfaces::addresses().unwrap_or_default());
+        let is_here = |server: &&Server| server.addr.ip().is_loopback() || here.contains(&server.addr.ip());
+        spans.extend(config.servers.iter().filter(is_here).map(|server| Span {
+            what: Seen::Watched,
+            item: Peer::SameHost.of(&server.id),
+            from: wall_ms - 1,
+            to: wall_ms,
+        }));
         Answer { wall_ms, spans }
     }
 
@@ -233,7 +288,7 @@ impl Recorder {
     }
 
     /// Returns the outages since a time, from the records of all servers that answer.
-    pub async fn report(&self, since: u64) -> Report {
+    pub async fn report(&self, since: u64) -> FullReport {
         let config = self.node.config();
         let early = since.saturating_sub(outages::KEPT);
         let (mut asked, mut missing) = (JoinSet::new(), Vec::new());
@@ -247,7 +302,9 @@ impl Recorder {
             asked.spawn(async move { (id, fetch(addr, (&key, &cluster), early).await) });
         }
         let own = self.since(0);
-        let spans = on_clock(own.spans, own.wall_ms, clock::wall_millis());
+        // The report ends here, as the records do, however long a dead server is waited for.
+        let to_ms = clock::wall_millis();
+        let spans = on_clock(own.spans, own.wall_ms, to_ms);
         let spans = spans.into_iter().filter(|span| span.to > early).collect();
         let own = Recorded { server: config.my().id.clone(), spans };
         let mut records = vec![own];
@@ -260,23 +317,34 @@ impl Recorder {
         }
         records.sort_by(|a, b| a.server.cmp(&b.server));
         missing.sort();
-        let to_ms = clock::wall_millis();
         let first = records.iter().flat_map(|record| &record.spans).map(|span| span.from).min();
         let from_ms = first.unwrap_or(to_ms).max(since);
         let items: Vec<_> =
             WatchedItem::all(&config).into_iter().map(|item| (item.name, item.trial)).collect();
-        let outages = outages::outages(&records, &items, from_ms, to_ms);
-        let servers = records.into_iter().map(|record| record.server).collect();
-        Report { from_ms, to_ms, servers, missing, outages }
+        let servers: Vec<_> = records.iter().map(|record| record.server.clone()).collect();
+        let unrecorded = members(&config).into_iter().filter(|id| !servers.contains(id));
+        records.extend(unrecorded.map(|server| Recorded { server, spans: Vec::new() }));
+        let mut full = FullReport::new(&records, &items, from_ms, to_ms);
+        (full.report.servers, full.report.missing) = (servers, missing);
+        full
     }
 }
 
+/// Returns the ids of the servers that may have an address, and that of this one.
+fn members(config: &Config) -> BTreeSet<String> {
+    let has_addresses = |system: &System| {
+        system.kind == SystemKind::Shard && system.items.iter().any(|item| item.ip.is_some())
+    };
+    let systems: Vec<_> =
+        (0..config.systems.len()).filter(|at| has_addresses(&config.systems[*at])).collect();
+    let counts = |server: &usize| {
+        *server == config.me || systems.iter().any(|system| config.takes_part(*server, *system))
+    };
+    (0..config.servers.len()).filter(counts).map(|server| config.servers[server].id.clone()).collect()
+}
+
 /// Returns the record of another server, by the clock of this one.
-async fn fetch(
-    addr: std::net::SocketAddr,
-    cluster: (&ClusterKey, &str),
-    since: u64,
-) -> Result<Vec<Span>, String> {
+async fn fetch(addr: SocketAddr, cluster: (&ClusterKey, &str), since: u64) -> Result<Vec<Span>, String> {
     let text = serde_json::to_string(&Asked { outages_since: since }).map_err(|error| error.to_string())?;
     let before = clock::wall_millis();
     let answer = join::ask_program(addr, cluster, &text, PATIENCE).await?;

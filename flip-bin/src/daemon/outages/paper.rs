@@ -7,14 +7,18 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The time between two signs of life, which set the time of the file. After a power cut, the
+/// record ends with the last one.
+const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The work of the thread.
 enum Job {
     Append(Vec<u8>),
     Replace(Vec<u8>),
-    /// Changes the time of the file: a sign of life.
-    Touch(SystemTime),
+    /// Sets the time of the file for the last time.
+    End(u64),
     /// Tells that everything before it is written.
     Tell(mpsc::SyncSender<()>),
 }
@@ -23,24 +27,33 @@ enum Job {
 pub(super) struct Paper(Option<mpsc::Sender<Job>>);
 
 impl Paper {
-    /// Opens the file, and starts the thread. It ends when this is dropped.
-    pub(super) fn open(path: &Path) -> Self {
+    /// Opens the file, and starts the thread. It ends when this is dropped. `now` returns
+    /// milliseconds since 1970.
+    pub(super) fn open(path: &Path, now: impl Fn() -> u64 + Send + 'static) -> Self {
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
-        let started = file.and_then(|file| Self::on(file, path.to_owned()));
+        let started = file.and_then(|file| Self::on(file, path.to_owned(), now));
         Self(started.inspect_err(|error| tracing::warn!(%error, "outages are not recorded on disk")).ok())
     }
 
-    fn on(mut file: File, path: PathBuf) -> io::Result<mpsc::Sender<Job>> {
+    fn on(
+        mut file: File,
+        path: PathBuf,
+        now: impl Fn() -> u64 + Send + 'static,
+    ) -> io::Result<mpsc::Sender<Job>> {
         let (jobs, work) = mpsc::channel();
         thread::Builder::new().name("outages".to_owned()).spawn(move || {
-            while let Ok(job) = work.recv() {
+            let mut end = None;
+            loop {
                 // A disk that takes nothing now may do so later. The reader skips half a line.
-                match job {
-                    Job::Append(text) => drop(file.write_all(&text)),
-                    Job::Touch(at) => drop(file.set_modified(at)),
-                    Job::Replace(text) => drop(replace(&path, &text).map(|new| file = new)),
-                    Job::Tell(done) => drop(done.send(())),
+                match work.recv_timeout(ALIVE_INTERVAL) {
+                    Ok(Job::Append(text)) => drop(file.write_all(&text)),
+                    Ok(Job::End(at)) => end = Some(at),
+                    Ok(Job::Replace(text)) => drop(replace(&path, &text).map(|new| file = new)),
+                    Ok(Job::Tell(done)) => drop(done.send(())),
+                    Err(mpsc::RecvTimeoutError::Timeout) => {}
+                    Err(mpsc::RecvTimeoutError::Disconnected) => return,
                 }
+                drop(file.set_modified(UNIX_EPOCH + Duration::from_millis(end.unwrap_or_else(&now))));
             }
         })?;
         Ok(jobs)
@@ -61,9 +74,9 @@ impl Paper {
         self.give(Job::Replace(text));
     }
 
-    /// Notes that the daemon still ran at this time.
-    pub(super) fn touch(&self, at: SystemTime) {
-        self.give(Job::Touch(at));
+    /// Notes that the daemon ran until this time.
+    pub(super) fn end(&self, at: u64) {
+        self.give(Job::End(at));
     }
 
     /// Waits until everything is written, for as long as the disk may take.
@@ -94,10 +107,9 @@ mod tests {
     fn a_disk_that_stands_still_holds_up_nobody() {
         // Nobody reads this pipe, so it takes 64 KiB at most.
         let (_reader, writer) = io::pipe().unwrap();
-        let paper = Paper(Some(Paper::on(OwnedFd::from(writer).into(), PathBuf::new()).unwrap()));
+        let paper = Paper(Some(Paper::on(OwnedFd::from(writer).into(), PathBuf::new(), || 0).unwrap()));
         for _ in 0..1_000 {
             paper.append(vec![b'x'; 1_000]);
-            paper.touch(SystemTime::UNIX_EPOCH);
         }
         paper.finish(Duration::from_millis(10));
     }

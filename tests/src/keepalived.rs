@@ -13,6 +13,7 @@ use rustix::process::Signal;
 
 use crate::lab::{INTERFACE, Lab, Process, Scratch, Who, host_ip, host_ip6, vip, vip6};
 use crate::probe::wait_held;
+use crate::vip_bench;
 
 /// How much lower the priority is on each host that follows the home.
 const PRIORITY_STEP: usize = 10;
@@ -37,13 +38,25 @@ pub struct Spec {
     pub stays: bool,
     /// True to advertise to the other hosts one by one (`unicast_peer`), and not by multicast.
     pub unicast: bool,
+    /// The number of further addresses that move with `vip(0)`, from `vip_bench::address(0)` on. They are
+    /// not in the advertisements (`virtual_ipaddress_excluded`), which have room for 255.
+    pub excluded: usize,
 }
 
 impl Default for Spec {
     /// One advertisement per second, which is keepalived's own default.
     fn default() -> Self {
         let advert = Duration::from_secs(1);
-        Self { advert, vips: 1, ip6: false, priority: 250, prefix: None, stays: false, unicast: false }
+        Self {
+            advert,
+            vips: 1,
+            ip6: false,
+            priority: 250,
+            prefix: None,
+            stays: false,
+            unicast: false,
+            excluded: 0,
+        }
     }
 }
 
@@ -75,6 +88,13 @@ impl Spec {
                  virtual_ipaddress {{\n    {address}{prefix} dev {INTERFACE}\n  }}\n",
                 id + 1
             );
+            if id == 0 && self.excluded > 0 {
+                text += "  virtual_ipaddress_excluded {\n";
+                for k in 0..self.excluded {
+                    let _ = writeln!(text, "    {} dev {INTERFACE}", vip_bench::address(k));
+                }
+                text += "  }\n";
+            }
             if self.stays {
                 text += "  nopreempt\n";
             }

@@ -14,6 +14,7 @@ pub mod membership;
 pub mod membership_bench;
 pub mod moves_bench;
 pub mod postgres;
+pub mod rest_bench;
 pub mod sites;
 pub mod sites_bench;
 pub mod spread;

@@ -193,6 +193,22 @@ impl Process {
         Ok(Duration::from_nanos(nanos))
     }
 
+    /// Returns how often the threads of the process have gone to sleep, and so were woken.
+    ///
+    /// # Errors
+    /// When the process has ended.
+    pub fn wake_ups(&self) -> anyhow::Result<u64> {
+        let tasks = format!("/proc/{}/task", self.pid());
+        let mut count = 0;
+        for task in fs::read_dir(&tasks).with_context(|| format!("cannot read {tasks}"))? {
+            // A thread may end meanwhile.
+            let status = fs::read_to_string(task?.path().join("status")).unwrap_or_default();
+            let field = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+            count += field.and_then(|number| number.trim().parse().ok()).unwrap_or(0);
+        }
+        Ok(count)
+    }
+
     /// Returns the resident memory, in bytes.
     ///
     /// # Errors

@@ -1,5 +1,5 @@
 //! The benchmarks: `scripts/dev/bench failover`, `matrix`, `membership`, `flood`, `hooks`, `vip`,
-//! `arp`, `moves`, `catalog` and `trial`.
+//! `arp`, `moves`, `catalog`, `trial` and `rest`.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use flip_tests::hooks_bench;
 use flip_tests::matrix::{self, Fault};
 use flip_tests::membership_bench;
 use flip_tests::moves_bench;
+use flip_tests::rest_bench;
 use flip_tests::sites_bench;
 use flip_tests::trial_bench;
 use flip_tests::vip_bench;
@@ -54,6 +55,33 @@ enum Command {
     /// flip in a trial beside keepalived: what it foretells of ten failures and what it then does,
     /// what it costs, and its false alarms, in the same lab.
     Trial(Trial),
+    /// Processor time and wake-ups of daemons at rest, with keepalived beside flip, in the same lab.
+    Rest(Rest),
+}
+
+#[derive(Args)]
+struct Rest {
+    /// How many times in a row each cluster is measured.
+    #[arg(long, default_value_t = 3)]
+    runs: usize,
+    /// How many addresses the holder has.
+    #[arg(long, value_delimiter = ',', default_value = "1,1000")]
+    addresses: Vec<usize>,
+    /// Seconds that a cluster gets to come to rest.
+    #[arg(long, default_value_t = 30)]
+    settle: u64,
+    /// Seconds of each measurement. Addresses get a new lifetime every 20 s.
+    #[arg(long, default_value_t = 20)]
+    span: u64,
+    /// The profile of flip.
+    #[arg(long, default_value = "fast")]
+    profile: String,
+    /// The policies of servers that see no quorum.
+    #[arg(long, value_delimiter = ',', default_value = "keep", value_parser = policy)]
+    policy: Vec<Isolated>,
+    /// How often keepalived advertises, milliseconds.
+    #[arg(long, default_value_t = 100)]
+    advert: u64,
 }
 
 #[derive(Args)]
@@ -324,6 +352,18 @@ fn main() -> anyhow::Result<()> {
                 adverts: args.advert.into_iter().map(Duration::from_millis).collect(),
                 profile: args.profile,
                 watched: Duration::from_secs(args.watched),
+            },
+            &flip_binary()?,
+        ),
+        Command::Rest(args) => rest_bench::run(
+            &rest_bench::Options {
+                runs: args.runs.max(1),
+                addresses: args.addresses,
+                settle: Duration::from_secs(args.settle),
+                span: Duration::from_secs(args.span.max(1)),
+                profile: args.profile,
+                policies: args.policy,
+                advert: Duration::from_millis(args.advert),
             },
             &flip_binary()?,
         ),

@@ -257,7 +257,11 @@ fn yaims_file_starts_as_it_stands() {
     // had.
     members.insert(0, start(&lab, folder.path(), 0));
     let is_well = |status: &Status| status.items.iter().all(|item| !item.unhealthy_on.contains(&name(0)));
-    until_ok("it is well again", LIMIT, || is_so(&socket, is_well));
+    // The others place the address, and they pass over a server that has only just started.
+    for n in 0..HOSTS {
+        let socket = folder.path().join("state").join(name(n)).join("flip.sock");
+        until_ok("it is well again", LIMIT, || is_so(&socket, |status| is_well(status) && status.healthy()));
+    }
     // A daemon that is killed would leave its address on the host for a minute.
     let mut stopped = daemons.remove(1);
     stopped.signal(Signal::TERM).unwrap();

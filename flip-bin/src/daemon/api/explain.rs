@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use flip_core::outages::Report;
+use flip_core::outages::FullReport;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::why::{ItemMoved, Why};
 use flip_systems::clock;
@@ -135,7 +135,7 @@ pub struct Since {
 #[utoipa::path(
     get, path = "/v1/outages", tag = "look",
     params(Since),
-    responses((status = 200, body = Report, description = "the outages"), Refusals),
+    responses((status = 200, body = FullReport, description = "the outages"), Refusals),
 )]
 pub async fn outages(
     State(api): State<Api>,

@@ -1,6 +1,7 @@
 //! Servers that join a running cluster with an id, the key, an address to listen at and the address
 //! of a member, on real daemons on loopback.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
@@ -41,6 +42,7 @@ fn file(local: &Local, id: &str, extra: Value) -> PathBuf {
     }
     let path = local.state_dir().join(format!("{id}.json"));
     std::fs::write(&path, file.to_string()).unwrap();
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
     path
 }
 

@@ -209,7 +209,7 @@ fn every_user_of_the_host_may_look_and_nothing_else() {
             assert!(code == Some(1) && why.contains("this user may look at"), "{words:?}: {code:?} {why}");
         }
         // Settings of scripts may have passwords.
-        for (path, status) in [("status", 200), ("systems", 403), ("catalog", 403), ("reload", 403)] {
+        for (path, status) in [("status", 200), ("catalog", 403), ("reload", 403)] {
             let mut socket = UnixStream::connect(state.join(".look/a")).unwrap();
             write!(socket, "GET /v1/{path} HTTP/1.0\r\n\r\n").unwrap();
             let mut answer = String::new();

@@ -296,6 +296,23 @@ fn systems_and_servers_come_and_go() {
     everywhere(&local, |status| status.healthy() && status.members.len() == 3 && status.quorum == 2);
 }
 
+#[test]
+fn a_server_that_removes_itself_answers_before_it_ends() {
+    for more in [&[][..], &["--local"]] {
+        let mut local = Local::prepare(flip(), 4, 0, &["x"], Map::new()).unwrap();
+        (0..4).for_each(|n| local.start(n).unwrap());
+        local.until_all(4, LIMIT, Status::healthy);
+        until_ok("d is removed", LIMIT, || {
+            let out = ask(&local, 3, &[&["server", "remove", "d"], more].concat());
+            // The voters refuse a change just after their start.
+            assert_ne!(out.status.code(), Some(2), "{out:?}\n{}", local.log(3));
+            if out.status.success() { Ok(()) } else { Err(text(&out.stderr)) }
+        });
+        assert!(local.wait(3).unwrap().success());
+        local.until_all(3, LIMIT, |status| status.members.len() == 3);
+    }
+}
+
 /// The file says so, and so do `flip plan` and what then happens.
 #[test]
 fn three_systems_of_a_file_begin_on_three_servers() {

@@ -309,7 +309,7 @@ async fn serve(
         tokio::spawn(federation.clone().run());
     }
     let api = Api::new(node.clone(), Arc::clone(&reload), (federation, recorder.clone()), changes);
-    let router = api.router();
+    let router = api.clone().router();
     tokio::spawn(socket.serve(router.clone()));
     api::serve_readers(&mut read_only, tcp, router).context("cannot start the thread of the API")?;
     tokio::spawn(async {
@@ -353,6 +353,7 @@ async fn serve(
             end = &mut run => return match end {
                 Ok(End::Left | End::Aborted) => {
                     recorder.end();
+                    api.finish().await;
                     Ok(ExitCode::SUCCESS)
                 }
                 Err(error @ Error::Refused { .. }) => Err(Failure { code: REFUSED, error: error.into() }),

@@ -79,6 +79,7 @@ pub async fn guard(State(api): State<Api>, mut request: Request, next: Next) -> 
         }
     };
     request.extensions_mut().insert(role);
+    let _unanswered = if changes { Some(api.unanswered.read().await) } else { None };
     let answer = match (role, cost, &peer) {
         (Role::Read, Some(cost), _) => for_reader(&api, cost, request, next).await,
         (_, _, Peer::Local { .. }) => Ok(next.run(request).await),

@@ -87,6 +87,8 @@ pub struct Inner {
     /// Free slots for the streams of readers.
     reader_streams: Arc<Semaphore>,
     queues: queue::Queues,
+    /// Locked for reading by each change that has no answer yet.
+    unanswered: tokio::sync::RwLock<()>,
     /// Free slots for the streams of `flip run`.
     commands: Arc<Semaphore>,
     /// The number of requests that the guard has refused.
@@ -131,9 +133,16 @@ impl Api {
             admin_streams: Arc::new(Semaphore::new(stream::STREAMS)),
             reader_streams: Arc::new(Semaphore::new(stream::STREAMS)),
             queues: queue::Queues::default(),
+            unanswered: tokio::sync::RwLock::default(),
             commands: Arc::new(Semaphore::new(run::COMMANDS)),
             refused: AtomicU64::new(0),
         }))
+    }
+
+    /// Waits a moment for the answers to changes, because one of them may have ended the daemon.
+    pub async fn finish(&self) {
+        const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+        drop(tokio::time::timeout(ANSWER_TIMEOUT, self.unanswered.write()).await);
     }
 
     /// Returns the free slots for the streams of such a client.

@@ -56,6 +56,10 @@ pub struct UdpPort {
     counters: Counters,
 }
 
+// It has no state that a panic could leave half changed, but `AsyncFd` does not say so.
+impl std::panic::UnwindSafe for UdpPort {}
+impl std::panic::RefUnwindSafe for UdpPort {}
+
 /// The result of [`UdpPort::try_recv`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Received {

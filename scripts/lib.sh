@@ -12,10 +12,11 @@ MIN_RUST=1.88
 # shellcheck disable=SC2034
 RELEASED=a547dcd OLDER_RELEASES=(a7e94e9 98c8019)
 
-# Continuous integration builds once and runs everything. There it pays to optimize the core, whose tests then need a
-# third of the time.
+# Where all tests run, it pays to optimize the core: its tests then need a third of the time. For a few tests after a
+# change, the build would take longer than that saves.
+OPTIMIZED_CORE=(--config profile.dev.package.flip-core.opt-level=1)
 cargo_settings=()
-[[ -z ${CI:-} ]] || cargo_settings=(--config profile.dev.package.flip-core.opt-level=1)
+[[ -z ${CI:-} ]] || cargo_settings=("${OPTIMIZED_CORE[@]}")
 
 # run_nextest ARGUMENTS…: always with the same selection of programs, so that they are built once.
 run_nextest() {

@@ -37,9 +37,9 @@ impl Replica {
 struct ServerPrivileges<'a> {
     id: &'a str,
     is_own: bool,
-    /// What the running config needs.
+    /// The privileges that the running config needs.
     before: Plan,
-    /// What the daemon kept; for another server, the same as `before`.
+    /// The privileges that the daemon kept; for another server, the same as `before`.
     kept: Plan,
     needed: Plan,
 }

@@ -85,7 +85,7 @@ pub async fn guard(State(api): State<Api>, mut request: Request, next: Next) -> 
         (_, _, Peer::Local { .. }) => Ok(next.run(request).await),
         _ => {
             Slot::keep(request.extensions());
-            // What a change starts, such as plugins, belongs to the runtime of the loop.
+            // Tasks that a change starts, such as plugins, belong to the runtime of the loop.
             api.runtime.spawn(next.run(request)).await.map_err(|_| ApiError::ending())
         }
     };

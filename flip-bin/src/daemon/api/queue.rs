@@ -14,7 +14,7 @@ const PAUSE: u32 = 2;
 /// The longest pause. A request also takes long if the daemon was stopped meanwhile.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// What a request takes from the daemon. Each cost has its own queue, so that no probe of a load
+/// The cost of a request to the daemon. Each cost has its own queue, so that no probe of a load
 /// balancer waits behind plans, and no status behind a server that does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cost {

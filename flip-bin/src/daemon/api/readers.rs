@@ -1,4 +1,4 @@
-//! What readers get. A reader is a client of the read-only socket, one with a token of
+//! Access for readers. A reader is a client of the read-only socket, one with a token of
 //! `read_token_file`, or one without a token where TCP needs none. All have the same rights.
 //!
 //! Readers learn names, states, and that something fails. They get no settings, and no text that a

@@ -181,14 +181,21 @@ fn there_and_back(test: &str, spec: &Spec) {
     assert!(is_hidden, "to flip {to_flip:?}, back {back:?}\n{}", trial.logs());
 }
 
+/// Two addresses with different homes. The hosts start one after the other, so their priorities are
+/// far apart: if two become master at the same moment, the loser's gratuitous ARP may come last, and
+/// keepalived corrects that only five seconds later.
+fn two_homes() -> Spec {
+    Spec { vips: 2, priority_step: 100, ..Spec::default() }
+}
+
 #[test]
 fn nobody_notices_a_change_of_tools() {
-    there_and_back("nobody_notices_a_change_of_tools", &Spec { vips: 2, ..Spec::default() });
+    there_and_back("nobody_notices_a_change_of_tools", &two_homes());
 }
 
 #[test]
 fn nobody_notices_a_change_with_the_prefix_of_the_network() {
-    let spec = Spec { vips: 2, prefix: Some([24, 64]), ..Spec::default() };
+    let spec = Spec { prefix: Some([24, 64]), ..two_homes() };
     there_and_back("nobody_notices_a_change_with_the_prefix_of_the_network", &spec);
 }
 

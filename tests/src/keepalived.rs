@@ -15,9 +15,6 @@ use crate::lab::{INTERFACE, Lab, Process, Scratch, Who, host_ip, host_ip6, vip, 
 use crate::probe::wait_held;
 use crate::vip_bench;
 
-/// How much lower the priority is on each host that follows the home.
-const PRIORITY_STEP: usize = 10;
-
 /// The settings of keepalived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spec {
@@ -32,6 +29,8 @@ pub struct Spec {
     /// The priority of an address on its home. The lower it is, the longer keepalived waits before
     /// it takes an address.
     pub priority: usize,
+    /// How much lower the priority is on each host that follows the home.
+    pub priority_step: usize,
     /// The prefix of the addresses; none to write none, which means that of a single address.
     pub prefix: Option<[u8; 2]>,
     /// True if an address stays where it is when its home is back (`nopreempt`).
@@ -52,6 +51,7 @@ impl Default for Spec {
             vips: 1,
             ip6: false,
             priority: 250,
+            priority_step: 10,
             prefix: None,
             stays: false,
             unicast: false,
@@ -77,7 +77,7 @@ impl Spec {
             (0..self.vips).flat_map(|k| (0..families).map(move |family| (k, family))).enumerate()
         {
             let behind = (host + hosts - k % hosts) % hosts;
-            let priority = self.priority - PRIORITY_STEP * behind;
+            let priority = self.priority - self.priority_step * behind;
             let advert = self.advert.as_secs_f64();
             let address = [vip(k), vip6(k)][family];
             let prefix = self.prefix.map_or_else(String::new, |prefix| format!("/{}", prefix[family]));

@@ -30,9 +30,10 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::cli::{AskArgs, StateArgs};
+use crate::paths;
 use crate::shared::api::{ErrorBody, ErrorDetail, FEDERATION, UNACKNOWLEDGED};
 use crate::shared::certificates::certificates;
-use crate::{Failure, paths};
+use crate::shared::outcome::Failure;
 
 /// How long a daemon may take to answer. The daemon itself waits for less time for its loop, so
 /// that its own error arrives before this limit.

@@ -2,58 +2,26 @@
 
 #![deny(unsafe_code)]
 
-mod check;
 mod cli;
 mod client;
+mod commands;
 mod config;
 mod daemon;
-mod dc;
-mod demo;
-mod edit;
-mod export;
-mod freeze;
-mod help;
-mod hook;
 mod import;
-mod journal;
-mod key;
-mod lint;
-mod man;
-mod operate;
 mod paths;
-mod pending;
-mod release;
-mod run;
-mod see;
 mod shared;
-mod simulate;
-mod status;
-mod top;
-mod trial;
-#[cfg(test)]
-mod typed;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
 
-use cli::{Cli, Command, HookCommand};
-
-/// An error, and the exit code for it.
-pub struct Failure {
-    pub code: u8,
-    pub error: anyhow::Error,
-}
-
-impl<E: Into<anyhow::Error>> From<E> for Failure {
-    fn from(error: E) -> Self {
-        Self { code: 1, error: error.into() }
-    }
-}
-
-/// The exit code, or an error.
-pub type Outcome = Result<ExitCode, Failure>;
+use cli::{Cli, Command, HookCommand, help, man};
+use commands::{
+    check, dc, demo, edit, export, freeze, hook, key, operate, release, run, see, simulate, status, top,
+    trial,
+};
+use shared::outcome::{Failure, Outcome};
 
 pub fn main() -> ExitCode {
     let mut command = help::command();

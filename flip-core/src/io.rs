@@ -5,15 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use crate::base::event::HookAction;
+use crate::base::event::{Event, Reason};
+use crate::base::id::{CheckRef, ItemId, ItemRef};
+use crate::base::time::Time;
 use crate::catalog::{Edit, Known};
 use crate::config::{ClusterKey, Config};
-pub use crate::event::HookAction;
-use crate::event::{Event, Reason};
-use crate::id::{CheckRef, ItemId, ItemRef};
-use crate::stored::{StoredKeys, StoredMarks};
-use crate::time::Time;
+use crate::wire::stored::{StoredKeys, StoredMarks};
 
-/// An input that the driver passes to [`Node::handle`](crate::Node::handle).
+/// An input that the driver passes to [`Node::handle`](crate::node::Node::handle).
 #[derive(Debug)]
 pub enum Input<'a> {
     /// A datagram arrived.
@@ -21,10 +21,10 @@ pub enum Input<'a> {
         /// Source address.
         from: SocketAddr,
         /// Its content. It is refused if it is longer than
-        /// [`limits::DATAGRAM`](crate::limits::DATAGRAM).
+        /// [`limits::DATAGRAM`](crate::base::limits::DATAGRAM).
         data: &'a [u8],
     },
-    /// The time of [`Node::poll_timeout`](crate::Node::poll_timeout) has come.
+    /// The time of [`Node::poll_timeout`](crate::node::Node::poll_timeout) has come.
     Timeout,
     /// The kernel reports that nothing listens at an address to which this node sent a datagram
     /// (ICMP port unreachable).
@@ -181,7 +181,7 @@ pub enum Input<'a> {
         to: Option<usize>,
         /// The subject of the message. `flip_systems::topic` lists the numbers in use.
         topic: u8,
-        /// The message, of at most [`limits::ASIDE`](crate::limits::ASIDE) bytes. A longer one is
+        /// The message, of at most [`limits::ASIDE`](crate::base::limits::ASIDE) bytes. A longer one is
         /// not sent.
         data: Vec<u8>,
     },
@@ -194,14 +194,14 @@ pub enum Input<'a> {
         result: Result<(), String>,
     },
     /// The answer of the program to a question
-    /// ([`Node::poll_question`](crate::Node::poll_question)).
+    /// ([`Node::poll_question`](crate::node::Node::poll_question)).
     Answered {
         /// From the question.
         id: u64,
         /// The answer, in the language of the program.
         text: String,
     },
-    /// The result of a lookup ([`Node::poll_lookup`](crate::Node::poll_lookup)).
+    /// The result of a lookup ([`Node::poll_lookup`](crate::node::Node::poll_lookup)).
     LookedUp {
         /// The host name.
         name: String,
@@ -281,7 +281,7 @@ pub enum Command {
         /// Id of the server.
         server: String,
     },
-    /// Confirms that an item in state [`Unclean`](crate::event::ItemState::Unclean) is released.
+    /// Confirms that an item in state [`Unclean`](crate::base::event::ItemState::Unclean) is released.
     ConfirmReleased {
         /// The item's name.
         item: String,
@@ -439,7 +439,7 @@ pub enum Answered {
     Other([u8; 6]),
 }
 
-/// A task for the driver, which takes it from [`Node::poll_output`](crate::Node::poll_output).
+/// A task for the driver, which takes it from [`Node::poll_output`](crate::node::Node::poll_output).
 #[derive(Debug)]
 pub enum Output {
     /// Send a datagram.
@@ -482,13 +482,13 @@ pub enum Output {
     /// the clock.
     StoreGeneration(u64),
     /// Store this length of a lease durably, before any later output. The next start passes it to
-    /// [`Node::set_longest_lease`](crate::Node::set_longest_lease), because it has to wait until
+    /// [`Node::set_longest_lease`](crate::node::Node::set_longest_lease), because it has to wait until
     /// all grants of this life are over (rule R4).
     StoreLease(Duration),
     /// Store these keys durably, before any later output. The next start gets them.
     StoreKeys(StoredKeys),
     /// Store these flags durably, soon. The next start passes them to
-    /// [`Node::set_marks`](crate::Node::set_marks), because it is possible that no other server
+    /// [`Node::set_marks`](crate::node::Node::set_marks), because it is possible that no other server
     /// remembers them.
     StoreMarks(StoredMarks),
     /// Write this part of the catalog to the disk, and answer with [`Input::Stored`]. The next
@@ -570,7 +570,7 @@ pub struct Lifetime {
     /// Whole seconds from the system call on (`valid_lft`); [`Lifetime::FOREVER`] for no end. Zero
     /// if less than a second is left, or if a kernel might end the address too late: then a fence
     /// must end it at `latest`. A node gives such a lifetime only if its driver has a fence
-    /// ([`Node::set_fenced`](crate::Node::set_fenced)).
+    /// ([`Node::set_fenced`](crate::node::Node::set_fenced)).
     pub seconds: u32,
     /// The last moment at which this lifetime may be given. An address that gets it later would
     /// outlive the lease (rule R6 b). If that moment has passed before or after the system call,
@@ -589,7 +589,7 @@ impl Lifetime {
     pub fn deadline(self) -> Option<Time> {
         let lasts = match self.seconds {
             0 => Duration::ZERO,
-            seconds => Duration::from_secs(seconds.into()) + crate::limits::KERNEL_LATENESS,
+            seconds => Duration::from_secs(seconds.into()) + crate::base::limits::KERNEL_LATENESS,
         };
         self.latest.map(|latest| latest + lasts)
     }

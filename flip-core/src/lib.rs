@@ -86,62 +86,26 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod ballot;
+mod aliases;
+mod base;
 pub mod catalog;
-mod channel;
-mod cluster;
-pub mod codec;
 pub mod config;
-mod coverage;
-pub mod eligible;
-pub mod event;
-mod explain;
-pub mod facts;
-pub mod federation;
-mod gossip;
-mod hash;
-mod health;
-pub mod hint;
-pub mod host;
-pub mod id;
 pub mod io;
-mod items;
-pub mod join;
-pub mod lan;
-pub mod lease;
-mod leases;
-pub mod limits;
-pub mod link;
-pub mod loss;
-mod membership;
 pub mod node;
-pub mod outages;
 pub mod placement;
-pub mod plan;
-pub mod quorum;
-pub mod record;
-mod shell;
+mod report;
+mod rules;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
-pub mod status;
-pub mod stored;
-pub mod supervise;
-pub mod swim;
-pub mod tally;
-pub mod time;
-pub mod timer;
-pub mod translation;
-pub mod trial;
-pub mod view;
-pub mod why;
 pub mod wire;
 
 #[cfg(test)]
 mod testing;
 
+pub use aliases::*;
+pub use base::time::Time;
 pub use io::{
     Answered, Change, CheckFault, Command, HookAction, HookCall, Input, Lifetime, Neighbour,
     OlderConnections, Output, PostCall, RefreshCall,
 };
 pub use node::{Node, Start};
-pub use time::Time;

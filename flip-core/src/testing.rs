@@ -4,8 +4,8 @@ pub(crate) mod cluster;
 
 use std::time::Duration;
 
+use crate::base::id::ShortId;
 use crate::config::{Check, CheckKind, ClusterKey, Config, Item, Profile, Server, System};
-use crate::id::ShortId;
 
 /// Returns the config of a cluster with a server for each letter of `ids`. All are in one sharded
 /// system without items.

@@ -132,79 +132,34 @@
 )]
 #![warn(missing_docs)]
 
-pub mod bus;
+mod aliases;
 pub mod check;
-pub mod children;
-pub mod clock;
-#[cfg(feature = "ip")]
-mod conntrack;
-mod entropy;
-#[cfg(feature = "http")]
-pub mod etcd;
-mod external;
-pub mod files;
-#[cfg(feature = "ip")]
-mod firewall;
 pub mod flip;
-mod group;
-#[cfg(feature = "ip")]
-#[expect(unsafe_code, reason = "a forked process may do nothing but system calls")]
-mod guard;
-#[cfg(feature = "ip")]
-pub mod host;
-#[cfg(feature = "http")]
-mod http;
-#[cfg(feature = "ip")]
-pub mod interfaces;
 #[cfg(feature = "ip")]
 pub mod ip;
-pub mod join;
-pub mod lookup;
+mod linux;
 #[cfg(feature = "lua")]
 pub mod lua;
 #[cfg(not(feature = "lua"))]
 #[path = "lua/absent.rs"]
 mod lua;
-#[cfg(feature = "ip")]
-mod mac;
-pub mod memory;
-#[cfg(feature = "ip")]
-mod netlink;
-#[cfg(feature = "ip")]
-mod nftables;
-mod notify;
-mod outputs;
-#[cfg(feature = "ip")]
-mod own_address;
-pub mod post;
-pub mod privileges;
-pub mod program;
-mod programs;
+mod net;
+mod process;
 pub mod run;
-#[cfg(feature = "ip")]
-mod sockdiag;
-pub mod stream;
-#[expect(unsafe_code, reason = "the system calls that no safe crate wraps; each call has its proof")]
-mod sys;
 pub mod system;
-pub mod tasks;
-#[cfg(feature = "tls")]
-pub mod tls;
-mod trial;
-pub mod trust;
-pub mod udp;
-mod unkilled;
-pub mod witness;
 
-pub use bus::{Bus, Confirmed, Said, topic};
+pub use aliases::root::*;
 pub use check::{Checks, Scripts};
-pub use entropy::entropy;
+pub use flip::registry::Registry;
+pub use flip::systems::Systems;
 pub use flip::{Flip, Handle, Happened};
+pub use linux::entropy::entropy;
 #[cfg(feature = "ip")]
-pub use interfaces::{InterfaceInfo, interfaces, with_network_of};
-pub use memory::Memory;
-pub use post::Post;
-pub use sys::return_memory;
-pub use system::{Drift, Leftover, OpenError, Registry, System, Systems, Word};
-pub use udp::{BindError, Received, UdpCounters, UdpPort};
-pub use witness::Witness;
+pub use linux::interfaces::{InterfaceInfo, interfaces, with_network_of};
+pub use linux::sys::return_memory;
+pub use net::udp::{BindError, Received, UdpCounters, UdpPort};
+pub use net::witness::Witness;
+pub use system::bus::{Bus, Confirmed, Said, topic};
+pub use system::memory::Memory;
+pub use system::post::Post;
+pub use system::{Drift, Leftover, OpenError, System, Word};

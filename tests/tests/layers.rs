@@ -1,106 +1,198 @@
-//! The modules of flip-core and of flip-bin import only those of lower layers.
+//! Each module imports only modules of lower layers.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-/// The layers of flip-core, the lowest first. Modules of one layer do not know each other.
-const CORE: [&[&str]; 17] = [
-    &["coverage", "hash", "id", "limits", "time"],
-    &["codec", "event", "lan", "quorum", "supervise"],
-    &["config", "link"],
-    &["host", "placement", "status", "translation"],
-    &["catalog", "loss", "timer", "why"],
-    &["federation", "outages", "trial", "wire"],
-    &["ballot", "facts", "join", "stored", "swim", "tally", "view"],
-    &["eligible", "io"],
-    &["hint", "lease", "plan", "record", "shell"],
-    &["channel", "health"],
-    &["membership"],
-    &["gossip"],
-    &["leases"],
-    &["items"],
-    &["cluster"],
-    &["explain"],
-    &["node"],
+const MAX_TOP_MODULES: usize = 12;
+
+/// The modules of one folder, the lowest layer first. Modules of one layer do not know each other.
+struct Folder {
+    package: &'static str,
+    /// The path below `src`.
+    path: &'static [&'static str],
+    layers: &'static [&'static str],
+}
+
+const FOLDERS: [Folder; 8] = [
+    Folder {
+        package: "flip-core",
+        path: &[],
+        layers: &["base", "config", "placement", "catalog", "wire", "io", "rules", "report", "node", "sim"],
+    },
+    Folder {
+        package: "flip-core",
+        path: &["base"],
+        layers: &["coverage fitness hash id limits time", "codec event quorum"],
+    },
+    Folder {
+        package: "flip-core",
+        path: &["rules"],
+        layers: &["ballot facts federation host join lan lease loss supervise swim timer view"],
+    },
+    Folder {
+        package: "flip-core",
+        path: &["report"],
+        layers: &["link", "status", "why", "outages tally trial", "hint record shell", "health"],
+    },
+    Folder {
+        package: "flip-core",
+        path: &["node"],
+        layers: &["channel", "membership", "gossip", "leases", "items", "cluster", "explain", "parts"],
+    },
+    Folder {
+        package: "flip-systems",
+        path: &[],
+        layers: &["linux", "net process", "system", "check ip run", "lua", "flip"],
+    },
+    Folder {
+        package: "flip-bin",
+        path: &[],
+        layers: &["shared", "cli", "import paths", "client config", "daemon", "commands"],
+    },
+    Folder {
+        package: "flip-bin",
+        path: &["commands"],
+        layers: &[
+            "export hook release run simulate status",
+            "check dc demo pending see",
+            "operate top",
+            "edit key",
+            "freeze trial",
+        ],
+    },
 ];
-/// The layers of flip-bin. `shared` is what the daemon and its clients both need.
-const BIN: [&[&str]; 9] = [
-    &["journal", "lint", "shared"],
-    &["cli"],
-    &["help", "import", "man", "paths"],
-    &["client", "config"],
-    &["daemon", "export", "hook", "release", "run", "simulate", "status"],
-    &["check", "dc", "demo", "pending", "see"],
-    &["operate", "top"],
-    &["edit", "key"],
-    &["freeze", "trial"],
-];
-/// They may use their whole crate: its root, the simulator, and what unit tests share.
-const ABOVE: [&str; 5] = ["lib", "main", "sim", "testing", "typed"];
-/// Files that only tests compile.
-const TESTS: [&str; 4] = ["tests.rs", "golden.rs", "wire_tests.rs", "inspect.rs"];
+/// Modules that stand above all layers of their folder, or that only tests compile.
+const UNLAYERED: [&str; 10] =
+    ["lib", "main", "mod", "aliases", "golden", "inspect", "testing", "tests", "typed", "wire_tests"];
 
 #[test]
 fn modules_import_only_lower_layers() {
-    check("flip-core", &CORE, 500);
-    check("flip-bin", &BIN, 50);
+    let faults: Vec<_> = FOLDERS.iter().flat_map(Folder::faults).collect();
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
-/// Checks the modules of a crate, in which at least so many imports are to be found.
-fn check(name: &str, layers: &[&[&str]], least: usize) {
-    let src = Path::new(ROOT).join(name).join("src");
-    let layers: BTreeMap<_, _> =
-        layers.iter().enumerate().flat_map(|(n, names)| names.iter().map(move |name| (*name, n))).collect();
-    let (mut wrong, mut imports) = (String::new(), 0);
-    for entry in fs::read_dir(&src).expect("the sources") {
-        let path = entry.expect("an entry").path();
-        let name = path.file_stem().and_then(|name| name.to_str()).expect("a name").to_owned();
-        if ABOVE.contains(&name.as_str()) {
-            continue;
-        }
-        let Some(layer) = layers.get(name.as_str()) else {
-            writeln!(wrong, "{name} has no layer in {}", file!()).expect("a string");
-            continue;
-        };
-        each_file(&path, &mut |file, text| {
-            for import in imported(text) {
-                let Some(lower) = layers.get(import).filter(|_| import != name) else { continue };
-                imports += 1;
-                if lower >= layer {
-                    let file = file.strip_prefix(&src).unwrap_or(file).display();
-                    writeln!(wrong, "{file} uses {import}, which is not below {name}").expect("a string");
+#[test]
+fn a_crate_has_few_top_modules() {
+    for folder in FOLDERS.iter().filter(|folder| folder.path.is_empty()) {
+        let mut modules: Vec<_> = entries(&folder.dir()).iter().map(|path| stem(path).to_owned()).collect();
+        modules.retain(|name| name != "lib" && name != "main");
+        modules.dedup();
+        assert!(modules.len() <= MAX_TOP_MODULES, "{}: {modules:?}", folder.package);
+    }
+}
+
+#[test]
+fn imports_are_found_in_all_forms() {
+    let text = "use crate::a::{b, c::D};\nuse super::super::e;\n// crate::no\nlet x = super::f::g();";
+    let found = imports(text, &["x", "y", "z"]);
+    assert_eq!(found, [vec!["a", "b"], vec!["a", "c", "D"], vec!["x", "e"], vec!["x", "y", "f", "g"]]);
+}
+
+impl Folder {
+    fn src(&self) -> PathBuf {
+        Path::new(ROOT).join(self.package).join("src")
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.src().join(self.path.join("/"))
+    }
+
+    fn layer(&self, module: &str) -> Option<usize> {
+        self.layers.iter().position(|layer| layer.split(' ').any(|name| name == module))
+    }
+
+    fn faults(&self) -> Vec<String> {
+        let mut faults = Vec::new();
+        let mut found = 0;
+        for file in sources(&self.dir()) {
+            let relative = file.strip_prefix(self.src()).expect("a file of the crate").with_extension("");
+            let mut module: Vec<_> = relative.iter().filter_map(|name| name.to_str()).collect();
+            let name = module[self.path.len()];
+            if UNLAYERED.contains(&name) && self.layer(name).is_none() {
+                continue;
+            }
+            module.retain(|name| *name != "mod");
+            let place = format!("{}/src/{}.rs", self.package, relative.display());
+            let Some(layer) = self.layer(name) else {
+                faults.push(format!("{place} has no layer in {}", file!()));
+                continue;
+            };
+            let text = fs::read_to_string(&file).expect("a source file");
+            let product = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            for import in imports(product, &module) {
+                found += 1;
+                let Some([used, ..]) = import.strip_prefix(self.path) else { continue };
+                // The simulator replaces the cipher and reads tables; aliases point back to their module.
+                if [name, "sim", "aliases"].contains(used) {
+                    continue;
+                }
+                if self.layer(used).is_none_or(|lower| lower >= layer) {
+                    faults.push(format!("{place} uses {used}, which is not below {name}"));
                 }
             }
-        });
-    }
-    assert!(wrong.is_empty(), "layers of {name}:\n{wrong}");
-    assert!(imports > least, "only {imports} imports of {name} were found");
-}
-
-fn each_file(path: &Path, see: &mut dyn FnMut(&Path, &str)) {
-    if path.is_dir() {
-        for entry in fs::read_dir(path).expect("a folder") {
-            each_file(&entry.expect("an entry").path(), see);
         }
-    } else if !TESTS.iter().any(|name| path.ends_with(name)) {
-        let text = fs::read_to_string(path).expect("a source file");
-        see(path, text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default());
+        assert!(found > 0, "no imports were found in {}", self.dir().display());
+        faults
     }
 }
 
-/// Returns the top modules that follow `crate::` in code, alone or in braces.
-fn imported(text: &str) -> impl Iterator<Item = &str> {
-    let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-    code.flat_map(|line| line.split("crate::").skip(1)).flat_map(|rest| {
-        let names = rest.strip_prefix('{').map_or(rest, |list| list.split('}').next().unwrap_or(list));
-        let all = if rest.starts_with('{') { usize::MAX } else { 1 };
-        names.split(',').take(all).filter_map(|name| name.trim().split(|c: char| !is_name(c)).next())
-    })
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).expect("a folder");
+    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    paths.sort();
+    paths
 }
 
-const fn is_name(c: char) -> bool {
-    c.is_ascii_alphanumeric() || c == '_'
+fn stem(path: &Path) -> &str {
+    path.file_stem().and_then(|name| name.to_str()).expect("a name")
+}
+
+/// Returns the source files in and below a folder, without those of tests.
+fn sources(dir: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for path in entries(dir) {
+        if stem(&path).ends_with("tests") || ["golden", "typed"].contains(&stem(&path)) {
+            continue;
+        }
+        if path.is_dir() {
+            files.extend(sources(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
+        }
+    }
+    files
+}
+
+/// Returns the paths in the code of `module` that begin with `crate` or `super`, from the crate's root.
+fn imports<'a>(text: &'a str, module: &[&'a str]) -> Vec<Vec<&'a str>> {
+    let is_path = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
+    let mut paths = Vec::new();
+    let mut starts: Vec<_> = text.match_indices("crate::").chain(text.match_indices("super::")).collect();
+    starts.sort_unstable();
+    for (start, _) in starts {
+        let (before, rest) = text.split_at(start);
+        let line = before.rsplit('\n').next().unwrap_or_default();
+        if line.ends_with(is_path) || line.contains("//") {
+            continue;
+        }
+        let (head, rest) = rest.split_at(rest.find(|c| !is_path(c)).unwrap_or(rest.len()));
+        let list = rest.strip_prefix('{').and_then(|list| list.split('}').next()).unwrap_or_default();
+        for tail in list.split(',').map(str::trim) {
+            if tail.is_empty() && !list.is_empty() {
+                continue;
+            }
+            let mut path = module.to_vec();
+            for name in head.split("::").chain(tail.split(' ').next().unwrap_or_default().split("::")) {
+                match name {
+                    "crate" => path.clear(),
+                    "super" => path.truncate(path.len().saturating_sub(1)),
+                    "" => {}
+                    name => path.push(name),
+                }
+            }
+            paths.push(path);
+        }
+    }
+    paths
 }

@@ -28,7 +28,7 @@ use super::outside::{self, WaitsFor};
 use super::privileges;
 use super::state::State;
 use crate::cli::DaemonArgs;
-use crate::journal::{self, Priority};
+use crate::shared::journal::{self, Priority};
 
 /// How long to wait for the catalog of one member.
 const BRIEFLY: Duration = Duration::from_secs(3);

@@ -20,7 +20,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use super::log_limit::LogLimit;
 use crate::cli::LogFormat;
-use crate::journal::{self, Priority};
+use crate::shared::journal::{self, Priority};
 
 /// Writes one line at a level. It is a macro because `tracing` needs the level and the names of
 /// fields at compile time. Fields that the record does not have are left out.

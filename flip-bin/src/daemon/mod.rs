@@ -50,9 +50,10 @@ use tokio::sync::watch;
 
 use crate::cli::{ConfigArgs, DaemonArgs, LogFormat};
 use crate::config::{self, Refused};
-use crate::journal::{self, Priority};
+use crate::paths;
+use crate::shared::journal::{self, Priority};
+use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::service::Service;
-use crate::{Failure, Outcome, paths};
 use api::{Access, Api, Snapshot, Socket, Tcp};
 use federation::Federation;
 use outages::{Recorder, WatchedNames};

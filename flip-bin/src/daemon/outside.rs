@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::api::{ApiError, Socket, json};
-use crate::journal::{self, Priority};
+use crate::shared::journal::{self, Priority};
 use crate::shared::service::Service;
 
 /// How long the service manager waits for this server. After that, the start counts as done, because

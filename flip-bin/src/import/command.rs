@@ -9,7 +9,8 @@ use anyhow::Context;
 
 use super::{Imported, Source, convert, say};
 use crate::cli::ImportArgs;
-use crate::{Failure, Outcome, lint};
+use crate::shared::lint;
+use crate::shared::outcome::{Failure, Outcome};
 
 /// Exit code: 0 all is there, 1 an address is lost, 2 nothing can be read.
 pub fn run(args: &ImportArgs) -> Outcome {

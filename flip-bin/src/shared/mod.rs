@@ -3,8 +3,11 @@
 pub mod api;
 pub mod certificates;
 pub mod explain;
+pub(crate) mod journal;
 pub mod keys;
 pub mod left;
+pub(crate) mod lint;
+pub mod outcome;
 pub mod programs;
 pub mod service;
 pub mod spans;

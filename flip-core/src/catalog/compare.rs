@@ -10,7 +10,7 @@ use super::entry::Key;
 use super::file::{self, File, drop_interface};
 use super::list::{Listed, ListedItem, ListedOther, ListedSystem, Listing, Origin, OtherEntry};
 use super::store::Catalog;
-use crate::id::ShortId;
+use crate::base::id::ShortId;
 
 /// The changes that a config file would make in the running cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

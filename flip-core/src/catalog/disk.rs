@@ -5,9 +5,9 @@
 use super::entry::Entry;
 use super::file::File;
 use super::store::Catalog;
-use crate::codec;
-use crate::codec::Damaged;
-use crate::limits;
+use crate::base::codec;
+use crate::base::codec::Damaged;
+use crate::base::limits;
 
 /// The first line of the file.
 const MAGIC: &[u8] = b"flip catalog 1\n";

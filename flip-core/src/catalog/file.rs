@@ -8,8 +8,8 @@ use std::sync::Arc;
 use serde_json::{Map, Value};
 
 use super::entry::Key;
+use crate::base::limits;
 use crate::config::{self, ClusterKey, HostAnswers, LOCAL_KEYS, Overrides, Problem, Source};
-use crate::limits;
 
 /// The layer of entries from a config file. The layer with the higher version replaces the other
 /// one as a whole.

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::change::{servers_of, takes_part};
 use super::entry::{Key, Stamp};
 use super::store::Catalog;
-use crate::id::ShortId;
+use crate::base::id::ShortId;
 
 /// The whole catalog, as one server knows it, without removed entries.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

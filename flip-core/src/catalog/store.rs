@@ -7,8 +7,8 @@ use std::sync::OnceLock;
 
 use super::entry::{COUNT_MAX, Entry, Key, Record, Stamp};
 use super::file::File;
-use crate::id::ShortId;
-use crate::limits;
+use crate::base::id::ShortId;
+use crate::base::limits;
 
 /// Number of parts in which two catalogs are compared, so that only different parts are sent.
 pub const BUCKETS: usize = 1024;

@@ -11,7 +11,7 @@ use super::compose::Effective;
 use super::entry::{Key, Stamp};
 use super::file;
 use super::store::Catalog;
-use crate::limits;
+use crate::base::limits;
 
 /// The servers and systems of a catalog, and the servers that have just gone.
 struct Names {

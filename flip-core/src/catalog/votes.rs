@@ -7,10 +7,10 @@ use super::change::Changes;
 use super::entry::{Key, Stamp};
 use super::file::{self, File};
 use super::store::Catalog;
+use crate::base::id::ShortId;
+use crate::base::limits;
+use crate::base::quorum;
 use crate::config::VOTES;
-use crate::id::ShortId;
-use crate::limits;
-use crate::quorum;
 
 const VOTERS: &str = "voters";
 

@@ -11,7 +11,7 @@ use super::problem::Problems;
 use super::raw::clip;
 use super::source::At;
 use super::written::{Written, WrittenServer};
-use crate::quorum::majority;
+use crate::base::quorum::majority;
 
 /// Largest number of servers for `turbo`: up to it, all servers ping each other.
 pub(super) const TURBO_SERVERS: usize = 9;

@@ -12,7 +12,7 @@ use super::raw::{Fields, Node, clip, list};
 use super::source::Spanned;
 use super::written::{Written, WrittenItem, WrittenSystem};
 use super::{Item, SystemKind, bounds, handlers, ip, parse_vip};
-use crate::id::ItemId;
+use crate::base::id::ItemId;
 
 /// The limits for the placement of an item, beside its home.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

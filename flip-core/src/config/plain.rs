@@ -8,8 +8,8 @@ use super::{
     Privileges, Profile, Release, Servers, System, SystemKind,
 };
 
-use crate::id::ItemId;
-use crate::quorum;
+use crate::base::id::ItemId;
+use crate::base::quorum;
 
 impl Config {
     /// Returns the config of the first of these servers.

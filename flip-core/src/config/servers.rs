@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 
 use super::Server;
-use crate::id::ShortId;
+use crate::base::id::ShortId;
 
 /// The servers of a cluster, in listed order.
 ///

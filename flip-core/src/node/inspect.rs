@@ -3,11 +3,11 @@
 use std::hash::Hash;
 use std::time::Duration;
 
-use crate::event::ItemState;
-use crate::id::ItemRef;
+use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
 use crate::node::parts::NodeParts;
 use crate::sim::trace::Trace;
-use crate::time::Time;
 
 impl NodeParts {
     /// Returns the digest of the config that this node works with.
@@ -97,7 +97,10 @@ impl NodeParts {
 
     /// True if no item is here.
     pub(crate) fn is_empty(&self) -> bool {
-        self.base.cx.item_refs().all(|at| self.items.item_state(at).0 == crate::event::ItemState::Standby)
+        self.base
+            .cx
+            .item_refs()
+            .all(|at| self.items.item_state(at).0 == crate::base::event::ItemState::Standby)
     }
 
     /// Returns whether the cluster goes on without this server.

@@ -8,23 +8,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::channel::ctx::Timer;
-use crate::channel::long::Arrived;
-use crate::channel::sessions::{Proof, SessionStanding};
-use crate::channel::ways::Came;
-use crate::cluster::Cluster;
+use crate::base::coverage::reached;
+use crate::base::event::{Event, Refusal};
+use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::Config;
-use crate::coverage::reached;
-use crate::event::{Event, Refusal};
-use crate::gossip::script_facts::Statement;
 use crate::io::{CheckFault, Command, Input, Output};
-use crate::items::Items;
-use crate::items::base::Base;
-use crate::limits;
-use crate::loss::Purpose;
-use crate::swim::SwimOutput;
-use crate::time::Time;
-use crate::view::Sign;
+use crate::node::channel::ctx::Timer;
+use crate::node::channel::long::Arrived;
+use crate::node::channel::sessions::{Proof, SessionStanding};
+use crate::node::channel::ways::Came;
+use crate::node::cluster::Cluster;
+use crate::node::gossip::script_facts::Statement;
+use crate::node::items::Items;
+use crate::node::items::base::Base;
+use crate::rules::loss::Purpose;
+use crate::rules::swim::SwimOutput;
+use crate::rules::view::Sign;
 use crate::wire::codec;
 use crate::wire::join::JOIN;
 use crate::wire::message::{self, About, Known, Message, State, decode_all};
@@ -38,7 +38,7 @@ pub(crate) struct NodeParts {
 }
 
 impl NodeParts {
-    /// Handles one input completely, as [`Node::handle`](crate::Node::handle) says.
+    /// Handles one input completely, as [`Node::handle`](crate::node::Node::handle) says.
     pub(crate) fn handle(&mut self, input: Input<'_>, now: Time) {
         let late = self.begin_input(now);
         let Self { base, items, cluster } = self;
@@ -102,7 +102,7 @@ impl NodeParts {
         self.settle();
     }
 
-    /// Continues with another config, as [`Node::adopt`](crate::Node::adopt) says.
+    /// Continues with another config, as [`Node::adopt`](crate::node::Node::adopt) says.
     pub(crate) fn adopt(&mut self, config: Arc<Config>, now: Time) {
         self.begin_input(now);
         let what = self.cluster.take_config(config);

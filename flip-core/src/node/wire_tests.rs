@@ -13,18 +13,19 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::base::event::{Event, Refusal};
+use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::{ClusterKey, Config, no_key};
-use crate::event::{Event, Refusal};
 use crate::io::{Command, Input, Output, StreamFault};
 use crate::node::{Node, Start};
-use crate::status::TROUBLES;
-use crate::stored::StoredKeys;
-use crate::time::Time;
-use crate::view::Life;
+use crate::report::status::TROUBLES;
+use crate::rules::view::Life;
+use crate::testing;
 use crate::wire::message::Duplicate;
 use crate::wire::ring::{Ring, key_id};
 use crate::wire::seal::{HEADER, Seals, WIRE};
-use crate::{limits, testing};
+use crate::wire::stored::StoredKeys;
 
 /// A datagram, or a frame of a stream.
 #[derive(Clone)]

@@ -11,12 +11,12 @@ use super::fault::{Disk, Fault, Timed};
 use super::happening::{Happening, Mail};
 use super::plan::{Policy, SimCase, SimPlan};
 use super::world::SimWorld;
+use crate::base::id::ItemRef;
+use crate::base::quorum;
+use crate::base::time::Time;
 use crate::config::Config;
-use crate::id::ItemRef;
-use crate::lease::quarantine;
 use crate::node::Node;
-use crate::quorum;
-use crate::time::Time;
+use crate::rules::lease::quarantine;
 
 /// A change of the config.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -39,7 +39,7 @@ pub(super) fn draw(case: &mut SimCase) {
 impl SimWorld {
     /// Gives a host an address that is an item, unless flip has put it there: the kernel refuses a
     /// second one.
-    pub(super) fn give_to_host(&mut self, index: usize, item: usize, end: crate::Time) {
+    pub(super) fn give_to_host(&mut self, index: usize, item: usize, end: crate::base::time::Time) {
         let there = self.things.get(item).is_some_and(|thing| thing.release == Release::Kernel)
             && self.hosts[index].addresses[item].is_none()
             && !self.hosts[index].belongings.contains_key(&item);
@@ -61,7 +61,7 @@ impl SimWorld {
 
     /// Removes the address of a daemon's server from its host: nobody hears it, and it hears
     /// nobody.
-    pub(super) fn lose_own_address(&mut self, index: usize, end: crate::Time) {
+    pub(super) fn lose_own_address(&mut self, index: usize, end: crate::base::time::Time) {
         self.ill(index);
         self.network_fault(end, NetworkTrouble::Cut(Links::Of(index)));
         self.hosts[index].speechless += 1;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::world::SimWorld;
+use crate::base::event::{Event, Reason};
+use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::{Config, Isolated, Release, SystemKind, Timing};
-use crate::event::{Event, Reason};
 use crate::io::{HookAction, HookCall, PostCall};
-use crate::limits;
-use crate::time::Time;
 
 /// A broken promise.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::happening::Happening;
 use super::world::SimWorld;
+use crate::base::time::Time;
 use crate::config::SystemKind;
-use crate::time::Time;
 
 /// Two clients, on the segments of the first and the last host.
 pub(super) struct Clients {

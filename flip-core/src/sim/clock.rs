@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::time::Time;
+use crate::base::time::Time;
 
 /// Maps the time of the world to the time that a host reads.
 #[derive(Clone, Debug)]

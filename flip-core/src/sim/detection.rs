@@ -10,7 +10,7 @@ use super::network::NetworkTrouble;
 use super::plan::SimPlan;
 use super::rest::AtRest;
 use crate::config::Timing;
-use crate::view::Life;
+use crate::rules::view::Life;
 
 /// Tokens of the network troubles of this module.
 const LOSS: u64 = 1 << 60;

@@ -2,7 +2,7 @@
 
 use super::reached;
 use super::world::SimWorld;
-use crate::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
+use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
 
 impl SimWorld {
     pub(super) fn mark_event(&self, event: &Event) {

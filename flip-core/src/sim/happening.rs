@@ -41,11 +41,11 @@ pub(super) enum Happening {
     /// The item is judged again.
     Look { item: usize },
     /// Checks whether the host still holds what this check has kept away from it since then.
-    Unhealthy { host: usize, check: crate::id::CheckRef, since: crate::Time },
+    Unhealthy { host: usize, check: crate::base::id::CheckRef, since: crate::base::time::Time },
     /// Checks whether the item still has no holder since then.
-    Missing { item: usize, since: crate::Time },
+    Missing { item: usize, since: crate::base::time::Time },
     /// Checks whether several hosts still hold the item since then.
-    Doubled { item: usize, since: crate::Time },
+    Doubled { item: usize, since: crate::base::time::Time },
     /// Checks whether a verdict has reached its receiver by now.
     Told(super::told::Word),
     /// A second daemon's own deadline.

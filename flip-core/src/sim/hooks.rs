@@ -9,10 +9,10 @@ use super::happening::{Happening, Mail};
 use super::host::{Doing, Running, Work};
 use super::kernel::LATENESS;
 use super::world::SimWorld;
+use crate::base::event::Reason;
 use crate::config::Release;
-use crate::event::Reason;
 use crate::io::{HookAction, HookCall, RefreshCall};
-use crate::lease;
+use crate::rules::lease;
 
 impl SimWorld {
     /// Starts a hook for a daemon.
@@ -186,7 +186,7 @@ impl SimWorld {
     }
 
     pub(super) fn begin_refresh(&mut self, index: usize, call: RefreshCall) {
-        let at = |item: &usize| crate::id::ItemRef { system: call.system, item: *item };
+        let at = |item: &usize| crate::base::id::ItemRef { system: call.system, item: *item };
         let items = call.items.iter().filter_map(|item| self.thing_at(index, at(item))).collect();
         self.hosts[index].doing = Some(Doing {
             work: Work::Refresh(call),

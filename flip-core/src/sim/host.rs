@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::clock::Clock;
 use super::fault::{CheckMode, HookMode, Point};
 use super::happening::Mail;
+use crate::base::time::Time;
 use crate::config::{Config, Release};
 use crate::io::{HookCall, Lifetime, RefreshCall};
 use crate::node::Node;
-use crate::time::Time;
 use crate::wire::seal::WIRE;
 
 /// An address in a kernel, or whatever else a hook brought up.
@@ -146,9 +146,9 @@ pub(super) struct SimHost {
     pub(super) promised: Option<Duration>,
     pub(super) stored_before: Option<u64>,
     /// The key ring on disk.
-    pub(super) keys: Option<crate::stored::StoredKeys>,
+    pub(super) keys: Option<crate::wire::stored::StoredKeys>,
     /// Drained servers and unclean items, as stored on disk.
-    pub(super) marks: Option<crate::stored::StoredMarks>,
+    pub(super) marks: Option<crate::wire::stored::StoredMarks>,
     pub(super) disk_full: bool,
     /// True if something ends its addresses exactly when their lease ends.
     pub(super) fenced: bool,

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::check::Overlap;
 use super::happening::Happening;
 use super::world::SimWorld;
+use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::{Isolated, Release, SystemKind};
-use crate::limits;
-use crate::time::Time;
 
 impl SimWorld {
     /// Excuses overlaps at this host for `span`, by an exception of `docs/internals/guarantees.md`.
@@ -266,12 +266,13 @@ impl SimWorld {
         for system in 0..config.systems.len() {
             let eligible = |server: usize, _| any.view().is_up(server) && !self.hosts[server].drained;
             let holds = |server: usize, item: usize| {
-                let thing = self.thing_at(any_host, crate::id::ItemRef { system, item });
+                let thing = self.thing_at(any_host, crate::base::id::ItemRef { system, item });
                 thing.is_some_and(|thing| self.truth.holders(thing).contains(&server))
             };
             let placed = crate::placement::place_steadily(config, system, eligible, holds);
             for (at, wanted) in placed.into_iter().enumerate() {
-                let Some(item) = self.thing_at(any_host, crate::id::ItemRef { system, item: at }) else {
+                let Some(item) = self.thing_at(any_host, crate::base::id::ItemRef { system, item: at })
+                else {
                     continue;
                 };
                 let mut wanted = wanted;

@@ -10,11 +10,11 @@ use rand::{RngExt, SeedableRng};
 use super::happening::{Happening, Mail};
 use super::plan::SimCase;
 use super::world::SimWorld;
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
 use crate::config::{Isolated, SystemKind};
-use crate::event::{ItemState, Reason};
-use crate::id::ItemRef;
 use crate::io::{HookCall, Input, Neighbour};
-use crate::time::Time;
 
 /// How long a look at the network takes.
 const LOOK: Duration = Duration::from_millis(100);

@@ -6,7 +6,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::fault::Links;
-use crate::time::Time;
+use crate::base::time::Time;
 
 /// A trouble of the network that is on.
 #[derive(Clone, Debug)]

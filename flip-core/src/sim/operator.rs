@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::happening::Mail;
 use super::world::SimWorld;
-use crate::event::ItemState;
+use crate::base::event::ItemState;
 use crate::io::Command;
 
 /// How long an operator takes to deal with an unclean item.

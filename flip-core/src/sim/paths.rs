@@ -7,9 +7,9 @@ use super::fault::{Fault, Links, Timed};
 use super::happening::{Happening, Mail};
 use super::plan::{Policy, SimCase, SimPlan};
 use super::world::SimWorld;
+use crate::base::limits;
+use crate::base::time::Time;
 use crate::io::StreamFault;
-use crate::limits;
-use crate::time::Time;
 
 /// Adds these faults to a case, drawn from a random source of their own, and sometimes more items
 /// than a datagram can name.

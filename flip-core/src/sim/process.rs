@@ -9,9 +9,9 @@ use super::fault::Disk;
 use super::happening::{Happening, Kind, Mail};
 use super::host::KernelAddress;
 use super::world::SimWorld;
+use crate::base::time::Time;
 use crate::io::{Input, Output, StreamFault};
 use crate::node::{Node, Start};
-use crate::time::Time;
 use crate::wire::join::JOIN;
 use crate::wire::seal::{NEXT_WIRE, WIRE};
 
@@ -291,7 +291,7 @@ impl SimWorld {
             Mail::Unreachable { addr } => self.feed(index, Input::Unreachable { addr }),
             Mail::Request { from, from_life, data } => {
                 // Where no datagram passes, they come by stream.
-                let passes = !self.network.is_cut(from, index) || data.len() <= crate::limits::DATAGRAM;
+                let passes = !self.network.is_cut(from, index) || data.len() <= crate::base::limits::DATAGRAM;
                 if !is_from_outside(&data) && passes {
                     self.heard(index, from);
                 }

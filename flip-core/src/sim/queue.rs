@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::time::Time;
+use crate::base::time::Time;
 
 /// The queue of the world. Only keys move in the heap; the values stay in their slots.
 #[derive(Debug)]

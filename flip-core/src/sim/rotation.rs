@@ -8,10 +8,10 @@ use std::time::Duration;
 use super::adopt::sees;
 use super::happening::Mail;
 use super::world::SimWorld;
+use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::{ClusterKey, Config};
 use crate::io::Command;
-use crate::limits;
-use crate::time::Time;
 use crate::wire::ring::key_id;
 
 /// How long an operator waits before looking again.

@@ -17,8 +17,8 @@ use super::plan::{SimCase, SimPlan};
 use super::planted;
 use super::truth::ItemTally;
 use super::world::SimWorld;
+use crate::base::limits;
 use crate::config::{Config, Timing};
-use crate::limits;
 
 /// How a case ended.
 #[derive(Clone, Debug, Default)]
@@ -130,7 +130,7 @@ pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: 
         datagrams: world.datagrams,
         simulated: world.now.since(begin),
         #[cfg(feature = "harness")]
-        marks: crate::coverage::take(),
+        marks: crate::base::coverage::take(),
         #[cfg(not(feature = "harness"))]
         marks: 0,
         excused: std::mem::take(&mut world.checker.excused),
@@ -307,7 +307,9 @@ impl Phases<'_> {
             bound += Duration::from_secs(6);
         }
         if world.has_changed() {
-            bound += limits::APART_PAUSE * 4 + crate::lease::quarantine(world.lease) + Duration::from_secs(6);
+            bound += limits::APART_PAUSE * 4
+                + crate::rules::lease::quarantine(world.lease)
+                + Duration::from_secs(6);
         }
         bound + world.checker.slowest + self.extra(world)
     }

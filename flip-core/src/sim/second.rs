@@ -9,11 +9,11 @@ use rand::RngExt;
 use super::adopt::sees;
 use super::happening::Happening;
 use super::world::SimWorld;
+use crate::base::event::Event;
+use crate::base::time::Time;
 use crate::config::Config;
-use crate::event::Event;
 use crate::io::{HookAction, Input, Output};
 use crate::node::{Node, Start};
-use crate::time::Time;
 
 /// How long it may take until it is refused, if it reaches a server that knows the first one: its
 /// first look around in the slowest profile, and a moment.
@@ -229,7 +229,7 @@ impl SimWorld {
 
     /// Returns whether a second daemon runs with the id of a server, or did a moment ago.
     pub(super) fn has_second(&self, server: usize) -> bool {
-        let memory = WATCHED + crate::limits::DUPLICATE_MEMORY;
+        let memory = WATCHED + crate::base::limits::DUPLICATE_MEMORY;
         let mut seconds = self.seconds.iter();
         seconds.any(|second| second.server == server && self.now.since(second.since) < memory)
     }

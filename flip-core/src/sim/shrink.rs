@@ -64,7 +64,7 @@ fn fewer_servers(case: &mut SimCase) {
     case.plan.arbiters = case.plan.arbiters.min(servers.saturating_sub(1));
     case.plan.ppm.truncate(servers);
     case.plan.core.retain(|host| *host < servers);
-    if case.plan.core.len() < crate::quorum::majority(servers) {
+    if case.plan.core.len() < crate::base::quorum::majority(servers) {
         case.plan.core.clear();
     }
     for timed in &mut case.faults {

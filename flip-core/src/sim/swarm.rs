@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::fault::{Disk, Fault, HookMode, Links, Point, Timed};
 use super::plan::{Policy, SimCase, SimPlan};
-use crate::{limits, quorum};
+use crate::base::{limits, quorum};
 
 /// The families of faults, by the names of [`Fault::kind`].
 pub const FAMILIES: &[&str] = &[
@@ -202,7 +202,7 @@ const POLICIES: &[Policy] = &[Policy::Keep, Policy::Take, Policy::Drop];
 
 /// Draws a random quorum, and perhaps some more servers. Empty stands for all servers.
 pub(super) fn draw_core(plan: &SimPlan, rng: &mut StdRng) -> Vec<usize> {
-    let majority = quorum::majority(plan.servers.min(crate::limits::ALL_VOTE));
+    let majority = quorum::majority(plan.servers.min(crate::base::limits::ALL_VOTE));
     let size = rng.random_range(majority..=plan.servers);
     if size == plan.servers {
         return Vec::new();

@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::adopt::sees;
 use super::happening::Happening;
 use super::world::SimWorld;
+use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::Isolated;
-use crate::lease::quarantine;
-use crate::limits;
-use crate::time::Time;
-use crate::view::Life;
+use crate::rules::lease::quarantine;
+use crate::rules::view::Life;
 
 /// A verdict on its way to a server.
 #[derive(Clone, Copy, Debug)]

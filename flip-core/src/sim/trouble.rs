@@ -180,14 +180,14 @@ impl SimWorld {
         }
     }
 
-    pub(super) fn network_fault(&mut self, end: crate::Time, trouble: NetworkTrouble) {
+    pub(super) fn network_fault(&mut self, end: crate::base::time::Time, trouble: NetworkTrouble) {
         let token = self.token();
         self.network.begin(token, trouble, self.now);
         self.undo.insert(token, Undo::Network);
         self.queue.push(end, Happening::End(token));
     }
 
-    pub(super) fn undo_at(&mut self, end: crate::Time, undo: Undo) {
+    pub(super) fn undo_at(&mut self, end: crate::base::time::Time, undo: Undo) {
         let token = self.token();
         self.undo.insert(token, undo);
         self.queue.push(end, Happening::End(token));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::time::Time;
+use crate::base::time::Time;
 
 /// The measurements of one item.
 #[derive(Clone, Debug, Default)]

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::event::{Event, ItemState};
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
 use crate::config::{CheckKind, Config};
-use crate::event::{Event, ItemState};
-use crate::id::ItemRef;
 use crate::io::{CheckFault, Input, Neighbour, Output};
 use crate::node::{Node, Start};
 use crate::testing;
-use crate::time::Time;
 
 /// The way in which the checks of a node end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

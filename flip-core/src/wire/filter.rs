@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::join::{self, JOIN, Way};
 use super::seal::{HEADER, Header, MARK, Marker, OVERHEAD, VERSION_BASE, WIRE, bound};
+use crate::base::event::Refusal;
+use crate::base::id::ShortId;
+use crate::base::limits;
 use crate::config::Config;
-use crate::event::Refusal;
-use crate::id::ShortId;
-use crate::limits;
 
 /// Compares headers with the keys and servers that a node knows. It never changes: the node
 /// replaces it.

@@ -17,9 +17,10 @@ use super::message::*;
 use super::pieces::{MorePieces, Piece};
 use super::ring::Ring;
 use super::seal::{OVERHEAD, Seals, WIRE};
+use crate::base::id::{Peer, ShortId};
+use crate::base::limits;
 use crate::catalog::{Brief, Key, Record, Stamp};
-use crate::id::{Peer, ShortId};
-use crate::{limits, testing};
+use crate::testing;
 
 const ABOUT: About = About { id: 0x1234, generation: 1_763_000_000 };
 

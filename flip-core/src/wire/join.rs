@@ -22,8 +22,8 @@ use super::codec;
 use super::message::Exchange;
 use super::ring::key_id;
 use super::seal::{Cipher, HEADER, TAG, tag};
+use crate::base::limits;
 use crate::config::ClusterKey;
-use crate::limits;
 
 /// The first byte of a frame.
 pub const JOIN: u8 = 0xE1;

@@ -9,9 +9,9 @@ use bincode::{Decode, Encode};
 use super::codec::{self, DecodeError};
 use super::pieces::{MorePieces, Piece};
 use super::ring::Stamp;
+use crate::base::event::ItemState;
+use crate::base::limits;
 use crate::catalog::{Brief, Catalog, Entry, Key};
-use crate::event::ItemState;
-use crate::limits;
 
 /// One message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -241,10 +241,10 @@ pub struct Facts {
 /// One held item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Held {
-    /// The [`ItemId`](crate::id::ItemId).
+    /// The [`ItemId`](crate::base::id::ItemId).
     pub item: u64,
     /// Position in [`STATES`], combined with the result of health checks (see
-    /// [`facts`](crate::facts)).
+    /// [`facts`](crate::rules::facts)).
     pub state: u8,
     /// Age of the state when the message was sent, in milliseconds.
     pub age_ms: u32,

@@ -9,5 +9,6 @@ pub mod pieces;
 pub mod replay;
 pub mod ring;
 pub mod seal;
+pub mod stored;
 
-pub use crate::codec;
+pub use crate::base::codec;

@@ -5,9 +5,9 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
+use crate::base::hash::word;
+use crate::base::limits;
 use crate::config::ClusterKey;
-use crate::hash::word;
-use crate::limits;
 
 /// The keys that open messages, including the one that seals them.
 #[derive(Clone, PartialEq, Eq)]

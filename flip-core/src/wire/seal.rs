@@ -37,11 +37,11 @@ use chacha20poly1305::{Tag, XNonce};
 
 use super::filter::{Filter, KnownHeader};
 use super::ring::{Ring, key_id};
+use crate::base::event::Refusal;
+use crate::config::translation::Translation;
 use crate::config::{ClusterKey, Config};
-use crate::event::Refusal;
 #[cfg(feature = "harness")]
 use crate::sim::cipher::SimCipher as XChaCha20Poly1305;
-use crate::translation::Translation;
 
 /// The wire version that this release speaks.
 pub const WIRE: u8 = 1;
@@ -382,7 +382,8 @@ pub(super) fn bound(header: &[u8], to: SocketAddr) -> [u8; BOUND] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{limits, testing};
+    use crate::base::limits;
+    use crate::testing;
 
     fn seals(ids: &str, me: &str) -> Seals {
         let config = Arc::new(testing::config(ids, me));

@@ -7,14 +7,16 @@ use flip_core::config::checks::{Http, Tls};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
-use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue, USER_AGENT};
-use hyper::{Method, Request, Response};
+use hyper::header::{HOST, USER_AGENT};
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{aside, one_line, tcp};
-use crate::tls::{self, Trust};
+use super::{aside, tcp};
+use crate::net::http::say_length;
+use crate::net::one_line;
+use crate::net::tls::{self, Trust};
 
 /// How many bytes of a body are read.
 const BODY: usize = 1 << 20;
@@ -93,15 +95,6 @@ fn request(check: &Http) -> Result<Request<Empty<Bytes>>, String> {
     }
     let request = request.body(Empty::new());
     request.map(say_length).map_err(|error| format!("cannot make the request: {error}"))
-}
-
-/// Adds `Content-Length: 0` to a request without a body if its method has one; some servers refuse
-/// the request otherwise.
-pub(crate) fn say_length<B>(mut request: Request<B>) -> Request<B> {
-    if [Method::POST, Method::PUT, Method::PATCH].contains(request.method()) {
-        request.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from_static("0"));
-    }
-    request
 }
 
 async fn judge(check: &Http, response: Response<Incoming>) -> Result<(), String> {

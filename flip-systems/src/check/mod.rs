@@ -20,10 +20,8 @@ use flip_core::config::{CheckKind, Config};
 use flip_core::id::CheckRef;
 use flip_core::io::CheckCall;
 
-use crate::external;
-
-/// How many characters of an error a check reports.
-const LONGEST: usize = 300;
+use crate::net::one_line;
+use crate::process::external;
 
 /// The future of a run of a script's `check` function.
 pub type ScriptRun = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
@@ -138,7 +136,7 @@ impl Checks {
     fn source(&self, login: &flip_core::config::checks::Login) -> Option<std::net::IpAddr> {
         use flip_core::config::checks::SourceAddress;
         login.source.map(|source| match source {
-            SourceAddress::Server => crate::udp::first_here(self.config.my()),
+            SourceAddress::Server => crate::net::udp::first_here(self.config.my()),
             SourceAddress::Ip(ip) => ip,
         })
     }
@@ -152,16 +150,6 @@ impl Checks {
         variables.extend(at.item.map(|item| ("FLIP_ITEM", system.items[item].name.clone())));
         variables
     }
-}
-
-/// Turns a text from outside into one line for a log.
-pub(crate) fn one_line(text: &str) -> String {
-    let mut line: String =
-        text.trim().chars().map(|c| if c.is_control() { ' ' } else { c }).take(LONGEST).collect();
-    if text.trim().chars().nth(LONGEST).is_some() {
-        line.push('…');
-    }
-    line
 }
 
 /// Runs blocking work, such as reading files, on another thread so that the loop does not wait.

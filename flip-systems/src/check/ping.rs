@@ -3,8 +3,8 @@
 use std::io;
 use std::net::IpAddr;
 
-use crate::Witness;
-use crate::program::plain;
+use crate::linux::errno::plain;
+use crate::net::witness::Witness;
 
 /// The nonce of the only request on this socket. Answers to other sockets lack its cookie.
 const NONCE: u16 = 1;

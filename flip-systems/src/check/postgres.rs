@@ -24,7 +24,7 @@ use tokio_postgres::{CancelToken, Client, NoTls, SimpleQueryMessage, SimpleQuery
 use tokio_rustls::TlsConnector;
 
 use super::tcp;
-use crate::tls::{self, Trust};
+use crate::net::tls::{self, Trust};
 
 /// How long cancelling a query may take.
 const CANCEL: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ impl PostgresWay {
         if host.starts_with('/') {
             let path = format!("{host}/.s.PGSQL.{port}");
             let connected = UnixStream::connect(&path).await;
-            let refused = |error| format!("{NO_LOGIN}{path}: {}", crate::program::plain(&error));
+            let refused = |error| format!("{NO_LOGIN}{path}: {}", crate::linux::errno::plain(&error));
             return Ok(Pipe(Box::new(connected.map_err(refused)?)));
         }
         let to = Endpoint { host: host.clone(), port: *port };
@@ -222,7 +222,10 @@ impl Session {
             })
             .await?
             .map_err(|error| {
-                format!("cannot read the password file {file}: {}", crate::privileges::why_unreadable(&error))
+                format!(
+                    "cannot read the password file {file}: {}",
+                    crate::linux::privileges::why_unreadable(&error)
+                )
             })?;
             config.password(content.trim_ascii());
         }

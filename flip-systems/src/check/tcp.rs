@@ -8,7 +8,7 @@ use flip_core::config::checks::Endpoint;
 use rustix::io::Errno;
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::program::plain;
+use crate::linux::errno::plain;
 
 /// Connects to an endpoint. A name is resolved, and all its addresses are tried.
 pub(super) async fn connect(to: &Endpoint) -> Result<TcpStream, CheckFault> {

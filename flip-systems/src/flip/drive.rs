@@ -22,14 +22,21 @@ use super::handle::{Ask, Asker, Happened, Inbox, Refusal, Wish};
 use super::metrics::{Metrics, Waiting};
 use super::networks::{Arrival, Networks};
 use super::{End, Error, Program, Question};
-use crate::clock::{self, Sleep};
-use crate::lookup::look_up;
-use crate::notify::Notices;
+use crate::check::Checks;
+use crate::flip::notify::Notices;
+use crate::flip::registry::Registry;
+use crate::flip::systems::Systems;
+use crate::linux::clock::{self, Sleep};
+use crate::net::lookup::look_up;
+use crate::net::stream::{self, Frame};
+use crate::net::udp::BUFFER;
+use crate::net::udp::Received;
+use crate::net::udp::UdpPort;
+use crate::net::witness::Witness;
 use crate::run::commands::Commands;
-use crate::stream::{self, Frame};
 use crate::system::Found;
-use crate::udp::BUFFER;
-use crate::{Checks, Confirmed, Received, Registry, Said, Systems, UdpPort, Witness, Word};
+use crate::system::Word;
+use crate::system::bus::{Confirmed, Said};
 
 /// How many datagrams are taken in one turn, so that a flood does not delay the alarm.
 const BATCH: usize = 256;
@@ -233,7 +240,7 @@ impl Drive {
         }
         let (changes, mut own_address) = mpsc::unbounded_channel();
         #[cfg(feature = "ip")]
-        tokio::spawn(crate::own_address::watch(self.own, changes));
+        tokio::spawn(crate::linux::own_address::watch(self.own, changes));
         #[cfg(not(feature = "ip"))]
         drop::<mpsc::UnboundedSender<bool>>(changes);
         self.node.set_fenced(self.systems.is_fenced());

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use flip_core::config::Problem;
 
+use crate::net::udp::BindError;
 use crate::system::OpenError;
-use crate::udp::BindError;
 
 /// The reason why a node could not start or continue. `Debug` prints the text for people too, with
 /// all causes, because `main` prints it so.

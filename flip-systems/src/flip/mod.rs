@@ -17,12 +17,16 @@
 mod alarm;
 mod drive;
 mod error;
+pub mod files;
 mod handle;
 mod history;
 mod metrics;
 mod networks;
+pub(crate) mod notify;
+pub(crate) mod registry;
 #[cfg(feature = "lua")]
 mod script_host;
+pub(crate) mod systems;
 #[cfg(test)]
 mod tests;
 
@@ -48,11 +52,17 @@ pub use handle::{EVENTS, Handle, Happened, Refusal};
 pub use history::{BYTES, RECORDS, Reader, Told};
 pub use metrics::CONTENT_TYPE;
 
-use crate::files::{self, ReadError};
-use crate::lookup::look_up;
+use crate::check::Checks;
+use crate::check::Scripts;
+use crate::flip::files::ReadError;
+use crate::flip::registry::Registry;
+use crate::flip::systems::Systems;
+use crate::linux::clock;
 use crate::lua::{Engine, LuaChecks};
-use crate::udp::is_here;
-use crate::{Checks, Registry, Scripts, Systems, UdpPort, Witness, clock};
+use crate::net::lookup::look_up;
+use crate::net::udp::UdpPort;
+use crate::net::udp::is_here;
+use crate::net::witness::Witness;
 use drive::{Drive, Parts};
 use handle::Inbox;
 
@@ -132,7 +142,7 @@ pub trait Program: Send {
     }
 
     /// Receives a question of a holder of the cluster's key
-    /// ([`ask_program`](crate::join::ask_program)). Answer it with [`Handle::answer`], within a
+    /// ([`ask_program`](crate::net::join::ask_program)). Answer it with [`Handle::answer`], within a
     /// minute. The default leaves it without an answer.
     fn asked(&mut self, question: Question) {
         let _ = question;
@@ -474,11 +484,11 @@ impl Builder {
             self.find_own_address().await?;
             let addr = self.config.my().addr;
             // A server with several networks starts while the first one is down.
-            let is_ahead = crate::udp::first_here(self.config.my()) != addr.ip();
+            let is_ahead = crate::net::udp::first_here(self.config.my()) != addr.ip();
             let port = if is_ahead { UdpPort::bind_ahead(addr) } else { UdpPort::bind(addr) };
             let port = port.map_err(Error::Bind)?;
             let listener =
-                if is_ahead { crate::stream::listen_ahead(addr) } else { TcpListener::bind(addr).await };
+                if is_ahead { crate::net::stream::listen_ahead(addr) } else { TcpListener::bind(addr).await };
             let listener = listener.map_err(|source| Error::Listen { addr, source })?;
             self.ports = Some((port, listener));
         }
@@ -543,7 +553,8 @@ impl Builder {
         let witness = config.witness.map(witness).transpose()?;
         let checks = Checks::new(Arc::clone(&config), checks).map_err(Error::Checks)?;
         let mut seed = [0; 32];
-        crate::entropy(&mut seed).map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
+        crate::linux::entropy::entropy(&mut seed)
+            .map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
         let generation = generation.unwrap_or_else(clock::generation);
         let mut node = Node::new(Arc::clone(&config), Start { generation, seed, keys }, clock::now());
         node.set_global(program.is_global());

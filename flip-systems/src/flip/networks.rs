@@ -9,8 +9,9 @@ use std::time::Duration;
 use flip_core::config::Config;
 use tokio::sync::mpsc;
 
-use crate::udp::BUFFER;
-use crate::{Received, UdpPort};
+use crate::net::udp::BUFFER;
+use crate::net::udp::Received;
+use crate::net::udp::UdpPort;
 
 /// How many datagrams may wait for the loop. Later ones are lost, as any may be.
 const WAITING: usize = 256;

@@ -11,7 +11,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
 use super::*;
-use crate::Memory;
+use crate::system::memory::Memory;
 
 /// Longer than any step here takes on a busy machine.
 const LONG: Duration = Duration::from_secs(30);
@@ -178,11 +178,11 @@ fn what_keeps_a_node_from_starting_is_said() {
 
 /// A system that records the messages that it receives, and answers those with topic 200.
 struct Talks {
-    bus: Arc<crate::Bus>,
+    bus: Arc<crate::system::bus::Bus>,
     heard: tokio::sync::mpsc::UnboundedSender<(usize, u8, Vec<u8>)>,
 }
 
-impl crate::System for Talks {
+impl crate::system::System for Talks {
     fn alive(&self, _: usize, _: &crate::system::Context) -> crate::system::HookFuture {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -201,7 +201,7 @@ impl crate::System for Talks {
 }
 
 struct Talk {
-    bus: std::sync::mpsc::Sender<Arc<crate::Bus>>,
+    bus: std::sync::mpsc::Sender<Arc<crate::system::bus::Bus>>,
     heard: tokio::sync::mpsc::UnboundedSender<(usize, u8, Vec<u8>)>,
 }
 
@@ -216,7 +216,7 @@ impl crate::system::Handler for Talk {
         &self,
         systems: &[crate::system::Assigned<'_>],
         _: &Arc<crate::Drift>,
-        bus: &Arc<crate::Bus>,
+        bus: &Arc<crate::system::bus::Bus>,
     ) -> Result<crate::system::Opened, crate::OpenError> {
         self.bus.send(Arc::clone(bus)).unwrap();
         let one = || Arc::new(Talks { bus: Arc::clone(bus), heard: self.heard.clone() }) as _;

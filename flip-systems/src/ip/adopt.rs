@@ -9,19 +9,19 @@ use flip_core::config::{Interface, IpPart, Item, Notify};
 use flip_core::id::ItemRef;
 use ipnet::{IpNet, Ipv4Net};
 
-use super::conflicts::Rules;
-use super::connections::{self, Connections};
+use super::arp::conflicts::Rules;
+use super::arp::listen::ConflictListener;
 use super::item::{HeldItem, Holdings, Part, Voices, servers};
-use super::listen::ConflictListener;
 use super::monitor::Monitor;
 use super::state::AddressState;
 use super::system::peers;
+use super::tcp::connections::{self, Connections};
 use super::{World, WorldTasks};
 use crate::system::{Assigned, OpenError};
 
 /// The systems that use one world.
 #[derive(Default)]
-pub(super) struct Users {
+pub(crate) struct Users {
     ids: BTreeSet<u64>,
     next: u64,
     /// How each wants connections to be handled.
@@ -40,7 +40,7 @@ impl World {
     }
 
     /// Registers another user of this world, and returns its number.
-    pub(super) fn join(&self) -> u64 {
+    pub(crate) fn join(&self) -> u64 {
         let mut users = self.users();
         users.next += 1;
         let id = users.next;
@@ -49,7 +49,7 @@ impl World {
     }
 
     /// Removes a user.
-    pub(super) fn leave(&self, id: u64) {
+    pub(crate) fn leave(&self, id: u64) {
         let mut users = self.users();
         users.ids.remove(&id);
         users.wanted.remove(&id);
@@ -57,7 +57,7 @@ impl World {
     }
 
     /// Sets the announcement settings of one user. All users share one pace.
-    pub(super) fn tune(&self, id: u64, settings: Notify) {
+    pub(crate) fn tune(&self, id: u64, settings: Notify) {
         let together = {
             let mut users = self.users();
             users.settings.insert(id, settings);
@@ -68,12 +68,12 @@ impl World {
     }
 
     /// Returns whether this is the first user of this world.
-    pub(super) fn is_first(&self, id: u64) -> bool {
+    pub(crate) fn is_first(&self, id: u64) -> bool {
         self.users().ids.first() == Some(&id)
     }
 
     /// Sets how one user wants connections to be handled.
-    pub(super) fn want(self: &Arc<Self>, id: u64, wanted: connections::WantedHandling) {
+    pub(crate) fn want(self: &Arc<Self>, id: u64, wanted: connections::WantedHandling) {
         let all = {
             let mut users = self.users();
             users.wanted.insert(id, wanted);
@@ -104,7 +104,7 @@ impl World {
             return;
         }
         let mut life = [0; 4];
-        if let Err(error) = crate::entropy(&mut life) {
+        if let Err(error) = crate::linux::entropy::entropy(&mut life) {
             tracing::warn!(%error, "cannot get random bytes: others are not told of connections");
             return;
         }
@@ -119,7 +119,7 @@ impl World {
     /// # Errors
     /// When the kernel does not let it listen for conflicts, or for its own notices. In this case
     /// nothing was changed.
-    pub(super) fn extend(self: &Arc<Self>, holdings: Holdings) -> Result<Vec<usize>, OpenError> {
+    pub(crate) fn extend(self: &Arc<Self>, holdings: Holdings) -> Result<Vec<usize>, OpenError> {
         let mut state = self.lock();
         let hears = self.tasks().monitor.as_ref().is_some_and(|(_, routes)| *routes);
         let monitor = (holdings.has_routes() && !hears)
@@ -151,7 +151,7 @@ impl World {
     }
 
     /// Forgets an item that is no longer served.
-    pub(super) fn vacate(&self, item: usize) {
+    pub(crate) fn vacate(&self, item: usize) {
         let mut state = self.lock();
         self.drift.forget(state.items[item].at);
         self.leaves(&state, item);
@@ -159,7 +159,7 @@ impl World {
     }
 
     /// Reads the settings of items again whose addresses stay the same.
-    pub(super) fn configure<'a>(
+    pub(crate) fn configure<'a>(
         &self,
         assigned: &Assigned<'_>,
         items: impl Iterator<Item = (usize, &'a Item)>,

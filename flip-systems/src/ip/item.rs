@@ -11,33 +11,33 @@ use flip_core::id::ItemRef;
 use ipnet::IpNet;
 
 use super::address::Manner;
-use super::conflicts::Rules;
-use super::lifetime::Installed;
-use super::macvlan::OwnLink;
-use super::network;
-use super::plan::WantedAddress;
+use super::address::lifetime::Installed;
+use super::address::macvlan::OwnLink;
+use super::address::network;
+use super::address::plan::WantedAddress;
+use super::arp::conflicts::Rules;
 use crate::system::{Assigned, OpenError};
 
 /// The items that the config assigns to this server, with their addresses.
 #[derive(Default)]
-pub(super) struct Holdings {
-    pub(super) items: Vec<HeldItem>,
-    pub(super) parts: Vec<Part>,
+pub(crate) struct Holdings {
+    pub(crate) items: Vec<HeldItem>,
+    pub(crate) parts: Vec<Part>,
     /// By item.
-    pub(super) rules: Vec<Rules>,
+    pub(crate) rules: Vec<Rules>,
     /// The addresses at which this server reaches the others.
-    pub(super) servers: Vec<IpAddr>,
+    pub(crate) servers: Vec<IpAddr>,
 }
 
 /// Returns the addresses at which this server reaches the others.
-pub(super) fn servers(config: &Config) -> Vec<IpAddr> {
+pub(crate) fn servers(config: &Config) -> Vec<IpAddr> {
     let others = config.servers.iter().enumerate().filter(|(at, _)| *at != config.me);
     others.filter(|(_, server)| server.is_found()).flat_map(|(_, server)| server.ips()).collect()
 }
 
 impl Holdings {
     /// Adds an item. Returns false if it has no addresses.
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         at: ItemRef,
         item: &Item,
@@ -57,7 +57,7 @@ impl Holdings {
     }
 
     /// Adds all items of a system.
-    pub(super) fn push_system(&mut self, assigned: &Assigned<'_>, mark: u8) -> Result<(), OpenError> {
+    pub(crate) fn push_system(&mut self, assigned: &Assigned<'_>, mark: u8) -> Result<(), OpenError> {
         self.servers = servers(assigned.config);
         let manner = Voices::read(assigned.system);
         for (item, configured) in assigned.system.items.iter().enumerate() {
@@ -78,21 +78,21 @@ impl Holdings {
     }
 
     /// Returns whether an address comes with routes or rules.
-    pub(super) fn has_routes(&self) -> bool {
+    pub(crate) fn has_routes(&self) -> bool {
         let has = |part: &Part| !part.routes.is_empty() || !part.rules.is_empty() || part.network.is_some();
         self.parts.iter().any(has)
     }
 }
 
 /// The announcement settings of a system's items.
-pub(super) struct Voices {
+pub(crate) struct Voices {
     schedule: Announce,
     notify: Arc<Notify>,
     proven: bool,
 }
 
 impl Voices {
-    pub(super) fn read(system: &System) -> Self {
+    pub(crate) fn read(system: &System) -> Self {
         Self {
             schedule: Announce::read(&system.config, &Announce::default()),
             notify: Arc::new(Notify::read(&system.config)),
@@ -100,7 +100,7 @@ impl Voices {
         }
     }
 
-    pub(super) fn of(&self, item: &Item) -> (Announce, Arc<Notify>, bool) {
+    pub(crate) fn of(&self, item: &Item) -> (Announce, Arc<Notify>, bool) {
         let schedule = match &item.own {
             Some(own) => Announce::read(own, &self.schedule),
             None => self.schedule.clone(),
@@ -110,39 +110,39 @@ impl Voices {
 }
 
 /// An item.
-pub(super) struct HeldItem {
-    pub(super) at: ItemRef,
-    pub(super) name: String,
+pub(crate) struct HeldItem {
+    pub(crate) at: ItemRef,
+    pub(crate) name: String,
     /// The position of its addresses in the list of parts.
-    pub(super) parts: Range<usize>,
+    pub(crate) parts: Range<usize>,
     /// True if the kernel has all of it, as far as is known.
-    pub(super) present: bool,
+    pub(crate) present: bool,
     /// The last reported reason why it cannot be reached here.
-    pub(super) trouble: Option<String>,
+    pub(crate) trouble: Option<String>,
     /// The last reported interface on which nothing can be announced.
-    pub(super) quiet: Option<String>,
+    pub(crate) quiet: Option<String>,
     /// The last reported address that the host has of it outside of flip.
-    pub(super) of_host: Option<String>,
+    pub(crate) of_host: Option<String>,
     /// True if the core may believe something else, because another system served the item before.
-    pub(super) is_taken_over: bool,
+    pub(crate) is_taken_over: bool,
     /// The schedule of its announcements.
-    pub(super) announce: Announce,
+    pub(crate) announce: Announce,
     /// The neighbours to which it is announced individually.
-    pub(super) notify: Arc<Notify>,
+    pub(crate) notify: Arc<Notify>,
     /// True if only this server has it, so that another one can confirm it.
-    pub(super) proven: bool,
+    pub(crate) proven: bool,
     /// True if it is no longer served, and its place can be used again.
-    pub(super) vacant: bool,
+    pub(crate) vacant: bool,
     /// True if another tool has it (`trial`).
-    pub(super) trial: bool,
+    pub(crate) trial: bool,
     /// True while another tool and flip have it (`"trial": "both"`).
-    pub(super) both: bool,
+    pub(crate) both: bool,
     /// True while flip gives it to that tool.
-    pub(super) is_given: bool,
+    pub(crate) is_given: bool,
 }
 
 impl HeldItem {
-    pub(super) fn new(
+    pub(crate) fn new(
         at: ItemRef,
         name: &str,
         parts: Range<usize>,
@@ -170,26 +170,26 @@ impl HeldItem {
 }
 
 /// One address of an item.
-pub(super) struct Part {
-    pub(super) net: IpNet,
-    pub(super) interface: Interface,
-    pub(super) manner: Manner,
+pub(crate) struct Part {
+    pub(crate) net: IpNet,
+    pub(crate) interface: Interface,
+    pub(crate) manner: Manner,
     /// The link that is created for it.
-    pub(super) own: Option<OwnLink>,
-    pub(super) routes: Vec<IpRoute>,
-    pub(super) rules: Vec<IpRule>,
+    pub(crate) own: Option<OwnLink>,
+    pub(crate) routes: Vec<IpRoute>,
+    pub(crate) rules: Vec<IpRule>,
     /// True if the kernel has it, as far as is known.
-    pub(super) present: bool,
+    pub(crate) present: bool,
     /// The address that `alive` added or `observe` found, which a refresh may extend.
-    pub(super) installed: Option<Installed>,
+    pub(crate) installed: Option<Installed>,
     /// The route to its network, if the host has no address of its own there.
-    pub(super) network: Option<IpRoute>,
+    pub(crate) network: Option<IpRoute>,
     /// True if that route exists.
-    pub(super) routed: bool,
+    pub(crate) routed: bool,
 }
 
 impl Part {
-    pub(super) fn new(part: &IpPart) -> Self {
+    pub(crate) fn new(part: &IpPart) -> Self {
         Self {
             net: part.net,
             interface: part.interface.clone(),
@@ -204,14 +204,14 @@ impl Part {
         }
     }
 
-    pub(super) fn wanted(&self) -> WantedAddress<'_> {
+    pub(crate) fn wanted(&self) -> WantedAddress<'_> {
         let at = self.installed.map(|installed| installed.index());
         let known = self.installed.map(|installed| (installed.net(), installed.born()));
         WantedAddress { net: self.net, interface: &self.interface, at, known, own: self.own.as_ref() }
     }
 
     /// Returns whether its lifetime has ended.
-    pub(super) fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.installed.is_some_and(|installed| installed.is_over())
     }
 }

@@ -32,43 +32,16 @@
 //! kernel's list, which is read under the same lock that hooks hold. So our own changes are never
 //! reported, in whatever order notices arrive.
 
-pub mod announce;
-
 mod address;
 mod adopt;
-mod announcer;
-mod binding;
-mod both;
-mod conflicts;
-mod connections;
+pub(crate) mod arp;
 mod fence;
-mod groups;
-mod host_items;
-mod ipv6_ready;
 mod item;
-mod lan;
-mod lifetime;
-mod link_state;
-mod listen;
-mod look;
-mod macvlan;
 mod monitor;
-mod neighbour;
-mod neighbours;
-mod network;
 mod notices;
-mod older;
-mod order;
-mod pace;
-mod plan;
-mod release;
-mod routed;
-mod routes;
-mod same_mac;
-mod script_addresses;
 mod state;
 mod system;
-mod takeover_check;
+mod tcp;
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -82,22 +55,24 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 pub use self::address::PROTOCOL;
+pub use self::address::host_items::{HostItem, host_items};
+use self::address::lifetime::Installed;
+pub use self::address::release::{Removed, release, release_items};
+pub(crate) use self::address::script_addresses::Loose;
 use self::adopt::Users;
-use self::announcer::{AnnounceQueue, Outside};
-use self::connections::Connections;
+use self::arp::announcer::{AnnounceQueue, Outside};
+use self::arp::conflicts;
+use self::arp::listen::ConflictListener;
 pub use self::fence::can_fence;
-pub use self::host_items::{HostItem, host_items};
 use self::item::{Holdings, Part};
-use self::lifetime::Installed;
-use self::listen::ConflictListener;
 use self::monitor::Monitor;
-use self::older::{Kept, Older};
-pub use self::release::{Removed, release, release_items};
-pub(crate) use self::script_addresses::Loose;
 use self::state::AddressState;
 pub use self::system::Ip;
-use crate::clock;
-use crate::netlink::Netlink;
+use self::tcp::connections::Connections;
+use self::tcp::older::{Kept, Older};
+pub use crate::aliases::ip::*;
+use crate::linux::clock;
+use crate::linux::netlink::Netlink;
 use crate::system::{Drift, Leftover, OpenError};
 
 /// The state and the sockets that the ip systems of this server share.

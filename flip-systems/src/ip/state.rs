@@ -10,51 +10,51 @@ use flip_core::config::Interface;
 use ipnet::IpNet;
 use tokio::sync::watch;
 
+use super::address::link_state::Ground;
+use super::address::macvlan::Struggle;
+use super::address::plan::{self, Links, There, WantedAddress};
 use super::address::{self, Bound, Maker};
-use super::announcer::{AnnounceQueue, Outside};
-use super::conflicts::Others;
+use super::arp::announcer::{AnnounceQueue, Outside};
+use super::arp::conflicts::Others;
 use super::fence::{Fence, Place};
 use super::item::{HeldItem, Holdings, Part};
-use super::link_state::Ground;
-use super::macvlan::Struggle;
-use super::plan::{self, Links, There, WantedAddress};
-use crate::interfaces::Link;
-use crate::netlink::Netlink;
+use crate::linux::interfaces::Link;
+use crate::linux::netlink::Netlink;
 use crate::system::Leftover;
 
-pub(super) struct AddressState {
-    pub(super) netlink: Netlink,
+pub(crate) struct AddressState {
+    pub(crate) netlink: Netlink,
     /// The IFA_PROTO of the addresses that this daemon adds.
-    pub(super) mark: u8,
-    pub(super) links: Links,
-    pub(super) ground: Ground,
-    pub(super) others: Others,
-    pub(super) items: Vec<HeldItem>,
+    pub(crate) mark: u8,
+    pub(crate) links: Links,
+    pub(crate) ground: Ground,
+    pub(crate) others: Others,
+    pub(crate) items: Vec<HeldItem>,
     /// The addresses of all items, grouped by item.
-    pub(super) parts: Vec<Part>,
+    pub(crate) parts: Vec<Part>,
     /// The addresses at which this server reaches the others.
-    pub(super) servers: Vec<IpAddr>,
+    pub(crate) servers: Vec<IpAddr>,
     /// All addresses of this host, from the last reading.
-    pub(super) there: Vec<Bound>,
+    pub(crate) there: Vec<Bound>,
     /// Those that flip did not add.
-    pub(super) own: Vec<IpNet>,
-    pub(super) voice: AnnounceQueue,
-    pub(super) fence: Fence,
+    pub(crate) own: Vec<IpNet>,
+    pub(crate) voice: AnnounceQueue,
+    pub(crate) fence: Fence,
     /// When a failed refresh was last logged.
-    pub(super) warned: Option<Time>,
-    pub(super) struggle: Struggle,
+    pub(crate) warned: Option<Time>,
+    pub(crate) struggle: Struggle,
     /// When a route that another program deleted was last logged.
-    pub(super) told_of_routes: Option<Time>,
+    pub(crate) told_of_routes: Option<Time>,
     /// Items whose links are being deleted; the value becomes true when they are gone.
-    pub(super) unlinking: BTreeMap<usize, watch::Receiver<bool>>,
+    pub(crate) unlinking: BTreeMap<usize, watch::Receiver<bool>>,
 }
 
 impl AddressState {
-    pub(super) fn addresses_of(&self, item: usize) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn addresses_of(&self, item: usize) -> impl Iterator<Item = IpAddr> {
         self.parts[self.items[item].parts.clone()].iter().map(|part| part.net.addr())
     }
 
-    pub(super) fn new(
+    pub(crate) fn new(
         netlink: Netlink,
         mark: u8,
         holdings: Holdings,
@@ -92,7 +92,7 @@ impl AddressState {
     }
 
     /// Returns the addresses of an item in the form that they have on their links.
-    pub(super) fn places_of(&self, item: usize) -> Vec<Place> {
+    pub(crate) fn places_of(&self, item: usize) -> Vec<Place> {
         let place =
             |part: &Part| (address::on_link(part.net), self.link_of(part).map_or(0, |link| link.index));
         self.parts[self.items[item].parts.clone()].iter().map(place).collect()
@@ -104,42 +104,42 @@ impl AddressState {
     }
 
     /// Checks whether the fence works if some item needs a lease, after items were added.
-    pub(super) fn try_out_fence(&self) {
+    pub(crate) fn try_out_fence(&self) {
         if self.needs_fence() {
             self.fence.try_out(self.mark);
         }
     }
 
     /// Blocks addresses of an earlier life that need a lease until the core has decided on them.
-    pub(super) fn begin_fence(&mut self) {
+    pub(crate) fn begin_fence(&mut self) {
         let left =
             (0..self.items.len()).filter(|item| self.items[*item].present && self.others.breaks(*item));
         let left = left.map(|item| (item, self.places_of(item))).collect();
         self.fence.begin(left, self.needs_fence(), self.mark);
     }
 
-    pub(super) fn is_announcing(&self, item: usize) -> bool {
+    pub(crate) fn is_announcing(&self, item: usize) -> bool {
         self.items[item].parts.clone().any(|part| self.voice.is_announcing(part))
     }
 
-    pub(super) fn stop_announcing(&mut self, item: usize) {
+    pub(crate) fn stop_announcing(&mut self, item: usize) {
         self.items[item].parts.clone().for_each(|part| self.voice.stop(part));
     }
 
-    pub(super) fn load_links(&mut self) -> io::Result<()> {
+    pub(crate) fn load_links(&mut self) -> io::Result<()> {
         let links = self.netlink.links()?;
         self.links = links.iter().filter_map(Link::from_message).map(|l| (l.index, l)).collect();
         Ok(())
     }
 
     /// Returns whether all addresses of an item are here, as far as is known.
-    pub(super) fn is_whole(&self, item: usize) -> bool {
+    pub(crate) fn is_whole(&self, item: usize) -> bool {
         self.parts[self.items[item].parts.clone()].iter().all(|part| part.present)
     }
 
     /// Fails with the reason if an item cannot be announced: one of its addresses is not here, or
     /// its lifetime has ended.
-    pub(super) fn check_here(&self, item: usize) -> Result<(), String> {
+    pub(crate) fn check_here(&self, item: usize) -> Result<(), String> {
         let here = |part: &Part| part.present && !part.is_over();
         match self.items[item].parts.clone().find(|part| !here(&self.parts[*part])) {
             Some(part) => Err(format!("{} is not on {}", self.parts[part].net, self.interface_of(part))),
@@ -147,7 +147,7 @@ impl AddressState {
         }
     }
 
-    pub(super) fn set_present(&mut self, item: usize, present: bool) {
+    pub(crate) fn set_present(&mut self, item: usize, present: bool) {
         self.items[item].present = present;
         if !present {
             self.stop_announcing(item);
@@ -155,30 +155,30 @@ impl AddressState {
     }
 
     /// Returns the link on which an address is, or on which it would be searched by name.
-    pub(super) fn link_of(&self, part: &Part) -> Option<&Link> {
+    pub(crate) fn link_of(&self, part: &Part) -> Option<&Link> {
         self.links.get(&plan::place(&part.wanted(), &self.links, &[])?)
     }
 
     /// Returns the link over which neighbours are reached for an address: its own, or the interface
     /// on which it will be put.
-    pub(super) fn talks_by(&self, part: &Part) -> Option<&Link> {
+    pub(crate) fn talks_by(&self, part: &Part) -> Option<&Link> {
         let parent =
             || plan::place(&WantedAddress { own: None, at: None, ..part.wanted() }, &self.links, &self.there);
         self.link_of(part).or_else(|| self.links.get(&parent()?))
     }
 
     /// Returns the name of an address's interface for messages.
-    pub(super) fn interface_of(&self, part: usize) -> String {
+    pub(crate) fn interface_of(&self, part: usize) -> String {
         let part = &self.parts[part];
         self.talks_by(part).map_or_else(|| part.interface.to_string(), |link| link.name.clone())
     }
 
     /// Returns whether the link of some item depends on the host's addresses.
-    pub(super) fn chooses_links(&self) -> bool {
+    pub(crate) fn chooses_links(&self) -> bool {
         self.parts.iter().any(|part| part.interface == Interface::Auto)
     }
 
-    pub(super) fn bound(&mut self) -> io::Result<Vec<Bound>> {
+    pub(crate) fn bound(&mut self) -> io::Result<Vec<Bound>> {
         let addresses = self.netlink.addresses()?;
         let bound = addresses.iter().filter_map(|message| Bound::from_message(message, self.mark));
         self.there = bound.collect();
@@ -187,13 +187,13 @@ impl AddressState {
     }
 
     /// Returns the existing entries for each address.
-    pub(super) fn found(&self, bound: &[Bound]) -> Vec<There> {
+    pub(crate) fn found(&self, bound: &[Bound]) -> Vec<There> {
         plan::found(self.parts.iter().map(Part::wanted), &self.links, bound)
     }
 
     /// Returns whether a notice differs from the known state. An address of another daemon of flip
     /// matters only if it was taken over from this one, and is deleted.
-    pub(super) fn surprised(&self, bound: &Bound, present: bool) -> bool {
+    pub(crate) fn surprised(&self, bound: &Bound, present: bool) -> bool {
         let differs = |part: usize| match bound.maker {
             Maker::Us => self.parts[part].present != present,
             Maker::Sibling => self.parts[part].present && !present,
@@ -204,7 +204,7 @@ impl AddressState {
 
     /// Finds the addresses that an earlier life left. Keeps those that match the config, and
     /// removes the others if `remove` is true.
-    pub(super) fn sort_leftovers(&mut self, remove: bool) -> io::Result<Vec<Leftover>> {
+    pub(crate) fn sort_leftovers(&mut self, remove: bool) -> io::Result<Vec<Leftover>> {
         let bound = self.bound()?;
         let wanted: Vec<_> = self.parts.iter().map(Part::wanted).collect();
         // In a trial, nothing is to be here.

@@ -9,12 +9,12 @@ use flip_core::Lifetime;
 use flip_core::config::{Config, HANDLERS, Item, Notify};
 use flip_core::event::Reason;
 
-use super::announcer::{AnnounceQueue, Outside};
-use super::connections;
-use super::ipv6_ready::LIMIT;
+use super::address::ipv6_ready::LIMIT;
+use super::arp::announcer::{AnnounceQueue, Outside};
 use super::item::Holdings;
+use super::tcp::connections;
 use super::{World, address};
-use crate::bus::topic;
+use crate::system::bus::topic;
 use crate::system::{
     Assigned, Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, Opened, System,
 };
@@ -49,7 +49,7 @@ impl Handler for Ip {
             let notify = Notify::read(&assigned.system.config);
             settings = Some(settings.map_or(notify.clone(), |all: Notify| all.together(&notify)));
         }
-        let present = bus.world.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
+        let present = World::on_bus(bus);
         let (world, leftovers, places) = match present {
             // The node is running, and these items were added to its config.
             Some(world) => {
@@ -66,7 +66,7 @@ impl Handler for Ip {
                 let places = 0..holdings.items.len();
                 let (world, leftovers) =
                     World::open((holdings, mark, voice), remove, Arc::clone(drift), outside)?;
-                *bus.world.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&world);
+                world.attach_to(bus);
                 (world, leftovers, places.collect())
             }
         };
@@ -241,5 +241,18 @@ impl System for IpSystem {
             let present = world.observe(&items)?;
             Ok((0..items.len()).filter(|item| present[*item]).collect())
         })
+    }
+}
+
+impl World {
+    /// Returns the state of the ip systems on a bus, if one of them is open.
+    pub(crate) fn on_bus(bus: &Bus) -> Option<Arc<Self>> {
+        let state = bus.ip_state.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.upgrade()?;
+        state.downcast().ok()
+    }
+
+    fn attach_to(self: &Arc<Self>, bus: &Bus) {
+        let state = Arc::downgrade(self);
+        *bus.ip_state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
     }
 }

@@ -10,7 +10,7 @@ use flip_core::config::Config;
 use flip_core::id::CheckRef;
 
 use crate::check::{ScriptRun, Scripts as RunsChecks};
-use crate::post::Post;
+use crate::system::post::Post;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 
 /// No value of this type can exist.

@@ -11,9 +11,9 @@ use serde_json::{Map, Value, json};
 use super::engine::{Call, Engine, Hook};
 use super::handler::verdict;
 use crate::check::{ScriptRun, Scripts};
-use crate::post::Post;
-use crate::programs::reason;
 use crate::system::HookFuture;
+use crate::system::post::Post;
+use crate::system::programs::reason;
 
 /// A script under `post`. Its item is a table with the `system` and its `changes`; each change has
 /// the `item`, a boolean `here`, and the `reason`.

@@ -10,7 +10,7 @@ use serde_json::Map;
 
 use super::engine::{Call, Engine, Hook, Report, Said};
 use super::script::Script;
-use crate::programs::reason;
+use crate::system::programs::reason;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 
 /// A system whose hooks are scripts.

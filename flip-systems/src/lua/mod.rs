@@ -42,4 +42,4 @@ pub use limits::Limits;
 pub use plugin::Plugins;
 pub use script::{Script, Scripts};
 
-pub use crate::programs::reason;
+pub use crate::system::programs::reason;

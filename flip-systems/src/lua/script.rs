@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::engine::Hook;
 use super::{limits, probe, sandbox, slips};
-use crate::trust;
+use crate::process::trust;
 
 /// The form of a script, which its chunk reveals when it is read.
 #[derive(Clone, Debug, PartialEq, Eq)]

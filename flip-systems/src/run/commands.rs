@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use self::first::First;
 pub use self::first::Progress;
-use crate::clock;
+use crate::linux::clock;
 
 /// The longest time that a command may delay a planned move.
 pub const LONGEST_GRACE: Duration = Duration::from_secs(3600);

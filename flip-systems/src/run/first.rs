@@ -196,13 +196,13 @@ impl Runner {
     /// Runs a command to its end. Without a limit, SIGTERM ends it. Returns none if it was killed.
     fn run(&mut self, text: &str, limit: Option<Duration>) -> io::Result<Option<Ended>> {
         let shell = Shell::start(text)?;
-        let ends = limit.map(|limit| crate::clock::now() + limit);
+        let ends = limit.map(|limit| crate::linux::clock::now() + limit);
         loop {
             let is_over = self.hears_end() && limit.is_none();
             if let Some(ended) = shell.ended()? {
                 return Ok(Some(ended));
             }
-            let left = ends.map_or(Duration::from_secs(3600), |ends| ends.since(crate::clock::now()));
+            let left = ends.map_or(Duration::from_secs(3600), |ends| ends.since(crate::linux::clock::now()));
             if is_over || left.is_zero() {
                 shell.kill();
                 while shell.ended()?.is_none() {

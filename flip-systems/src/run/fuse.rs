@@ -34,8 +34,8 @@ use flip_core::Time;
 use flip_core::config::StartStop;
 
 use super::first;
-use crate::privileges::{self, Identity};
-use crate::sys::set_round_robin;
+use crate::linux::privileges::{self, Identity};
+use crate::linux::sys::set_round_robin;
 
 /// The signal that asks a program to end.
 pub const TERMINATE: i32 = libc::SIGTERM;

@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn the_reason_against_a_catalog_is_redacted_in_its_hint_too() {
-        let mut status: Status = serde_json::from_str(include_str!("../../top/status.json")).unwrap();
+        let mut status: Status =
+            serde_json::from_str(include_str!("../../commands/top/status.json")).unwrap();
         let why = "system web: found \"SECRET\"";
         status.catalog = Some(CatalogStatus { invalid: Some(why.to_owned()), ..CatalogStatus::default() });
         status.add_hint(&OperatorHint::new(format!("cannot apply the latest changes here: {why}; still")));

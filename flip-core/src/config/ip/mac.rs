@@ -110,7 +110,7 @@ pub(in crate::config) fn assign(
         }
     }
     for (system, item, at) in wishes {
-        let crate::id::ItemId(id) = items[system][item].id;
+        let crate::base::id::ItemId(id) = items[system][item].id;
         // 1 to 255, because no router has the number 0.
         let mut numbers = (0..255u64).filter_map(|step| u8::try_from((id % 255 + step) % 255 + 1).ok());
         let Some(mac) = numbers.find_map(|n| Some(block(n)).filter(|mac| !taken.contains_key(mac))) else {

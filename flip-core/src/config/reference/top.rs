@@ -2,9 +2,9 @@
 
 use super::DefaultValue::Required;
 use super::{Key, Place, is, key, ms, none, place, text, words};
+use crate::base::limits;
 use crate::config::check::TURBO_SERVERS;
 use crate::config::{ClusterRules, LEASE, Profile, bounds};
-use crate::limits;
 
 pub(super) fn places() -> Vec<Place> {
     vec![

@@ -1,9 +1,9 @@
 //! The parts of a trial that a server keeps while the config changes.
 
 use super::load_quickly;
+use crate::base::id::ItemRef;
 use crate::config::merge::{Needs, merge};
 use crate::config::{Config, Overrides};
-use crate::id::ItemRef;
 
 /// A server that still has all its items.
 struct HasAll;

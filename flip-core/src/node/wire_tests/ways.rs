@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{RecordedLan, SECOND};
 use crate::io::Input;
+use crate::rules::view::Life;
 use crate::testing;
-use crate::view::Life;
 
 const IDS: &str = "abc";
 

@@ -10,13 +10,13 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::base::time::Time;
 use crate::catalog::{self, Edit};
 use crate::config::{self, Overrides, Source};
 use crate::io::{Command, HookAction, Input, Output};
 use crate::node::{Node, Start};
 use crate::sim::queue::WorldQueue;
-use crate::stored::StoredMarks;
-use crate::time::Time;
+use crate::wire::stored::StoredMarks;
 
 /// Ids of the machines.
 pub(super) const IDS: [&str; 4] = ["a", "b", "c", "d"];

@@ -29,7 +29,7 @@ use self::machines::{IDS, ITEMS, Machines};
 pub use self::tally::AdminTally;
 use super::check::Violation;
 use crate::catalog::{self, Catalog, Edit, Key};
-use crate::hint::{HintStep, StepPremise};
+use crate::report::hint::{HintStep, StepPremise};
 
 /// How often the admin looks at the hints.
 const STEPS: usize = 8;

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::base::quorum;
+use crate::base::time::Time;
 use crate::catalog::{self, Brief, Catalog, Entry, Key, Record};
 use crate::node::Node;
-use crate::quorum;
 use crate::sim::world::SimWorld;
-use crate::time::Time;
 
 /// An edit that was acknowledged.
 #[derive(Debug)]

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::SimPlan;
 use super::world::SimWorld;
+use crate::base::time::Time;
 use crate::catalog::{Key, Record};
 use crate::config::Config;
-use crate::time::Time;
 
 use disk::Shelf;
 use judge::Acknowledged;

@@ -6,12 +6,12 @@ use serde_json::json;
 
 use super::Ask;
 use super::text::{WrittenConfig, address};
+use crate::base::id::ShortId;
+use crate::base::time::Time;
 use crate::catalog::{Catalog, Edit, Entry, Key};
-use crate::id::ShortId;
 use crate::io::Command;
 use crate::sim::happening::Mail;
 use crate::sim::world::SimWorld;
-use crate::time::Time;
 
 /// How long an operator waits for the answer to an edit.
 const PATIENCE: Duration = Duration::from_secs(3);

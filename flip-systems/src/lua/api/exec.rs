@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
-use crate::group::Group;
 use crate::lua::limits;
-use crate::{children, outputs, program};
+use crate::process::group::Group;
+use crate::process::{children, outputs, program};
 
 /// How long to wait for the outputs of a process that ended, if children that it left behind keep
 /// them open.

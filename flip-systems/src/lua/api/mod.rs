@@ -21,7 +21,7 @@ use super::host::{Level, Line};
 use super::meter::Meter;
 use super::plugin::Desk;
 use super::{json, limits};
-use crate::http;
+use crate::net::http;
 
 /// The context for the functions of one state.
 pub(in crate::lua) struct ApiContext {

@@ -24,7 +24,7 @@ use flip_core::lease::{Tenure, Term, fenced_lifetime, lifetime};
 use flip_core::{HookAction, HookCall, Lifetime, Time};
 
 use super::{Command, Commands, Known, Seat};
-use crate::clock;
+use crate::linux::clock;
 
 /// How long an item waits for its `flip run`, which its service manager may just start again.
 const PATIENCE: Duration = Duration::from_secs(5);

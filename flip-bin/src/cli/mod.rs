@@ -1,0 +1,828 @@
+//! The command line as written.
+
+mod edits;
+pub(crate) mod help;
+pub(crate) mod man;
+#[cfg(test)]
+pub(crate) mod typed;
+mod values;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use flip_core::config::Peer;
+
+use crate::shared::keys::KeyId;
+
+pub use edits::{
+    EditArgs, Force, FreezeArgs, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, MoveArgs, ReloadArgs,
+    RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs, SystemCommand,
+};
+pub use values::{Added, Address, Length, Setting, Site, Tool};
+
+/// The config file, unless the command line names another one.
+pub const CONFIG: &str = "/etc/flip/cluster.json";
+
+/// Keeps virtual IP addresses reachable when servers fail.
+///
+/// Without a command, flip runs the daemon in the foreground. The daemon joins the cluster of the
+/// config and holds its share of the items. SIGTERM stops it and releases them; SIGUSR1 announces
+/// its addresses again.
+#[derive(Debug, Parser)]
+#[command(name = "flip", version, arg_required_else_help = true)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct Cli {
+    #[command(subcommand)]
+    pub command: Option<Command>,
+    /// The cluster's config, the same file on every server.
+    #[arg(short, long, value_name = "FILE", default_value = CONFIG)]
+    pub config: PathBuf,
+    #[command(flatten)]
+    pub daemon: DaemonArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct DaemonArgs {
+    /// Id of this server in the config. Default: the config's `id`, else the host name.
+    #[arg(short = 'n', long, value_name = "ID")]
+    pub id: Option<String>,
+    #[command(flatten)]
+    pub state: StateArgs,
+    /// Format of the log on standard error.
+    #[arg(long, value_name = "FORMAT", default_value = "text")]
+    pub log: LogFormat,
+    /// Overrides `log_level` of the config.
+    #[arg(long, value_name = "LEVEL")]
+    pub log_level: Option<Level>,
+    /// Joins a running cluster through this member; the default port is 2200. May be given several
+    /// times. The config then has `id`, `key` or `key_file`, and `bind`; it may name the members in
+    /// `join` instead. A server that has joined before just starts.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub join: Vec<Peer>,
+    /// Gives up joining after this many seconds, and ends with code 1. Otherwise the daemon goes on
+    /// asking.
+    #[arg(long, value_name = "SECONDS")]
+    pub join_timeout: Option<u64>,
+    /// Joins without items, even if the config has `systems`. To give it items later: `flip server
+    /// set ID 'systems=["ip"]'`.
+    #[arg(long)]
+    pub empty: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ConfigArgs {
+    /// The cluster's config, the same file on every server.
+    #[arg(short, long, value_name = "FILE", default_value = CONFIG)]
+    pub config: PathBuf,
+    /// Id of this server in the config. Default: the config's `id`, else the host name.
+    #[arg(long, value_name = "ID")]
+    pub id: Option<String>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct StateArgs {
+    /// The folder for the state of daemons; each server id has its own folder in it. Default:
+    /// /var/lib/flip, or for ordinary users flip in $XDG_STATE_HOME or ~/.local/state.
+    /// Commands that only look find a daemon in /var/lib/flip too.
+    #[arg(long, value_name = "DIR")]
+    pub state_dir: Option<PathBuf>,
+    /// The daemon's Unix socket. Default: flip.sock in the server's folder of the state dir.
+    #[arg(long, value_name = "PATH")]
+    pub socket: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Checks a config for errors and likely mistakes.
+    ///
+    /// If the daemon of this server runs, it also says what `flip reload` would change with this
+    /// file. Exit code: 0 fine, 1 warnings with --strict, 2 errors.
+    Check(CheckArgs),
+    /// Simulates faults in the cluster of a config and measures the outages.
+    ///
+    /// It uses the rules of the daemon in virtual time, and touches nothing on this host. For each
+    /// item and kind of fault it prints the worst and the median time without a holder and with two
+    /// holders, and the number of moves.
+    ///
+    /// Exit code: 0 done, 1 a promise of the config was broken, 2 errors in the config.
+    Simulate(SimulateArgs),
+    /// Shows members and items as the daemon on this host sees them.
+    ///
+    /// Exit code: 0 healthy, 1 degraded, 2 no daemon.
+    Status(StatusArgs),
+    /// Lists the servers of the cluster with their state.
+    ///
+    /// Exit code: 0 done, 2 no daemon.
+    Members(SeeArgs),
+    /// Lists the items with their servers and state.
+    ///
+    /// Exit code: 0 done, 2 no daemon.
+    Items(SeeArgs),
+    /// Lists the latest events; --follow also shows new ones.
+    ///
+    /// Events are numbered from the start of the daemon, which keeps the last 4096. It says how
+    /// many older ones are lost. With --json, each line is one event as in the manual, or {"lost":
+    /// N}. Exit code: 0 done, 1 refused, 2 no daemon, or it ended.
+    Events(EventsArgs),
+    /// Says for how long nobody reached an address, and for how long two servers had one.
+    ///
+    /// This comes from what the kernels of all servers had, and not from flip's own item states. In
+    /// a trial it also says what flip would have had. Exit code: 0 done, 1 refused, 2 no daemon.
+    Outages(OutagesArgs),
+    /// Checks whether this server holds an item, for scripts: `flip holds reports && run-reports`.
+    ///
+    /// Prints nothing but errors. Exit code: 0 it does, 1 it does not, or there is no such item, 2
+    /// no daemon.
+    Holds(HoldsArgs),
+    /// Runs a command only while this server holds an item: `flip run reports -- make-reports`.
+    ///
+    /// It waits until this server holds the item, runs the command, and ends it when the item
+    /// leaves. If the item is "drop", the command and all that it started never run on two servers,
+    /// even if flip is killed or stopped (docs/run.md). Exit code: that of the command, or 128 and
+    /// the number of the signal that ended it; 124 the item left, 125 flip run cannot work, 126 the
+    /// command cannot be run, 127 there is no such command.
+    Run(RunArgs),
+    /// Explains why an item is where it is.
+    ///
+    /// It shows the home of the item, which servers may have it, where it is placed, what is still
+    /// pending, its lease, servers that do not answer, and the last moves with their causes. This
+    /// is the view of the daemon on this host. Exit code: 0 done, 1 no such item, 2 no daemon.
+    Why(WhyArgs),
+    /// Shows what would move if servers failed, returned or were drained.
+    ///
+    /// All options together describe one situation; --add also adds items to it. Nothing is
+    /// changed: the daemon computes where the items would be in the end. Exit code: 0 every item
+    /// would be held, 1 refused, 2 no daemon, 3 some items would be held by no server.
+    Plan(PlanArgs),
+    /// Prints the metrics of the daemon on this host for Prometheus.
+    ///
+    /// Exit code: 0 done, 2 no daemon.
+    Metrics(AskArgs),
+    /// Shows the cluster live on the terminal, with keys to move items and to drain servers.
+    ///
+    /// `?` lists the keys. Exit code: 0 ended by q, 1 no terminal, 2 no daemon.
+    Top(TopArgs),
+    /// Drains a server that is ill or gone for good, and reports where its items go.
+    ///
+    /// This works while the server is down, too. It cannot declare a server down: only a quorum
+    /// that gets no answer from it can. Exit code: 0 done, 1 refused, 2 no daemon, 3 done, but it
+    /// is unknown whether the server is alive.
+    #[command(hide = true)]
+    Evict(EvictArgs),
+    /// Moves all items off a server, for instance before maintenance.
+    ///
+    /// The server stays a member and keeps its vote, and gets no items until `flip undrain`. Exit
+    /// code: 0 the server is empty and may stop (with --no-wait: the items are moving), 1 refused,
+    /// or some item would be on no server then, 2 no daemon. After a 1, the command has said what
+    /// to wait for, and the server is not drained. So `flip drain && reboot` interrupts no item,
+    /// and `flip drain --wait 10m && reboot` no connection that ends within ten minutes, if the
+    /// addresses have the setting `finish`.
+    Drain(DrainArgs),
+    /// Adds, changes and removes items of the running cluster.
+    ///
+    /// All servers take over the change and keep it when they restart. Exit code: 0 a majority of
+    /// the voters has saved the change (with --local: the server that was asked), 1 refused, 2 no
+    /// daemon, 3 changed, but not saved by a majority within --timeout: the others get it later, so
+    /// do not repeat it.
+    Item {
+        #[command(subcommand)]
+        command: ItemCommand,
+    },
+    /// Adds, changes and removes servers of the running cluster.
+    ///
+    /// Voters are added and removed one at a time, and only if a majority of the voters agrees; a
+    /// voter that has just started does not agree for ten seconds. Exit code: as for flip item.
+    Server {
+        #[command(subcommand)]
+        command: ServerCommand,
+    },
+    /// Adds, changes and removes systems of the running cluster.
+    ///
+    /// Exit code: as for flip item.
+    System {
+        #[command(subcommand)]
+        command: SystemCommand,
+    },
+    /// Gives an item another home, and waits until it is active there.
+    ///
+    /// The item keeps this home until it is moved again, even if that server fails and returns.
+    /// Exit code: 0 done, 1 refused, 2 no daemon, 3 the home is changed, but the server cannot take
+    /// the item now, or a majority of the voters has not saved the change within --timeout.
+    Move(MoveArgs),
+    /// Lets a drained server have items again.
+    ///
+    /// Exit code: 0 done, 1 refused, 2 no daemon.
+    Undrain(ServerArgs),
+    /// Keeps items where they are while somebody works on the cluster.
+    ///
+    /// No item goes home or to a new server until `flip unfreeze`. If a server fails, others take
+    /// its items all the same, and commands such as `flip move` and `flip drain` work. With
+    /// `--checks`, an item also stays while its service is restarted. `flip status` shows everybody
+    /// who froze the cluster. Exit code: as of `flip item`.
+    Freeze(FreezeArgs),
+    /// Ends `flip freeze`: items go home again.
+    ///
+    /// Exit code: as of `flip item`.
+    Unfreeze(EditArgs),
+    /// Changes from another tool to flip, or back, without an outage.
+    ///
+    /// In a trial, another tool has the addresses, and flip only watches (docs/coming-from.md).
+    Trial {
+        #[command(subcommand)]
+        command: TrialCommand,
+    },
+    /// Shows and changes the sites of a federation.
+    ///
+    /// Exit code: 0 done, 1 refused, and nothing has changed, 2 no daemon.
+    Dc {
+        #[command(subcommand)]
+        command: DcCommand,
+    },
+    /// Confirms that an unclean item is released, so that another server may take it.
+    ///
+    /// An item is unclean if its down hook did not end in time: it may still be on its server. Make
+    /// sure that it is not, because flip does not check it. Exit code: 0 done, 1 refused, 2 no
+    /// daemon.
+    ConfirmReleased(ItemArgs),
+    /// Runs the failed hooks of an item on this server again, at once.
+    ///
+    /// Use it when their cause is corrected. Exit code: 0 done, 1 refused, 2 no daemon.
+    Retry(ItemArgs),
+    /// Removes the addresses that a killed daemon left on this host.
+    ///
+    /// `ExecStopPost=` of the service runs it whenever the daemon has ended. It finds the addresses
+    /// by a mark that flip gives them, and needs no daemon. It refuses to work while a daemon runs,
+    /// even one that is suspended. Exit code: 0 nothing of flip is left, 1 something could not be
+    /// removed, 3 a daemon runs.
+    Release(ReleaseArgs),
+    /// Reads the config and the scripts again, and restarts plugins that changed.
+    ///
+    /// All files are checked first: if one has an error, nothing changes, and the error is shown
+    /// with file and line. Hooks that are running finish with the old version. A changed config
+    /// applies to the whole cluster if its `version` is higher, else to this server only. SIGHUP
+    /// does the same. Exit code: 0 done, 1 refused, 2 no daemon.
+    Reload(ReloadArgs),
+    /// Prints the running config as a config file, with all changes of commands.
+    ///
+    /// `flip export > new.json` makes a file that can be loaded: its `version` is the next one.
+    /// Homes that `flip move` has set are `prefer` there. Comments are lost. Exit code: 0 done, 1
+    /// refused, 2 no daemon.
+    Export(ExportArgs),
+    /// Announces the addresses of an item on this server again.
+    ///
+    /// Use it when a switch or a host still sends to another server. Without ITEM it announces all
+    /// items of this server, as SIGUSR1 does. Exit code: 0 done, 1 refused (the item is not here:
+    /// the answer names its holder), 2 no daemon.
+    Announce(AnnounceArgs),
+    /// Lists and changes the keys of the running cluster.
+    ///
+    /// To replace the key, add a new one, use it, and remove the old one. Each step waits until all
+    /// servers that are up have confirmed it, and the cluster keeps working. Exit code: 0 done, 1
+    /// refused, 2 no daemon.
+    Key {
+        #[command(subcommand)]
+        command: KeyCommand,
+    },
+    /// Runs hooks by hand.
+    Hook {
+        #[command(subcommand)]
+        command: HookCommand,
+    },
+    /// Kills a server of a small test cluster and shows the failover.
+    ///
+    /// As root, three daemons run in network namespaces with two virtual IPs, and a client measures
+    /// the outage; otherwise they run on loopback with items in memory. Everything is cleaned up.
+    Demo(DemoArgs),
+    /// Prints a new random key, for `key_file` in the config.
+    Keygen(KeygenArgs),
+    /// Prints a config made from the files of keepalived, vippy, yaim, wackamole or LINK.
+    ///
+    /// Comments in it mark what means something else in flip. Standard error names what you have to
+    /// fill in. Exit code: 0 done, 1 an address is missing in the result and named, 2 nothing can
+    /// be read.
+    Import(ImportArgs),
+    /// Prints the manual page: `flip man | man -l -`.
+    Man,
+    /// Prints a completion script.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct KeygenArgs {
+    /// Writes the key to this new file, which only its owner may read. An existing file is not
+    /// replaced.
+    #[arg(long, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    /// The files of the other tool: of one server, or of all servers together.
+    #[arg(value_name = "FILE", required = true)]
+    pub files: Vec<PathBuf>,
+    /// The tool that the files belong to. Default: flip finds out.
+    #[arg(long, value_name = "TOOL")]
+    pub from: Option<Tool>,
+    /// Lets the other tool keep the addresses until `flip trial end`. flip only says what it would
+    /// do.
+    #[arg(long)]
+    pub trial: bool,
+    /// Writes the config to this new file. An existing file is not replaced.
+    #[arg(long, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct ReleaseArgs {
+    /// The config: removes only the addresses of this server's daemon. Without it, or if it cannot
+    /// be used, removes those of every flip daemon on this host.
+    #[arg(short, long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Id of this server in the config. Default: the config's `id`, else the host name.
+    #[arg(long, value_name = "ID", requires = "config")]
+    pub id: Option<String>,
+    #[command(flatten)]
+    pub state: StateArgs,
+    /// Removes the addresses even if a daemon runs, which then puts them back.
+    #[arg(long)]
+    pub force: bool,
+    /// For `ExecStopPost=`: keeps the addresses if the daemon crashed after it had run for ten
+    /// seconds, because systemd starts it again. Always keeps connections that may end by
+    /// themselves after a planned move (`finish`).
+    #[arg(long)]
+    pub unless_restarted: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct SimulateArgs {
+    #[command(flatten)]
+    pub config: ConfigArgs,
+    /// Number of runs for each kind of fault.
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
+    pub seeds: u64,
+    /// The kinds of faults.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "power-off,kill,freeze,leave,cut,split,loss",
+        value_parser = clap::builder::PossibleValuesParser::new(flip_core::sim::FAMILIES.iter().copied()))]
+    pub faults: Vec<String>,
+    /// Prints JSON.
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    #[command(flatten)]
+    pub config: ConfigArgs,
+    /// Where the file will lie, for a copy that is elsewhere until it is checked. Relative paths in
+    /// it begin there.
+    #[arg(long = "as", value_name = "FILE")]
+    pub place: Option<PathBuf>,
+    /// Exits with 1 if there are warnings.
+    #[arg(long)]
+    pub strict: bool,
+    #[command(flatten)]
+    pub state: StateArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    /// The config file of this server, for the keys that concern it alone, such as `key_file`.
+    #[arg(short, long, value_name = "FILE", default_value = CONFIG)]
+    pub config: PathBuf,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct StatusArgs {
+    #[command(flatten)]
+    pub daemon: AskArgs,
+    /// Prints JSON, one line each time.
+    #[arg(long)]
+    pub json: bool,
+    /// Shows the status again after every change, until interrupted.
+    #[arg(short, long)]
+    pub watch: bool,
+    /// Prints the status in the format of `vippyctl status`: the state of this node and the owner
+    /// of each group.
+    #[arg(long, conflicts_with_all = ["json", "watch"])]
+    pub vippy: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct SeeArgs {
+    /// Prints JSON.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct OutagesArgs {
+    /// Begins this long ago, such as 30m, 1h or 2d. Default: with the oldest record.
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<Length>,
+    /// Prints JSON.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct EventsArgs {
+    /// Also shows new events as they come, until interrupted.
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Begins with the event of this number; 0 is the start of the daemon.
+    #[arg(long, value_name = "SEQ", default_value_t = 0)]
+    pub from: u64,
+    /// Prints one JSON object per line.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct WhyArgs {
+    /// The item's name as `flip status` shows it, one of its addresses, or SYSTEM/NAME.
+    #[arg(value_name = "ITEM")]
+    pub item: String,
+    /// Prints JSON.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct PlanArgs {
+    /// Assumes that this server fails. All of these options may be given several times.
+    #[arg(long, value_name = "SERVER")]
+    pub down: Vec<String>,
+    /// Assumes that this server returns and stays up.
+    #[arg(long, value_name = "SERVER")]
+    pub up: Vec<String>,
+    /// Assumes that this server is drained.
+    #[arg(long, value_name = "SERVER")]
+    pub drain: Vec<String>,
+    /// Assumes that this server is no longer drained.
+    #[arg(long, value_name = "SERVER")]
+    pub undrain: Vec<String>,
+    /// Assumes that this item is added to the end of its system's list.
+    #[arg(long, value_name = "SYSTEM/ITEM")]
+    pub add: Vec<Added>,
+    /// Prints JSON.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct EvictArgs {
+    /// The server's id.
+    #[arg(value_name = "SERVER")]
+    pub server: String,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum DcCommand {
+    /// Adds a site to the federation. If any of its sites cannot take part, nothing changes.
+    Add(DcAddArgs),
+    /// Lists the sites.
+    List(DcListArgs),
+    /// Removes a site, after its global items are elsewhere.
+    Remove(DcRemoveArgs),
+    /// Shows the sites with their global items, and what needs the operator.
+    Status(DcListArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct DcAddArgs {
+    /// Its name and its address, as `federation` in its own config has them.
+    #[arg(value_name = "NAME,IP,PORT")]
+    pub site: Site,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct DcRemoveArgs {
+    /// Its name.
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct DcListArgs {
+    /// Prints JSON.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+/// The daemon that is asked.
+#[derive(Debug, Args)]
+pub struct AskArgs {
+    /// Asks the federation instead of this cluster: its servers are sites, and its items are global.
+    #[arg(long)]
+    pub global: bool,
+    #[command(flatten)]
+    pub state: StateArgs,
+    /// Asks the daemon of this server, if several run with one state dir.
+    #[arg(long, value_name = "ID")]
+    pub id: Option<String>,
+    /// Asks a daemon by TCP: http://IP:PORT or https://HOST:PORT, as `admin` in its config says.
+    #[arg(long, value_name = "URL", conflicts_with_all = ["state_dir", "socket", "id"])]
+    pub api: Option<String>,
+    /// The file with the token for --api.
+    #[arg(long, value_name = "FILE", requires = "api")]
+    pub token_file: Option<PathBuf>,
+    /// Trusts only the certificates in this PEM file.
+    #[arg(long, value_name = "FILE", requires = "api")]
+    pub ca: Option<PathBuf>,
+    /// Uses the client certificate in this PEM file, which also has its private key.
+    #[arg(long, value_name = "FILE", requires = "api")]
+    pub client_cert: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct AnnounceArgs {
+    #[command(flatten)]
+    pub daemon: AskArgs,
+    /// The item, as in `data` of the config.
+    #[arg(value_name = "ITEM")]
+    pub item: Option<String>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum HookCommand {
+    /// Runs one hook on this host, outside any cluster, and shows its log, result and time.
+    ///
+    /// The hook really acts on this host: ip_up puts the address on the interface, without a
+    /// lifetime, and needs the privileges for that. A script runs in the same sandbox as in the
+    /// daemon. `check` runs the check function of a script, or the `checks` of the config if the
+    /// handlers are native. Exit code: 0 success, 1 the hook failed, 2 it could not run.
+    Run(HookRunArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct HookRunArgs {
+    #[command(flatten)]
+    pub config: ConfigArgs,
+    /// The system's name in the config.
+    #[arg(value_name = "SYSTEM")]
+    pub system: String,
+    /// The hook.
+    #[arg(value_name = "HOOK")]
+    pub hook: HookAction,
+    /// The item, as in `data` of the config.
+    #[arg(value_name = "ITEM")]
+    pub item: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum HookAction {
+    /// Brings the item up.
+    Alive,
+    /// Takes the item down.
+    Down,
+    /// Checks the item.
+    Check,
+}
+
+#[derive(Debug, Args)]
+pub struct HoldsArgs {
+    /// The item's name, one of its addresses, or SYSTEM/NAME.
+    #[arg(value_name = "ITEM")]
+    pub item: String,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct RunArgs {
+    /// The item's name, one of its addresses, or SYSTEM/NAME.
+    #[arg(value_name = "ITEM")]
+    pub item: String,
+    /// Ends after two seconds with code 0 if another server holds the item. For cron and timers.
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Runs the command as this user.
+    #[arg(long, value_name = "NAME", requires = "command")]
+    pub user: Option<String>,
+    /// How long the command may take to end after SIGTERM when the item moves to another server.
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(..=3600))]
+    pub grace: u32,
+    /// Asks the daemon of this server, if several run with one state dir.
+    #[arg(long, value_name = "ID")]
+    pub id: Option<String>,
+    #[command(flatten)]
+    pub state: StateArgs,
+    /// The command and its arguments. Without one, `flip run` carries out what the config has under
+    /// `first` of the item, before its address comes.
+    #[arg(last = true, value_name = "COMMAND")]
+    pub command: Vec<OsString>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum TrialCommand {
+    /// Ends the trial: flip takes over the addresses.
+    ///
+    /// It adds a silent copy of each address beside that of the other tool, says how to stop that
+    /// tool, and waits for it. Each address stays on its server. Exit code: 0 done, 1 refused, and
+    /// nothing has changed, 2 no daemon.
+    End(TrialArgs),
+    /// Begins a trial: the other tool takes over the addresses.
+    ///
+    /// It says how to start that tool, and waits until it has each address on one server. If it
+    /// does not take them, flip goes on. Exit code: 0 done, 1 refused, and flip has the addresses,
+    /// 2 no daemon.
+    Begin(TrialArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct TrialArgs {
+    /// Only this system. Default: all that have addresses.
+    #[arg(value_name = "SYSTEM")]
+    pub system: Option<String>,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum KeyCommand {
+    /// The same as `flip keygen`.
+    #[command(hide = true)]
+    New(KeygenArgs),
+    /// Adds a key. All servers accept it, and none uses it yet.
+    ///
+    /// `flip key add generate > FILE` makes a new key and writes it to FILE, for `key_file` in the
+    /// config.
+    Add(AddArgs),
+    /// Lists the keys, the one in use, and the servers that know each key.
+    List(ListArgs),
+    /// Makes all servers use this key.
+    ///
+    /// Then put it into the config of every server: one that starts without its state dir knows no
+    /// other key.
+    Use(IdArgs),
+    /// Removes a key that is not in use. Servers still accept it for ten seconds.
+    Remove(IdArgs),
+}
+
+/// Where the key to add comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum KeySource {
+    /// Makes a new key, and prints it when the servers know it.
+    Generate,
+    /// Takes the key in the daemon's config file.
+    Config,
+}
+
+#[derive(Debug, Args)]
+#[group(skip)]
+#[command(group = clap::ArgGroup::new("which").required(true).args(["file", "generate"]))]
+pub struct AddArgs {
+    /// The file with the key, 64 hexadecimal digits; `-` for standard input.
+    #[arg(long, value_name = "FILE")]
+    pub file: Option<PathBuf>,
+    /// Where the key comes from, without --file.
+    #[arg(value_name = "generate|config")]
+    pub generate: Option<KeySource>,
+    #[command(flatten)]
+    pub force: Force,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Prints JSON.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct IdArgs {
+    /// The key's id, as `flip key list` shows it.
+    #[arg(value_name = "KEY")]
+    pub key: KeyId,
+    #[command(flatten)]
+    pub force: Force,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ServerArgs {
+    /// The server's id. Default: the server that answers.
+    #[arg(value_name = "SERVER")]
+    pub server: Option<String>,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    #[command(flatten)]
+    pub server: ServerArgs,
+    /// Does not wait for the items to move.
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Also waits until open connections have ended that stay with the server (`finish`), but no
+    /// longer than this: `90s`, `10m`, `2h`. Then it resets the rest.
+    #[arg(long, value_name = "LENGTH", conflicts_with = "no_wait")]
+    pub wait: Option<Length>,
+}
+
+#[derive(Debug, Args)]
+pub struct ItemArgs {
+    /// The item's name, as `flip status` shows it, or one of its addresses.
+    #[arg(value_name = "ITEM")]
+    pub item: String,
+    #[command(flatten)]
+    pub daemon: AskArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct DemoArgs {
+    /// The timings to show.
+    #[arg(long, default_value = "fast", value_parser = ["lan", "balanced", "fast", "turbo"])]
+    pub profile: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    /// One line per event with its fields.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Level {
+    Debug,
+    Info,
+    Warning,
+    Error,
+    Fatal,
+}
+
+impl From<Level> for flip_core::config::LogLevel {
+    fn from(level: Level) -> Self {
+        match level {
+            Level::Debug => Self::Debug,
+            Level::Info => Self::Info,
+            Level::Warning => Self::Warning,
+            Level::Error => Self::Error,
+            Level::Fatal => Self::Fatal,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_system_of_an_item_to_be_removed_may_be_left_out() {
+        let names = |words: &[&str]| {
+            let cli = Cli::try_parse_from([&["flip", "item", "remove"], words].concat()).expect("words");
+            match cli.command {
+                Some(Command::Item { command: ItemCommand::Remove(args) }) => (args.system, args.item),
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(names(&["x"]), (None, "x".to_owned()));
+        assert_eq!(names(&["job", "x", "--local"]), (Some("job".to_owned()), "x".to_owned()));
+        assert!(Cli::try_parse_from(["flip", "item", "remove"]).is_err());
+    }
+}

@@ -1,0 +1,305 @@
+//! `flip check`: validates a config without starting anything.
+
+mod names;
+
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::ExitCode;
+
+use flip_core::config::{Admin, CheckKind, Config, Executable, IpPart, Isolated, Problem, Severity};
+use flip_core::placement::crowded;
+use flip_systems::files::{Read, host_name};
+use flip_systems::ip::{self, HostItem};
+use flip_systems::lua::Scripts;
+use flip_systems::{privileges, tls};
+use rustls::pki_types::{ServerName, UnixTime};
+
+use crate::cli::CheckArgs;
+use crate::commands::export;
+use crate::config::{self, Refused};
+use crate::daemon::api::Access;
+use crate::shared::certificates::certificates;
+use crate::shared::lint;
+use crate::shared::outcome::Outcome;
+use crate::shared::programs::{is_program, programs};
+
+pub fn run(args: &CheckArgs) -> Outcome {
+    let place = args.place.as_ref().unwrap_or(&args.config.config);
+    match config::look_as(&args.config, place) {
+        Err(Refused(text)) => {
+            writeln!(std::io::stderr(), "{text}")?;
+            Ok(ExitCode::from(2))
+        }
+        Ok(Read {
+            mut config,
+            mut warnings,
+            scripts,
+            files,
+            joining,
+            members,
+            elsewhere,
+            file: written,
+            ..
+        }) => {
+            let beside = place.parent().unwrap_or(Path::new(""));
+            let file = files.file();
+            let (places, troubles) = names::look_up(&mut config, &members, elsewhere)?;
+            let lacks = if elsewhere { Vec::new() } else { lacks(&config, &scripts, beside) };
+            for Lack { severity, path, message, help } in lacks {
+                let path: Vec<_> = path.iter().map(String::as_str).collect();
+                warnings.push(Problem::at(&files.source(&file), severity, &path, &message, Some(help)));
+            }
+            warnings.extend(troubles.into_iter().map(|names::NameTrouble { path, message, help }| {
+                let path: Vec<_> = path.iter().map(String::as_str).collect();
+                Problem::at(&files.source(&file), Severity::Warning, &path, &message, Some(&help))
+            }));
+            if !warnings.is_empty() {
+                config::print(&warnings);
+            }
+            if warnings.iter().any(|problem| problem.severity == Severity::Error) {
+                return Ok(ExitCode::from(2));
+            }
+            if joining.is_some() {
+                let (id, addr, file) = (&config.my().id, config.my().addr, args.config.config.display());
+                let state = fine(&warnings);
+                writeln!(
+                    std::io::stdout(),
+                    "{file}: {state} as {id}, which joins a cluster and listens at {addr}"
+                )?;
+                return Ok(ExitCode::from(u8::from(args.strict && !warnings.is_empty())));
+            }
+            let named = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
+            let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
+            let file = args.config.config.display();
+            writeln!(
+                std::io::stdout(),
+                "{file}: {}{}: {}, {}, quorum {}, {}, {}{}",
+                fine(&warnings),
+                if elsewhere { String::new() } else { format!(" as {}", config.my().id) },
+                count(config.servers.len(), "server"),
+                count(config.voters.len(), "voter"),
+                config.quorum,
+                count(config.systems.len(), "system"),
+                count(items, "item"),
+                if named == 0 { String::new() } else { format!(", {}", count(named, "script")) },
+            )?;
+            for place in places {
+                writeln!(std::io::stdout(), "{place}")?;
+            }
+            if config.servers.len() > 1 {
+                writeln!(std::io::stdout(), "{}", config.trade())?;
+            }
+            if let Some(server) = crowded(&config) {
+                let id = &config.servers[server].id;
+                let hint = "as each system begins there; `\"spread_systems\": true` spreads them";
+                writeln!(std::io::stdout(), "{id} gets more items than other servers, {hint}")?;
+            }
+            if elsewhere {
+                let hint = "this host is not one of these servers, so its interfaces and programs were not \
+                            checked; to start a server here, name it with --id";
+                writeln!(std::io::stdout(), "{hint}")?;
+            }
+            if !elsewhere && let Some(effect) = export::effect(&written, &args.state, &config.my().id) {
+                writeln!(std::io::stdout(), "`flip reload` {effect}")?;
+            }
+            Ok(ExitCode::from(u8::from(args.strict && !warnings.is_empty())))
+        }
+    }
+}
+
+/// Something that the config names and this host does not have, or does not show to this user.
+struct Lack {
+    severity: Severity,
+    /// The key that names it.
+    path: Vec<String>,
+    message: String,
+    help: &'static str,
+}
+
+impl Lack {
+    const fn warning(path: Vec<String>, message: String, help: &'static str) -> Self {
+        Self { severity: Severity::Warning, path, message, help }
+    }
+}
+
+fn lacks(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<Lack> {
+    let mut lacks = Vec::new();
+    let own = (config.my().id.as_str(), config.my().addr.ip());
+    if let Some(Err(error)) = config.admin.as_ref().map(|admin| Access::read(admin, beside)) {
+        let (severity, help) = match error.chain().any(|cause| cause.is::<io::Error>()) {
+            true => {
+                let help =
+                    "the daemon does not start without it, unless only this user is not allowed to read it";
+                (Severity::Warning, help)
+            }
+            false => (Severity::Error, "the daemon does not start until that is corrected"),
+        };
+        lacks.push(Lack { severity, path: vec!["admin".into()], message: format!("{error:#}"), help });
+    }
+    if let Some(why) = config.admin.as_ref().and_then(|admin| refused_certificate(admin, beside, own)) {
+        let help = "clients fail with this error: make a certificate with the right subjectAltName, for \
+                    instance with the commands in docs/checks.md";
+        lacks.push(Lack::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
+    }
+    if let Some(Err(error)) = config.privileges.user.as_deref().map(privileges::look_up) {
+        let help = "the daemon does not start without it";
+        lacks.push(Lack::warning(vec!["user".into()], error.to_string(), help));
+    }
+    host_items(config, &mut lacks);
+    networks_on_lo(config, &mut lacks);
+    for system in &config.systems {
+        for (key, name) in [("alive", &system.alive), ("down", &system.down)] {
+            if let Some(message) = scripts.get(name).and_then(|script| script.trouble()) {
+                let path = ["cluster", "system", &system.name, key].map(str::to_owned).to_vec();
+                lacks.push(Lack::warning(path, message, "until then the item fails here"));
+            }
+        }
+        for (key, program, then) in programs(system) {
+            let path = || ["cluster", "system", &system.name, key].map(str::to_owned).to_vec();
+            if let Err(why) = is_program(Path::new(&program.path)) {
+                let message = format!("{} {why}", program.path);
+                lacks.push(Lack::warning(path(), message, then));
+                continue;
+            }
+            let vain = lint::vain(program, false).into_iter();
+            lacks.extend(vain.map(|vain| Lack::warning(path(), vain.message, vain.help)));
+        }
+        let own = system.checks.iter().enumerate();
+        let own = own.map(|(n, check)| (vec!["checks".into(), n.to_string()], check));
+        let items = system.items.iter().enumerate().flat_map(|(item, spec)| {
+            let checks = spec.checks.iter().enumerate();
+            checks.map(move |(n, check)| {
+                (vec!["data".into(), item.to_string(), "checks".into(), n.to_string()], check)
+            })
+        });
+        for (place, check) in own.chain(items) {
+            let CheckKind::Exec { command, args } = &check.kind else { continue };
+            let above = ["cluster", "system", &system.name].map(str::to_owned);
+            let path = [&above[..], &place, &["command".to_owned()]].concat();
+            let program = Executable { path: command.clone(), args: args.clone() };
+            if let Err(why) = is_program(Path::new(command)) {
+                let message = format!("{command}, which a check runs, {why}");
+                lacks.push(Lack::warning(path, message, "until it can be run here, the check fails"));
+                continue;
+            }
+            let vain = lint::vain(&program, true).into_iter();
+            lacks.extend(vain.map(|vain| Lack::warning(path.clone(), vain.message, vain.help)));
+        }
+    }
+    lacks
+}
+
+/// Returns why a client would refuse the certificate of the API, even if it trusts that certificate
+/// or the authority that signed it. None if the certificate is good for one of the names that
+/// clients may use. Files that cannot be read are reported elsewhere.
+fn refused_certificate(admin: &Admin, beside: &Path, (id, own_address): (&str, IpAddr)) -> Option<String> {
+    let certificates = certificates(&beside.join(&admin.tls.as_ref()?.cert)).ok()?;
+    let own = certificates.first()?;
+    let verifier = tls::verifier(vec![own.clone()]).ok()?;
+    let address = if admin.listen.ip().is_unspecified() { own_address } else { admin.listen.ip() };
+    let names = admin.hosts.iter().cloned().chain([address.to_string(), id.to_owned(), host_name()]);
+    let names = names.chain(["localhost".to_owned()]);
+    let mut first = None;
+    for name in names.filter_map(|name| ServerName::try_from(name).ok()) {
+        match verifier.verify_server_cert(own, &certificates[1..], &name, &[], UnixTime::now()) {
+            Ok(_) => return None,
+            Err(error) => first = first.or(Some(error)),
+        }
+    }
+    first.map(|error| tls::explain(&io::Error::other(error)))
+}
+
+/// Finds items whose addresses are set up on this host outside of flip, and a kernel that cannot
+/// remove the addresses of expired leases in time.
+fn host_items(config: &Config, lacks: &mut Vec<Lack>) {
+    // Without the kernel's list there is nothing to compare.
+    for HostItem { system, item, found } in ip::host_items(config).unwrap_or_default() {
+        let spec = &config.systems[system];
+        if spec.trial {
+            continue;
+        }
+        let path = ["cluster", "system", &spec.name, "data", &item.to_string()].map(str::to_owned).to_vec();
+        let message = format!(
+            "{found} is set up on this host outside of flip, and is the address of item {}",
+            spec.items[item].name
+        );
+        let help = "flip leaves it alone, and no server takes the item while it is there. If another tool \
+                    manages it, see docs/coming-from.md; if not, take it out of the host's network \
+                    configuration, or the item out of this file";
+        lacks.push(Lack::warning(path, message, help));
+    }
+    let mut systems = config.my().systems.iter().map(|system| &config.systems[*system]);
+    let leased = systems.find(|system| {
+        system.items.iter().any(|item| item.policy.isolated == Isolated::Drop && item.ip.is_some())
+    });
+    if let Some(system) = leased
+        && rustix::process::geteuid().is_root()
+        && let Err(why) = ip::can_fence()
+    {
+        let path = ["cluster", "system", &system.name].map(str::to_owned).to_vec();
+        let message = format!("no fence for its addresses that are \"drop\": {why}");
+        let help = "correct that. Until then this server uses leases of 4 s or more, and if its daemon is \
+                    killed, the kernel may remove the addresses seconds to minutes late: during that time, two servers may have the same address";
+        lacks.push(Lack::warning(path, message, help));
+    }
+}
+
+/// Finds addresses on `lo` that have a network: it would lead this server to itself.
+fn networks_on_lo(config: &Config, lacks: &mut Vec<Lack>) {
+    for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
+        for (at, item) in system.items.iter().enumerate().filter(|(_, item)| !item.has_neighbours()) {
+            let has_route =
+                |part: &&IpPart| part.net.prefix_len() < part.net.max_prefix_len() && !part.noprefixroute;
+            let Some(part) = item.ip.iter().flat_map(|ip| &ip.parts).find(has_route) else { continue };
+            let path =
+                ["cluster", "system", &system.name, "data", &at.to_string()].map(str::to_owned).to_vec();
+            let message = format!(
+                "{} is on `lo`: with this prefix, the server reaches no other host of {}",
+                part.net,
+                part.net.trunc()
+            );
+            lacks.push(Lack::warning(path, message, "remove the prefix"));
+        }
+    }
+}
+
+fn fine(warnings: &[Problem]) -> String {
+    if warnings.is_empty() { "fine".to_owned() } else { count(warnings.len(), "warning") }
+}
+
+fn count(number: usize, what: &str) -> String {
+    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use flip_core::config::AdminTls;
+
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_read_as_clients_read_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let admin = |names: &[&str], last_year| {
+            let mut params =
+                rcgen::CertificateParams::new(names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>())
+                    .unwrap();
+            params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+            params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+            let key = rcgen::KeyPair::generate().unwrap();
+            std::fs::write(dir.path().join("cert.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
+            let tls = AdminTls { cert: "cert.pem".into(), key: "key.pem".into(), client_ca: None };
+            let hosts = vec!["flip.example.org".to_owned()];
+            let listen = ([10, 0, 0, 1], 7600).into();
+            let admin = Admin { listen, token_file: None, read_token_file: None, tls: Some(tls), hosts };
+            refused_certificate(&admin, dir.path(), ("web1", [10, 0, 0, 2].into()))
+        };
+        assert_eq!(admin(&["flip.example.org"], 2999), None);
+        assert_eq!(admin(&["10.0.0.1"], 2999), None);
+        assert_eq!(admin(&["web1"], 2999), None);
+        let other = admin(&["other.example.org"], 2999).unwrap();
+        assert!(other.contains("it is for other.example.org, not for flip.example.org"), "{other}");
+        assert!(admin(&["flip.example.org"], 2021).is_some_and(|why| why.contains("expired")));
+    }
+}

@@ -1,0 +1,104 @@
+//! `flip dc`: the sites of a federation.
+
+use std::io::{self, IsTerminal as _, Write};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use flip_core::federation::ADDITION_MS;
+use flip_core::status::Sites;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::cli::{DcCommand, DcListArgs, Site};
+use crate::client::{Client, encoded};
+use crate::commands::status::{YELLOW, painted};
+use crate::shared::api::{Done, NewSite};
+use crate::shared::outcome::Outcome;
+
+/// How long a change of the sites may take.
+const LIMIT: Duration = Duration::from_millis(ADDITION_MS + 20_000);
+
+pub fn run(command: DcCommand) -> Outcome {
+    match command {
+        DcCommand::Add(args) => {
+            let Site { name, ip, port } = args.site;
+            let site = NewSite { name, ip: ip.to_string(), port };
+            change(&Client::of(&args.daemon)?, Method::POST, "/v1/sites", Some(&json!(site)))
+        }
+        DcCommand::Remove(args) => {
+            let path = format!("/v1/sites/{}", encoded(&args.name));
+            change(&Client::of(&args.daemon)?, Method::DELETE, &path, None)
+        }
+        DcCommand::List(args) => show(&args, false),
+        DcCommand::Status(args) => show(&args, true),
+    }
+}
+
+fn change(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Outcome {
+    let Done { done } = client.send(method, path, body, LIMIT)?;
+    writeln!(io::stdout(), "{done}")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn show(args: &DcListArgs, whole: bool) -> Outcome {
+    let client = Client::of(&args.daemon)?;
+    let text = client.text("/v1/sites")?;
+    if args.json {
+        writeln!(io::stdout(), "{}", text.trim_end())?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let sites: Sites = serde_json::from_str(&text)?;
+    let colour = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    write!(io::stdout(), "{}", render(&sites, whole, colour))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Formats the sites as a table; with `whole` also what each of them holds.
+fn render(sites: &Sites, whole: bool, colour: bool) -> String {
+    let mut out = String::new();
+    if whole {
+        out.push_str(&format!("site {} is {}; {} speaks for it\n\n", sites.site, sites.state, sites.voice));
+    }
+    crate::commands::status::sites(&mut out, sites, whole, colour);
+    for hint in sites.hints.iter().filter(|_| whole) {
+        out.push_str(&format!("\n{}", painted(hint, Some(YELLOW), colour)));
+    }
+    if whole && !sites.hints.is_empty() {
+        out.push('\n');
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use flip_core::status::SiteStatus;
+
+    use super::*;
+
+    #[test]
+    fn the_table_says_where_global_items_are() {
+        let site = |name: &str, state: &str, items: &[&str]| SiteStatus {
+            name: name.into(),
+            address: "10.0.0.1:9610".into(),
+            state: state.into(),
+            since_ms: 5,
+            items: items.iter().map(ToString::to_string).collect(),
+        };
+        let sites = Sites {
+            site: "a".into(),
+            state: "member".into(),
+            voice: "web1".into(),
+            sites: vec![site("a", "up", &["ip/10.0.0.9"]), site("b", "down", &[])],
+            hints: vec!["add a third one".into()],
+        };
+        assert_eq!(
+            render(&sites, true, false),
+            "site a is member; web1 speaks for it\n\n\
+             SITE  ADDRESS        STATE  GLOBAL ITEMS\n\
+             a     10.0.0.1:9610  up     ip/10.0.0.9\n\
+             b     10.0.0.1:9610  down\n\n\
+             add a third one\n"
+        );
+        assert!(render(&sites, false, false).ends_with("b     10.0.0.1:9610  down\n"));
+    }
+}

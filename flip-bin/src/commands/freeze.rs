@@ -1,0 +1,37 @@
+//! `flip freeze` and `flip unfreeze`: no item moves by itself while somebody works.
+
+use std::time::Duration;
+
+use flip_core::catalog::Edit;
+use flip_core::config::Frozen;
+use flip_systems::clock;
+
+use crate::cli::{EditArgs, FreezeArgs, Length};
+use crate::client::Client;
+use crate::commands::edit::finish;
+use crate::shared::outcome::Outcome;
+
+/// How long the health checks pause if nobody says it. Somebody may forget them, and then a service
+/// that dies is not replaced.
+const PAUSE: Duration = Duration::from_secs(4 * 3600);
+
+pub fn freeze(args: &FreezeArgs) -> Outcome {
+    let since_ms = clock::wall_millis();
+    let length = args.length.map(|Length(length)| length).or(args.checks.then_some(PAUSE));
+    let until_ms = length.map(|length| since_ms + length.as_millis() as u64);
+    let frozen = Frozen { by: who(), since_ms, until_ms };
+    let edit = if args.checks { Edit::FreezeChecks(frozen) } else { Edit::Freeze(frozen) };
+    finish(&Client::of(&args.edit.daemon)?, &args.edit, &edit)
+}
+
+pub fn unfreeze(args: &EditArgs) -> Outcome {
+    finish(&Client::of(&args.daemon)?, args, &Edit::Unfreeze { since_ms: None })
+}
+
+/// Returns the name of the person at the keyboard, and of the host.
+fn who() -> String {
+    let name = ["SUDO_USER", "USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
+    let host = rustix::system::uname();
+    let host = host.nodename().to_string_lossy();
+    format!("{} on {host}", name.filter(|name| !name.is_empty()).unwrap_or_else(|| "somebody".to_owned()))
+}

@@ -1,0 +1,122 @@
+//! `flip key`: lists and changes the keys of the running cluster.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow};
+use flip_core::status::{KeyStatus, Status};
+use hyper::Method;
+use serde_json::json;
+use zeroize::Zeroizing;
+
+use crate::cli::{AddArgs, IdArgs, KeyCommand, KeySource, KeygenArgs, ListArgs};
+use crate::client::{Client, LIMIT};
+use crate::commands::operate::wish;
+use crate::shared::api::Done;
+use crate::shared::keys::{OF_CONFIG, random, read};
+use crate::shared::outcome::Outcome;
+
+pub fn run(command: KeyCommand) -> Outcome {
+    match command {
+        KeyCommand::New(args) => generate(&args),
+        KeyCommand::Add(args) => add(args),
+        KeyCommand::List(args) => list(&args),
+        KeyCommand::Use(IdArgs { key, force, daemon }) => {
+            let path = force.path(&format!("/v1/keys/{}/use", String::from(key)));
+            wish(&Client::of(&daemon)?, Method::POST, &path, None)
+        }
+        KeyCommand::Remove(IdArgs { key, force, daemon }) => {
+            let path = force.path(&format!("/v1/keys/{}", String::from(key)));
+            wish(&Client::of(&daemon)?, Method::DELETE, &path, None)
+        }
+    }
+}
+
+/// `flip keygen`.
+pub fn generate(args: &KeygenArgs) -> Outcome {
+    let digits = Zeroizing::new(String::from(random()?));
+    let Some(file) = &args.out else {
+        writeln!(io::stdout(), "{}", *digits)?;
+        return Ok(ExitCode::SUCCESS);
+    };
+    let shown = file.display();
+    if let Some(folder) = file.parent().filter(|folder| !folder.as_os_str().is_empty()) {
+        std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    }
+    let open = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
+    let mut open = open.map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => {
+            anyhow!("{shown} exists already and may be in use: choose another name, or remove it first")
+        }
+        _ => anyhow!(error).context(format!("cannot write {shown}")),
+    })?;
+    writeln!(open, "{}", *digits)
+        .and_then(|()| open.sync_all())
+        .with_context(|| format!("cannot write {shown}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn add(args: AddArgs) -> Outcome {
+    let path = args.force.path("/v1/keys");
+    let known = match (&args.file, args.generate) {
+        (Some(file), _) => Some(String::from(read(file)?)),
+        (None, Some(KeySource::Config)) => Some(OF_CONFIG.to_owned()),
+        (None, Some(KeySource::Generate) | None) => None,
+    };
+    let client = Client::of(&args.daemon)?;
+    if let Some(key) = known {
+        return wish(&client, Method::POST, &path, Some(&json!({ "key": key })));
+    }
+    let key = random()?;
+    let body = json!({ "key": String::from(key.clone()) });
+    let Done { done } = client.send(Method::POST, &path, Some(&body), LIMIT)?;
+    writeln!(io::stderr(), "{done}")?;
+    // The operator has to put the key into the config, or a server that starts without its state
+    // dir can never join again. It is printed alone, so that the output is a key file.
+    writeln!(io::stdout(), "{}", String::from(key))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(args: &ListArgs) -> Outcome {
+    let status: Status = Client::of(&args.daemon)?.get("/v1/status")?;
+    let mut out = io::stdout().lock();
+    if args.json {
+        writeln!(out, "{}", serde_json::to_string(&status.keys)?)?;
+    } else {
+        write!(out, "{}", table(&status.keys, status.members.len()))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn table(keys: &[KeyStatus], servers: usize) -> String {
+    let mut text = String::from("KEY  USE     CONFIG  KNOWN TO\n");
+    for key in keys {
+        let used = if key.in_use { "seals" } else { "opens" };
+        let config = if key.in_config { "yes" } else { "no" };
+        let known = if key.servers.len() == servers { "all".to_owned() } else { key.servers.join(", ") };
+        text.push_str(&format!("{:<4} {used:<7} {config:<7} {known}\n", key.id));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_tells_who_lacks_a_key() {
+        let key = |id: &str, in_use, servers: &[&str]| KeyStatus {
+            id: id.into(),
+            in_use,
+            in_config: in_use,
+            servers: servers.iter().map(ToString::to_string).collect(),
+        };
+        let table = table(&[key("7f", true, &["a", "b", "c"]), key("01", false, &["a", "c"])], 3);
+        assert_eq!(
+            table,
+            "KEY  USE     CONFIG  KNOWN TO\n7f   seals   yes     all\n01   opens   no      a, c\n"
+        );
+    }
+}

@@ -1,0 +1,19 @@
+//! One module for each command, or for a group of them.
+
+pub(crate) mod check;
+pub(crate) mod dc;
+pub(crate) mod demo;
+pub(crate) mod edit;
+pub(crate) mod export;
+pub(crate) mod freeze;
+pub(crate) mod hook;
+pub(crate) mod key;
+pub(crate) mod operate;
+pub(crate) mod pending;
+pub(crate) mod release;
+pub(crate) mod run;
+pub(crate) mod see;
+pub(crate) mod simulate;
+pub(crate) mod status;
+pub(crate) mod top;
+pub(crate) mod trial;

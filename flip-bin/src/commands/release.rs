@@ -1,0 +1,165 @@
+//! `flip release`: removes the addresses that a dead daemon left on this host.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use flip_core::catalog::{self, disk};
+use flip_core::config::{OnExit, Release, System};
+use flip_systems::files::Read;
+use flip_systems::ip;
+use rustix::fs::{FlockOperation, flock};
+
+use crate::cli::{ConfigArgs, ReleaseArgs};
+use crate::config::{self, Refused};
+use crate::paths;
+use crate::shared::journal::{self, Priority};
+use crate::shared::outcome::{Failure, Outcome};
+
+/// The exit code if something could not be removed.
+const LEFT: u8 = 1;
+/// The exit code if a daemon runs.
+const RUNS: u8 = 3;
+
+/// A daemon that ran for less time has crashed at its start.
+const LONG: Duration = Duration::from_secs(10);
+
+pub fn run(args: &ReleaseArgs) -> Outcome {
+    let state_dir = paths::state_dir(&args.state)?;
+    let mut siblings = None;
+    let mut dirs = None;
+    if let Some(file) = &args.config {
+        match config::read_any(&ConfigArgs { config: file.clone(), id: args.id.clone() }) {
+            Ok(read) => {
+                let dir = paths::server_dir(&state_dir, &read.config.my().id);
+                if args.unless_restarted && keeps_all(&read, &dir) {
+                    writeln!(io::stdout(), "the addresses stay, as `on_exit` says")?;
+                    return Ok(ExitCode::SUCCESS);
+                }
+                siblings = Some(read.config.siblings());
+                dirs = Some(vec![dir]);
+            }
+            // The daemon is dead, and its addresses may be on another host as well. So removing
+            // them cannot wait until the config is corrected. No daemon runs with such a config
+            // either.
+            Err(Refused(_)) => {
+                let file = file.display();
+                let text = format!(
+                    "warning: cannot use {file} (see `flip check`): removing the addresses of every flip \
+                     daemon"
+                );
+                journal::say(Priority::Warning, &text);
+            }
+        }
+    }
+    let dirs = dirs.unwrap_or_else(|| every_server(&state_dir));
+    if args.unless_restarted && has_crashed() && dirs.iter().any(|dir| ran_long(dir)) {
+        writeln!(io::stdout(), "systemd starts the daemon again, so its addresses stay")?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    // These locks keep daemons from starting until this command ends.
+    let mut locks = Vec::new();
+    if !args.force {
+        for dir in &dirs {
+            locks.extend(lock(dir)?);
+        }
+        if let Some(socket) = args.state.socket.as_deref().filter(|socket| answers(socket)) {
+            return Err(runs(&format!("a daemon answers at {}", socket.display())));
+        }
+    }
+    // After a stop in order, open connections may go on here until they end, or until the next
+    // start.
+    let release = if args.unless_restarted { ip::release_items } else { ip::release };
+    let found = release(siblings).context("cannot list the addresses of this host")?;
+    let mut out = io::stdout().lock();
+    let mut left = 0;
+    for removed in &found {
+        match &removed.error {
+            None => writeln!(out, "removed {}", removed.what)?,
+            Some(error) => {
+                left += 1;
+                writeln!(io::stderr(), "error: cannot remove {}: {}", removed.what, explain(error))?;
+            }
+        }
+    }
+    if found.is_empty() {
+        writeln!(out, "this host has no addresses of flip")?;
+    }
+    drop(locks);
+    Ok(ExitCode::from(if left > 0 { LEFT } else { 0 }))
+}
+
+/// Returns whether a daemon leaves all addresses up at its end. Changes by commands are not in the
+/// config file, but in the catalog beside its state.
+fn keeps_all(read: &Read, dir: &Path) -> bool {
+    let stored = std::fs::read(dir.join("catalog")).ok().and_then(|bytes| disk::read(&bytes).ok());
+    let begun = stored.and_then(|(stored, _)| catalog::begin(&read.file, &read.local, Some(stored)).ok());
+    let config = begun.as_ref().map_or(&read.config, |begun| &begun.config);
+    let mut systems = config.my().systems.iter().filter_map(|at| config.systems.get(*at));
+    let keeps = |system: &System| system.release != Release::Kernel || system.hooks.on_exit == OnExit::Keep;
+    systems.clone().any(|system| system.release == Release::Kernel) && systems.all(keeps)
+}
+
+/// Returns whether the daemon crashed in a way after which systemd starts it again
+/// (`Restart=on-failure`, systemd.exec(5)). A daemon that ended with an error may well do so again,
+/// and one that was stopped is not started again.
+fn has_crashed() -> bool {
+    std::env::var("SERVICE_RESULT")
+        .is_ok_and(|result| ["signal", "core-dump", "watchdog", "oom-kill"].contains(&result.as_str()))
+}
+
+/// Returns whether the last daemon of this folder ran for a while. If so, the next one will
+/// probably not crash at its start either.
+fn ran_long(dir: &Path) -> bool {
+    let started = dir.join("generation").metadata().and_then(|file| file.modified());
+    started.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > LONG))
+}
+
+fn explain(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => "CAP_NET_ADMIN is missing: run this as root".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+fn runs(what: &str) -> Failure {
+    let help = "stop the daemon, which releases all items, or use --force";
+    Failure { code: RUNS, error: anyhow!("{what}: {help}") }
+}
+
+/// Returns the folders of all servers whose daemons ever used this state dir.
+fn every_server(state_dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(state_dir).into_iter().flatten().flatten();
+    let mut dirs: Vec<_> =
+        entries.map(|entry| entry.path()).filter(|dir| dir.join("lock").exists()).collect();
+    dirs.sort();
+    dirs
+}
+
+/// Takes the lock of a server's folder. A daemon holds it for as long as it lives, even if it is
+/// suspended and does not answer.
+fn lock(dir: &Path) -> Result<Option<File>, Failure> {
+    let path = dir.join("lock");
+    let file = match File::open(&path) {
+        Ok(file) => file,
+        // No daemon has ever run here.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(anyhow!(error).context(format!("cannot open {}", path.display())).into()),
+    };
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(Some(file)),
+        Err(rustix::io::Errno::WOULDBLOCK) => {
+            let pid = std::fs::read_to_string(&path).unwrap_or_default();
+            Err(runs(&format!("a daemon (process {}) runs with the state dir {}", pid.trim(), dir.display())))
+        }
+        Err(error) => Err(anyhow!(error).context(format!("cannot lock {}", path.display())).into()),
+    }
+}
+
+fn answers(socket: &Path) -> bool {
+    UnixStream::connect(socket).is_ok()
+}

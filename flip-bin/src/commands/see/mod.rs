@@ -1,0 +1,137 @@
+//! Commands that look into a cluster: `flip members`, `items`, `events`, `why`, `plan`, `metrics`,
+//! and `flip evict`, which looks before it reports.
+
+mod events;
+mod evict;
+mod lists;
+mod outages;
+mod plan;
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use anyhow::anyhow;
+use flip_core::event::ItemState;
+use flip_core::plan::{Plan, WhatIf};
+use flip_core::status::{HolderStatus, Status};
+use flip_core::why::Why;
+use flip_systems::clock;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::cli::{AskArgs, EventsArgs, HoldsArgs, OutagesArgs, PlanArgs, SeeArgs, WhyArgs};
+use crate::client::{Client, Error, LIMIT, encoded, parse};
+use crate::commands::status::colour;
+use crate::shared::explain;
+use crate::shared::outcome::Outcome;
+
+pub use evict::evict;
+
+/// The exit code if this server does not hold the item.
+const NOT_HERE: u8 = 1;
+/// The exit code of a plan that leaves an item without a holder.
+const UNHELD: u8 = 3;
+
+pub fn members(args: &SeeArgs) -> Outcome {
+    let status: Status = Client::of(&args.daemon)?.get("/v1/status")?;
+    if args.json {
+        return say(&serde_json::to_string(&status.members)?);
+    }
+    print(&lists::members(&status, colour()))
+}
+
+pub fn items(args: &SeeArgs) -> Outcome {
+    let status: Status = Client::of(&args.daemon)?.get("/v1/status")?;
+    if args.json {
+        return say(&serde_json::to_string(&status.items)?);
+    }
+    print(&lists::items(&status, colour()))
+}
+
+pub fn why(args: &WhyArgs) -> Outcome {
+    let client = Client::of(&args.daemon)?;
+    let line = client.text(&format!("/v1/why/{}", encoded(&args.item)))?;
+    if args.json {
+        return say(&line);
+    }
+    let why: Why = parse(&line)?;
+    // A problem of the server may be the reason, so its hints are shown for every item.
+    let status: Status = client.get("/v1/status")?;
+    print(&(explain::show(&why) + &explain::hints(&status)))
+}
+
+pub fn holds(args: &HoldsArgs) -> Outcome {
+    let why: Why = Client::of(&args.daemon)?.get(&format!("/v1/why/{}", encoded(&args.item)))?;
+    let here = |holder: &HolderStatus| holder.server == why.node && holder.state == ItemState::Active;
+    Ok(if !why.trial && why.holders.iter().any(here) { ExitCode::SUCCESS } else { ExitCode::from(NOT_HERE) })
+}
+
+pub fn plan(args: &PlanArgs) -> Outcome {
+    let mut what_if = Vec::new();
+    what_if.extend(args.down.iter().cloned().map(WhatIf::Down));
+    what_if.extend(args.up.iter().cloned().map(WhatIf::Up));
+    what_if.extend(args.drain.iter().cloned().map(WhatIf::Drain));
+    what_if.extend(args.undrain.iter().cloned().map(WhatIf::Undrain));
+    what_if.extend(args.add.iter().map(|add| WhatIf::AddItem { system: add.0.clone(), name: add.1.clone() }));
+    let question = json!({ "what_if": what_if });
+    let plan: Plan = Client::of(&args.daemon)?.send(Method::POST, "/v1/plan", Some(&question), LIMIT)?;
+    if args.json {
+        say(&serde_json::to_string(&plan)?)?;
+    } else {
+        print(&plan::show(&plan, colour()))?;
+    }
+    Ok(if plan.unheld.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(UNHELD) })
+}
+
+pub fn outages(args: &OutagesArgs) -> Outcome {
+    let since = args.since.map_or(0, |since| clock::wall_millis().saturating_sub(since.millis()));
+    let line = Client::of(&args.daemon)?.text(&format!("/v1/outages?since_ms={since}"))?;
+    if args.json {
+        return say(&line);
+    }
+    print(&outages::show(&parse(&line)?, colour()))
+}
+
+pub fn events(args: &EventsArgs) -> Outcome {
+    let path = format!("/v1/events?from={}&follow={}", args.from, args.follow);
+    let mut out = io::stdout().lock();
+    for event in Client::of(&args.daemon)?.stream(&path)? {
+        if event.kind == "error" {
+            // This event has the reason why the stream ends, in the words of the API.
+            let why: Value = parse(&event.data)?;
+            let message = why["error"]["message"].as_str().unwrap_or("the stream ended").to_owned();
+            return Err(Error::NoDaemon(anyhow!(message)).into());
+        }
+        if args.json {
+            writeln!(out, "{}", event.data)?;
+        } else {
+            writeln!(out, "{}", events::show(&event.data)?)?;
+        }
+        out.flush()?;
+    }
+    if args.follow {
+        return Err(Error::NoDaemon(anyhow!("the daemon has ended, or its answer was cut off")).into());
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub fn metrics(args: &AskArgs) -> Outcome {
+    print(&Client::of(args)?.text("/metrics")?)
+}
+
+/// Formats a time of the wall clock: `23:59:59.999Z`.
+pub fn time(wall_ms: u64) -> String {
+    events::utc(wall_ms).split_off(11)
+}
+
+fn say(line: &str) -> Outcome {
+    writeln!(io::stdout(), "{}", line.trim_end())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print(text: &str) -> Outcome {
+    let mut out = io::stdout().lock();
+    out.write_all(text.as_bytes())?;
+    out.flush()?;
+    Ok(ExitCode::SUCCESS)
+}

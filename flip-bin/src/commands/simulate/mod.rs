@@ -1,0 +1,51 @@
+//! `flip simulate`: runs the user's own cluster in the simulator.
+
+mod figures;
+mod progress;
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use flip_core::sim;
+
+use crate::cli::SimulateArgs;
+use crate::config::{self, Refused};
+use crate::shared::outcome::{Failure, Outcome};
+use flip_systems::files::Read;
+
+use figures::Figures;
+use progress::Progress;
+
+pub fn run(args: &SimulateArgs) -> Outcome {
+    let config = match config::look(&args.config).and_then(|read| config::whole(&args.config, read)) {
+        Err(Refused(text)) => {
+            writeln!(io::stderr(), "{text}")?;
+            return Ok(ExitCode::from(2));
+        }
+        Ok(Read { config, .. }) => config,
+    };
+    if config.servers.len() > sim::LARGEST {
+        let (servers, most) = (config.servers.len(), sim::LARGEST);
+        let error = anyhow::anyhow!("the config has {servers} servers; up to {most} can be simulated");
+        return Err(Failure { code: 2, error });
+    }
+    if config.systems.iter().all(|system| system.items.is_empty()) {
+        let error =
+            anyhow::anyhow!("the config has no items: there is nothing to measure; add `data` to a system");
+        return Err(Failure { code: 2, error });
+    }
+    let mut figures = Figures::new(&config);
+    let mut progress = Progress::new(args.faults.len() as u64 * args.seeds);
+    for kind in &args.faults {
+        for seed in 1..=args.seeds {
+            if let Some(outcome) = sim::simulate(&config, kind, seed) {
+                figures.add(kind, &outcome);
+            }
+            progress.step(kind);
+        }
+    }
+    progress.clear();
+    let text = if args.json { figures.json()? } else { figures.table(args.seeds) };
+    writeln!(io::stdout(), "{text}")?;
+    Ok(ExitCode::from(u8::from(figures.broken())))
+}

@@ -1,0 +1,557 @@
+//! Events: everything that happens on a node, as one closed enum. The log, the counters, the status
+//! and the event streams are made from it.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::base::id::{CheckRef, ItemRef};
+
+/// Something that happened on this node. Servers and items are given by their positions in the
+/// config.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Event {
+    /// The node has started.
+    Started {
+        /// The node's own generation.
+        generation: u64,
+    },
+    /// A member is up in a new generation.
+    MemberUp {
+        /// Position of the server.
+        server: usize,
+        /// Its generation.
+        generation: u64,
+    },
+    /// A quorum agreed that a member is down.
+    MemberDown {
+        /// Position of the server.
+        server: usize,
+        /// The generation that is down; zero if the member was never seen.
+        generation: u64,
+        /// Positions of the voters whose ballots made the verdict.
+        voters: Vec<usize>,
+    },
+    /// A member stopped in order and said goodbye.
+    MemberLeft {
+        /// Position of the server.
+        server: usize,
+        /// The generation that left.
+        generation: u64,
+    },
+    /// This node opened a case, because a member may be down.
+    CaseOpened {
+        /// Position of the server.
+        server: usize,
+        /// The reason.
+        cause: CaseCause,
+    },
+    /// A case ended without a verdict: the member answered, or a newer generation replaced it.
+    CaseClosed {
+        /// Position of the server.
+        server: usize,
+        /// Age of the case.
+        after: Duration,
+    },
+    /// This node cast a ballot that a member is down.
+    BallotCast {
+        /// Position of the server.
+        server: usize,
+        /// Number of ballots that count, this one included.
+        ballots: usize,
+        /// Number of ballots that a verdict needs.
+        quorum: usize,
+    },
+    /// A member does not answer, but this node casts no ballot, because the fault may be its own.
+    Abstained {
+        /// Position of the server.
+        server: usize,
+        /// The reason for that doubt.
+        reason: AbstainReason,
+    },
+    /// The clocks of this node and of a server that holds leases run further apart than leases
+    /// allow (assumption A1).
+    ClockDiffers {
+        /// Position of the server.
+        server: usize,
+        /// How much faster the other clock runs, in parts per million.
+        ppm: i64,
+    },
+    /// The others declared this node's generation down. It continues as a new one.
+    DeclaredDown {
+        /// The generation that ended.
+        old: u64,
+        /// The new generation.
+        new: u64,
+    },
+    /// This node sees fewer live members than the quorum. The key `isolated` says what becomes of
+    /// its items.
+    Isolated,
+    /// This node sees a quorum again.
+    QuorumSeen,
+    /// The loop of this node was late, because the process was stopped, suspended or starved.
+    Stalled {
+        /// The delay.
+        late: Duration,
+    },
+    /// A second daemon runs under the id of this server or of another one.
+    DuplicateId {
+        /// Position of the server.
+        server: usize,
+        /// The address at which the second daemon was heard.
+        from: SocketAddr,
+    },
+    /// A member runs another config and keeps it. If its list of servers or its quorum differs, its
+    /// ballots do not count.
+    ConfigDiffers {
+        /// Position of the server.
+        server: usize,
+    },
+    /// This node runs a new config. Positions in later events refer to it.
+    ConfigChanged {
+        /// The differences, for the operator.
+        what: String,
+    },
+    /// The new config does not name this server. The node releases everything and leaves.
+    Outcast,
+    /// The other servers see a quorum, and their config does not name this server, which sees none.
+    /// It holds nothing until their config names it.
+    Outside,
+    /// An item changed its state on this node.
+    Item {
+        /// The item.
+        item: ItemRef,
+        /// The previous state.
+        from: ItemState,
+        /// The new state.
+        to: ItemState,
+        /// The reason.
+        reason: Reason,
+    },
+    /// A hook failed and will run again.
+    HookFailed {
+        /// The item.
+        item: ItemRef,
+        /// The kind of hook.
+        action: HookAction,
+        /// The error from the handler.
+        error: String,
+        /// Number of failures in a row.
+        failures: u32,
+        /// Time until the next try.
+        retry_in: Duration,
+    },
+    /// The `post` hook of a system failed. It runs again after the next plan.
+    PostFailed {
+        /// Position of the system.
+        system: usize,
+        /// The error from the handler.
+        error: String,
+    },
+    /// The scripts of this node were read again on request.
+    Reloaded {
+        /// A summary of the changes; or the error, with file and line, if the old scripts stay in
+        /// use.
+        result: Result<String, String>,
+    },
+    /// A client of the API requested a change.
+    Asked {
+        /// The client: the name of a token, or the user and process at the other end of the Unix
+        /// socket.
+        by: String,
+        /// The address from which the request came.
+        from: String,
+        /// Method and path of the request.
+        what: String,
+        /// The outcome.
+        result: Result<String, String>,
+    },
+    /// An item was announced again, because a former holder released it or the network healed.
+    Reannounced {
+        /// The item.
+        item: ItemRef,
+    },
+    /// Another server had an item too for a while, and this node keeps it.
+    Kept {
+        /// The item.
+        item: ItemRef,
+    },
+    /// A member confirmed that this node, and no other host, answers for an item since it was
+    /// announced.
+    Confirmed {
+        /// The item.
+        item: ItemRef,
+        /// Position of the server that checked.
+        by: usize,
+    },
+    /// Another host answers for an item that is here, as a member reports. The item is announced
+    /// again.
+    AnsweredByOther {
+        /// The item.
+        item: ItemRef,
+        /// Position of the server that checked.
+        by: usize,
+        /// The hardware address that answered.
+        mac: [u8; 6],
+    },
+    /// Whether another host has the hardware address that an item brings with it.
+    SameMac {
+        /// The item.
+        item: ItemRef,
+        /// That host, in one line for the operator; none if there is none any more.
+        with: Option<String>,
+    },
+    /// A former holder still answers for an item on the network, though no daemon hears it
+    /// (`arp_witness`).
+    StillAnswered {
+        /// The item.
+        item: ItemRef,
+        /// Position of the server; none if no member has reported this hardware address yet.
+        by: Option<usize>,
+        /// Its hardware address.
+        mac: [u8; 6],
+        /// True if the time that the config allows for waiting is over, so the item is taken over
+        /// anyway.
+        taken: bool,
+    },
+    /// Drift: something other than flip added or removed an item on this host.
+    Drift {
+        /// The item.
+        item: ItemRef,
+        /// True if the item was added, false if it was removed.
+        present: bool,
+        /// Number of times that this happened without a pause of
+        /// [`limits::DRIFT_MEMORY`](crate::base::limits::DRIFT_MEMORY), this time included.
+        times: u32,
+    },
+    /// Something that an item needs here failed, such as its link, so the item moves. Or it has
+    /// been back for long enough.
+    Usable {
+        /// The item.
+        item: ItemRef,
+        /// The problem; none if there is none.
+        trouble: Option<String>,
+    },
+    /// Something that an item needs here is back, and has to last for a while before the item may
+    /// return.
+    Returning {
+        /// The item.
+        item: ItemRef,
+        /// Length of that while.
+        after: Duration,
+    },
+    /// A conflict: a host outside of the cluster uses an item that is here.
+    Conflict {
+        /// The item.
+        item: ItemRef,
+        /// The hardware address of that host.
+        with: String,
+        /// True if this node gives the item up.
+        give_up: bool,
+    },
+    /// A majority granted this node the lease of an item, or the lease ended.
+    Lease {
+        /// The item.
+        item: ItemRef,
+        /// True if this node may hold the item.
+        held: bool,
+    },
+    /// The machine slept.
+    Suspended {
+        /// Length of the sleep.
+        by: Duration,
+    },
+    /// An operator drained a server, so that it gets no items, or undrained it.
+    Drained {
+        /// Position of the server.
+        server: usize,
+        /// True if the server is drained.
+        drained: bool,
+    },
+    /// A server reported that it is unfit for items, or fit again, for a named reason.
+    Inactive {
+        /// Position of the server.
+        server: usize,
+        /// Name of the reason.
+        reason: String,
+        /// True if the reason holds.
+        inactive: bool,
+    },
+    /// An item is unclean: it may still be on a server that should have released it. Or an operator
+    /// confirmed that it is released.
+    Unclean {
+        /// Position of the server.
+        server: usize,
+        /// The item.
+        item: ItemRef,
+        /// True if no server may take the item.
+        unclean: bool,
+    },
+    /// A health check failed on this node.
+    CheckFailed {
+        /// The check.
+        check: CheckRef,
+        /// The error.
+        error: String,
+        /// Number of failures in a row.
+        failures: u32,
+        /// Number of failures in a row that make the check unhealthy.
+        fall: u32,
+    },
+    /// A health check became healthy or unhealthy on this node.
+    Health {
+        /// The check.
+        check: CheckRef,
+        /// True if it is healthy.
+        healthy: bool,
+    },
+    /// The key ring changed, here or on another server.
+    KeysChanged {
+        /// Ids of all keys in the ring.
+        ids: Vec<u8>,
+        /// Id of the key that seals messages.
+        active: u8,
+    },
+    /// A config file of a higher version is in effect in the whole cluster.
+    CatalogFile {
+        /// Its version.
+        version: u64,
+        /// Position of the server that it came from; none if it is this node's own file.
+        from: Option<usize>,
+        /// Names of the entries whose edits it ended. Those edits had changed an older file.
+        ended: Vec<String>,
+    },
+    /// A member has another config file of the same version. Neither server applies the other's
+    /// file.
+    CatalogConflict {
+        /// Position of the server.
+        server: usize,
+        /// The version.
+        version: u64,
+    },
+    /// The catalog makes no valid config, so this node keeps the previous one.
+    CatalogInvalid {
+        /// All errors, by entry.
+        why: String,
+    },
+    /// The disk did not store a change of the catalog. This node refuses edits.
+    CatalogNotStored {
+        /// The error.
+        why: String,
+    },
+    /// A protocol is blocked between this node and another server, while others pass; or it passes
+    /// again.
+    Transport {
+        /// Position of the server.
+        server: usize,
+        /// The protocol.
+        transport: Transport,
+        /// True if it is blocked.
+        blocked: bool,
+    },
+    /// A datagram was refused. All refusals are counted; there is one event a second for each
+    /// reason.
+    Refused {
+        /// Source address.
+        from: SocketAddr,
+        /// The reason.
+        why: Refusal,
+    },
+}
+
+/// The protocols that a firewall or a tunnel between two servers may block one by one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Transport {
+    /// UDP.
+    Udp,
+    /// UDP, or nothing at all: TCP connects, but its daemon answers nothing, so it may refuse this
+    /// server.
+    UdpOrRefused,
+    /// TCP.
+    Tcp,
+    /// TCP with full packets. Connections open, but long data does not arrive.
+    LongPackets,
+}
+
+impl Transport {
+    /// Returns the problem and its remedy in one line for the operator.
+    #[must_use]
+    pub fn blocked(self, server: &str, at: SocketAddr) -> String {
+        let port = at.port();
+        match self {
+            Self::Udp => format!(
+                "UDP does not pass between this server and {server} ({at}), though TCP does: open UDP port {port} in the \
+                 firewalls of both"
+            ),
+            Self::UdpOrRefused => format!(
+                "{server} ({at}) does not answer, though TCP connects: either its daemon refuses this server (its log \
+                 says why), or a firewall blocks UDP port {port}"
+            ),
+            Self::Tcp => format!(
+                "TCP does not pass from this server to {server} ({at}), though UDP does: open TCP port {port} in its firewall"
+            ),
+            Self::LongPackets => format!(
+                "full TCP packets vanish between this server and {server} ({at}), small ones pass: lower the MTU of the \
+                 interfaces to what the path takes, or let ICMP through the firewalls"
+            ),
+        }
+    }
+
+    /// Returns the line for the operator when the protocol passes again.
+    #[must_use]
+    pub fn open(self, server: &str, at: SocketAddr) -> String {
+        let protocol = match self {
+            Self::Udp => "UDP",
+            Self::UdpOrRefused => return format!("{server} ({at}) answers now"),
+            Self::Tcp => "TCP",
+            Self::LongPackets => "TCP in full packets",
+        };
+        format!("{protocol} passes again between this server and {server} ({at})")
+    }
+}
+
+/// The events that open a case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CaseCause {
+    /// The member did not answer a ping of this node.
+    ProbeFailed,
+    /// Another member suspects it.
+    Suspicion,
+    /// Another voter sent a ballot or a hint against it.
+    Ballot,
+    /// The kernel of its host reports that nothing listens at its port.
+    PortUnreachable,
+    /// It is in the config and was never seen since this node started.
+    NeverSeen,
+}
+
+/// The reasons for a voter to doubt itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AbstainReason {
+    /// It has two-way contact with fewer than quorum - 1 other servers.
+    NoContact,
+    /// Its own loop was late within the window of the case.
+    Stalled,
+    /// Its witness did not answer within the window of the case.
+    WitnessSilent,
+}
+
+/// The reasons to refuse a datagram.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Refusal {
+    /// It is shorter than a header and a tag, or longer than the limit.
+    Length,
+    /// It has another wire version.
+    Version,
+    /// Its header is of another cluster or key, is for another server, or was changed on the way.
+    Cluster,
+    /// Its sender is unknown: no server in the config has that short id.
+    Sender,
+    /// Its source sent more than this node is willing to decrypt.
+    Budget,
+    /// Its counter was seen before or is too old.
+    Replay,
+    /// Its seal does not open, because it is forged or damaged.
+    Seal,
+    /// Its seal is valid, but its session has not proven that it is alive.
+    Session,
+    /// Its seal is valid, but its content is malformed.
+    Malformed,
+    /// It has this node's own id, but comes from elsewhere.
+    OwnId,
+}
+
+impl Refusal {
+    /// All reasons, in the order in which a datagram is checked.
+    pub const ALL: [Self; 10] = [
+        Self::Length,
+        Self::Version,
+        Self::Cluster,
+        Self::Sender,
+        Self::Budget,
+        Self::Replay,
+        Self::Seal,
+        Self::Session,
+        Self::Malformed,
+        Self::OwnId,
+    ];
+}
+
+/// The state of an item on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum ItemState {
+    /// The item is not here and does not belong here.
+    Standby,
+    /// The `alive` hook runs, or waits for its next try.
+    Acquiring,
+    /// The item is here.
+    Active,
+    /// The `down` hook runs, or waits for its next try.
+    Releasing,
+    /// The `alive` hook failed too often, or a health check fails: the item goes to another server.
+    Failing,
+    /// The `down` hook did not end before the lease did. The item may still be here, and no other
+    /// server takes it until an operator confirms that it is released.
+    Unclean,
+}
+
+/// The reasons for a change of an item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// It belongs on this server.
+    Home,
+    /// Its home is down.
+    Failover,
+    /// Its home stopped in order.
+    Leave,
+    /// Its home is back.
+    Failback,
+    /// It was here already: the node found it when it started, or another server had it too.
+    Adopted,
+    /// This node shuts down.
+    Shutdown,
+    /// Something other than flip removed it.
+    Drift,
+    /// No quorum is in sight, and no server in reach holds it (`"isolated": "take"`).
+    Isolated,
+    /// Its lease ends (`"isolated": "drop"`).
+    LeaseLost,
+    /// An operator confirmed that it is released.
+    Confirmed,
+    /// Its home is drained.
+    Drain,
+    /// Its health checks began or ceased to fail here.
+    HealthCheck,
+    /// Its home reports that it is unfit for items.
+    Inactive,
+    /// Something that it needs here is gone: its interface, or the carrier of that interface.
+    Unusable,
+    /// A host outside of the cluster uses it, and the config says to give it up.
+    Conflict,
+    /// A server that runs another config has it too.
+    OtherConfig,
+    /// The config does not name it, or the config of the other servers does not name this server.
+    Removed,
+    /// The config defines it differently. The old form is released before the new one comes up.
+    Redefined,
+    /// A hook failed, here or at its home.
+    HookFailed,
+    /// The hook succeeded.
+    HookDone,
+}
+
+/// The kinds of hooks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HookAction {
+    /// Brings the item up and announces it.
+    Alive,
+    /// Takes the item down.
+    Down,
+    /// Announces an item that is here again.
+    Announce,
+}

@@ -1,0 +1,11 @@
+//! Ids, time, limits and events: what every other module uses.
+
+pub mod codec;
+pub(crate) mod coverage;
+pub mod event;
+pub(crate) mod fitness;
+pub(crate) mod hash;
+pub mod id;
+pub mod limits;
+pub mod quorum;
+pub mod time;

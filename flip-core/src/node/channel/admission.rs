@@ -1,0 +1,322 @@
+//! The checks of incoming datagrams, from the socket to a message. The cheapest ones come first:
+//!
+//! length → version → mark → sender → replay window → budget → decrypt → own id → session → parse
+//!
+//! Until its session has proven itself, a datagram gets no answer but a challenge, which is not
+//! longer than the datagram. It goes to the known address of the sender or to the datagram's source
+//! address, and opens only there. So an attacker who copies a server's datagrams cannot make it look
+//! like two daemons, or like one that has moved.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use crate::base::coverage::reached;
+use crate::base::event::{Event, Refusal};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::Config;
+use crate::config::translation::Translation;
+use crate::node::channel::ctx::Ctx;
+use crate::node::channel::sessions::SessionStanding;
+use crate::wire::message::{self, Duplicate, Hello, Message};
+use crate::wire::seal::{Header, OVERHEAD};
+
+/// Number of unopened datagrams after which the operator gets a hint.
+pub(crate) const HINT_AFTER: u32 = 3;
+
+/// The refused datagrams: how many, and from which servers.
+#[derive(Debug)]
+pub(crate) struct Refused {
+    /// By position in `Refusal::ALL`: the number of datagrams, and when the last one was reported.
+    counts: [(u64, Option<Time>); Refusal::ALL.len()],
+    /// Datagrams from the address of a server that did not open, by server.
+    pub(crate) unopened: BTreeMap<usize, Unopened>,
+    /// Servers that were heard at another address than the known one: the address, when, and whether
+    /// another daemon runs under the same id.
+    pub(crate) elsewhere: BTreeMap<usize, (SocketAddr, Time, bool)>,
+    /// When a second daemon was last reported.
+    duplicate: Option<Time>,
+}
+
+/// Datagrams of one server that did not open.
+#[derive(Debug)]
+pub(crate) struct Unopened {
+    pub(crate) why: Refusal,
+    pub(crate) count: u32,
+    pub(crate) first: Time,
+    pub(crate) last: Time,
+}
+
+impl Refused {
+    /// Creates the record of a node that has refused nothing yet.
+    pub(crate) fn new() -> Self {
+        Self {
+            counts: [(0, None); Refusal::ALL.len()],
+            unopened: BTreeMap::new(),
+            elsewhere: BTreeMap::new(),
+            duplicate: None,
+        }
+    }
+
+    /// Returns the number of refused datagrams, by position in `Refusal::ALL`.
+    pub(crate) fn by_reason(&self) -> [u64; Refusal::ALL.len()] {
+        self.counts.map(|(count, _)| count)
+    }
+
+    pub(crate) fn translate(&mut self, to: &Translation) {
+        let Self { counts: _, unopened, elsewhere, duplicate: _ } = self;
+        to.by_server(unopened);
+        to.by_server(elsewhere);
+    }
+
+    /// Returns whether refused datagrams came from a server or in its name.
+    pub(crate) fn is_heard_of(&self, server: usize) -> bool {
+        self.unopened.contains_key(&server) || self.elsewhere.contains_key(&server)
+    }
+
+    /// Returns whether such datagrams came lately, so that the server runs, whatever is wrong with
+    /// them.
+    pub(crate) fn is_heard_lately(&self, server: usize, now: Time) -> bool {
+        let unopened = self.unopened.get(&server).map(|unopened| unopened.last);
+        let elsewhere = self.elsewhere.get(&server).map(|(_, last, _)| *last);
+        unopened.into_iter().chain(elsewhere).any(|last| now.since(last) <= limits::HINT_LIFE)
+    }
+
+    /// Returns the number of refused datagrams for each reason that occurred.
+    pub(crate) fn counts(&self) -> BTreeMap<String, u64> {
+        let counts = Refusal::ALL.iter().zip(self.counts);
+        counts
+            .filter(|(_, (count, _))| *count > 0)
+            .map(|(why, (count, _))| (format!("{why:?}").to_lowercase(), count))
+            .collect()
+    }
+
+    /// Counts a refused datagram. Returns true if it is to be reported.
+    fn count(&mut self, why: Refusal, now: Time) -> bool {
+        let Some(at) = Refusal::ALL.iter().position(|each| *each == why) else { return false };
+        let (count, told) = &mut self.counts[at];
+        *count += 1;
+        let tell = told.is_none_or(|last| now.since(last) >= limits::REFUSAL_PAUSE);
+        if tell {
+            *told = Some(now);
+        }
+        tell
+    }
+
+    /// Notes that a datagram from a server's own address did not open. Allocates memory once per
+    /// server.
+    fn note_unopened(&mut self, config: &Config, from: SocketAddr, why: Refusal, now: Time) {
+        let Some(server) = config.servers.speaking_from(from) else { return };
+        let fresh = Unopened { why, count: 0, first: now, last: now };
+        let entry = self.unopened.entry(server).or_insert(fresh);
+        if now.since(entry.last) > limits::HINT_LIFE || entry.why != why {
+            *entry = Unopened { why, count: 0, first: now, last: now };
+        }
+        entry.count = entry.count.saturating_add(1);
+        entry.last = now;
+    }
+
+    /// Returns whether so many datagrams from an address did not open that the operator gets a
+    /// hint.
+    pub(crate) fn is_hinted(&self, config: &Config, from: SocketAddr) -> bool {
+        let server = config.servers.speaking_from(from);
+        server.and_then(|server| self.unopened.get(&server)).is_some_and(|entry| entry.count >= HINT_AFTER)
+    }
+}
+
+impl Ctx {
+    /// Checks and opens a datagram, or the frame of a stream if `from` is none. Returns its header,
+    /// the standing of its session, and its body.
+    pub(crate) fn admit(
+        &mut self,
+        from: Option<SocketAddr>,
+        data: &[u8],
+        longest: usize,
+    ) -> Result<(Header, SessionStanding, Vec<u8>), Refusal> {
+        let header = self.channel.seals.header(data, limits::SHORTEST, longest)?;
+        self.channel.sessions.check(&header)?;
+        // Streams need no budget, because there are few of them.
+        if let Some(from) = from {
+            let expected = from == self.addr_of(header.server);
+            self.channel.sessions.charge(&header, expected, self.now)?;
+        }
+        let mut body = self.channel.outbox.buffer();
+        self.channel.seals.open(&header, data, &mut body)?;
+        // This node never sends to itself: another daemon uses its id, and knows the key.
+        if header.server == self.config.me {
+            return Err(Refusal::OwnId);
+        }
+        let standing = self.channel.sessions.mark(&header, self.now);
+        Ok((header, standing, body))
+    }
+
+    /// Informs two daemons with the same id about each other. The second one, at `at`, has just
+    /// proven that it is alive.
+    pub(crate) fn report_second_daemon(
+        &mut self,
+        server: usize,
+        session: u64,
+        at: SocketAddr,
+        header: &Header,
+    ) {
+        let second = Header { session, ..*header };
+        let Some((first, known)) = self.channel.sessions.other_lives(&second, self.now) else { return };
+        if self.channel.sessions.may_tell(server, self.now) {
+            let known_ms = u32::try_from(known.as_millis()).unwrap_or(u32::MAX).max(1);
+            let other = self.addr_of(server);
+            self.answer(at, &Message::Duplicate(Duplicate { session, known_ms, other }), header);
+            let mut body = Vec::new();
+            Message::Duplicate(Duplicate { session: first, known_ms: 0, other: at }).encode(&mut body);
+            self.emit(server, body);
+        }
+    }
+
+    /// Sends a message at once, with the key and wire version of the datagram that it answers.
+    pub(crate) fn answer(&mut self, to: SocketAddr, message: &Message, header: &Header) {
+        let mut body = Vec::new();
+        message.encode(&mut body);
+        message::pad(&mut body);
+        let random = self.random_number();
+        let data = self.channel.seals.seal(to, header.wire, header.key, &body, random);
+        self.send_datagram(to, data);
+    }
+
+    /// Counts a refused datagram. Reports it unless another one was reported for the same reason a
+    /// moment ago.
+    pub(crate) fn refuse(&mut self, from: SocketAddr, why: Refusal) {
+        // The config has another server at the address of this one, as when it gets another name.
+        // So this node hears what it sends to that server, and no second daemon.
+        if why == Refusal::OwnId && from == self.here() {
+            return;
+        }
+        if matches!(why, Refusal::Version | Refusal::Cluster | Refusal::Seal) {
+            self.channel.refused.note_unopened(&self.config, from, why, self.now);
+        }
+        if why == Refusal::OwnId {
+            self.report_duplicate(self.config.me, from);
+        }
+        if self.channel.refused.count(why, self.now) {
+            self.event(Event::Refused { from, why });
+        }
+    }
+
+    /// Reports that two daemons use the id of a server, unless that was done recently.
+    pub(crate) fn report_duplicate(&mut self, server: usize, from: SocketAddr) {
+        if self.channel.refused.duplicate.is_none_or(|last| self.now.since(last) >= limits::DUPLICATE_MEMORY)
+        {
+            self.channel.refused.duplicate = Some(self.now);
+            self.event(Event::DuplicateId { server, from });
+        }
+    }
+}
+
+impl Ctx {
+    /// Answers the challenge of a live session, and sends again what the server has ignored until
+    /// now. Returns true if there was nothing to send again.
+    pub(crate) fn answer_challenge(&mut self, server: usize, challenge: [u8; 8]) -> bool {
+        let hello = Message::Hello(self.hello(server, challenge));
+        self.send(server, &hello);
+        match self.channel.sessions.take_unheard(server, self.now) {
+            Some(content) => {
+                let body = self.channel.outbox.of(server);
+                if body.len() + content.len() + OVERHEAD <= limits::DATAGRAM {
+                    body.extend_from_slice(&content);
+                } else {
+                    let full = std::mem::replace(body, content);
+                    self.emit(server, full);
+                }
+            }
+            None => return true,
+        }
+        false
+    }
+
+    /// Answers a datagram of an unproven session with a challenge only, because it may be a
+    /// recording of any age. `vacant` is true if no daemon with the sender's id is up at the known
+    /// address. Returns true if the server has to be pinged, to see whether two daemons have its id.
+    pub(crate) fn challenge_sender(
+        &mut self,
+        from: Option<SocketAddr>,
+        header: &Header,
+        standing: SessionStanding,
+        hello: Option<Hello>,
+        vacant: bool,
+    ) -> bool {
+        let server = header.server;
+        let addr = self.addr_of(server);
+        let from = from.unwrap_or(addr);
+        // A NAT rule may have rewritten the source address. In that case the daemon at the known
+        // address answers. Only one of the two addresses gets a challenge at a time, so that nobody
+        // receives more than they sent.
+        let answers = hello.is_some_and(|hello| hello.proof != [0; 8]);
+        let is_likely = from != addr && (answers || self.may_be_at(server, from));
+        let elsewhere = from != addr && (is_likely || !self.channel.sessions.is_turn_of_config(server));
+        if standing == SessionStanding::Second || elsewhere {
+            return self.check_elsewhere(from, header, hello, vacant);
+        }
+        self.challenge_at(addr, header, hello);
+        false
+    }
+
+    /// Asks the daemon at the known address of a server to prove its session, and proves this one.
+    fn challenge_at(&mut self, addr: SocketAddr, header: &Header, hello: Option<Hello>) {
+        let server = header.server;
+        if self.channel.sessions.may_answer(server, self.now) {
+            let proof = hello.map_or([0; 8], |hello| hello.challenge);
+            // An earlier session of the sender may have proven itself, but not this one.
+            let random = rand::RngExt::random(&mut self.rng);
+            let challenge = self.channel.sessions.challenge(server, random, self.now);
+            let hello = Hello { challenge, proof, wire: self.channel.seals.newest() };
+            self.answer(addr, &Message::Hello(hello), header);
+        }
+    }
+
+    /// Examines a daemon that uses the id of a server beside the known one, or at another address.
+    /// Only a daemon with this id at that address can open the challenge, and the answer must come
+    /// from there. If the known place is `vacant`, the server has moved. Otherwise, the challenge
+    /// contains no proof, so that the daemon does not count this node as a contact. Returns true if
+    /// the server has to be pinged.
+    pub(crate) fn check_elsewhere(
+        &mut self,
+        at: SocketAddr,
+        header: &Header,
+        hello: Option<Hello>,
+        vacant: bool,
+    ) -> bool {
+        let server = header.server;
+        let bound = |number: [u8; 8]| bind(number, at);
+        let answer = hello.map(|hello| Hello { proof: bound(hello.proof), ..hello });
+        if !self.channel.sessions.proves_elsewhere(header, answer, self.now) {
+            let random = rand::RngExt::random(&mut self.rng);
+            if let Some(challenge) = self.channel.sessions.challenge_elsewhere(server, random, self.now) {
+                let proof = hello.filter(|_| vacant).map_or([0; 8], |hello| hello.challenge);
+                let hello = Hello { challenge: bound(challenge), proof, wire: self.channel.seals.newest() };
+                self.answer(at, &Message::Hello(hello), header);
+            }
+            return false;
+        }
+        let other_lives = self.channel.sessions.first_lives(header, self.now);
+        if vacant && !other_lives && at != self.addr_of(server) {
+            reached!("place: a server has moved");
+            self.found_at(server, at);
+            self.challenge_at(at, header, hello);
+            return false;
+        }
+        if at != self.addr_of(server) {
+            self.channel.refused.elsewhere.insert(server, (at, self.now, other_lives));
+        }
+        if other_lives {
+            self.report_duplicate(server, at);
+            self.report_second_daemon(server, header.session, at, header);
+            return false;
+        }
+        // The answer of the first daemon shows whether this one is the second.
+        self.channel.sessions.is_live(server)
+    }
+}
+
+/// Binds a challenge to the address that it is sent to. The same function gives it back.
+fn bind(number: [u8; 8], at: SocketAddr) -> [u8; 8] {
+    let hash = blake3::hash(at.to_string().as_bytes());
+    std::array::from_fn(|n| number[n] ^ hash.as_bytes()[n])
+}

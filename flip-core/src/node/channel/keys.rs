@@ -1,0 +1,170 @@
+//! The key ring of the cluster: with which key each message is sealed, and how a change reaches all
+//! servers.
+//!
+//! ```text
+//!  add:           ring + key ───────────────▶ sent to all who are up ──▶ all have it: done
+//!  use, remove:   all who are up have the present ring? ──▶ the changed ring, sent as above
+//! ```
+//!
+//! A node states its keys in whatever it sends to a member that is not known to have the same ring.
+//! The one with the newer ring answers with it. So a server that was away learns about changes from
+//! any member with which it shares a key.
+//!
+//! Until a server has stated that it has the active key, messages to it are sealed with the key
+//! that it used last. For a server that was never heard, the key varies: if each side of a split
+//! cluster has changed to a new key, only an older one is known to both.
+
+use std::collections::BTreeMap;
+
+use crate::base::event::Event;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::translation::Translation;
+use crate::io::Output;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::report::status::KeyStatus;
+use crate::wire::message::{Keys, Message, NewRing};
+use crate::wire::ring::{Ring, Stamp, key_id};
+use crate::wire::seal::WIRE;
+use crate::wire::stored::StoredKeys;
+
+/// The keys that other servers have, and the change of the ring that is in progress.
+#[derive(Debug, Default)]
+pub(crate) struct KeyRing {
+    /// The keys that each server stated.
+    pub(crate) have: BTreeMap<usize, Keys>,
+    pub(crate) change: Option<RingChange>,
+}
+
+impl KeyRing {
+    pub(crate) fn translate(&mut self, to: &Translation) {
+        let Self { have, change: _ } = self;
+        to.by_server(have);
+    }
+}
+
+/// A change of the ring that was requested on this node.
+#[derive(Debug)]
+pub(crate) struct RingChange {
+    pub(crate) asker: u64,
+    /// The change in a few words, for the operator.
+    pub(crate) what: String,
+    /// The ring to adopt once all servers have the current one; none if it has been adopted.
+    pub(crate) next: Option<Ring>,
+    pub(crate) since: Time,
+}
+
+impl Ctx {
+    /// Returns a random number that no copy of this process has as well. If a snapshot of a machine
+    /// is run twice, both copies draw the same random numbers, but not in the same nanosecond.
+    pub(crate) fn random_number(&mut self) -> u64 {
+        rand::Rng::next_u64(&mut self.rng) ^ self.now.as_nanos()
+    }
+
+    /// Seals a body for `to`, with a key and in a wire version that it knows.
+    pub(crate) fn seal(&mut self, to: usize, body: &[u8]) -> Vec<u8> {
+        let random = self.random_number();
+        let (wire, key) = (self.wire_for(to), self.key_for(to, random));
+        self.channel.seals.seal(self.addr_of(to), wire, key, body, random)
+    }
+
+    /// Returns the id of the key for messages to a server: the active one if it is known to have
+    /// that, otherwise the one that it used last.
+    pub(crate) fn key_for(&self, to: usize, random: u64) -> u8 {
+        let ring = self.channel.seals.ring();
+        let active = ring.active();
+        if self.channel.keys.have.get(&to).is_some_and(|keys| keys.ids.contains(&active)) {
+            return active;
+        }
+        let used = self.channel.sessions.key(to).filter(|id| ring.ids().any(|key| key == *id));
+        used.unwrap_or_else(|| {
+            let turn = usize::try_from(random % 4).unwrap_or_default();
+            // Mostly the active key: a server that was away for a while has it in its config file.
+            ring.ids().filter(|id| *id != active).nth(turn).unwrap_or(active)
+        })
+    }
+
+    /// Returns the wire version for messages to a server: the newest one if the server and all
+    /// voters speak it.
+    pub(crate) fn wire_for(&self, to: usize) -> u8 {
+        let newest = self.channel.seals.newest();
+        let speaks =
+            |server: usize| server == self.config.me || self.channel.sessions.wire(server) >= Some(newest);
+        if newest > WIRE && speaks(to) && self.config.voters.iter().all(|voter| speaks(*voter)) {
+            newest
+        } else {
+            WIRE
+        }
+    }
+
+    pub(crate) fn stamp(&self) -> Stamp {
+        self.channel.seals.ring().stamp()
+    }
+
+    /// Returns the message that states this node's keys. `want` asks the receiver for the same.
+    pub(crate) fn own_keys(&self, want: bool) -> Keys {
+        let ring = self.channel.seals.ring();
+        Keys { stamp: ring.stamp(), ids: ring.ids().collect(), active: ring.active(), want }
+    }
+
+    pub(crate) fn has_present_ring(&self, server: usize) -> bool {
+        self.channel.keys.have.get(&server).is_some_and(|keys| keys.stamp == self.stamp())
+    }
+
+    /// Returns the keys that go along with a datagram to a member; none if it is known to have the
+    /// same ring. A ring that was never changed is not stated.
+    pub(crate) fn keys_to_go_along(&self, to: usize) -> Option<Message> {
+        let changed = self.stamp().version > 0;
+        (changed && self.channel.sessions.is_live(to) && !self.has_present_ring(to))
+            .then(|| Message::Keys(self.own_keys(true)))
+    }
+
+    /// Forgets the keys of a server, because another process runs there and may have others.
+    pub(crate) fn forget_keys(&mut self, server: usize) {
+        self.channel.keys.have.remove(&server);
+    }
+
+    /// Sends the whole ring to a server.
+    pub(crate) fn send_ring(&mut self, to: usize) {
+        let ring = self.channel.seals.ring();
+        let keys = ring.keys().iter().map(|key| key.0).collect();
+        let new = NewRing { version: ring.stamp().version, active: ring.active(), keys };
+        self.send(to, &Message::Ring(new));
+    }
+
+    /// Replaces the ring. The new one is on the disk before any other server learns about it.
+    pub(crate) fn adopt_ring(&mut self, ring: Ring) {
+        let stored = StoredKeys::new(&self.config.key, ring.clone());
+        self.outputs.push_back(Output::StoreKeys(stored));
+        self.event(Event::KeysChanged { ids: ring.ids().collect(), active: ring.active() });
+        self.channel.seals.set_ring(ring);
+        // A server that has not learned about the change may still use a removed key.
+        self.timers.set(Timer::RetireKeys, self.now + limits::KEY_GRACE);
+    }
+
+    pub(crate) fn retire_keys(&mut self) {
+        self.channel.seals.retire();
+    }
+
+    /// Returns the keys, and which servers are known to have each of them.
+    pub(crate) fn key_status(&self) -> Vec<KeyStatus> {
+        let ring = self.channel.seals.ring();
+        let has = |server: usize, id: u8| {
+            server == self.config.me
+                || self.channel.keys.have.get(&server).is_some_and(|keys| keys.ids.contains(&id))
+                || self.channel.sessions.key(server) == Some(id)
+        };
+        let servers = |id| {
+            let with = (0..self.config.servers.len()).filter(|server| has(*server, id));
+            with.map(|server| self.config.servers[server].id.clone()).collect()
+        };
+        ring.ids()
+            .map(|id| KeyStatus {
+                id: format!("{id:02x}"),
+                in_use: id == ring.active(),
+                in_config: id == key_id(&self.config.key),
+                servers: servers(id),
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,168 @@
+//! Detects NAT rules and port forwards between servers, and names them in hints. They rewrite
+//! datagrams, which then come from another port than the config says, or were sealed for another
+//! address than the one at which this server listens.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::translation::Translation;
+use crate::node::channel::ctx::Ctx;
+use crate::report::hint::OperatorHint;
+use crate::wire::ring::key_id;
+use crate::wire::seal::HEADER;
+
+/// Ports that are tried for one datagram. This takes a tenth of a millisecond.
+const PORTS_AT_ONCE: u16 = 1024;
+
+/// Datagrams that were rewritten on their way, by server.
+#[derive(Debug, Default)]
+pub(crate) struct Nat {
+    /// The source addresses of live sessions, if they differ from the config, and when they were
+    /// last seen.
+    from: BTreeMap<usize, (SocketAddr, Time)>,
+    /// The searches for the addresses that unopened datagrams were sealed for.
+    sealed: BTreeMap<usize, SealSearch>,
+}
+
+/// The search for the address that a server's datagrams are sealed for. Its cost is bounded: every
+/// port is tried once in the life of a hint.
+#[derive(Debug)]
+struct SealSearch {
+    began: Time,
+    /// The next port to try at this server's own IP address; none if the search is over.
+    port: Option<u16>,
+    found: SealMismatch,
+}
+
+/// The reasons why datagrams do not open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SealMismatch {
+    /// They are sealed with a key that this server does not have.
+    OtherKey,
+    /// They are sealed with the key in this server's config file, which the cluster does not use
+    /// any more.
+    FileKey,
+    /// The key is known, but they were sealed for another address or with another cluster id.
+    SameKey,
+    /// They were sealed for this address.
+    Address(SocketAddr),
+}
+
+impl Nat {
+    /// Continues with another config.
+    pub(crate) fn translate(&mut self, to: &Translation) {
+        let Self { from, sealed } = self;
+        to.by_server(from);
+        to.by_server(sealed);
+    }
+
+    /// Returns why datagrams of a server do not open, if that was examined.
+    pub(crate) fn found(&self, server: usize) -> Option<SealMismatch> {
+        self.sealed.get(&server).map(|search| search.found)
+    }
+}
+
+impl Ctx {
+    /// Notes the address from which a live session sends.
+    pub(crate) fn note_source(&mut self, server: usize, from: SocketAddr) {
+        if self.addr_of(server).ip().is_unspecified() {
+            // Its host name is not found, so this is the only place that is known.
+            self.found_at(server, from);
+        } else if from != self.addr_of(server) {
+            self.channel.nat.from.insert(server, (from, self.now));
+        } else if !self.channel.nat.from.is_empty() {
+            // The datagram with the other address was passed on by somebody else, or the NAT rule
+            // is gone.
+            self.channel.nat.from.remove(&server);
+        }
+    }
+
+    /// Looks for the address that a datagram was sealed for, because its mark does not fit this
+    /// server's.
+    pub(crate) fn look_for_receiver(&mut self, from: SocketAddr, data: &[u8]) {
+        let Some(head) = data.first_chunk::<HEADER>() else { return };
+        let Some(server) = self.config.servers.speaking_from(from) else { return };
+        let filter = self.channel.seals.filter();
+        let fresh = || SealSearch { began: self.now, port: Some(0), found: SealMismatch::OtherKey };
+        let search = self.channel.nat.sealed.entry(server).or_insert_with(fresh);
+        if self.now.since(search.began) > limits::HINT_LIFE {
+            *search = fresh();
+        }
+        if !filter.has_key_of(head) {
+            let is_of_file = head[1] == key_id(&self.config.key);
+            search.found = if is_of_file { SealMismatch::FileKey } else { SealMismatch::OtherKey };
+            return;
+        }
+        let Some(port) = search.port else { return };
+        if matches!(search.found, SealMismatch::OtherKey | SealMismatch::FileKey) {
+            search.found = SealMismatch::SameKey;
+            let others = self.config.servers.iter().map(|server| server.addr);
+            if let Some(addr) = others.into_iter().find(|addr| filter.is_sealed_for(head, *addr)) {
+                (search.found, search.port) = (SealMismatch::Address(addr), None);
+                return;
+            }
+        }
+        let (here, last) = (filter.here(), port.saturating_add(PORTS_AT_ONCE - 1));
+        let found = (port..=last).find(|port| filter.is_sealed_for(head, SocketAddr::new(here.ip(), *port)));
+        if let Some(port) = found {
+            search.found = SealMismatch::Address(SocketAddr::new(here.ip(), port));
+        }
+        search.port = if found.is_some() { None } else { last.checked_add(1) };
+    }
+
+    /// Returns why datagrams of a server do not open, as the end of a hint that begins with
+    /// "datagrams from … (server …) ".
+    pub(crate) fn why_unopened(&self, server: usize) -> String {
+        let (here, id) = (self.channel.seals.filter().here(), &self.config.servers[server].id);
+        match self.channel.nat.found(server) {
+            Some(SealMismatch::Address(addr)) if addr.ip() == here.ip() => format!(
+                "were sent to port {} and arrive at port {}: a NAT rule on the way rewrites it; exempt UDP port {} from \
+                 NAT on both hosts, or correct the port in the config of {id}",
+                addr.port(),
+                here.port(),
+                here.port()
+            ),
+            Some(SealMismatch::Address(addr)) => format!(
+                "were sent to {addr} and arrive at {here}: a NAT rule on the way rewrites the address, or the config of \
+                 {id} has another one for this server"
+            ),
+            Some(SealMismatch::SameKey) => format!(
+                "do not open, though the key is the same: {id} has another address for this server than {here}, or \
+                 another cluster_id; compare the configs"
+            ),
+            Some(SealMismatch::FileKey) => format!(
+                "do not open: {id} uses the key in this server's config file, which was removed from the cluster"
+            ),
+            Some(SealMismatch::OtherKey) | None => {
+                "do not open: its key or cluster_id differs from this server's; copy the key file of a server that \
+                 works (on a first install, of any) to those with another key, and restart them"
+                    .to_owned()
+            }
+        }
+    }
+
+    /// Returns a hint for each server whose messages are accepted though they come from another
+    /// address than the config says.
+    pub(crate) fn nat_hints(&self, now: Time) -> Vec<OperatorHint> {
+        let recent = self.channel.nat.from.iter().filter(|(_, (_, at))| now.since(*at) <= limits::HINT_LIFE);
+        let hint = |(server, (from, _)): (&usize, &(SocketAddr, Time))| {
+            let (id, addr) = (&self.config.servers[*server].id, self.addr_of(*server));
+            let port = addr.port();
+            let (is, instead) = match from.ip() == addr.ip() {
+                true => (format!("port {}", from.port()), format!("port {port}")),
+                false => (from.to_string(), addr.to_string()),
+            };
+            OperatorHint::new(format!(
+                "messages of server {id} come from {is} instead of {instead}: a NAT rule on the way rewrites \
+                 it. They are accepted all the same"
+            ))
+            .act(format!(
+                "to exempt them, run on the host with the rule: iptables -t nat -I POSTROUTING -p udp --sport \
+                 {port} -j ACCEPT"
+            ))
+        };
+        recent.map(hint).collect()
+    }
+}

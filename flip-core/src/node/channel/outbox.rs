@@ -1,0 +1,238 @@
+//! Outgoing datagrams. Messages for the same server share a datagram if they fit.
+
+use std::net::SocketAddr;
+
+use rand::Rng;
+
+use crate::base::limits;
+use crate::io::Output;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ways::{REPORT, WayTo};
+use crate::wire::message::{self, Hello, Message};
+use crate::wire::seal::OVERHEAD;
+
+/// Number of buffers that are kept for later use.
+const KEPT: usize = 16;
+
+/// Initial capacity of a buffer in bytes. It is enough for most bodies.
+const ROOM: usize = 256;
+
+/// The bodies of the datagrams that leave when the current input has been processed.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    /// By destination, ascending.
+    open: Vec<(usize, Vec<u8>)>,
+    spare: Vec<Vec<u8>>,
+    /// Destinations that get a ping or a pong.
+    pinged: Vec<usize>,
+}
+
+impl Outbox {
+    pub(crate) fn has(&self, to: usize) -> bool {
+        self.open.binary_search_by_key(&to, |(to, _)| *to).is_ok()
+    }
+
+    /// Returns the body for a destination, and starts one if there is none.
+    pub(crate) fn of(&mut self, to: usize) -> &mut Vec<u8> {
+        let at = self.open.binary_search_by_key(&to, |(to, _)| *to).unwrap_or_else(|at| {
+            let body = self.spare.pop().unwrap_or_else(|| Vec::with_capacity(ROOM));
+            self.open.insert(at, (to, body));
+            at
+        });
+        &mut self.open[at].1
+    }
+
+    /// Notes that a destination gets a ping or a pong.
+    pub(crate) fn pinged(&mut self, to: usize) {
+        if !self.pinged.contains(&to) {
+            self.pinged.push(to);
+        }
+    }
+
+    /// Takes the destinations that get a ping or a pong.
+    pub(crate) fn take_pinged(&mut self) -> Vec<usize> {
+        std::mem::take(&mut self.pinged)
+    }
+
+    /// Takes all bodies, in the order of their destinations.
+    pub(crate) fn take(&mut self) -> Vec<(usize, Vec<u8>)> {
+        std::mem::take(&mut self.open)
+    }
+
+    /// Takes back the list that [`Self::take`] returned, so that its memory is used again.
+    pub(crate) fn give_back(&mut self, mut list: Vec<(usize, Vec<u8>)>) {
+        if list.capacity() <= KEPT && self.open.is_empty() {
+            list.clear();
+            self.open = list;
+        }
+    }
+
+    /// Keeps a buffer for later use.
+    pub(crate) fn spare(&mut self, mut body: Vec<u8>) {
+        if self.spare.len() < KEPT {
+            body.clear();
+            self.spare.push(body);
+        }
+    }
+
+    /// Returns an empty buffer.
+    pub(crate) fn buffer(&mut self) -> Vec<u8> {
+        self.spare.pop().unwrap_or_default()
+    }
+
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn len(&self) -> usize {
+        self.open.len()
+    }
+}
+
+impl Ctx {
+    /// Queues a message. It leaves when the current input has been processed, or when the datagram
+    /// is full.
+    pub(crate) fn send(&mut self, to: usize, message: &Message) {
+        if !self.channel.sessions.is_live(to) && !self.channel.outbox.has(to) {
+            // If the server does not know this session either, it ignores all messages but the
+            // hello.
+            let hello = Message::Hello(self.hello(to, [0; 8]));
+            let body = self.channel.outbox.of(to);
+            hello.encode(body);
+            self.tally.sent.add(hello.kind(), body.len());
+        }
+        let body = self.channel.outbox.of(to);
+        let before = body.len();
+        message.encode(body);
+        self.tally.sent.add(message.kind(), body.len() - before);
+        if body.len() + OVERHEAD > limits::DATAGRAM && before > 0 {
+            let last = body.split_off(before);
+            let full = std::mem::replace(body, last);
+            self.emit(to, full);
+        }
+    }
+
+    /// Returns a hello that proves this session to `to`. It asks for the same proof unless the
+    /// server's session is live.
+    pub(crate) fn hello(&mut self, to: usize, proof: [u8; 8]) -> Hello {
+        let random = self.rng.next_u64();
+        let challenge = if self.channel.sessions.is_live(to) {
+            [0; 8]
+        } else {
+            self.channel.sessions.challenge(to, random, self.now)
+        };
+        Hello { challenge, proof, wire: self.channel.seals.newest() }
+    }
+
+    /// Sends all queued messages. This node's keys go along if the receiver may not have them and
+    /// there is room.
+    pub(crate) fn flush(&mut self) {
+        let mut list = self.channel.outbox.take();
+        for (to, mut body) in list.drain(..) {
+            if let Some(keys) = self.keys_to_go_along(to) {
+                let before = body.len();
+                keys.encode(&mut body);
+                if body.len() + OVERHEAD > limits::DATAGRAM {
+                    body.truncate(before);
+                }
+            }
+            self.emit(to, body);
+        }
+        self.channel.outbox.give_back(list);
+    }
+
+    /// Seals a body and sends it. If the receiver may not know this session yet, the content is
+    /// kept, to be sent again.
+    pub(crate) fn emit(&mut self, to: usize, mut body: Vec<u8>) {
+        if !self.channel.sessions.is_live(to) {
+            let content = message::without_hello(&body);
+            if !content.is_empty() {
+                self.channel.sessions.keep(to, content, self.now);
+            }
+        }
+        message::pad(&mut body);
+        let data = self.seal(to, &body);
+        self.channel.outbox.spare(body);
+        debug_assert!(data.len() <= limits::DATAGRAM, "a message of {} bytes", data.len());
+        self.send_datagram(self.addr_of(to), data);
+    }
+
+    /// Sends a sealed datagram. Without an address for the receiver, nothing is sent: the kernel
+    /// would deliver it to this host.
+    pub(crate) fn send_datagram(&mut self, to: SocketAddr, data: Vec<u8>) {
+        if to.ip().is_unspecified() {
+            return;
+        }
+        if self.channel.ways.is_empty() {
+            return self.send_by(WayTo::by_udp(to), data);
+        }
+        for way in self.channel.ways.route(to, self.now) {
+            self.send_by(way, data.clone());
+        }
+    }
+
+    /// Sends a sealed datagram by one way to its receiver.
+    fn send_by(&mut self, way: WayTo, data: Vec<u8>) {
+        self.channel.sent.0 += 1;
+        self.channel.sent.1 += data.len() as u64;
+        let to = way.address;
+        self.outputs.push_back(match way.by_stream {
+            true => Output::Stream { to, data },
+            false => Output::Datagram { to, data },
+        });
+    }
+
+    /// Sends to a server by TCP too, because UDP is blocked. Returns the position of that way.
+    pub(crate) fn open_stream_way(&mut self, server: usize) -> usize {
+        self.timers.set_earlier(Timer::Ways, self.now + REPORT);
+        self.channel.ways.open_stream(self.addr_of(server), self.now)
+    }
+
+    /// Tells each server with several addresses by which ways it was heard lately, by all of them.
+    pub(crate) fn report_ways(&mut self) {
+        if self.channel.ways.is_empty() {
+            return;
+        }
+        self.timers.set(Timer::Ways, self.now + REPORT);
+        self.channel.ways.close_streams(self.now);
+        self.channel.ways.servers().into_iter().for_each(|addr| self.report_ways_to(addr));
+    }
+
+    /// Tells the server at its first address by which ways it was heard lately, by all of them.
+    pub(crate) fn report_ways_to(&mut self, addr: SocketAddr) {
+        let server = self.server_at(addr).filter(|server| self.channel.sessions.is_live(*server));
+        let Some(server) = server else { return };
+        let heard = self.channel.ways.report(addr, self.now);
+        let mut body = Vec::new();
+        Message::Ways(heard).encode(&mut body);
+        message::pad(&mut body);
+        let data = self.seal(server, &body);
+        let ways: Vec<_> = self.channel.ways.all(addr).collect();
+        ways.into_iter().for_each(|way| self.send_by(way, data.clone()));
+    }
+
+    /// Opens a stream to a server, if its address is known.
+    pub(crate) fn open_stream(&mut self, server: usize, data: Vec<u8>) {
+        let to = self.addr_of(server);
+        if !to.ip().is_unspecified() {
+            self.outputs.push_back(Output::Stream { to, data });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn in_the_order_of_destinations() {
+        let mut bodies = Outbox::default();
+        for (to, byte) in [(5, 1), (2, 2), (9, 3), (5, 4)] {
+            bodies.of(to).push(byte);
+        }
+        assert!(bodies.has(9) && !bodies.has(3));
+        let mut list = bodies.take();
+        let taken = std::mem::take(&mut list);
+        assert_eq!(taken, [(2, vec![2]), (5, vec![1, 4]), (9, vec![3])]);
+        bodies.give_back(list);
+        bodies.spare(vec![7; 3]);
+        assert!(bodies.of(1).is_empty(), "a buffer that is used again has nothing of its former use");
+    }
+}

@@ -1,0 +1,439 @@
+//! The sessions of the other servers: which are alive, and how many datagrams of each are
+//! decrypted.
+//!
+//! ```text
+//!             Hello with our challenge (sealed under the sender's key)
+//!  unknown ─────────────────────────────────────────────────────────▶ live ──▶ former
+//!     │ anything else: counts for nothing, answered by a challenge      ▲  another │
+//!     └─────────────────────────────────────────────────────────────────┘  proved  │
+//!                              proves itself again: two daemons live ◀─────────────┘
+//! ```
+//!
+//! A session is the random number of one process. A datagram that opens proves only that a holder
+//! of the key sealed it at some time. The echo of a random number of this process proves that it
+//! was sealed after that number was drawn. So a recording from before a restart of the receiver
+//! changes nothing, not even this table.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::base::event::Refusal;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::translation::Translation;
+use crate::wire::message::Hello;
+use crate::wire::replay::Window;
+use crate::wire::seal::Header;
+
+/// The sessions of all other servers, by position in the config.
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    /// Grows when a server gets its first entry.
+    peers: Vec<Option<Box<PeerSessions>>>,
+}
+
+/// The sessions of one server.
+#[derive(Debug, Default)]
+struct PeerSessions {
+    live: Option<Session>,
+    /// The session that was live before; most servers have none.
+    former: Option<Box<Session>>,
+    /// The session of a second daemon with this id, which is refused while the first one is alive,
+    /// and since when it is known.
+    second: Option<(u64, Time)>,
+    /// The challenge that a new session has to return.
+    challenge: Challenge,
+    /// When a session that had not proven itself was last answered.
+    answered: Option<Time>,
+    /// The same two for senders at other addresses than the config's. Their proof makes no session
+    /// live.
+    elsewhere: (Challenge, Option<Time>),
+    /// True if the next sender at another address is challenged at the address in the config
+    /// instead.
+    ask_by_config: bool,
+    /// When two daemons with this id were last informed about each other.
+    told: Option<Time>,
+    /// The last body that was sent while no session of the server was live.
+    unheard: Option<(Vec<u8>, Time)>,
+    /// Budgets for datagrams: from its address in the config in the live session, from there in
+    /// other sessions, and from other addresses.
+    buckets: [Bucket; 3],
+    /// Budget for messages between systems.
+    asides: Bucket,
+    /// Id of the key that the live session used last.
+    key: Option<u8>,
+    /// The newest wire version that the server speaks.
+    wire: Option<u8>,
+}
+
+/// A random number of this process, and since when it waits for its echo.
+#[derive(Debug, Default)]
+struct Challenge(Option<(u64, Time)>);
+
+impl Challenge {
+    /// Returns the challenge. It stays the same until it is answered or too old, so that nobody can
+    /// void it by asking for another.
+    fn get(&mut self, random: u64, now: Time) -> [u8; 8] {
+        let valid = self.0.filter(|(_, since)| now.since(*since) <= limits::CHALLENGE_LIFE / 2);
+        let (challenge, _) = *self.0.insert(valid.unwrap_or((random.max(1), now)));
+        challenge.to_be_bytes()
+    }
+
+    /// Returns whether a hello answers the challenge in time. A challenge can be answered once.
+    fn is_answered(&mut self, hello: &Hello, now: Time) -> bool {
+        let proof = u64::from_be_bytes(hello.proof);
+        let answers = |(challenge, since): &mut (u64, Time)| {
+            *challenge == proof && now.since(*since) <= limits::CHALLENGE_LIFE
+        };
+        self.0.take_if(answers).is_some()
+    }
+}
+
+/// Returns true if `last` was at least `pause` ago, and then sets it to `now`.
+fn is_time(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
+    let is = last.is_none_or(|last| now.since(last) >= pause);
+    if is {
+        *last = Some(now);
+    }
+    is
+}
+
+/// One process of another server.
+#[derive(Debug)]
+pub(crate) struct Session {
+    id: u64,
+    window: Window,
+    /// When it first proved itself.
+    since: Time,
+    heard: Time,
+    from: Option<SocketAddr>,
+}
+
+/// A token bucket that limits the work on datagrams.
+#[derive(Debug, Default)]
+struct Bucket {
+    /// When it will be full again; in the past if it is full.
+    full: Time,
+}
+
+impl Bucket {
+    /// Takes a token, if there is one. This is the "virtual scheduling" form of the leaky bucket
+    /// (ITU-T I.371 annex A).
+    pub(crate) fn take(&mut self, rate: u32, burst: u32, now: Time) -> bool {
+        let each = std::time::Duration::from_secs(1) / rate;
+        let full = self.full.max(now);
+        if full.since(now) > each * (burst - 1) {
+            return false;
+        }
+        self.full = full + each;
+        true
+    }
+}
+
+/// The standing of the session of an opened datagram.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SessionStanding {
+    /// It has proven itself.
+    Live,
+    /// It has not proven itself, or another session did so later.
+    Unproven,
+    /// It belongs to the second of two daemons that are alive.
+    Second,
+}
+
+/// The effect of a proof.
+#[derive(Debug)]
+pub(crate) enum Proof {
+    /// None: it is missing or invalid, or proves what is known.
+    Nothing,
+    /// This session is the live one from now on.
+    New,
+    /// The former session is alive and becomes the live one again. The fields describe the second
+    /// daemon, whose session replaced it for a while.
+    Both {
+        /// Id of the second daemon's session.
+        second: u64,
+        /// The address from which it was heard.
+        from: Option<SocketAddr>,
+    },
+}
+
+impl Sessions {
+    /// Returns the entry of a server, and creates it if there is none.
+    fn peer(&mut self, server: usize) -> &mut PeerSessions {
+        if self.peers.len() <= server {
+            self.peers.resize_with(server + 1, || None);
+        }
+        self.peers[server].get_or_insert_default()
+    }
+
+    pub(crate) fn translate(&mut self, to: &Translation) {
+        let Self { peers } = self;
+        peers.resize_with(to.servers().max(peers.len()), || None);
+        to.row_of_servers(peers, || None);
+    }
+
+    fn known(&self, server: usize) -> Option<&PeerSessions> {
+        self.peers.get(server)?.as_deref()
+    }
+
+    /// Takes a token from the budget of a datagram's source. `expected` is true if it came from the
+    /// address in the config. Nobody else can use up the budget of a live session at that address:
+    /// that takes a header of the session that was not seen before.
+    pub(crate) fn charge(&mut self, header: &Header, expected: bool, now: Time) -> Result<(), Refusal> {
+        let peer = self.peer(header.server);
+        let live = peer.live.as_ref().is_some_and(|live| live.id == header.session);
+        let source = match (expected, live) {
+            (true, true) => 0,
+            (true, false) => 1,
+            (false, _) => 2,
+        };
+        if peer.buckets[source].take(limits::RATE, limits::BURST, now) {
+            Ok(())
+        } else {
+            Err(Refusal::Budget)
+        }
+    }
+
+    /// Takes a token for a message from a system of another server.
+    pub(crate) fn charge_aside(&mut self, server: usize, now: Time) -> Result<(), Refusal> {
+        let taken = self.peer(server).asides.take(limits::ASIDES, limits::ASIDES_AT_ONCE, now);
+        if taken { Ok(()) } else { Err(Refusal::Budget) }
+    }
+
+    /// Refuses a datagram that was seen before. This is cheaper than decryption, so it comes first.
+    pub(crate) fn check(&self, header: &Header) -> Result<(), Refusal> {
+        let Some(peer) = self.known(header.server) else { return Ok(()) };
+        let mut known = peer.live.iter().chain(peer.former.as_deref());
+        match known.find(|session| session.id == header.session) {
+            Some(session) if !session.window.is_new(header.counter) => Err(Refusal::Replay),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Marks an opened datagram as seen, if its session is known. Returns the standing of the
+    /// session.
+    pub(crate) fn mark(&mut self, header: &Header, now: Time) -> SessionStanding {
+        let peer = self.peer(header.server);
+        if let Some(live) = &mut peer.live
+            && live.id == header.session
+        {
+            live.window.mark(header.counter);
+            live.heard = now;
+            peer.key = Some(header.key);
+            return SessionStanding::Live;
+        }
+        if let Some(former) = &mut peer.former
+            && former.id == header.session
+        {
+            former.window.mark(header.counter);
+        }
+        if self.first_lives(header, now) { SessionStanding::Second } else { SessionStanding::Unproven }
+    }
+
+    /// Returns whether this session is the second of two that are alive. The first one must have
+    /// been heard recently, and after the second one became known. If a server was restarted at
+    /// another address, only one is alive.
+    pub(crate) fn first_lives(&self, header: &Header, now: Time) -> bool {
+        let Some(PeerSessions { live: Some(live), second: Some((second, since)), .. }) =
+            self.known(header.server)
+        else {
+            return false;
+        };
+        *second == header.session && live.heard >= *since && now.since(live.heard) <= limits::DUPLICATE_MEMORY
+    }
+
+    /// Checks the proof in the hello of an opened datagram, and makes its session the live one if
+    /// it is valid.
+    pub(crate) fn prove(
+        &mut self,
+        header: &Header,
+        hello: &Hello,
+        from: Option<SocketAddr>,
+        now: Time,
+    ) -> Proof {
+        let peer = self.peer(header.server);
+        if !peer.challenge.is_answered(hello, now) {
+            return Proof::Nothing;
+        }
+        peer.wire = Some(hello.wire);
+        peer.key = Some(header.key);
+        if peer.live.as_ref().is_some_and(|live| live.id == header.session) {
+            return Proof::Nothing;
+        }
+        if let Some(mut first) = peer.former.take_if(|former| former.id == header.session) {
+            first.heard = now;
+            let second = peer.live.replace(*first);
+            peer.second = second.as_ref().map(|second| (second.id, now));
+            return match second {
+                Some(second) => Proof::Both { second: second.id, from: second.from },
+                None => Proof::New,
+            };
+        }
+        let window = Window::after(header.counter);
+        let session = Session { id: header.session, window, since: now, heard: now, from };
+        peer.former = peer.live.replace(session).map(Box::new);
+        peer.second = None;
+        Proof::New
+    }
+
+    /// Returns the challenge for a server.
+    pub(crate) fn challenge(&mut self, server: usize, random: u64, now: Time) -> [u8; 8] {
+        self.peer(server).challenge.get(random, now)
+    }
+
+    /// Returns the challenge for a sender at another address than the config's; none if the last
+    /// one was sent a moment ago.
+    pub(crate) fn challenge_elsewhere(&mut self, server: usize, random: u64, now: Time) -> Option<[u8; 8]> {
+        let (challenge, answered) = &mut self.peer(server).elsewhere;
+        is_time(answered, limits::CHALLENGE_PAUSE, now).then(|| challenge.get(random, now))
+    }
+
+    /// Returns whether a hello proves that a daemon with a server's id runs at another address than
+    /// the config's. If the one at the config's address is heard after that, there are two.
+    pub(crate) fn proves_elsewhere(&mut self, header: &Header, hello: Option<Hello>, now: Time) -> bool {
+        let peer = self.peer(header.server);
+        let proves = hello.is_some_and(|hello| peer.elsewhere.0.is_answered(&hello, now));
+        if proves {
+            // If there are several, all count as known since the first one came.
+            let known = peer.second.map(|(_, since)| since);
+            let lately = known.filter(|since| now.since(*since) <= limits::DUPLICATE_MEMORY);
+            peer.second = Some((header.session, lately.unwrap_or(now)));
+        }
+        proves
+    }
+
+    /// Returns true every other time: a sender at another address is then challenged at the address
+    /// in the config.
+    pub(crate) fn is_turn_of_config(&mut self, server: usize) -> bool {
+        let turn = &mut self.peer(server).ask_by_config;
+        *turn = !*turn;
+        !*turn
+    }
+
+    /// Returns whether a session that has not proven itself may be answered now.
+    pub(crate) fn may_answer(&mut self, server: usize, now: Time) -> bool {
+        is_time(&mut self.peer(server).answered, limits::CHALLENGE_PAUSE, now)
+    }
+
+    /// Returns whether two daemons with this id may be informed about each other now.
+    pub(crate) fn may_tell(&mut self, server: usize, now: Time) -> bool {
+        is_time(&mut self.peer(server).told, limits::CHALLENGE_PAUSE * 10, now)
+    }
+
+    /// Returns the live session of a server and for how long it is known, if it was heard recently
+    /// and is not the one in the header.
+    pub(crate) fn other_lives(&self, header: &Header, now: Time) -> Option<(u64, std::time::Duration)> {
+        let live = self.known(header.server)?.live.as_ref()?;
+        let lately = now.since(live.heard) <= limits::DUPLICATE_MEMORY;
+        (lately && live.id != header.session).then(|| (live.id, now.since(live.since)))
+    }
+
+    /// Returns true if a session of this server has proven itself.
+    pub(crate) fn is_live(&self, server: usize) -> bool {
+        self.known(server).is_some_and(|peer| peer.live.is_some())
+    }
+
+    /// Returns when the live session of a server was last heard.
+    pub(crate) fn heard(&self, server: usize) -> Option<Time> {
+        self.known(server)?.live.as_ref().map(|live| live.heard)
+    }
+
+    /// Returns when the live session of a server proved itself.
+    pub(crate) fn proven_since(&self, server: usize) -> Option<Time> {
+        self.known(server)?.live.as_ref().map(|live| live.since)
+    }
+
+    /// Returns the live session of a server.
+    #[cfg(test)]
+    pub(crate) fn live_session(&self, server: usize) -> Option<u64> {
+        self.known(server)?.live.as_ref().map(|live| live.id)
+    }
+
+    /// Returns the id of the key that a server used last.
+    pub(crate) fn key(&self, server: usize) -> Option<u8> {
+        self.known(server)?.key
+    }
+
+    /// Returns the newest wire version that a server speaks, if it is known.
+    pub(crate) fn wire(&self, server: usize) -> Option<u8> {
+        self.known(server)?.wire
+    }
+
+    /// Keeps a body that was sent to a server which may not know this session yet.
+    pub(crate) fn keep(&mut self, server: usize, body: &[u8], now: Time) {
+        self.peer(server).unheard = Some((body.to_vec(), now));
+    }
+
+    /// Takes the body that was kept for a server, if it is recent enough to be sent again.
+    pub(crate) fn take_unheard(&mut self, server: usize, now: Time) -> Option<Vec<u8>> {
+        let (body, sent) = self.peers.get_mut(server)?.as_mut()?.unheard.take()?;
+        (now.since(sent) <= limits::REPEAT_WITHIN).then_some(body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    fn header(session: u64, counter: u64) -> Header {
+        Header { wire: 1, key: 0, server: 1, session, counter }
+    }
+
+    fn hello(proof: [u8; 8]) -> Hello {
+        Hello { challenge: [0; 8], proof, wire: 1 }
+    }
+
+    const AT: Time = Time::from_millis(1_000);
+
+    fn live(sessions: &mut Sessions, session: u64, now: Time) -> Proof {
+        let challenge = sessions.challenge(1, session ^ 0xABCD, now);
+        sessions.prove(&header(session, 1), &hello(challenge), None, now)
+    }
+
+    #[test]
+    fn only_an_echo_makes_a_session_live() {
+        let mut sessions = Sessions::default();
+        assert_eq!(sessions.mark(&header(7, 1), AT), SessionStanding::Unproven);
+        assert!(matches!(sessions.prove(&header(7, 1), &hello([0; 8]), None, AT), Proof::Nothing));
+        let challenge = sessions.challenge(1, 5, AT);
+        assert_eq!(sessions.challenge(1, 6, AT), challenge, "the same until it is answered");
+        assert!(matches!(sessions.prove(&header(7, 2), &hello(challenge), None, AT), Proof::New));
+        assert_eq!(sessions.check(&header(7, 2)), Err(Refusal::Replay));
+        assert_eq!(sessions.mark(&header(7, 3), AT), SessionStanding::Live);
+        assert!(matches!(sessions.prove(&header(8, 1), &hello(challenge), None, AT), Proof::Nothing), "once");
+        let challenge = sessions.challenge(1, 9, AT);
+        let late = AT + limits::CHALLENGE_LIFE + Duration::from_nanos(1);
+        assert!(matches!(sessions.prove(&header(8, 1), &hello(challenge), None, late), Proof::Nothing));
+        assert!(sessions.challenge(1, 10, late) != challenge);
+    }
+
+    #[test]
+    fn a_new_process_takes_over_and_the_old_one_does_not_come_back() {
+        let mut sessions = Sessions::default();
+        assert!(matches!(live(&mut sessions, 7, AT), Proof::New));
+        assert!(matches!(live(&mut sessions, 8, AT), Proof::New));
+        assert_eq!(sessions.mark(&header(8, 2), AT), SessionStanding::Live);
+        assert_eq!(sessions.mark(&header(7, 2), AT), SessionStanding::Unproven, "it must prove itself again");
+        let Proof::Both { second: 8, .. } = live(&mut sessions, 7, AT) else { panic!("both live") };
+        assert_eq!(sessions.mark(&header(7, 3), AT), SessionStanding::Live, "the first keeps all");
+        assert_eq!(sessions.mark(&header(8, 3), AT), SessionStanding::Second);
+        let later = AT + limits::DUPLICATE_MEMORY + Duration::from_nanos(1);
+        assert_eq!(sessions.mark(&header(8, 4), later), SessionStanding::Unproven, "the first is silent");
+    }
+
+    /// A flood spends its own budget, not that of the live session at the right address.
+    #[test]
+    fn budgets_are_kept_apart() {
+        let mut sessions = Sessions::default();
+        live(&mut sessions, 7, AT);
+        let opened = (0..10_000).filter(|_| sessions.charge(&header(9, 1), true, AT).is_ok()).count();
+        assert_eq!(opened, limits::BURST as usize);
+        assert!(sessions.charge(&header(7, 1), true, AT).is_ok());
+        assert!(sessions.charge(&header(9, 1), false, AT).is_ok());
+        let later = AT + Duration::from_secs(1);
+        let opened = (0..10_000).filter(|_| sessions.charge(&header(9, 1), true, later).is_ok()).count();
+        assert_eq!(opened, limits::RATE as usize);
+    }
+}

@@ -1,0 +1,64 @@
+//! The condition of a node, for programs that start and watch it.
+
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::base::time::Time;
+use crate::config::Release;
+use crate::node::explain::Observer;
+use crate::rules::supervise::Seen;
+use crate::rules::view::Life;
+
+/// Longest time for which the first hooks may keep a node from being ready, after it has looked for
+/// the other servers.
+const FIRST_HOOKS: Duration = Duration::from_secs(10);
+
+impl Observer<'_> {
+    /// Returns this node's condition in a few numbers.
+    pub(crate) fn seen(&self, now: Time) -> Seen {
+        let mut seen = Seen {
+            ready: self.is_ready(now),
+            leaving: self.base.members.leaving.is_some(),
+            isolated: !self.base.members.has_quorum,
+            up: (0..self.base.cx.config.servers.len())
+                .filter(|server| self.base.members.view.is_up(*server))
+                .count(),
+            servers: self.base.cx.config.servers.len(),
+            quorum: self.base.cx.config.quorum,
+            held: 0,
+            failing: 0,
+        };
+        for item in self.items.table.states() {
+            match item {
+                ItemState::Active => seen.held += 1,
+                ItemState::Failing | ItemState::Unclean => seen.failing += 1,
+                ItemState::Standby | ItemState::Acquiring | ItemState::Releasing => {}
+            }
+        }
+        seen
+    }
+
+    /// Returns whether the node has finished its start. It must know of every server whether it is
+    /// up, and the addresses that it gets at once must be here or have been tried. What scripts,
+    /// programs and `first` bring up is not awaited: it may be a service that waits for this start.
+    ///
+    /// Both conditions have a time limit: a cluster in which no other server runs must not keep a
+    /// machine from booting.
+    pub(crate) fn is_ready(&self, now: Time) -> bool {
+        let timing = &self.base.cx.config.timing;
+        // A server that never appears gets the grace period, then a case of about one window, and
+        // then its verdict spreads.
+        let look = self.base.cx.started + self.base.cx.grace() + timing.ping_timeout * 2 + timing.settle;
+        let known =
+            self.base.cx.others().all(|server| self.base.members.view.get(server).life != Life::Unknown);
+        let looked = known && self.base.members.has_quorum || now >= look;
+        looked && (!self.base.members.has_quorum || self.addresses_rest() || now >= look + FIRST_HOOKS)
+    }
+
+    fn addresses_rest(&self) -> bool {
+        self.items.table.at_rest(|at| {
+            let system = &self.base.cx.config.systems[at.system];
+            system.release == Release::Kernel && system.items[at.item].first.is_empty()
+        })
+    }
+}

@@ -1,0 +1,233 @@
+//! The status of a node, of its members and of its items.
+
+use crate::base::event::ItemState;
+use crate::base::fitness::Fitness;
+use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::time::{Time, millis};
+use crate::config::{Isolated, System};
+use crate::node::explain::Observer;
+use crate::node::items::base::Base;
+use crate::node::items::health::CheckReport;
+use crate::report::status::{
+    CaseStatus, CatalogStatus, CheckHealth, CheckStatus, HolderStatus, ItemStatus, MemberState, MemberStatus,
+    OlderStatus, Status, TROUBLES,
+};
+
+impl Observer<'_> {
+    /// Returns the state of the catalog; none in a node without one.
+    pub(crate) fn catalog_status(&self) -> Option<CatalogStatus> {
+        let replica = self.cluster.replica.as_ref()?;
+        let file = replica.catalog.file();
+        let id = |short: &crate::base::id::ShortId| {
+            let at = self.base.cx.config.server_index(*short);
+            at.map_or_else(|| format!("{:04x}", short.0), |at| self.base.cx.config.servers[at].id.clone())
+        };
+        Some(CatalogStatus {
+            version: file.version,
+            hash: (!file.is_empty()).then(|| format!("{:016x}", file.hash)),
+            edits: replica.catalog.len(),
+            pushes: replica.pushes.len(),
+            complete: replica.catalog.is_complete() || self.cluster.adoption.wanted.servers.len() == 1,
+            conflicts: replica.catalog.others().keys().map(id).collect(),
+            refuses: replica.trouble.clone(),
+            invalid: replica.invalid.clone(),
+        })
+    }
+
+    /// Returns the whole status.
+    pub(crate) fn report(&self, now: Time) -> Status {
+        let named = &self.base.cx.config.servers[..self.base.cx.config.named_servers()];
+        let ids: Vec<ShortId> = named.iter().map(|server| server.short).collect();
+        let servers = 0..self.base.cx.config.servers.len();
+        let mut status = Status {
+            summary: String::new(),
+            node: self.base.cx.config.my().id.clone(),
+            generation: self.base.cx.generation,
+            view: format!("{:016x}", self.base.members.view.id(&ids)),
+            quorum: self.base.cx.config.quorum,
+            live: servers.clone().filter(|server| self.member_state(*server) == MemberState::Up).count(),
+            has_quorum: self.base.members.has_quorum,
+            members: servers.map(|server| self.member_status(server, now)).collect(),
+            items: self.base.cx.item_refs().map(|at| self.item_status(at, now)).collect(),
+            refused: self.base.cx.channel.refused.counts(),
+            grants_in_ms: self.grants_in(now),
+            exposed: self.exposed(now),
+            frozen: self.base.cx.config.frozen.clone(),
+            federation: None,
+            hints: Vec::new(),
+            hint_details: Vec::new(),
+            keys: self.base.cx.key_status(),
+            catalog: self.catalog_status(),
+            privileges: None,
+            fence: None,
+            sent_datagrams: self.base.cx.channel.sent.0,
+            sent_bytes: self.base.cx.channel.sent.1,
+        };
+        status.summary = status.in_one_line();
+        self.hints(now).iter().for_each(|hint| status.add_hint(hint));
+        status
+    }
+
+    /// Returns the time until this voter grants leases; none if it does, or if nobody else asks.
+    fn grants_in(&self, now: Time) -> Option<u64> {
+        let Base { cx, leases, .. } = self.base;
+        let asked = cx.is_voter() && cx.config.voters.len() > 1;
+        let needed = asked && cx.config.systems.iter().any(System::has_leases);
+        Some(millis(leases.silent_for(now))).filter(|left| needed && *left > 0)
+    }
+
+    /// Returns the status of one server.
+    pub(crate) fn member_status(&self, server: usize, now: Time) -> MemberStatus {
+        let spec = &self.base.cx.config.servers[server];
+        let record = self.base.members.view.get(server);
+        let case = self.base.members.cases.get(&server).map(|case| CaseStatus {
+            cause: format!("{:?}", case.cause()),
+            since_ms: millis(now.since(case.opened())),
+            down_ballots: self
+                .base
+                .members
+                .standing(&self.base.cx, server, now)
+                .into_iter()
+                .map(|(voter, _)| self.base.cx.config.servers[voter].id.clone())
+                .collect(),
+            quorum: self.base.cx.config.quorum,
+        });
+        let state = self.member_state(server);
+        MemberStatus {
+            id: spec.id.clone(),
+            address: match self.base.cx.addr_of(server) {
+                addr if addr.ip().is_unspecified() => format!("{}:{}", spec.written(), addr.port()),
+                addr => addr.to_string(),
+            },
+            state,
+            is_self: server == self.base.cx.config.me,
+            arbiter: spec.systems.is_empty(),
+            votes: self.base.cx.config.voters.binary_search(&server).is_ok(),
+            priority: (spec.priority < u64::MAX).then_some(spec.priority),
+            generation: record.generation,
+            since_ms: millis(now.since(record.since)),
+            loss: self.base.members.pings.loss(server),
+            rtt_us: self
+                .base
+                .members
+                .pings
+                .round_trip(server)
+                .map(|took| u32::try_from(took.as_micros()).unwrap_or(u32::MAX)),
+            case,
+            retired: spec.retired,
+            config_differs: self.base.members.reported_for_config().any(|other| other == server),
+            older_release: server != self.base.cx.config.me && self.base.members.is_older(server),
+            drained: self.base.gossip.is_drained(&self.base.cx, server),
+            inactive: self.base.gossip.inactive_reasons(&self.base.members, server),
+            facts: {
+                let mut facts = self.base.gossip.script_facts(&self.base.members, server);
+                facts.remove(TROUBLES);
+                facts
+            },
+            troubles: self.server_troubles(server),
+            immature_ms: (state == MemberState::Up)
+                .then(|| millis(self.base.members.mature_at(&self.base.cx, server, now).since(now)))
+                .filter(|left| *left > 0),
+        }
+    }
+
+    /// Returns the status of one item.
+    pub(crate) fn item_status(&self, at: ItemRef, now: Time) -> ItemStatus {
+        let system = &self.base.cx.config.systems[at.system];
+        let id = system.items[at.item].id;
+        let name = |server: usize| self.base.cx.config.servers[server].id.clone();
+        let silent = self.silent_holders(at);
+        let mut holders = Vec::new();
+        for server in 0..self.base.cx.config.servers.len() {
+            let stated = if server == self.base.cx.config.me {
+                Some(self.items.item_state(at))
+            } else {
+                self.base
+                    .gossip
+                    .stated(&self.base.members, server, id)
+                    .filter(|_| self.base.members.view.is_up(server) && !silent.contains(&server))
+            };
+            let Some((state, since)) = stated else { continue };
+            if state != ItemState::Standby {
+                holders.push(HolderStatus {
+                    server: name(server),
+                    state,
+                    since_ms: millis(now.since(since)),
+                });
+            }
+        }
+        let policy = self.base.cx.isolated(at);
+        let word = Isolated::NAMES.iter().find(|(_, known)| *known == policy).map_or("", |(word, _)| word);
+        ItemStatus {
+            system: system.name.clone(),
+            item: system.items[at.item].name.clone(),
+            addresses: system.items[at.item].addresses(),
+            prefer: system.items[at.item].prefer.map(name),
+            isolated: word.to_owned(),
+            lease_ms: self
+                .base
+                .leases
+                .lease_deadline(&self.base.cx, at)
+                .map(|deadline| millis(deadline.since(now))),
+            unclean_on: self.base.gossip.unclean_on(&self.base.cx, id).map(name),
+            retired: system.items[at.item].retired,
+            link: self.takes_part(at).then(|| self.items.link_state(at)),
+            checks: self.check_status(at, now),
+            unhealthy_on: self.unhealthy_on(at).map(name).collect(),
+            failure: self.items.table.failure(at, now),
+            unusable: self.items.unusable_status(self.base, at, now),
+            announced: self.items.announced(self.base, at, now),
+            commands: self.base.leases.commands.get(&id).copied().unwrap_or_default(),
+            older: self.older_status(id, now),
+            parked: self.base.cx.is_parked(at),
+            wanted: self.items.holders_now(self.base, at).iter().map(|server| name(*server)).collect(),
+            holders,
+            silent_on: silent.into_iter().map(name).collect(),
+            outside: self.items.outside(self.base, at),
+            outside_on: self.items.hosts(self.base, at).map(name).collect(),
+            trial: system.trial,
+            both: system.both,
+        }
+    }
+
+    /// Returns the older connections of an item, by server.
+    fn older_status(&self, item: ItemId, now: Time) -> Vec<OlderStatus> {
+        let all = self.base.gossip.older.get(&item).into_iter().flatten();
+        let status = |(server, connections, until): &(ShortId, u32, Time)| {
+            let server = &self.base.cx.config.servers[self.base.cx.config.server_index(*server)?];
+            let left_ms = millis(until.since(now));
+            Some(OlderStatus { server: server.id.clone(), connections: *connections, left_ms })
+        };
+        all.filter_map(status).collect()
+    }
+
+    /// Returns the last results of an item's health checks on this node.
+    pub(crate) fn check_status(&self, at: ItemRef, now: Time) -> Vec<CheckStatus> {
+        let status = |check: CheckReport<'_>| CheckStatus {
+            check: check.spec.kind.to_string(),
+            health: match check.state {
+                Fitness::Fit => CheckHealth::Healthy,
+                Fitness::Young | Fitness::Unproven => CheckHealth::Unproven,
+                Fitness::Unhealthy => CheckHealth::Unhealthy,
+            },
+            since_ms: millis(now.since(check.since)),
+            failures: check.failures,
+            error: check.error.map(|(text, _)| text.clone()),
+            error_ms: check.error.map(|(_, at)| millis(now.since(*at))),
+            unanswered: check.unanswered,
+        };
+        self.items.health_of(at).map(status).collect()
+    }
+
+    pub(crate) fn takes_part(&self, at: ItemRef) -> bool {
+        self.base.cx.config.my().systems.contains(&at.system)
+    }
+
+    /// Returns the servers on which an item is unhealthy.
+    pub(crate) fn unhealthy_on(&self, at: ItemRef) -> impl Iterator<Item = usize> {
+        (0..self.base.cx.config.servers.len()).filter(move |server| {
+            let up = *server == self.base.cx.config.me || self.base.members.view.is_up(*server);
+            up && self.items.fitness_on(self.base, *server, at) == Fitness::Unhealthy
+        })
+    }
+}

@@ -1,0 +1,46 @@
+//! Tells which servers have to release their items, and which of them may keep an item that belongs
+//! elsewhere.
+
+use crate::node::channel::ctx::Ctx;
+use crate::node::gossip::Gossip;
+use crate::node::membership::Membership;
+
+impl Gossip {
+    /// Returns whether a server has to release all items, whatever its config says.
+    pub(crate) fn is_to_be_empty(&self, cx: &Ctx, members: &Membership, server: usize) -> bool {
+        self.is_drained(cx, server)
+            || self.is_inactive(members, server)
+            || self.is_departing(cx, members, server)
+    }
+
+    /// Returns whether a holder may keep an item that belongs to this server by this node's config.
+    /// By another config, the item may belong to the holder. A removed server keeps its items until
+    /// it states that it is leaving.
+    pub(crate) fn may_keep(&self, cx: &Ctx, members: &Membership, holder: usize) -> bool {
+        if cx.config.servers.get(holder).is_none_or(|server| server.retired) {
+            return !self.is_departing(cx, members, holder);
+        }
+        members.has_other_config(holder) && !self.is_to_be_empty(cx, members, holder)
+    }
+
+    /// Returns whether this node runs the config of the first server that may have items, in the
+    /// order of short ids. If two configs give an item to different servers, that side may take it
+    /// sooner.
+    pub(crate) fn is_on_first_side(&self, cx: &Ctx, members: &Membership) -> bool {
+        let able =
+            |server: &usize| members.view.is_live(*server) && !self.is_to_be_empty(cx, members, *server);
+        let first = cx.others().filter(able).min_by_key(|server| cx.config.servers[*server].short);
+        first.is_none_or(|first| {
+            !members.has_other_config(first) || cx.config.my().short < cx.config.servers[first].short
+        })
+    }
+
+    /// Returns whether a server is leaving, as it states in its current generation.
+    pub(crate) fn is_departing(&self, cx: &Ctx, members: &Membership, server: usize) -> bool {
+        if server == cx.config.me {
+            return members.leaving.is_some();
+        }
+        let stated = self.facts.of(server);
+        stated.departing && stated.generation == members.view.get(server).generation
+    }
+}

@@ -1,0 +1,239 @@
+//! Flags of servers: drained by an operator, or unclean because an item could not be released
+//! there. All servers store the same flags. The highest version of each wins, and digests repair
+//! losses.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::event::Event;
+use crate::base::hash::word;
+use crate::base::id::{ItemId, ShortId};
+use crate::base::limits;
+use crate::io::Output;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::gossip::Gossip;
+use crate::node::membership::Membership;
+use crate::wire::message::{Mark, Message};
+use crate::wire::stored::StoredMarks;
+
+/// All flags.
+#[derive(Debug, Default)]
+pub(crate) struct Flags {
+    /// The version and value of each flag, by the server's short id and, for unclean, the item.
+    by_subject: BTreeMap<(u16, Option<u64>), (u32, bool)>,
+    /// Items that are unclean on any server, because placement looks up each item.
+    unclean: BTreeSet<u64>,
+    /// Number of times that the flags are still to be sent again.
+    repeats: u32,
+    /// True if the flags on the disk are out of date.
+    unstored: bool,
+}
+
+impl Flags {
+    fn is_set(&self, server: u16, item: Option<u64>) -> bool {
+        self.by_subject.get(&(server, item)).is_some_and(|(_, set)| *set)
+    }
+
+    /// Merges a flag, unless a newer version is known. Returns true if this changes its value.
+    pub(crate) fn take(&mut self, mark: &Mark) -> bool {
+        let known = self.by_subject.entry((mark.server, mark.item)).or_default();
+        let before = known.1;
+        *known = (*known).max((mark.version, mark.set));
+        let changed = known.1 != before;
+        if let (Some(item), true) = (mark.item, changed) {
+            let set = self.by_subject.iter().any(|((_, other), (_, set))| *other == Some(item) && *set);
+            if set {
+                self.unclean.insert(item)
+            } else {
+                self.unclean.remove(&item)
+            };
+        }
+        changed
+    }
+
+    /// Returns all flags as they are sent and stored.
+    fn all(&self) -> Vec<Mark> {
+        let mark = |((server, item), (version, set)): (&(u16, Option<u64>), &(u32, bool))| Mark {
+            server: *server,
+            item: *item,
+            version: *version,
+            set: *set,
+        };
+        self.by_subject.iter().map(mark).collect()
+    }
+
+    /// Forgets the flags of servers and items that are not `known`.
+    pub(crate) fn keep(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
+        let is_known = |server: &u16, item: &Option<u64>| known(ShortId(*server), item.map(ItemId));
+        self.by_subject.retain(|(server, item), _| is_known(server, item));
+        let marked = &self.by_subject;
+        self.unclean.retain(|item| marked.iter().any(|((_, of), (_, set))| *set && *of == Some(*item)));
+    }
+
+    /// Returns a hash of all flags, to compare them with those of other servers.
+    pub(crate) fn digest(&self) -> u64 {
+        let mut hasher = blake3::Hasher::new_derive_key("flip marks v1");
+        for ((server, item), (version, set)) in &self.by_subject {
+            hasher.update(&server.to_be_bytes());
+            hasher.update(&item.unwrap_or_default().to_be_bytes());
+            hasher.update(&[u8::from(item.is_some()), u8::from(*set)]);
+            hasher.update(&version.to_be_bytes());
+        }
+        word(&hasher)
+    }
+}
+
+impl Gossip {
+    /// True while an operator keeps items away from a server.
+    pub(crate) fn is_drained(&self, cx: &Ctx, server: usize) -> bool {
+        self.flags.is_set(cx.config.servers[server].short.0, None)
+    }
+
+    /// Returns the server on which an item may still be, though it should not. Until that is
+    /// settled, no other server may take it.
+    pub(crate) fn unclean_on(&self, cx: &Ctx, item: ItemId) -> Option<usize> {
+        if !self.flags.unclean.contains(&item.0) {
+            return None;
+        }
+        (0..cx.config.servers.len())
+            .find(|server| self.flags.is_set(cx.config.servers[*server].short.0, Some(item.0)))
+    }
+
+    /// Takes over the last content of `Output::StoreMarks` from an earlier generation, except for
+    /// flags of servers and items that the config does not name.
+    pub(crate) fn load_flags(&mut self, cx: &Ctx, marks: &StoredMarks) {
+        for mark in &marks.0 {
+            let known = |item: u64| cx.row.find(ItemId(item)).is_some();
+            if cx.config.server_index(ShortId(mark.server)).is_some() && mark.item.is_none_or(known) {
+                self.flags.take(mark);
+            }
+        }
+    }
+
+    /// Stores the flags if the current input has changed any: one write for all changes.
+    pub(crate) fn store_flags(&mut self, cx: &mut Ctx) {
+        if std::mem::take(&mut self.flags.unstored) {
+            cx.outputs.push_back(Output::StoreMarks(StoredMarks(self.flags.all())));
+        }
+    }
+
+    pub(crate) fn all_flags(&self) -> Vec<Mark> {
+        self.flags.all()
+    }
+
+    /// Sets or clears a flag of a server, or of an item on it, and sends it to all servers.
+    pub(crate) fn set_flag(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        server: usize,
+        item: Option<ItemId>,
+        set: bool,
+    ) {
+        let server = cx.config.servers[server].short.0;
+        let item = item.map(|id| id.0);
+        let version = self.flags.by_subject.get(&(server, item)).map_or(0, |(version, _)| *version);
+        let mark = Mark { server, item, version: version.saturating_add(1), set };
+        self.flags.repeats = 2;
+        self.merge_flags(cx, &[mark]);
+        self.send_flags(cx, members);
+    }
+
+    /// Sends all flags to the servers that are up, and schedules the next repetition.
+    pub(crate) fn send_flags(&mut self, cx: &mut Ctx, members: &Membership) {
+        let all = self.flags.all();
+        for to in members.up_others(cx) {
+            for part in all.chunks(limits::MARKS_PER_DATAGRAM) {
+                cx.send(to, &Message::Marks(part.to_vec()));
+            }
+        }
+        if self.flags.repeats > 0 {
+            self.flags.repeats -= 1;
+            cx.timers.set(Timer::Flags, cx.now + limits::REPEAT_PAUSE);
+        }
+    }
+
+    /// Merges flags, and reports those that change. Ignores servers and items that are not in the
+    /// config.
+    pub(crate) fn merge_flags(&mut self, cx: &mut Ctx, marks: &[Mark]) {
+        let mut changed = false;
+        for mark in marks {
+            let Some(server) = cx.config.server_index(ShortId(mark.server)) else { continue };
+            let item = mark.item.map(|id| cx.row.find(ItemId(id)));
+            if item == Some(None) || !self.flags.take(mark) {
+                continue;
+            }
+            changed = true;
+            match item.flatten() {
+                None => cx.event(Event::Drained { server, drained: mark.set }),
+                Some(at) => {
+                    let at = cx.row.item(at);
+                    cx.event(Event::Unclean { server, item: at, unclean: mark.set });
+                    if server == cx.config.me && !mark.set {
+                        cx.news.confirmed.push(at);
+                    }
+                }
+            }
+        }
+        if changed {
+            self.flags.unstored = true;
+            cx.news.place = true;
+        }
+    }
+
+    /// Sets or clears the drained flag of a server. Returns the answer for the operator.
+    pub(crate) fn drain(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        id: &str,
+        set: bool,
+    ) -> Result<String, String> {
+        let Some(server) = cx.config.servers.iter().position(|server| server.id == id) else {
+            let known: Vec<_> = cx.config.servers.iter().map(|server| server.id.as_str()).collect();
+            return Err(format!("there is no server {id}; the servers are {}", known.join(", ")));
+        };
+        if self.is_drained(cx, server) == set {
+            if !set {
+                // A server that is down may have the opposite on its disk, so the flag gets a newer
+                // version.
+                self.set_flag(cx, members, server, None, set);
+            }
+            return Ok(format!("{id} was {}drained already", if set { "" } else { "not " }));
+        }
+        self.set_flag(cx, members, server, None, set);
+        Ok(if set {
+            format!("{id} is drained: its items move away, and it gets none until `flip undrain {id}`")
+        } else {
+            format!("{id} gets items again")
+        })
+    }
+
+    /// Clears all unclean flags of an item, because an operator made sure that it is released.
+    /// Returns the answer for the operator.
+    pub(crate) fn confirm_released(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        name: &str,
+    ) -> Result<String, String> {
+        let found: Vec<_> = (0..cx.row.len())
+            .map(|at| cx.row.item(at))
+            .filter(|at| cx.config.systems[at.system].items[at.item].is_called(name))
+            .map(|at| cx.item_id(at))
+            .collect();
+        if found.is_empty() {
+            return Err(format!("there is no item {name}; `flip status` lists them"));
+        }
+        let unclean: Vec<_> =
+            found.into_iter().filter_map(|id| Some((id, self.unclean_on(cx, id)?))).collect();
+        if unclean.is_empty() {
+            return Err(format!("{name} is not unclean: nothing needs to be confirmed"));
+        }
+        for (id, _) in &unclean {
+            while let Some(server) = self.unclean_on(cx, *id) {
+                self.set_flag(cx, members, server, Some(*id), false);
+            }
+        }
+        Ok(format!("{name} counts as released: another server may take it"))
+    }
+}

@@ -1,0 +1,184 @@
+//! Spreads changes of the key ring to all servers.
+
+use std::collections::BTreeSet;
+
+use crate::base::limits;
+use crate::config::ClusterKey;
+use crate::io::Command;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::keys::RingChange;
+use crate::node::gossip::Gossip;
+use crate::node::membership::Membership;
+use crate::wire::message::{Keys, Message, NewRing};
+use crate::wire::ring::{Ring, RingError, key_id};
+
+impl Gossip {
+    /// Handles a server's list of its keys. Sends it this node's ring if its own is older, or this
+    /// node's list if it asks for one.
+    pub(crate) fn on_keys(&mut self, cx: &mut Ctx, members: &Membership, server: usize, keys: Keys) {
+        if keys.ids.len() > limits::KEYS {
+            return;
+        }
+        let (older, want) = (keys.stamp < cx.stamp(), keys.want);
+        cx.channel.keys.have.insert(server, keys);
+        if older {
+            cx.send_ring(server);
+        } else if want {
+            cx.send(server, &Message::Keys(cx.own_keys(false)));
+        }
+        self.continue_key_change(cx, members);
+    }
+
+    /// Handles a server's ring, and adopts it if it is newer. A change that this node is making
+    /// then fails, because it is based on the older ring.
+    pub(crate) fn on_ring(&mut self, cx: &mut Ctx, members: &Membership, server: usize, mut new: NewRing) {
+        let keys = std::mem::take(&mut new.keys);
+        let Some(ring) = Ring::from_parts(new.version, new.active, keys) else { return };
+        let (stamp, active, ids) = (ring.stamp(), ring.active(), ring.ids().collect());
+        cx.channel.keys.have.insert(server, Keys { stamp, ids, active, want: false });
+        if stamp > cx.stamp() {
+            cx.adopt_ring(ring);
+            if let Some(change) = cx.channel.keys.change.take() {
+                let error = "another server has changed the keys meanwhile: see `flip key list`";
+                cx.done(change.asker, Err(error.into()));
+            }
+        }
+        cx.send(server, &Message::Keys(cx.own_keys(false)));
+        self.continue_key_change(cx, members);
+    }
+
+    /// Begins a change of the keys for an operator. The answer follows when all servers that are up
+    /// have confirmed the change, or when time is up.
+    pub(crate) fn on_key_command(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        asker: u64,
+        command: &Command,
+        force: bool,
+    ) {
+        let ring = cx.channel.seals.ring();
+        let add = |key: &ClusterKey| {
+            ring.with(key.clone()).map(|ring| (format!("key {:02x} added", key_id(key)), ring))
+        };
+        let plan = match command {
+            Command::KeyAdd { key } => add(key),
+            Command::KeyAddOwn => add(&cx.config.key),
+            Command::KeyUse { id } if *id == ring.active() => {
+                return cx.done(asker, Ok(format!("key {id:02x} is in use already")));
+            }
+            Command::KeyUse { id } => ring.using(*id).map(|ring| (format!("key {id:02x} is in use"), ring)),
+            Command::KeyRemove { id } => {
+                ring.without(*id).map(|ring| (format!("key {id:02x} removed"), ring))
+            }
+            Command::Drain { .. }
+            | Command::Undrain { .. }
+            | Command::ConfirmReleased { .. }
+            | Command::Retry { .. }
+            | Command::Reloaded { .. }
+            | Command::Asked { .. }
+            | Command::Announce { .. }
+            | Command::SetFact { .. }
+            | Command::SetActive { .. }
+            | Command::Edit { .. }
+            | Command::File { .. }
+            | Command::ByForce(_) => return,
+        };
+        let (what, next) = match plan {
+            Ok(plan) => plan,
+            Err(error) => {
+                let next = match (command, &error) {
+                    (Command::KeyAddOwn, RingError::Present(_)) => {
+                        "; to let in a server with another key, copy this server's key file to it, and restart it"
+                    }
+                    _ => "",
+                };
+                return cx.done(asker, Err(format!("{error}{next}")));
+            }
+        };
+        if cx.channel.keys.change.is_some() {
+            let error = "this server is already changing the keys; wait until that is done";
+            return cx.done(asker, Err(error.into()));
+        }
+        if !members.has_quorum && !force {
+            let error = "this server sees no quorum, and a change that only a part of the servers knows \
+                         would split the cluster. If the others are gone for good, use --force";
+            return cx.done(asker, Err(error.into()));
+        }
+        let mut change = RingChange { asker, what, next: Some(next), since: cx.now };
+        if matches!(command, Command::KeyAdd { .. } | Command::KeyAddOwn)
+            && let Some(ring) = change.next.take()
+        {
+            cx.adopt_ring(ring);
+        }
+        cx.channel.keys.change = Some(change);
+        self.send_ring_to_all(cx, members);
+        cx.timers.set(Timer::Keys, cx.now + limits::KEY_REPEAT);
+        self.continue_key_change(cx, members);
+    }
+
+    /// Returns the other servers that are up and have not confirmed the present ring.
+    pub(crate) fn without_present_ring(&self, cx: &Ctx, members: &Membership) -> Vec<usize> {
+        members.up_others(cx).into_iter().filter(|server| !cx.has_present_ring(*server)).collect()
+    }
+
+    /// Sends the present ring to all servers that are up and have not confirmed it.
+    pub(crate) fn send_ring_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
+        for server in self.without_present_ring(cx, members) {
+            cx.send_ring(server);
+        }
+    }
+
+    /// Takes the next step of a change if all servers that are up have the present ring: adopts the
+    /// changed ring, or answers the operator if the change is complete.
+    pub(crate) fn continue_key_change(&mut self, cx: &mut Ctx, members: &Membership) {
+        let Some(change) = &mut cx.channel.keys.change else { return };
+        let next = change.next.take();
+        if !self.without_present_ring(cx, members).is_empty() {
+            if let Some(change) = &mut cx.channel.keys.change {
+                change.next = next;
+            }
+            return;
+        }
+        if let Some(ring) = next {
+            cx.adopt_ring(ring);
+            self.send_ring_to_all(cx, members);
+            return self.continue_key_change(cx, members);
+        }
+        if let Some(change) = cx.channel.keys.change.take() {
+            cx.timers.cancel(Timer::Keys);
+            let away = cx.names(|server| !members.view.is_up(server));
+            let away = if away.is_empty() {
+                String::new()
+            } else {
+                format!("; {away} will learn it on return, if one of its keys is still valid then")
+            };
+            cx.done(change.asker, Ok(format!("{} on all servers that are up{away}", change.what)));
+        }
+    }
+
+    /// Sends the ring again to servers that have not confirmed it. After [`limits::KEY_WAIT`], the
+    /// change ends with an error.
+    pub(crate) fn repeat_keys(&mut self, cx: &mut Ctx, members: &Membership) {
+        let Some(change) = &cx.channel.keys.change else { return };
+        if cx.now.since(change.since) < limits::KEY_WAIT {
+            self.send_ring_to_all(cx, members);
+            cx.timers.set(Timer::Keys, cx.now + limits::KEY_REPEAT);
+            // A server that did not confirm the ring may have been declared down meanwhile.
+            return self.continue_key_change(cx, members);
+        }
+        let missing: BTreeSet<_> = self.without_present_ring(cx, members).into_iter().collect();
+        let missing = cx.names(|server| missing.contains(&server));
+        if let Some(change) = cx.channel.keys.change.take() {
+            let error = if change.next.is_some() {
+                format!("nothing was changed: {missing} did not confirm the present keys")
+            } else {
+                format!(
+                    "{}, but {missing} did not confirm it, and will learn it from the others",
+                    change.what
+                )
+            };
+            cx.done(change.asker, Err(error));
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Script facts: facts that the scripts of a server publish for other scripts, and the named
+//! reasons for which the server is inactive.
+//!
+//! A server always sends all of its script facts, with a sequence number; the newest ones of its
+//! current generation count. It sends them to all servers at once and repeats that twice. Each
+//! digest comes with a list of the versions that its sender knows, so any server that has newer
+//! ones repairs a loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::seq::SliceRandom;
+
+use crate::base::event::Event;
+use crate::base::limits;
+use crate::config::translation::Translation;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::gossip::Gossip;
+use crate::node::membership::Membership;
+use crate::report::status::TROUBLES;
+use crate::wire::message::{About, Heard, Message, Told};
+
+/// The newest script facts of all servers.
+#[derive(Debug, Default)]
+pub(crate) struct ScriptFacts {
+    /// By server. One that has published nothing is not in it.
+    servers: BTreeMap<usize, ServerFacts>,
+    /// Number of times that this node's own are still to be sent again.
+    repeats: u32,
+}
+
+/// The script facts of one server.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServerFacts {
+    generation: u64,
+    seq: u32,
+    facts: BTreeMap<String, String>,
+    inactive: BTreeSet<String>,
+}
+
+impl ScriptFacts {
+    pub(crate) fn translate(&mut self, to: &Translation) {
+        let Self { servers, repeats: _ } = self;
+        to.by_server(servers);
+    }
+
+    /// Returns whether the script facts known of a server are older than this version.
+    fn is_older_than(&self, server: usize, generation: u64, seq: u32) -> bool {
+        self.servers.get(&server).map_or((0, 0), |word| (word.generation, word.seq)) < (generation, seq)
+    }
+}
+
+impl ServerFacts {
+    /// Returns the fact with this name.
+    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+        self.facts.get(key).map(String::as_str)
+    }
+
+    /// Returns their approximate size in a datagram.
+    fn bytes(&self) -> usize {
+        let facts = self.facts.iter().map(|(key, value)| key.len() + value.len() + 4);
+        facts.chain(self.inactive.iter().map(|reason| reason.len() + 2)).sum()
+    }
+
+    /// Returns whether they are within the limits.
+    fn fits(&self) -> bool {
+        self.facts.len() <= limits::TOLD_FACTS
+            && self.inactive.len() <= limits::TOLD_REASONS
+            && self.facts.keys().chain(&self.inactive).all(|name| is_name(name))
+            && self.bytes() <= limits::TOLD_BYTES
+    }
+}
+
+/// Returns whether this can be the name of a fact or a reason. Names are shown, logged and
+/// compared, so they are short and have no characters with a special meaning.
+fn is_name(name: &str) -> bool {
+    (1..=limits::TOLD_NAME).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte))
+}
+
+impl Gossip {
+    /// Returns the facts that the scripts of a server published in its current generation.
+    pub(crate) fn script_facts(&self, members: &Membership, server: usize) -> BTreeMap<String, String> {
+        self.facts_by_scripts(members, server).map(|word| word.facts.clone()).unwrap_or_default()
+    }
+
+    /// Returns the reasons for which a server is inactive.
+    pub(crate) fn inactive_reasons(&self, members: &Membership, server: usize) -> Vec<String> {
+        self.facts_by_scripts(members, server)
+            .map(|word| word.inactive.iter().cloned().collect())
+            .unwrap_or_default()
+    }
+
+    /// True while a server says that it is not fit for items.
+    pub(crate) fn is_inactive(&self, members: &Membership, server: usize) -> bool {
+        self.facts_by_scripts(members, server).is_some_and(|word| !word.inactive.is_empty())
+    }
+
+    /// Returns the script facts of a server's current generation. Those of earlier generations are
+    /// void, because their scripts are gone.
+    pub(crate) fn facts_by_scripts(&self, members: &Membership, server: usize) -> Option<&ServerFacts> {
+        let current = members.view.get(server).generation;
+        self.scripts.servers.get(&server).filter(|word| word.generation == current)
+    }
+
+    /// Handles a statement about this node, and answers it.
+    pub(crate) fn on_statement(&mut self, cx: &mut Ctx, members: &Membership, asker: u64, told: Statement) {
+        let result = self.apply_statement(cx, members, told);
+        cx.done(asker, result);
+    }
+
+    /// Adds a statement to this node's script facts, and sends them to all servers if they changed.
+    /// Returns the answer.
+    pub(crate) fn apply_statement(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        told: Statement,
+    ) -> Result<String, String> {
+        let me = cx.config.me;
+        let mut word = self.scripts.servers.get(&me).cloned().unwrap_or_default();
+        let name = match &told {
+            Statement::Fact { key, .. } => key,
+            Statement::Active { reason, .. } => reason,
+        };
+        if !is_name(name) {
+            return Err(format!(
+                "{:?} is not a valid name; expected 1 to {} letters, digits, spaces or . _ - /",
+                name.chars().take(limits::TOLD_NAME).collect::<String>(),
+                limits::TOLD_NAME
+            ));
+        }
+        let of_daemon = name == TROUBLES;
+        let changed = match told {
+            Statement::Fact { key, value: Some(value) } => {
+                word.facts.insert(key, value.clone()) != Some(value)
+            }
+            Statement::Fact { key, value: None } => word.facts.remove(&key).is_some(),
+            Statement::Active { active: true, reason } => word.inactive.remove(&reason),
+            Statement::Active { active: false, reason } => word.inactive.insert(reason),
+        };
+        if !changed {
+            return Ok("said already".to_owned());
+        }
+        // The facts of the daemon itself give way to those of scripts.
+        if !word.fits() && !of_daemon {
+            word.facts.remove(TROUBLES);
+        }
+        if !word.fits() {
+            return Err(format!(
+                "a node may say at most {} facts and {} reasons, {} bytes together",
+                limits::TOLD_FACTS,
+                limits::TOLD_REASONS,
+                limits::TOLD_BYTES
+            ));
+        }
+        word.generation = cx.generation;
+        word.seq += 1;
+        self.replace_script_facts(cx, members, me, word);
+        self.repeat_script_facts(cx, members);
+        Ok("said to all".to_owned())
+    }
+
+    /// Sends this node's script facts again, because it has begun another generation.
+    pub(crate) fn restate_script_facts(&mut self, cx: &mut Ctx, members: &Membership) {
+        if let Some(word) = self.scripts.servers.get_mut(&cx.config.me) {
+            word.generation = cx.generation;
+            self.repeat_script_facts(cx, members);
+        }
+    }
+
+    /// Sends this node's script facts to all servers now and twice more.
+    pub(crate) fn repeat_script_facts(&mut self, cx: &mut Ctx, members: &Membership) {
+        self.scripts.repeats = 2;
+        self.send_script_facts_to_all(cx, members);
+    }
+
+    /// Sends this node's script facts to all servers that are up, and schedules the next
+    /// repetition.
+    pub(crate) fn send_script_facts_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
+        for to in members.up_others(cx) {
+            self.send_script_facts(cx, to, cx.config.me);
+        }
+        if self.scripts.repeats > 0 {
+            self.scripts.repeats -= 1;
+            cx.timers.set(Timer::ScriptFacts, cx.now + limits::REPEAT_PAUSE);
+        }
+    }
+
+    /// Sends the script facts of any server to the server `to`.
+    pub(crate) fn send_script_facts(&mut self, cx: &mut Ctx, to: usize, server: usize) {
+        let Some(word) = self.scripts.servers.get(&server) else { return };
+        let told = Told {
+            about: About { id: cx.config.servers[server].short.0, generation: word.generation },
+            seq: word.seq,
+            facts: word.facts.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
+            inactive: word.inactive.iter().cloned().collect(),
+        };
+        cx.send(to, &Message::Told(told));
+    }
+
+    /// Handles the script facts of another server, which may come from a third one. Ignores them if
+    /// they are old or exceed the limits.
+    pub(crate) fn on_script_facts(&mut self, cx: &mut Ctx, members: &Membership, told: Told) {
+        let Some(server) = cx.server_of(told.about).filter(|server| *server != cx.config.me) else {
+            return;
+        };
+        if told.seq == 0 || !self.scripts.is_older_than(server, told.about.generation, told.seq) {
+            return;
+        }
+        let word = ServerFacts {
+            generation: told.about.generation,
+            seq: told.seq,
+            facts: told.facts.into_iter().collect(),
+            inactive: told.inactive.into_iter().collect(),
+        };
+        if word.fits() {
+            self.replace_script_facts(cx, members, server, word);
+        }
+    }
+
+    /// Replaces the script facts of a server, and reports which reasons for being inactive came or
+    /// went.
+    pub(crate) fn replace_script_facts(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        server: usize,
+        word: ServerFacts,
+    ) {
+        let before: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
+        self.scripts.servers.insert(server, word);
+        let after: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
+        for reason in before.symmetric_difference(&after) {
+            let inactive = after.contains(reason);
+            cx.event(Event::Inactive { server, reason: reason.clone(), inactive });
+        }
+        if before.is_empty() != after.is_empty() {
+            cx.news.place = true;
+        }
+    }
+
+    /// Sends the list of known versions that goes with each digest.
+    pub(crate) fn send_script_versions(&mut self, cx: &mut Ctx, to: usize) {
+        if !self.scripts.servers.is_empty() {
+            let heard = self.script_versions(cx);
+            cx.send(to, &Message::Heard(heard));
+        }
+    }
+
+    /// Returns the versions of the script facts that this node knows. If there are too many for one
+    /// message, it is a random selection.
+    pub(crate) fn script_versions(&mut self, cx: &mut Ctx) -> Vec<Heard> {
+        let said = self.scripts.servers.iter();
+        let mut heard: Vec<_> = said
+            .map(|(server, word)| Heard {
+                about: About { id: cx.config.servers[*server].short.0, generation: word.generation },
+                seq: word.seq,
+            })
+            .collect();
+        if heard.len() > limits::HEARD {
+            heard.shuffle(&mut cx.rng);
+            heard.truncate(limits::HEARD);
+        }
+        heard
+    }
+
+    /// Handles the list of versions that `from` knows. Sends it what it lacks, and asks for what
+    /// this node lacks.
+    pub(crate) fn on_script_versions(&mut self, cx: &mut Ctx, from: usize, heard: &[Heard]) {
+        let mut known = BTreeMap::new();
+        let mut missed = false;
+        for entry in heard {
+            let Some(server) = cx.server_of(entry.about) else { continue };
+            known.insert(server, (entry.about.generation, entry.seq));
+            missed |= server != cx.config.me
+                && self.scripts.is_older_than(server, entry.about.generation, entry.seq);
+        }
+        let whole = heard.len() < limits::HEARD;
+        let behind = |(server, word): (&usize, &ServerFacts)| {
+            let behind = known.get(server).map_or(whole, |known| *known < (word.generation, word.seq));
+            (behind && *server != from).then_some(*server)
+        };
+        let behind: Vec<_> = self.scripts.servers.iter().filter_map(behind).collect();
+        for server in behind {
+            self.send_script_facts(cx, from, server);
+        }
+        if missed {
+            let heard = self.script_versions(cx);
+            cx.send(from, &Message::Heard(heard));
+        }
+    }
+}
+
+/// A script's statement about this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Statement {
+    /// A fact; without a value, the fact is removed.
+    Fact { key: String, value: Option<String> },
+    /// A reason for which this node is inactive, or the end of that reason.
+    Active { active: bool, reason: String },
+}

@@ -1,0 +1,355 @@
+//! Announcements at an operator's request, and what other members report about announced items.
+
+use crate::base::event::{Event, ItemState};
+use crate::base::id::ItemRef;
+use crate::base::time::{Time, millis};
+use crate::config::mac_text;
+use crate::config::translation::Translation;
+use crate::io::Answered;
+use crate::node::items::Items;
+use crate::node::items::base::Base;
+use crate::node::items::table::Announcing;
+use crate::report::status::AnnouncedStatus;
+
+/// The newest report of a member about which host answers for an item that is here.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(crate) struct Confirmation {
+    by: usize,
+    answered: Answered,
+    at: Time,
+}
+
+impl Confirmation {
+    pub(crate) fn translate(self, to: &Translation) -> Option<Self> {
+        let Self { by, answered, at } = self;
+        Some(Self { by: to.server(by)?, answered, at })
+    }
+}
+
+impl Announcing {
+    /// A host outside of the cluster uses the item, too: what was confirmed before is over.
+    pub(crate) fn doubt(&mut self) {
+        self.confirmation.take_if(|before| before.answered == Answered::Here);
+    }
+}
+
+impl Items {
+    /// Announces an item that is here again, or all such items, because an operator asked for it.
+    pub(crate) fn announce_command(&mut self, base: &Base, name: Option<&str>) -> Result<String, String> {
+        let named = |at: &ItemRef| {
+            name.is_none_or(|name| base.cx.config.systems[at.system].items[at.item].is_called(name))
+        };
+        let found: Vec<_> = self.table.refs().filter(named).collect();
+        let mut here: Vec<_> =
+            found.iter().copied().filter(|at| self.table.at(*at).state == ItemState::Active).collect();
+        let me = base.cx.config.my().id.clone();
+        match name {
+            Some(name) if found.is_empty() => {
+                return Err(format!("there is no item {name}; `flip status` lists them"));
+            }
+            Some(name) if here.is_empty() => return Err(self.announced_elsewhere(base, name, &found)),
+            _ => {}
+        }
+        let quiet = here.iter().find_map(|at| self.quiet_link(base, *at)).map(str::to_owned);
+        here.retain(|at| self.quiet_link(base, *at).is_none());
+        if let (Some(name), Some(link), true) = (name, quiet, here.is_empty()) {
+            return Ok(format!("{name} is on `{link}`, where no neighbour hears an announcement"));
+        }
+        for at in &here {
+            let item = self.table.at_mut(*at);
+            item.announcing.due = true;
+            (item.announcing.failures, item.announcing.not_before) = (0, None);
+            self.table.look_at(*at);
+        }
+        Ok(match name {
+            Some(name) => format!("{name} is announced again by {me}"),
+            None => format!("{me} announces {} items again", here.len()),
+        })
+    }
+
+    /// Returns the error for an item that is not here, with the servers that hold it.
+    pub(crate) fn announced_elsewhere(&self, base: &Base, name: &str, found: &[ItemRef]) -> String {
+        let me = &base.cx.config.my().id;
+        let holds = |server: &usize| {
+            base.members.view.is_up(*server)
+                && found.iter().any(|at| {
+                    let id = base.cx.item_id(*at);
+                    base.gossip.states(&base.members, *server, id, ItemState::Active)
+                })
+        };
+        let holders: Vec<_> =
+            base.cx.others().filter(holds).map(|server| base.cx.config.servers[server].id.as_str()).collect();
+        if holders.is_empty() {
+            format!("{name} is not on {me}, and no live server says that it holds it")
+        } else {
+            format!("{name} is not on {me} but on {}: run this there", holders.join(" and "))
+        }
+    }
+
+    /// Takes in a member's report about which host answers for an item that is here.
+    pub(crate) fn on_confirmed_by(&mut self, base: &mut Base, at: ItemRef, by: usize, answered: Answered) {
+        let known = base.cx.config.has_item(at) && by < base.cx.config.servers.len();
+        if !known || self.table.at(at).state != ItemState::Active {
+            return;
+        }
+        let before = self.table.at_mut(at).announcing.confirmation.replace(Confirmation {
+            by,
+            answered,
+            at: base.cx.now,
+        });
+        let same = |before: Confirmation| before.answered == answered && before.by == by;
+        match answered {
+            Answered::Here if before.is_some_and(same) => {}
+            Answered::Here => base.cx.event(Event::Confirmed { item: at, by }),
+            // Reported each time, because the driver may announce the item again each time.
+            Answered::Other(mac) => base.cx.event(Event::AnsweredByOther { item: at, by, mac }),
+        }
+    }
+
+    /// Takes in whether another host has the hardware address that an item brings with it.
+    pub(crate) fn on_same_mac(&mut self, base: &mut Base, at: ItemRef, with: Option<String>) {
+        let known = base.cx.config.has_item(at);
+        if known && self.table.at(at).announcing.same_mac != with {
+            self.table.at_mut(at).announcing.same_mac.clone_from(&with);
+            base.cx.event(Event::SameMac { item: at, with });
+        }
+    }
+
+    /// Returns what members reported about an item that is here; none if it is not announced.
+    pub(crate) fn announced(&self, base: &Base, at: ItemRef, now: Time) -> Option<AnnouncedStatus> {
+        let item = self.table.at(at);
+        let is_run = base.cx.config.systems[at.system].is_run();
+        let is_announced = !is_run && base.cx.released_by_kernel(at) && base.cx.has_neighbours(at);
+        if item.state != ItemState::Active || !is_announced {
+            return None;
+        }
+        let by = |proof: Confirmation| Some(base.cx.config.servers[proof.by].id.clone());
+        if let Some(link) = self.quiet_link(base, at) {
+            return Some(AnnouncedStatus { no_arp_on: Some(link.to_owned()), ..AnnouncedStatus::default() });
+        }
+        let (mut status, proof) = (AnnouncedStatus::default(), item.announcing.confirmation);
+        match proof.map(|proof| (proof, proof.answered)) {
+            Some((proof, Answered::Here)) => status.confirmed_by = by(proof),
+            Some((proof, Answered::Other(mac))) => {
+                status.other = Some(mac_text(mac));
+                status.seen_by = by(proof);
+            }
+            None => {}
+        }
+        status.same_mac.clone_from(&item.announcing.same_mac);
+        status.since_ms = proof.map(|proof| millis(now.since(proof.at)));
+        Some(status)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+
+    use crate::base::event::{Event, ItemState};
+    use crate::base::id::ItemRef;
+    use crate::base::limits;
+    use crate::base::time::Time;
+    use crate::config::{Interface, IpItem, Release, SystemKind};
+    use crate::io::{Answered, Command, HookAction, HookCall, Input, Output};
+    use crate::node::{Node, Start};
+    use crate::testing;
+
+    struct Alone {
+        node: Node,
+        now: Time,
+        hooks: Vec<HookCall>,
+        events: Vec<Event>,
+        answers: Vec<Result<String, String>>,
+    }
+
+    impl Alone {
+        /// Returns a node that holds this many addresses.
+        fn new(items: usize) -> Self {
+            Self::with(items, None)
+        }
+
+        /// Like [`Alone::new`]; each item has these addresses.
+        fn with(items: usize, addresses: Option<IpItem>) -> Self {
+            let mut config = testing::config("ab", "a");
+            config.quorum = 1;
+            config.systems[0].items = testing::items(items);
+            config.systems[0].items.iter_mut().for_each(|item| item.ip = addresses.clone());
+            config.systems[0].kind = SystemKind::Replicate;
+            config.systems[0].release = Release::Kernel;
+            let now = Time::from_millis(1000);
+            let node = Node::new(Arc::new(config), Start { generation: 1, seed: [5; 32], keys: None }, now);
+            let (hooks, events, answers) = (Vec::new(), Vec::new(), Vec::new());
+            let mut alone = Self { node, now, hooks, events, answers };
+            alone.feed(Input::Timeout);
+            assert_eq!(
+                alone.node.parts.items.item_state(ItemRef { system: 0, item: 0 }).0,
+                ItemState::Standby
+            );
+            // No server answers, so the node takes its items when it has waited for long enough.
+            let until = now + alone.node.parts.base.cx.grace();
+            while let Some(due) = alone.node.poll_timeout().filter(|due| *due <= until) {
+                alone.now = due;
+                alone.feed(Input::Timeout);
+            }
+            alone.end();
+            alone
+        }
+
+        /// Passes an input to the node, and keeps the outputs that the tests look at.
+        fn feed(&mut self, input: Input<'_>) {
+            self.node.handle(input, self.now);
+            while let Some(output) = self.node.poll_output() {
+                match output {
+                    Output::Hook(call) => self.hooks.push(call),
+                    Output::Event(event) => self.events.push(event),
+                    Output::Done { result, .. } => self.answers.push(result),
+                    _ => {}
+                }
+            }
+        }
+
+        /// Ends all running hooks with success, and returns them.
+        fn end(&mut self) -> Vec<(HookAction, usize)> {
+            let mut ended = Vec::new();
+            while let Some(call) = self.hooks.pop() {
+                ended.push((call.action, call.item.item));
+                self.feed(Input::HookDone { hook: call.id, result: Ok(()) });
+            }
+            ended.sort_by_key(|(_, item)| *item);
+            ended
+        }
+
+        fn announce(&mut self, item: Option<&str>) -> Result<String, String> {
+            let command = Command::Announce { item: item.map(str::to_owned) };
+            self.feed(Input::Command { asker: 1, command });
+            self.answers.pop().expect("an answer")
+        }
+
+        fn confirmed(&mut self, item: usize, answered: Answered) -> Vec<Event> {
+            self.events.clear();
+            self.feed(Input::Confirmed { item: ItemRef { system: 0, item }, by: 1, answered });
+            std::mem::take(&mut self.events)
+        }
+    }
+
+    #[test]
+    fn what_is_here_is_announced_on_demand() {
+        let mut alone = Alone::new(2);
+        assert_eq!(alone.announce(Some("1")), Ok("1 is announced again by a".into()));
+        assert_eq!(alone.end(), [(HookAction::Announce, 1)]);
+        assert_eq!(alone.announce(None), Ok("a announces 2 items again".into()));
+        assert_eq!(alone.end(), [(HookAction::Announce, 0), (HookAction::Announce, 1)]);
+        assert!(alone.announce(Some("7")).unwrap_err().contains("no item 7"));
+        alone.feed(Input::Leave);
+        alone.end();
+        let refused = alone.announce(Some("0")).unwrap_err();
+        assert_eq!(refused, "0 is not on a, and no live server says that it holds it");
+        assert_eq!(alone.announce(None), Ok("a announces 0 items again".into()));
+        assert_eq!(alone.end(), []);
+    }
+
+    #[test]
+    fn what_is_on_lo_is_not_announced() {
+        let on = |interface| IpItem::parse("192.0.2.1", &Interface::of(interface)).unwrap();
+        for (interface, said, hooks) in [
+            ("eth0", "0 is announced again by a", 1),
+            ("lo", "0 is on `lo`, where no neighbour hears an announcement", 0),
+        ] {
+            let mut alone = Alone::with(1, Some(on(interface)));
+            assert_eq!(alone.announce(Some("0")), Ok(said.into()));
+            assert_eq!(alone.hooks.len(), hooks);
+            assert_eq!(alone.node.status(alone.now).items[0].announced.is_some(), hooks > 0);
+        }
+    }
+
+    #[test]
+    fn what_is_on_a_link_without_arp_is_not_announced() {
+        let mut alone = Alone::new(1);
+        let item = ItemRef { system: 0, item: 0 };
+        let link = |alone: &Alone| alone.node.status(alone.now).items[0].announced.clone().unwrap().no_arp_on;
+        alone.feed(Input::Quiet { item, on: Some("wg0".to_owned()) });
+        assert_eq!(link(&alone).as_deref(), Some("wg0"));
+        let said = "0 is on `wg0`, where no neighbour hears an announcement";
+        assert_eq!(alone.announce(Some("0")), Ok(said.into()));
+        assert_eq!(alone.hooks.len(), 0);
+        alone.feed(Input::Quiet { item, on: None });
+        assert_eq!(link(&alone), None);
+        assert_eq!(alone.announce(Some("0")), Ok("0 is announced again by a".into()));
+    }
+
+    #[test]
+    fn of_many_items_some_are_announced_at_once_and_the_others_in_their_turn() {
+        let many = 2 * limits::ANNOUNCED_AT_ONCE + 1;
+        let mut alone = Alone::new(many);
+        alone.announce(None).unwrap();
+        assert_eq!(alone.hooks.len(), limits::ANNOUNCED_AT_ONCE);
+        let first = alone.hooks.remove(0);
+        alone.feed(Input::HookDone { hook: first.id, result: Ok(()) });
+        assert_eq!(alone.hooks.len(), limits::ANNOUNCED_AT_ONCE);
+        let others: BTreeSet<_> = alone.end().into_iter().map(|(_, item)| item).collect();
+        assert!(others.len() == many - 1 && !others.contains(&first.item.item));
+        assert_eq!(
+            alone.events.iter().filter(|event| matches!(event, Event::Reannounced { .. })).count(),
+            many
+        );
+    }
+
+    #[test]
+    fn a_members_word_is_an_event_and_shown() {
+        let mut alone = Alone::new(2);
+        let shown = |alone: &Alone| alone.node.status(alone.now).items[0].announced.clone();
+        let nothing = crate::report::status::AnnouncedStatus::default();
+        assert_eq!(shown(&alone), Some(nothing));
+        let item = ItemRef { system: 0, item: 0 };
+        let mac = [2, 0, 0, 0, 0, 7];
+        let events = alone.confirmed(0, Answered::Other(mac));
+        assert_eq!(events, [Event::AnsweredByOther { item, by: 1, mac }]);
+        assert_eq!(alone.confirmed(0, Answered::Other(mac)).len(), 1, "and again");
+        let status = shown(&alone).unwrap();
+        assert_eq!(status.other.as_deref(), Some("02:00:00:00:00:07"));
+        assert_eq!((status.confirmed_by, status.seen_by.as_deref()), (None, Some("b")));
+        let troubles = |alone: &Alone| alone.node.status(alone.now).troubles().collect::<Vec<_>>().join("\n");
+        let trouble = "0 on a: another host answers for it, too (02:00:00:00:00:07): take it off there";
+        assert!(troubles(&alone).contains(trouble), "{}", troubles(&alone));
+        assert_eq!(alone.confirmed(0, Answered::Here), [Event::Confirmed { item, by: 1 }]);
+        assert_eq!(alone.confirmed(0, Answered::Here), [], "nothing new");
+        assert_eq!(shown(&alone).unwrap().confirmed_by.as_deref(), Some("b"));
+        assert!(!troubles(&alone).contains("another host"), "{}", troubles(&alone));
+        // The hardware address of the item itself may be in use.
+        let text = crate::config::mac_in_use([0, 0, 0x5e, 0, 1, 51], [10, 0, 0, 254].into());
+        alone.feed(Input::SameMac { item, with: Some(text) });
+        let same = "0 on a: 10.0.0.254 has the same hardware address (\"mac\": \"virtual:51\"): choose another number";
+        assert!(troubles(&alone).contains(same), "{}", troubles(&alone));
+        alone.feed(Input::SameMac { item, with: None });
+        assert!(!troubles(&alone).contains(same), "{}", troubles(&alone));
+        // After a conflict, this has to be confirmed anew. A conflict that is known stays.
+        let conflict = |alone: &mut Alone| {
+            alone.feed(Input::Conflict { item, with: "02:00:00:00:00:07".to_owned(), give_up: false });
+        };
+        conflict(&mut alone);
+        assert_eq!(shown(&alone).unwrap().confirmed_by, None);
+        alone.confirmed(0, Answered::Other(mac));
+        conflict(&mut alone);
+        assert!(troubles(&alone).contains(trouble), "{}", troubles(&alone));
+        assert_eq!(alone.confirmed(0, Answered::Here), [Event::Confirmed { item, by: 1 }]);
+        // Reports about unknown items or from unknown servers are ignored.
+        alone.feed(Input::Confirmed {
+            item: ItemRef { system: 9, item: 0 },
+            by: 1,
+            answered: Answered::Here,
+        });
+        alone.feed(Input::Confirmed { item, by: 99, answered: Answered::Here });
+        // After another announcement, a member has to confirm the item again.
+        alone.announce(Some("0")).unwrap();
+        assert_eq!(shown(&alone).unwrap().confirmed_by, None);
+        alone.end();
+        alone.confirmed(0, Answered::Here);
+        alone.feed(Input::Leave);
+        assert_eq!(alone.end().len(), 2);
+        assert_eq!(alone.node.parts.items.item_state(item).0, ItemState::Standby);
+        assert_eq!(alone.confirmed(0, Answered::Here), [], "it is not here any more");
+        assert_eq!(shown(&alone), None);
+    }
+}

@@ -1,0 +1,358 @@
+//! Health checks: their schedule, their results, and the servers that are fit to hold an item.
+//!
+//! ```text
+//!              rise successes in a row
+//!  Unproven ────────────────────────────▶ Fit ◀──────┐ rise successes in a row
+//!      │                                   │         │
+//!      └──────────────▶ Unhealthy ◀────────┴─────────┘
+//!        fall failures in a row   fall failures in a row
+//! ```
+//!
+//! Not every answer counts alike:
+//!
+//! - A service that says which role it has does not flicker. One such answer is enough.
+//! - If the check could not ask, that says nothing about the service. What was healthy stays so. A
+//!   server where it never could takes an item only if no other server may have it.
+//! - A check that asks an address of its own item can be answered only where the item is, and so can
+//!   one of a service that runs only there (`first`). So only the holder runs it, and the others count
+//!   as fit until they have the item themselves.
+//! - A service that comes and goes would move its items each time. From the second time on, it has
+//!   to succeed for a while before it counts as healthy, unless no other server is fit.
+//! - The same holds just after another server has taken an item that is to stay there (`failback`).
+//!   Otherwise one answer of a sick former primary would get it back.
+//!
+//! An item is as fit as the worst of its checks. An `Unproven` item is not taken, but stays if it
+//! is here, so that a restart of the daemon moves nothing. In the first second after the start, the
+//! other servers also wait for it (`Young`): most checks end in that time, and an item that is at
+//! home here need not move twice. Every server states its fitness for each checked item
+//! ([`crate::rules::facts`]), so all servers compute the same placement.
+
+pub(crate) mod passes;
+pub(crate) mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::fitness::Fitness;
+use crate::base::id::{CheckRef, ItemId, ItemRef};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::translation::Translation;
+use crate::config::{Check, Config, Isolated, SystemKind, WhenAllFail};
+use crate::node::items::Items;
+use crate::node::items::base::Base;
+
+/// All checks that this node runs.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    probes: Vec<Probe>,
+    /// By system, the checks of the whole system.
+    systems: Vec<Range<usize>>,
+    /// By system, then by item, the checks of the single item.
+    items: Vec<Vec<Range<usize>>>,
+    /// The check of each run that has not ended.
+    running: BTreeMap<u64, usize>,
+    /// Checks that are due, but have to wait because too many run.
+    waiting: VecDeque<usize>,
+    next_id: u64,
+    /// Some item of the config has a health check.
+    any: bool,
+    /// This node has just started.
+    young: bool,
+}
+
+/// A check and its results.
+#[derive(Debug)]
+struct Probe {
+    at: CheckRef,
+    spec: Check,
+    /// The item without which nobody answers it.
+    asks: Option<usize>,
+    state: Fitness,
+    since: Time,
+    /// Successes in a row, if the last result was one.
+    successes: u32,
+    /// Failures in a row, if the last result was one.
+    failures: u32,
+    /// The error of the last failure, and its time.
+    error: Option<(String, Time)>,
+    /// Runs in a row that could not ask, if the last one could not.
+    unanswered: u32,
+    /// A run could ask.
+    answered: bool,
+    /// How many times it became unhealthy after it had been healthy, and the last time.
+    falls: (u32, Time),
+    /// Since when it has succeeded again without counting as healthy yet.
+    returning: Option<Time>,
+    run: Option<Run>,
+}
+
+impl Probe {
+    /// Returns whether it has said nothing of the service so far, and probably never will. Without
+    /// an answer about a role, an item might come to a standby.
+    fn is_mute(&self) -> bool {
+        !self.answered && self.unanswered >= self.spec.fall && !self.spec.looks_for_role()
+    }
+
+    /// Returns for how long it has to succeed before it counts as healthy again.
+    fn damping(&self, mature: Duration, now: Time) -> Duration {
+        let (falls, last) = self.falls;
+        // A role that comes back is not a flicker, and nobody else has it.
+        if falls < 2 || now.since(last) >= limits::FLAP_MEMORY || self.spec.looks_for_role() {
+            return Duration::ZERO;
+        }
+        (mature.max(limits::CHECK_MATURE) * 2u32.pow((falls - 1).min(16))).min(limits::MATURE_MAX)
+    }
+}
+
+/// A run of a check that has not ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Run {
+    id: u64,
+    since: Time,
+    /// This node was stopped meanwhile, so the result does not count.
+    void: bool,
+}
+
+impl Health {
+    /// Returns the checks of a config, none of which has run.
+    pub(crate) fn new(config: &Config, now: Time) -> Self {
+        let mut health = Self { next_id: 1, ..Self::default() };
+        for (system, spec) in config.systems.iter().enumerate() {
+            let mine = config.my().systems.contains(&system);
+            let asked = |item: Option<usize>, check: &Check| {
+                if item.is_some_and(|item| !spec.items[item].first.is_empty()) {
+                    return item;
+                }
+                let address = check.kind.asks()?;
+                let has = |item: &usize| spec.items[*item].ip.as_ref().is_some_and(|ip| ip.has(address));
+                item.map_or(0..spec.items.len(), |item| item..item + 1).find(has)
+            };
+            let mut add = |item: Option<usize>, checks: &[Check]| {
+                health.any |= !checks.is_empty();
+                let begin = health.probes.len();
+                let specs = checks.iter().enumerate().filter(|_| mine);
+                health.probes.extend(specs.map(|(check, spec)| Probe {
+                    at: CheckRef { system, item, check },
+                    asks: asked(item, spec),
+                    spec: spec.clone(),
+                    state: Fitness::Unproven,
+                    since: now,
+                    successes: 0,
+                    failures: 0,
+                    error: None,
+                    unanswered: 0,
+                    answered: false,
+                    falls: (0, now),
+                    returning: None,
+                    run: None,
+                }));
+                begin..health.probes.len()
+            };
+            let whole = add(None, &spec.checks);
+            let own =
+                spec.items.iter().enumerate().map(|(item, spec)| add(Some(item), &spec.checks)).collect();
+            health.systems.push(whole);
+            health.items.push(own);
+        }
+        health.young = !health.probes.is_empty();
+        health
+    }
+
+    /// Returns the number of checks that are due and wait for others to end.
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Continues with another config. A check that is the same at the same item or system keeps its
+    /// state. Returns the new position of each check, and the checks that are new.
+    pub(crate) fn translate(
+        &mut self,
+        to: &Translation,
+        config: &Config,
+        now: Time,
+    ) -> (Vec<Option<usize>>, Vec<usize>) {
+        let Self { probes, systems: _, items: _, running, waiting, next_id, any: _, young } =
+            std::mem::replace(self, Self::new(config, now));
+        let mut fresh: BTreeSet<_> = (0..self.probes.len()).collect();
+        let mut moved = Vec::with_capacity(probes.len());
+        for probe in probes {
+            let CheckRef { system, item, .. } = probe.at;
+            let range = match item {
+                None => to.system(system).map(|system| self.systems[system].clone()),
+                Some(item) => {
+                    to.item(ItemRef { system, item }).map(|at| self.items[at.system][at.item].clone())
+                }
+            };
+            let same = |at: &usize| fresh.contains(at) && self.probes[*at].spec == probe.spec;
+            let place = range.into_iter().flatten().find(same);
+            if let Some(place) = place {
+                fresh.remove(&place);
+                let Probe { at, asks, .. } = self.probes[place];
+                self.probes[place] = Probe { at, asks, ..probe };
+            }
+            moved.push(place);
+        }
+        let place = |probe: usize| moved.get(probe).copied().flatten();
+        self.running = running.into_iter().filter_map(|(id, probe)| Some((id, place(probe)?))).collect();
+        self.waiting = waiting.into_iter().filter_map(place).collect();
+        self.next_id = next_id;
+        self.young = young && !self.probes.is_empty();
+        (moved, fresh.into_iter().collect())
+    }
+
+    /// Returns whether any item has a health check, on any server.
+    pub(crate) const fn any(&self) -> bool {
+        self.any
+    }
+
+    /// Returns the checks on which an item depends here.
+    fn of(&self, at: ItemRef) -> impl Iterator<Item = &Probe> {
+        self.places_of(at).map(|probe| &self.probes[probe])
+    }
+
+    /// Returns their positions.
+    fn places_of(&self, at: ItemRef) -> impl Iterator<Item = usize> + use<> {
+        self.systems[at.system].clone().chain(self.items[at.system][at.item].clone())
+    }
+
+    /// Returns how fit this node is for an item, by its health checks.
+    pub(crate) fn fitness(&self, at: ItemRef) -> Fitness {
+        match self.of(at).map(|probe| probe.state).max() {
+            Some(Fitness::Unproven) if self.young => Fitness::Young,
+            worst => worst.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the items for which this node is not fit, by their health checks.
+    pub(crate) fn unfit(&self, config: &Config) -> BTreeMap<ItemId, Fitness> {
+        let mut unfit = BTreeMap::new();
+        if self.probes.is_empty() {
+            return unfit;
+        }
+        for (system, spec) in config.systems.iter().enumerate() {
+            for (item, spec) in spec.items.iter().enumerate() {
+                match self.fitness(ItemRef { system, item }) {
+                    Fitness::Fit => {}
+                    fitness => {
+                        unfit.insert(spec.id, fitness);
+                    }
+                }
+            }
+        }
+        unfit
+    }
+}
+
+/// A check of an item as the status shows it.
+#[derive(Debug)]
+pub(crate) struct CheckReport<'a> {
+    pub(crate) spec: &'a Check,
+    pub(crate) state: Fitness,
+    pub(crate) since: Time,
+    pub(crate) failures: u32,
+    pub(crate) error: Option<&'a (String, Time)>,
+    pub(crate) unanswered: bool,
+}
+
+impl Items {
+    /// Returns the checks of an item here, for the status.
+    pub(crate) fn health_of(&self, at: ItemRef) -> impl Iterator<Item = CheckReport<'_>> {
+        self.health.of(at).map(|probe| CheckReport {
+            spec: &probe.spec,
+            state: probe.state,
+            since: probe.since,
+            // One that could not be asked is not watched either.
+            failures: probe.failures.max(probe.unanswered),
+            error: probe.error.as_ref(),
+            unanswered: probe.unanswered > 0 && probe.state != Fitness::Unhealthy,
+        })
+    }
+
+    /// Returns how fit a server is for an item, as it states itself. A server that has stated
+    /// nothing in its present generation counts as fit: otherwise its restart would move items that
+    /// it still has.
+    pub(crate) fn fitness_on(&self, base: &Base, server: usize, at: ItemRef) -> Fitness {
+        if server == base.cx.config.me {
+            return self.own_fitness(at);
+        }
+        let stated = base.gossip.facts.of(server);
+        if stated.generation != base.members.view.get(server).generation {
+            return Fitness::Fit;
+        }
+        let id = base.cx.item_id(at);
+        stated.unfit.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Returns whether a server has an item or is about to have it, as it states itself.
+    pub(crate) fn has_or_takes(&self, base: &Base, server: usize, at: ItemRef) -> bool {
+        let state = if server == base.cx.config.me {
+            Some(self.item_state(at).0)
+        } else {
+            let id = base.cx.item_id(at);
+            base.gossip.stated(&base.members, server, id).map(|(state, _)| state)
+        };
+        matches!(state, Some(ItemState::Active | ItemState::Acquiring))
+    }
+
+    /// Returns whether another server to which an item belongs has stated that it is fit for it. An
+    /// item that has to be released before another server takes it must not be released for an
+    /// unfit one.
+    pub(crate) fn successor_is_known(&self, base: &Base, at: ItemRef) -> bool {
+        !base.cx.is_checked(at)
+            || self.holders_now(base, at).iter().any(|holder| {
+                *holder != base.cx.config.me
+                    && base.gossip.facts.of(*holder).generation == base.members.view.get(*holder).generation
+                    && self.fitness_on(base, *holder, at) == Fitness::Fit
+            })
+    }
+
+    /// Returns whether another server that is fit has an item or gets it.
+    pub(crate) fn is_well_elsewhere(&self, base: &Base, at: ItemRef) -> bool {
+        let me = base.cx.config.me;
+        base.cx.config.systems[at.system].kind == SystemKind::Shard
+            && self
+                .holders_now(base, at)
+                .iter()
+                .any(|server| *server != me && self.fitness_on(base, *server, at) == Fitness::Fit)
+    }
+
+    /// Returns whether another server has stated that it is fit for an item. A server that has
+    /// stated nothing does not count.
+    pub(crate) fn is_another_fit(&self, base: &Base, at: ItemRef) -> bool {
+        base.cx.others().any(|server| {
+            base.members.view.is_up(server)
+                && base.cx.config.takes_part(server, at.system)
+                && base.gossip.facts.of(server).generation == base.members.view.get(server).generation
+                && self.fitness_on(base, server, at) == Fitness::Fit
+        })
+    }
+
+    /// Returns whether an item stays although its checks fail, because no other server is better or
+    /// no quorum is in sight.
+    pub(crate) fn is_kept(&self, base: &Base, at: ItemRef, state: ItemState) -> bool {
+        let here = matches!(state, ItemState::Active | ItemState::Acquiring | ItemState::Releasing);
+        let spec = &base.cx.config.systems[at.system].items[at.item];
+        spec.policy.when_all_fail == WhenAllFail::Keep
+            && (here && !base.members.has_quorum || self.holders_now(base, at).contains(&base.cx.config.me))
+    }
+
+    /// Gives up the plan to take an item: its holder and the network are not asked again, and a
+    /// claim on its lease ends.
+    pub(crate) fn forget_wish(&mut self, base: &mut Base, at: ItemRef) {
+        let taking = &mut self.table.at_mut(at).taking;
+        (taking.asked, taking.wire_check) = (None, None);
+        if base.cx.isolated(at) == Isolated::Drop {
+            base.leases.release_lease(&mut base.cx, at);
+        }
+    }
+
+    /// Returns why an item leaves the state `Failing`.
+    pub(crate) fn recovery(&self, base: &Base, at: ItemRef) -> Reason {
+        if base.cx.is_checked(at) { Reason::HealthCheck } else { Reason::HookDone }
+    }
+}

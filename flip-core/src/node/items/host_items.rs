@@ -1,0 +1,570 @@
+//! Items that a host has outside of flip: something else has set up an address that is also an item
+//! of the config. flip leaves it alone, and no other server takes the item while that host has it.
+//!
+//! ```text
+//!              the host has it by itself                    its owner took it away
+//!  placed ───────────────────────────────▶ left to the host ──────────────────────▶ placed
+//!                                          (nobody holds it for flip)
+//! ```
+//!
+//! A host can have both: the other tool sets up the address where flip already has it. Then flip's
+//! own copy stays, because that tool may take its removal for the loss of the address, and give up
+//! its own. Neither says anything about the other's copy, so flip does not announce its own:
+//!
+//! ```text
+//!          the host has it too            its owner took it away         nobody else answers
+//!  active ─────────────────────▶ beside ─────────────────────────▶ asks ─────────────────────▶ active
+//!                                   ▲                               │ another host answers
+//!                                   │                               ▼
+//!                                   └─────── (as above) ◀──────── released
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::{ItemId, ItemRef};
+use crate::config::translation::Translation;
+use crate::config::{Config, Isolated, Item, SystemKind, mac_text};
+use crate::io::HookAction;
+use crate::node::items::Items;
+use crate::node::items::base::Base;
+use crate::node::items::next::Demand;
+use crate::report::hint::OperatorHint;
+use crate::rules::view::Life;
+
+/// What is known of items outside of flip.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct HostItems {
+    /// The items that this host has, each as it was found, for the operator: `10.0.0.9/24 on eth0`.
+    here: BTreeMap<ItemId, String>,
+    /// Items that this host had at some time.
+    had: BTreeSet<ItemId>,
+    /// Items that another host may have by now. This node asks the network before it takes them.
+    doubtful: BTreeSet<ItemId>,
+    /// Some host has an item outside of flip, or this one had. Otherwise no step depends on that.
+    pub(crate) matter: bool,
+}
+
+impl HostItems {
+    /// Returns the ids of these items, for the facts of this node.
+    pub(crate) fn ids(&self) -> BTreeSet<ItemId> {
+        self.here.keys().copied().collect()
+    }
+
+    /// Continues with another config, and forgets the items that are not in it with the same
+    /// addresses. The driver does not report addresses that are no items, and looks again for new
+    /// or changed items. Returns whether it forgot any.
+    pub(crate) fn translate(&mut self, to: &Translation, old: &Config, new: &Config) -> bool {
+        let systems = old.systems.iter().enumerate();
+        let items = systems.flat_map(|(system, spec)| {
+            spec.items.iter().enumerate().map(move |(item, spec)| (ItemRef { system, item }, spec))
+        });
+        let is_same = |(at, before): &(ItemRef, &Item)| {
+            let after = to.item(*at).map(|at| &new.systems[at.system].items[at.item]);
+            after.is_some_and(|after| after.addresses() == before.addresses())
+        };
+        let Self { here, had, doubtful, matter: _ } = self;
+        if had.is_empty() && doubtful.is_empty() {
+            return false;
+        }
+        let same: BTreeSet<_> = items.filter(is_same).map(|(_, item)| item.id).collect();
+        let before = here.len();
+        here.retain(|id, _| same.contains(id));
+        had.retain(|id| same.contains(id));
+        doubtful.retain(|id| same.contains(id));
+        here.len() < before
+    }
+}
+
+/// The items that hosts have outside of flip, each with its server. Collected once for each
+/// placement.
+pub(crate) struct OfHosts(BTreeSet<(ItemId, usize)>);
+
+impl OfHosts {
+    /// Returns whether any host has an item outside of flip.
+    pub(crate) fn has(&self, id: ItemId) -> bool {
+        self.0.range((id, 0)..=(id, usize::MAX)).next().is_some()
+    }
+
+    /// Returns whether a server must not get an item, because its host has the item outside of
+    /// flip, or any host has it and only one may.
+    pub(crate) fn keep_away(&self, kind: SystemKind, server: usize, id: ItemId) -> bool {
+        match kind {
+            SystemKind::Shard => self.has(id),
+            SystemKind::Replicate => self.0.contains(&(id, server)),
+        }
+    }
+}
+
+impl Items {
+    /// Collects the items that hosts have outside of flip.
+    pub(crate) fn items_of_hosts(&self, base: &Base) -> OfHosts {
+        let servers = (0..base.cx.config.servers.len()).filter(|server| *server != base.cx.config.me);
+        let others = servers.flat_map(|server| {
+            let stated = base.gossip.facts.of(server).host_has.iter();
+            stated.filter(move |id| self.host_has(base, server, **id)).map(move |id| (*id, server))
+        });
+        let own = self.host_items.here.keys().map(|id| (*id, base.cx.config.me));
+        OfHosts(others.chain(own).collect())
+    }
+
+    /// Takes in that an item was set up on this host outside of flip, or is gone from it.
+    pub(crate) fn on_host_item(&mut self, base: &mut Base, at: ItemRef, found: Option<String>) {
+        let known = base.cx.config.has_item(at);
+        if !known {
+            return;
+        }
+        let id = base.cx.item_id(at);
+        let before = match found.clone() {
+            Some(found) => {
+                self.host_items.had.insert(id);
+                self.host_items.here.insert(id, found)
+            }
+            None => self.host_items.here.remove(&id),
+        };
+        if before != found {
+            // The other servers have to know, so that none takes the item beside this host.
+            self.table.fitness_changed();
+            self.compute_placement(base);
+        }
+    }
+
+    /// Returns whether the host of a server has an item outside of flip.
+    pub(crate) fn host_has(&self, base: &Base, server: usize, id: ItemId) -> bool {
+        if server == base.cx.config.me {
+            return self.host_items.here.contains_key(&id);
+        }
+        let stated = base.gossip.facts.of(server);
+        stated.host_has.contains(&id)
+            && stated.generation == base.members.view.get(server).generation
+            && base.members.view.is_up(server)
+    }
+
+    /// Finds out whether any step depends on items outside of flip. There may be very many steps.
+    pub(crate) fn look_at_hosts(&mut self, base: &Base) {
+        let stated = || base.cx.others().any(|server| !base.gossip.facts.of(server).host_has.is_empty());
+        self.host_items.matter = !self.host_items.had.is_empty() || stated();
+    }
+
+    /// Returns the server whose host has an item outside of flip, if only one server may have it.
+    pub(crate) fn host_owner(&self, base: &Base, at: ItemRef) -> Option<usize> {
+        let (id, kind) = (base.cx.item_id(at), base.cx.config.systems[at.system].kind);
+        let mut servers = 0..base.cx.config.servers.len();
+        // In a trial, the other tool has all items, and no rule depends on that.
+        let counts = kind == SystemKind::Shard && !base.cx.config.systems[at.system].trial;
+        servers.find(|server| counts && self.host_has(base, *server, id))
+    }
+
+    /// Returns whether a host that says nothing now may have an item outside of flip. It had it when
+    /// its daemon was last heard, and what set it up does not end with that daemon.
+    pub(crate) fn may_be_left_to_a_host(&self, base: &Base, at: ItemRef) -> bool {
+        let id = base.cx.item_id(at);
+        let had = |server: usize| {
+            base.gossip.facts.of(server).host_has.contains(&id) && !self.host_has(base, server, id)
+        };
+        let system = &base.cx.config.systems[at.system];
+        system.kind == SystemKind::Shard
+            && !system.trial
+            && (self.host_items.doubtful.contains(&id) || base.cx.others().any(had))
+    }
+
+    /// Returns whether this host has an item twice: from flip, and by other means.
+    pub(crate) fn is_beside(&self, base: &Base, at: ItemRef) -> bool {
+        let item = self.table.at(at);
+        !base.cx.config.systems[at.system].trial
+            && item.state == ItemState::Active
+            && !item.here.missing
+            && self.host_has(base, base.cx.config.me, base.cx.item_id(at))
+            && !self.has_lost_lease(base, at)
+    }
+
+    /// Returns whether flip's own copy of an item stays here when this node ends, because the host
+    /// has the item by other means too. The kernel removes it later. Nothing outlives a lease.
+    pub(crate) fn outlives_node(&self, base: &Base, at: ItemRef) -> bool {
+        self.is_beside(base, at) && base.cx.isolated(at) != Isolated::Drop
+    }
+
+    /// Returns whether flip adds its own copy of an item that this host has by other means, so that
+    /// clients notice nothing when the other tool takes its own away (`"trial": "both"`). A copy
+    /// that needs a lease would end with it, and could take the other one along. One with a
+    /// hardware address of its own would give clients two.
+    fn joins_host(&self, base: &Base, at: ItemRef) -> bool {
+        let system = &base.cx.config.systems[at.system];
+        let item = &system.items[at.item];
+        system.both && !item.retired && !item.has_own_mac() && base.cx.isolated(at) != Isolated::Drop
+    }
+
+    fn has_lost_lease(&self, base: &Base, at: ItemRef) -> bool {
+        let may = || base.leases.may_hold(&base.cx, &base.members, &base.gossip, at, base.cx.now);
+        base.cx.isolated(at) == Isolated::Drop && !may()
+    }
+
+    /// Returns what the copies of an item that hosts have outside of flip demand here.
+    pub(crate) fn host_demand(&self, base: &Base, at: ItemRef) -> Option<Demand> {
+        let here = self.host_has(base, base.cx.config.me, base.cx.item_id(at));
+        let comes = matches!(self.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
+        if here && (self.is_beside(base, at) || comes && self.joins_host(base, at)) {
+            return Some(Demand::Beside);
+        }
+        if base.cx.config.systems[at.system].trial {
+            return None;
+        }
+        if here || self.host_owner(base, at).is_some() {
+            return Some(Demand::LeftToHost);
+        }
+        let item = self.table.at(at);
+        let is_doubtful = item.here.beside
+            && item.state == ItemState::Active
+            && !item.here.missing
+            && !self.has_lost_lease(base, at);
+        is_doubtful.then_some(Demand::Doubtful)
+    }
+
+    /// Keeps flip's own copy of an item beside that of the host, without announcing it.
+    pub(crate) fn keep_silent(&mut self, base: &mut Base, at: ItemRef) {
+        let item = self.table.at_mut(at);
+        item.here.beside = true;
+        if std::mem::take(&mut item.found.adopted) {
+            // Its lifetime comes from an earlier generation.
+            self.call(base, at, HookAction::Alive, Reason::Adopted);
+        }
+        self.stop_announcing(base, at);
+    }
+
+    /// Notes that another host may have an item outside of flip.
+    pub(crate) fn doubt_host_item(&mut self, base: &Base, at: ItemRef) {
+        self.host_items.doubtful.insert(base.cx.item_id(at));
+    }
+
+    /// Takes in that this node sees a quorum again. The other tool may have moved the items of this
+    /// host meanwhile, and the others have yet to say so.
+    pub(crate) fn doubt_host_items(&mut self) {
+        let HostItems { had, doubtful, .. } = &mut self.host_items;
+        doubtful.extend(had.iter());
+    }
+
+    /// Forgets that another host may have an item, because it is here now.
+    pub(crate) fn is_here_again(&mut self, base: &Base, at: ItemRef) {
+        self.host_items.doubtful.remove(&base.cx.item_id(at));
+    }
+
+    /// Returns the servers whose hosts have an item outside of flip.
+    pub(crate) fn hosts(&self, base: &Base, at: ItemRef) -> impl Iterator<Item = usize> {
+        let id = base.cx.item_id(at);
+        (0..base.cx.config.servers.len()).filter(move |server| self.host_has(base, *server, id))
+    }
+
+    /// Returns the host that has an item outside of flip, as far as this node knows: the id of the
+    /// server, or the hardware address of an unknown host.
+    pub(crate) fn outside(&self, base: &Base, at: ItemRef) -> Option<String> {
+        let name = |server: usize| base.cx.config.servers[server].id.clone();
+        if base.cx.config.systems[at.system].trial {
+            return self.hosts(base, at).next().map(name);
+        }
+        if let Some(owner) = self.host_owner(base, at) {
+            return Some(name(owner));
+        }
+        if !self.may_be_left_to_a_host(base, at) {
+            return None;
+        }
+        // This node wants it, and hears that host answer.
+        if let Some(on_wire) = self.table.progress(at).on_wire {
+            let server = on_wire.server.and_then(|server| base.cx.config.server_index(server));
+            return Some(server.map_or_else(|| mac_text(on_wire.mac), name));
+        }
+        // Another node may hear it. It would take the item otherwise.
+        let id = base.cx.item_id(at);
+        let has_left = |server: &usize| {
+            base.members.view.get(*server).life == Life::Left
+                && base.gossip.facts.of(*server).host_has.contains(&id)
+        };
+        let takes = |server: usize| {
+            server == base.cx.config.me && self.item_state(at).0 != ItemState::Standby
+                || base.members.view.is_up(server) && base.gossip.stated(&base.members, server, id).is_some()
+        };
+        let wants_it = self.holders_now(base, at).contains(&base.cx.config.me);
+        let nobody_takes = !wants_it && !(0..base.cx.config.servers.len()).any(takes);
+        base.cx.others().find(has_left).filter(|_| nobody_takes).map(name)
+    }
+
+    /// Returns a hint for the operator about the items that are left to their hosts.
+    pub(crate) fn host_item_hint(&self, base: &Base) -> Option<OperatorHint> {
+        if base.cx.config.systems.iter().any(|system| system.both) {
+            let trouble = "another tool and flip take over from each other, and that is not finished";
+            let act = "run `flip trial end` to give the addresses to flip, or `flip trial begin` to give them to \
+                       that tool";
+            return Some(OperatorHint::new(trouble).act(act));
+        }
+        let left = |at: ItemRef| {
+            if base.cx.config.systems[at.system].trial {
+                return None;
+            }
+            let host = self.outside(base, at)?;
+            let found = self.host_items.here.get(&base.cx.item_id(at));
+            let what = found.map_or_else(String::new, |found| format!(" ({found})"));
+            Some(format!("{} on {host}{what}", base.cx.config.systems[at.system].items[at.item].name))
+        };
+        let left: Vec<_> = base.cx.item_refs().filter_map(left).collect();
+        let trouble = format!("set up outside of flip, which leaves it alone: {}", some_of(&left));
+        let act = "flip takes an address when the tool that set it up has removed it, for instance because \
+                   you stopped that tool. If you added it by hand, run `ip address del` there";
+        (!left.is_empty()).then(|| OperatorHint::new(trouble).act(act))
+    }
+}
+
+/// How many names a text for the operator lists.
+const NAMED: usize = 5;
+
+/// Returns the first of these names, and how many more there are.
+pub(crate) fn some_of(names: &[impl AsRef<str>]) -> String {
+    let first: Vec<_> = names.iter().take(NAMED).map(AsRef::as_ref).collect();
+    match names.len().saturating_sub(NAMED) {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use crate::base::event::{Event, ItemState};
+    use crate::base::id::ItemRef;
+    use crate::base::time::Time;
+    use crate::config::{Interface, IpItem, Isolated};
+    use crate::io::Input;
+    use crate::node::{Node, Start};
+    use crate::testing;
+    use crate::testing::cluster::{ITEM, MS, TestCluster};
+
+    const FOUND: &str = "10.0.0.9/24 on eth0";
+
+    /// Reports to a node that its host has the item outside of flip, or no longer has it.
+    fn host_has(cluster: &mut TestCluster, node: usize, has: bool) {
+        cluster.feed(node, Input::HostHas { item: ITEM, found: has.then(|| FOUND.to_owned()) });
+    }
+
+    /// Three servers with an item that has this setting for `isolated`. It is at home on the first.
+    fn cluster(isolated: Isolated) -> TestCluster {
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.systems[0].items[0].checks.clear();
+            config.systems[0].items[0].policy.isolated = isolated;
+        });
+        cluster.run(MS(30_000));
+        assert_eq!(cluster.holders(), [0]);
+        cluster
+    }
+
+    /// The same, but the host of the second server has the item by other means.
+    fn beside_another_tool(isolated: Isolated) -> TestCluster {
+        let mut cluster = cluster(isolated);
+        host_has(&mut cluster, 1, true);
+        cluster.answers_on_wire = Some(1);
+        cluster.run(MS(30_000));
+        assert_eq!(cluster.holders(), [] as [usize; 0], "{isolated:?}: left to the host");
+        cluster
+    }
+
+    /// keepalived has the address, and flip's daemon on its host is stopped or killed.
+    #[test]
+    fn what_a_host_has_outlives_its_daemon() {
+        for (isolated, stopped) in
+            [(Isolated::Keep, true), (Isolated::Keep, false), (Isolated::Take, true), (Isolated::Drop, true)]
+        {
+            let mut cluster = beside_another_tool(isolated);
+            if stopped {
+                cluster.feed(1, Input::Leave);
+                cluster.run(MS(500));
+            }
+            cluster.cut[1] = true;
+            cluster.run(MS(600_000));
+            assert_eq!(cluster.holders(), [] as [usize; 0], "{isolated:?}: its host still answers");
+            // The host dies, or the other tool takes the address away.
+            cluster.answers_on_wire = None;
+            cluster.run(MS(6_000));
+            assert_eq!(cluster.holders().len(), 1, "{isolated:?}: now another server has it");
+        }
+    }
+
+    /// A dead host is replaced at once, whatever it had.
+    #[test]
+    fn a_host_that_does_not_answer_is_no_reason_to_wait() {
+        let takes = |outside: bool| {
+            let keep = Isolated::Keep;
+            let mut cluster = if outside { beside_another_tool(keep) } else { cluster(keep) };
+            cluster.answers_on_wire = None;
+            let dead = usize::from(outside);
+            cluster.cut[dead] = true;
+            let begin = cluster.now;
+            while !cluster.holders().iter().any(|holder| *holder != dead) {
+                assert!(cluster.now.since(begin) < MS(10_000), "nobody takes it");
+                cluster.run(MS(10));
+            }
+            cluster.now.since(begin)
+        };
+        let (plain, outside) = (takes(false), takes(true));
+        assert!(outside <= plain * 2, "{outside:?}, and {plain:?} for an item of flip");
+    }
+
+    /// keepalived takes the removal of flip's own copy for the loss of its address.
+    #[test]
+    fn a_copy_beside_that_of_the_host_stays_and_is_silent() {
+        for isolated in [Isolated::Keep, Isolated::Take, Isolated::Drop] {
+            let mut cluster = cluster(isolated);
+            cluster.events.clear();
+            host_has(&mut cluster, 0, true);
+            cluster.run(MS(60_000));
+            assert_eq!(cluster.holders(), [0], "{isolated:?}");
+            let told = |cluster: &TestCluster| {
+                cluster.events.iter().any(|(_, event)| matches!(event, Event::Reannounced { .. }))
+            };
+            assert!(!told(&cluster), "{isolated:?}: {:?}", cluster.events);
+            host_has(&mut cluster, 0, false);
+            cluster.run(MS(2_000));
+            assert_eq!(cluster.holders(), [0], "{isolated:?}: flip goes on with its copy");
+            assert!(told(&cluster), "{isolated:?}: neighbours learn of it");
+        }
+    }
+
+    /// `flip trial end`: clients notice nothing when the other tool is stopped.
+    #[test]
+    fn a_host_gets_a_copy_while_both_tools_have_the_item() {
+        for isolated in [Isolated::Keep, Isolated::Take, Isolated::Drop] {
+            let mut cluster = TestCluster::new("abc", |config| {
+                config.systems[0].items[0].checks.clear();
+                config.systems[0].items[0].policy.isolated = isolated;
+                config.systems[0].items[0].prefer = Some(2);
+                config.systems[0].both = true;
+            });
+            host_has(&mut cluster, 1, true);
+            cluster.answers_on_wire = Some(1);
+            cluster.run(MS(30_000));
+            if isolated == Isolated::Drop {
+                assert_eq!(cluster.holders(), [] as [usize; 0], "a copy would end with its lease");
+                continue;
+            }
+            assert_eq!(cluster.holders(), [1], "{isolated:?}: where the other tool has it");
+            // The other tool moves it, because it was stopped there first.
+            host_has(&mut cluster, 1, false);
+            host_has(&mut cluster, 2, true);
+            cluster.answers_on_wire = Some(2);
+            cluster.run(MS(5_000));
+            assert_eq!(cluster.holders(), [2], "{isolated:?}: the copy follows");
+            cluster.events.clear();
+            host_has(&mut cluster, 2, false);
+            cluster.answers_on_wire = None;
+            cluster.run(MS(100));
+            assert_eq!(cluster.holders(), [2], "{isolated:?}: flip goes on with it");
+        }
+    }
+
+    /// The end of the daemon does not take the other tool's address away.
+    #[test]
+    fn a_copy_beside_that_of_the_host_stays_when_the_daemon_ends() {
+        let mut cluster = cluster(Isolated::Keep);
+        host_has(&mut cluster, 0, true);
+        cluster.answers_on_wire = Some(0);
+        cluster.feed(0, Input::Leave);
+        cluster.run(MS(30_000));
+        assert_eq!(cluster.holders(), [0]);
+    }
+
+    /// keepalived moves the address to a host whose flip does not run.
+    #[test]
+    fn a_copy_that_is_left_alone_goes_if_another_host_answers() {
+        let mut cluster = cluster(Isolated::Keep);
+        cluster.cut[1] = true;
+        host_has(&mut cluster, 0, true);
+        cluster.run(MS(10_000));
+        cluster.answers_on_wire = Some(1);
+        host_has(&mut cluster, 0, false);
+        cluster.run(MS(60_000));
+        assert_eq!(cluster.holders(), [] as [usize; 0], "it is left to that host");
+        cluster.answers_on_wire = None;
+        cluster.run(MS(6_000));
+        assert_eq!(cluster.holders(), [0]);
+    }
+
+    /// The cable is out, and keepalived moves the address to another host. When the cable is back,
+    /// nobody has told this node yet.
+    #[test]
+    fn a_host_that_was_cut_off_does_not_take_what_it_had() {
+        let mut cluster = beside_another_tool(Isolated::Keep);
+        cluster.cut[1] = true;
+        host_has(&mut cluster, 1, false);
+        cluster.answers_on_wire = Some(2);
+        host_has(&mut cluster, 2, true);
+        cluster.run(MS(20_000));
+        cluster.events.clear();
+        cluster.cut[1] = false;
+        cluster.run(MS(60_000));
+        let takes = |(_, event): &(usize, Event)| matches!(event, Event::Item { to: ItemState::Active, .. });
+        assert!(!cluster.events.iter().any(takes), "{:?}", cluster.events);
+    }
+
+    #[test]
+    fn an_item_that_the_host_has_by_itself_is_nobodys() {
+        let mut config = testing::config("a", "a");
+        config.systems[0].items = testing::items(2);
+        let mut now = Time::from_millis(1000);
+        let mut node = Node::new(Arc::new(config), Start { generation: 1, seed: [1; 32], keys: None }, now);
+        let [first, second] = [0, 1].map(|item| ItemRef { system: 0, item });
+        let mut says = |node: &mut Node, found: Option<&str>| {
+            now += std::time::Duration::from_secs(20);
+            node.handle(Input::Timeout, now);
+            node.handle(Input::HostHas { item: first, found: found.map(str::to_owned) }, now);
+            while node.poll_output().is_some() {}
+            let hint = node.status(now).hints.iter().any(|hint| hint.contains("10.0.0.9/24 on eth0"));
+            (node.wanted(first).to_vec(), node.wanted(second).to_vec(), hint)
+        };
+        assert_eq!(says(&mut node, None), (vec![0], vec![0], false));
+        assert_eq!(says(&mut node, Some("10.0.0.9/24 on eth0")), (vec![], vec![0], true));
+        assert_eq!(says(&mut node, None), (vec![0], vec![0], false));
+    }
+
+    /// The address vanished while it was no item, so the driver could not report that.
+    #[test]
+    fn an_item_that_comes_back_is_looked_for_anew() {
+        let mut with = testing::config("a", "a");
+        with.systems[0].items = testing::items(2);
+        let mut without = with.clone();
+        without.systems[0].items.remove(0);
+        let (with, without) = (Arc::new(with), Arc::new(without));
+        let start = Start { generation: 1, seed: [1; 32], keys: None };
+        let at = |seconds: u64| Time::from_millis(seconds * 1000);
+        let mut node = Node::new(Arc::clone(&with), start, at(1));
+        let item = ItemRef { system: 0, item: 0 };
+        // This report comes before any hook has started.
+        node.handle(Input::HostHas { item, found: Some("10.0.0.9/24 on eth0".into()) }, at(1));
+        assert!(node.wanted(item).is_empty());
+        for (config, seconds) in [(&without, 30), (&with, 100)] {
+            node.adopt(Arc::clone(config), at(seconds));
+            node.handle(Input::Timeout, at(seconds + 50));
+            while node.poll_output().is_some() {}
+        }
+        assert!(node.parts.items.host_items.here.is_empty());
+        assert_eq!(node.wanted(item), [0]);
+    }
+
+    /// Until this host says so, no other server takes the item either.
+    #[test]
+    fn a_host_says_that_it_no_longer_has_an_item_of_another_address() {
+        let mut before = testing::config("a", "a");
+        before.systems[0].items = testing::items(1);
+        let mut after = before.clone();
+        after.systems[0].items[0].ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
+        let start = Start { generation: 1, seed: [1; 32], keys: None };
+        let at = |seconds: u64| Time::from_millis(seconds * 1000);
+        let mut node = Node::new(Arc::new(before), start, at(1));
+        let stated = |node: &mut Node, seconds| {
+            node.handle(Input::Timeout, at(seconds));
+            while node.poll_output().is_some() {}
+            node.parts.base.gossip.facts.of(0).host_has.len()
+        };
+        let item = ItemRef { system: 0, item: 0 };
+        node.handle(Input::HostHas { item, found: Some("10.0.0.8/24 on eth0".into()) }, at(20));
+        assert_eq!(stated(&mut node, 21), 1);
+        node.adopt(Arc::new(after), at(22));
+        assert_eq!(stated(&mut node, 23), 0);
+    }
+}

@@ -1,0 +1,421 @@
+//! Items that need a lease: their deadlines, and the lifetimes of their addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::base::event::{Event, ItemState, Reason};
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::translation::Translation;
+use crate::config::{Config, Isolated};
+use crate::io::{HookAction, Lifetime, Output};
+use crate::node::channel::ctx::Timer;
+use crate::node::items::Items;
+use crate::node::items::base::Base;
+use crate::node::leases::{KernelLifetime, MANY, RELEASES};
+use crate::rules::lease::{KERNEL_LATENESS, longest_wish, quarantine};
+
+impl Items {
+    /// Sends the releases that this input has caused, together with its other messages.
+    pub(crate) fn send_new_releases(&mut self, base: &mut Base) {
+        if base.leases.releases.last().is_some_and(|(_, left)| *left == RELEASES) {
+            self.send_releases(base);
+        }
+    }
+
+    /// Tells the voters, and the servers to which the items belong, that items are gone from here.
+    pub(crate) fn send_releases(&mut self, base: &mut Base) {
+        let holders = |(items, _): &(Vec<(u64, u32)>, u32)| -> BTreeSet<usize> {
+            let known = items.iter().filter_map(|(id, _)| base.cx.find(ItemId(*id)));
+            known.flat_map(|at| self.holders_now(base, at).iter().copied()).collect()
+        };
+        let holders: Vec<_> = base.leases.releases.iter().map(holders).collect();
+        base.leases.send_releases(&mut base.cx, &holders);
+    }
+
+    /// Gives up claims for which this node got some grants, but no quorum. If two nodes share the
+    /// votes, both try again at different times.
+    pub(crate) fn end_split_votes(&mut self, base: &mut Base) {
+        for position in base.leases.split_votes(base.cx.now) {
+            let at = base.cx.row.item(position);
+            if self.item_state(at).0 == ItemState::Standby {
+                base.leases.claim_later(&mut base.cx, at);
+            }
+        }
+    }
+
+    /// Takes down what the kernel would keep for too long, because its timers stood still while the
+    /// machine slept (rule R7).
+    pub(crate) fn on_suspended(&mut self, base: &mut Base, by: Duration) {
+        base.cx.event(Event::Suspended { by });
+        self.void_checks();
+        for position in 0..base.leases.kernel.len() {
+            let Some(KernelLifetime::Until(until)) = base.leases.kernel[position] else { continue };
+            let until = until + by;
+            base.leases.kernel[position] = Some(KernelLifetime::Until(until));
+            let at = base.cx.row.item(position);
+            if base.cx.isolated(at) == Isolated::Drop
+                && base
+                    .leases
+                    .lease_deadline(&base.cx, at)
+                    .is_none_or(|deadline| until + KERNEL_LATENESS > deadline)
+            {
+                self.drop_now(base, at, Reason::LeaseLost);
+            }
+        }
+        self.check_leases(base);
+        base.cx.timers.set_earlier(Timer::Lease, base.cx.now + base.leases.step());
+    }
+
+    /// Gives the addresses that are here new lifetimes: as their lease allows, or so that they end
+    /// by themselves if this daemon dies. Returns when the next one may be due; none if time alone
+    /// makes none due.
+    fn refresh_addresses(&mut self, base: &mut Base) -> Option<Time> {
+        let mut next: Option<Time> = None;
+        let mut again = |at: Time| next = Some(next.map_or(at, |next| next.min(at)));
+        let mut due: Vec<(Option<Time>, ItemRef, Lifetime)> = Vec::new();
+        let mut here = 0;
+        let many = base.leases.holder.count() > MANY;
+        let least = if many { Duration::from_millis(900) } else { base.leases.step() };
+        for position in 0..base.leases.kernel.len() {
+            let Some(kept) = base.leases.kernel[position] else { continue };
+            let at = base.cx.row.item(position);
+            if self.item_state(at).0 != ItemState::Active {
+                again(base.cx.now);
+                continue;
+            }
+            if let KernelLifetime::Until(until) = kept
+                && until + KERNEL_LATENESS <= base.cx.now
+                && base.cx.isolated(at) != Isolated::Drop
+            {
+                // This node was stopped for longer than the old lifetime. A new one would bring
+                // back an address that may be elsewhere.
+                self.on_observed(base, at, false);
+                again(base.cx.now);
+                continue;
+            }
+            let Some(wanted) = base.leases.refresh_lifetime(&base.cx, &base.members, at, base.cx.now) else {
+                again(base.cx.now);
+                continue;
+            };
+            here += 1;
+            let is_due = match (kept, wanted.seconds) {
+                (KernelLifetime::Forever, Lifetime::FOREVER) => false,
+                (KernelLifetime::Forever, _) | (KernelLifetime::Until(_), Lifetime::FOREVER) => true,
+                (KernelLifetime::Until(until), 0) => {
+                    wanted.latest.is_some_and(|latest| latest >= until + base.leases.lease / 16)
+                }
+                (KernelLifetime::Until(until), seconds) => {
+                    let full = Duration::from_secs(u64::from(seconds));
+                    // If the lifetime is one second, half of it is left for a turn that comes late.
+                    let least = if wanted.latest.is_some() { least.min(full / 2) } else { full / 3 };
+                    let is_too_long = wanted.latest.is_none() && base.cx.now + full < until;
+                    is_too_long || base.cx.now + full >= until + least
+                }
+            };
+            match (wanted.seconds, wanted.latest, kept) {
+                // A fence follows the renewals.
+                (Lifetime::FOREVER | 0, ..) => {}
+                // The whole seconds that fit into a lease change as time passes.
+                (_, Some(_), _) => again(base.cx.now),
+                (seconds, None, kept) => {
+                    let full = Duration::from_secs(u64::from(seconds));
+                    again(match kept {
+                        KernelLifetime::Until(until) if !is_due => until + full / 3 - full,
+                        _ => base.cx.now + full / 3,
+                    });
+                }
+            }
+            if is_due {
+                let until = match kept {
+                    KernelLifetime::Forever => None,
+                    KernelLifetime::Until(until) => Some(until),
+                };
+                due.push((until, at, wanted));
+            }
+        }
+        // Many system calls at once would delay everything else. The addresses that end first come
+        // first, and none has to wait that might end before its turn.
+        due.sort_by_key(|(until, at, _)| (until.is_none(), *until, *at));
+        let soon = base.cx.now + 4 * base.leases.step();
+        let pressing = due.partition_point(|(until, ..)| until.is_some_and(|until| until < soon));
+        let most = (here / 6).max(2 * limits::REFRESHED_AT_ONCE).max(pressing);
+        if due.len() > most {
+            due.truncate(most);
+            again(base.cx.now);
+        }
+        let mut calls: BTreeMap<(usize, u32, Option<Time>), Vec<usize>> = BTreeMap::new();
+        for (_, at, wanted) in due {
+            calls.entry((at.system, wanted.seconds, wanted.latest)).or_default().push(at.item);
+        }
+        for ((system, seconds, latest), items) in calls {
+            for part in items.chunks(limits::REFRESHED_AT_ONCE) {
+                base.leases.refresh(&mut base.cx, system, part, Lifetime { seconds, latest });
+            }
+        }
+        next
+    }
+
+    /// Takes in which of the refreshed addresses are gone. Either the kernel's timer was faster, or
+    /// the new lifetime came too late (rule R6). If the lease allows it, they are brought back.
+    pub(crate) fn on_refreshed(&mut self, base: &mut Base, id: u64, gone: &[usize]) {
+        let Some(called) = base.leases.refreshes.remove(&id) else { return };
+        for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {
+            base.leases.kernel[base.cx.row.at(at)] = None;
+            self.on_observed(base, at, false);
+        }
+    }
+
+    /// Sends the releases, claims and renewals that are due, and refreshes the lifetimes of
+    /// addresses. The next turn comes when the next of these is due, and at the earliest a step
+    /// later.
+    pub(crate) fn lease_turn(&mut self, base: &mut Base) {
+        // Without leases, addresses that still have a lifetime need a new one without an end.
+        let lives = || base.leases.kernel.iter().any(|kept| matches!(kept, Some(KernelLifetime::Until(_))));
+        if !base.leases.used && base.leases.releases.is_empty() && !lives() {
+            return;
+        }
+        self.send_releases(base);
+        self.end_split_votes(base);
+        let (me, granters) = (base.cx.config.me, base.cx.granters());
+        for granter in &granters {
+            base.leases.ask_new(&base.members, *granter, me, base.cx.now);
+        }
+        base.leases.send_claims(&mut base.cx);
+        base.leases.renew_own(&mut base.cx);
+        let others = || granters.iter().copied().filter(|granter| *granter != me);
+        for voter in others() {
+            if base.leases.renewal_due(&base.members, voter, base.cx.now) {
+                base.leases.renew(&mut base.cx, voter);
+            }
+        }
+        let is_settled = self.check_leases(base);
+        let refresh = self.refresh_addresses(base);
+        let Base { cx, members, leases, .. } = base;
+        let (claims, interval) = (leases.holder.count() > 0, leases.renewal_interval());
+        let renewals = others().filter_map(|voter| leases.next_renewal(members, voter, interval));
+        // A stall is noticed by a timer that is late. If all servers probe each other, a turn is
+        // due with each probe of a peer. Otherwise a holder needs a timer of its own for that.
+        let needs_watchdog = !members.everybody_probed(cx) && (claims || refresh.is_some());
+        let other_work = [
+            refresh,
+            (!is_settled || !leases.releases.is_empty()).then_some(cx.now),
+            claims.then(|| cx.now + interval),
+            needs_watchdog.then(|| cx.now + cx.config.timing.ping_timeout / 2),
+        ];
+        let paced =
+            renewals.chain(other_work.into_iter().flatten()).map(|due| due.max(cx.now + leases.step()));
+        let pending = leases.wishes.values().map(|wish| wish.next).filter(|next| *next > cx.now);
+        if let Some(next) = paced.chain(pending).min() {
+            cx.timers.set_earlier(Timer::Lease, next);
+        }
+    }
+
+    /// Compares the time with every deadline. This comes before anything else that an input causes
+    /// (rule R8): a node that was stopped must not act on outdated knowledge. Returns whether all
+    /// claimed items are up and leased.
+    pub(crate) fn check_leases(&mut self, base: &mut Base) -> bool {
+        let mut is_settled = true;
+        let mut ends: Option<Time> = None;
+        let claimed: Vec<_> = base.leases.holder.claimed().collect();
+        for position in claimed {
+            let at = base.cx.row.item(position);
+            let leased = base.leases.is_leased(&base.cx, at, base.cx.now);
+            if leased {
+                // From its first lease on, the item goes when the lease ends.
+                base.leases.awaited.remove(&position);
+            }
+            base.leases.note_held(&mut base.cx, position, leased);
+            let may = leased
+                || base.leases.awaits_first_lease(&base.cx, &base.members, &base.gossip, at, base.cx.now);
+            let state = self.item_state(at).0;
+            is_settled &= leased && state == ItemState::Active;
+            if state == ItemState::Standby && may {
+                // It may have waited for other hooks, and meanwhile for a renewal of its lease.
+                self.table.look_at(at);
+            }
+            if !matches!(state, ItemState::Active | ItemState::Acquiring) {
+                continue;
+            }
+            if may {
+                let end = base
+                    .leases
+                    .lease_deadline(&base.cx, at)
+                    .map(|deadline| deadline - base.leases.stop_budget(&base.cx, at, base.cx.now));
+                ends = [ends, end].into_iter().flatten().min();
+            } else {
+                self.table.look_at_all();
+                // It does not wait for the steps of all other items.
+                self.table.look_at(at);
+                // A hook that runs on the item would delay its `down` hook.
+                if let Some((hook, HookAction::Alive | HookAction::Announce)) = self.table.running(at) {
+                    base.cx.outputs.push_back(Output::Cancel { hook });
+                }
+            }
+        }
+        base.leases.ends = ends;
+        if let Some(ends) = ends {
+            base.cx.timers.set_earlier(Timer::Lease, ends);
+        }
+        is_settled
+    }
+
+    /// Checks the leases if one may have ended. This comes first with every input. True if one may
+    /// have.
+    pub(crate) fn check_leases_in_time(&mut self, base: &mut Base) -> bool {
+        let ended = base.leases.ends.is_some_and(|ends| ends <= base.cx.now);
+        if ended {
+            self.check_leases(base);
+        }
+        ended
+    }
+
+    /// Adapts the leases to items that have become "drop" here, or have ceased to be. `old` is the
+    /// config before, and `to` leads from it to the present one.
+    pub(crate) fn isolated_changed(&mut self, base: &mut Base, old: &Config, to: &Translation) {
+        for (system, spec) in old.systems.iter().enumerate() {
+            for (item, before) in spec.items.iter().enumerate() {
+                let Some(at) = to.item(ItemRef { system, item }) else { continue };
+                let position = base.cx.row.at(at);
+                match (before.policy.isolated == Isolated::Drop, base.cx.isolated(at) == Isolated::Drop) {
+                    (false, true) if self.item_state(at).0 == ItemState::Active => {
+                        base.leases
+                            .awaited
+                            .insert(position, base.cx.now + quarantine(longest_wish(&base.cx.config)));
+                        // The lease will give the address a lifetime, however long the kernel was
+                        // to keep it before.
+                        if let Some(kept) = &mut base.leases.kernel[position] {
+                            *kept = KernelLifetime::Forever;
+                        }
+                    }
+                    (true, false) => base.leases.end_claim(&mut base.cx, position),
+                    _ => {}
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Release;
+    use crate::testing;
+    use crate::testing::cluster::{MS, TestCluster};
+
+    /// Returns a cluster at rest, with addresses that outlive their daemon for a minute.
+    fn at_rest(ids: &str, items: usize, isolated: Isolated) -> TestCluster {
+        let mut cluster = TestCluster::new(ids, |config| {
+            config.lease = config.timing.lease();
+            config.systems[0].release = Release::Kernel;
+            config.systems[0].orphan = Some(Duration::from_secs(60));
+            config.systems[0].items = testing::items(items);
+            config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = isolated);
+        });
+        cluster.nodes.iter_mut().for_each(|node| node.set_fenced(true));
+        cluster.run(Duration::from_secs(20));
+        assert_eq!(cluster.holders().len(), 1);
+        cluster
+    }
+
+    /// Lets a minute pass, and returns how many times a second a timer woke a node.
+    fn wake_ups(cluster: &mut TestCluster, node: usize) -> usize {
+        let (end, mut count) = (cluster.now + Duration::from_secs(60), 0);
+        while cluster.now < end {
+            let next = cluster.nodes.iter().filter_map(|node| node.poll_timeout()).min().expect("a timer");
+            count += usize::from(cluster.nodes[node].poll_timeout() == Some(next));
+            cluster.run(next.since(cluster.now));
+        }
+        count / 60
+    }
+
+    /// The pings of profile `fast` take 5 a second. A lease of 320 ms is renewed every 80 ms, at
+    /// each of two voters.
+    #[test]
+    fn a_holder_at_rest_wakes_only_to_ping_and_to_renew() {
+        for (items, isolated, most) in
+            [(1, Isolated::Keep, 7), (1000, Isolated::Keep, 7), (1, Isolated::Drop, 30)]
+        {
+            let mut cluster = at_rest("abc", items, isolated);
+            let holder = cluster.holders()[0];
+            cluster.events.clear();
+            let count = wake_ups(&mut cluster, holder);
+            assert!(count <= most, "{count} a second with {items} of {isolated:?}");
+            assert_eq!(cluster.events, []);
+            let soon = cluster.now + if isolated == Isolated::Keep { MS(39_000) } else { MS(200) };
+            for kept in cluster.nodes[holder].parts.base.leases.kernel.iter().flatten() {
+                assert!(matches!(kept, KernelLifetime::Until(until) if *until > soon), "{kept:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_lifetime_follows_the_quorum_long_before_it_is_due() {
+        let mut cluster = at_rest("abc", 1, Isolated::Keep);
+        let holder = cluster.holders()[0];
+        for alone in [true, false] {
+            (0..3).for_each(|node| cluster.cut[node] = alone);
+            cluster.run(MS(2000));
+            let kept = cluster.nodes[holder].parts.base.leases.kernel[0];
+            assert_eq!(kept.map(|kept| kept == KernelLifetime::Forever), Some(alone));
+        }
+    }
+
+    #[test]
+    fn a_holder_at_rest_notices_each_stall_for_which_it_is_declared_down() {
+        for ids in ["abc", "abcdefghijkl"] {
+            let mut verdicts = 0;
+            for phase in (0..200).step_by(41) {
+                let mut cluster = at_rest(ids, 1, Isolated::Keep);
+                let holder = cluster.holders()[0];
+                cluster.run(MS(phase));
+                cluster.events.clear();
+                cluster.freeze(holder);
+                let is_verdict = |(_, event): &(usize, Event)| matches!(event, Event::MemberDown { .. });
+                let end = cluster.now + Duration::from_secs(10);
+                while !cluster.events.iter().any(is_verdict) && cluster.now < end {
+                    cluster.run(MS(1));
+                }
+                verdicts += usize::from(cluster.now < end);
+                cluster.thaw(holder);
+                let is_stall = |(node, event): &(usize, Event)| {
+                    *node == holder && matches!(event, Event::Stalled { .. })
+                };
+                assert!(cluster.events.iter().any(is_stall), "{ids} at {phase} ms");
+            }
+            assert_eq!(verdicts, 5, "{ids}");
+        }
+    }
+
+    /// With the shortest lease, an address gets one second at a time, and there are more addresses
+    /// than one call can refresh.
+    #[test]
+    fn none_of_many_addresses_ends_before_its_turn() {
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.lease = Duration::from_secs(3);
+            config.systems[0].release = Release::Kernel;
+            config.systems[0].items = testing::items(3_000);
+            for item in &mut config.systems[0].items {
+                item.policy.isolated = Isolated::Drop;
+            }
+        });
+        cluster.run(Duration::from_secs(10));
+        for _ in 0..500 {
+            cluster.run(MS(10));
+            for node in &cluster.nodes {
+                let kept = node.parts.base.leases.kernel.iter().flatten();
+                let ends = kept.map(|kept| match kept {
+                    KernelLifetime::Until(until) => *until,
+                    KernelLifetime::Forever => panic!("an address without an end"),
+                });
+                let (count, first) = ends.fold((0, None), |(count, first): (usize, Option<Time>), end| {
+                    (count + 1, Some(first.map_or(end, |first| first.min(end))))
+                });
+                assert!(count > 900, "{count}");
+                let left = first.map(|first| first.since(cluster.now));
+                assert!(left > Some(MS(100)), "{left:?} are left of an address that is up");
+            }
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! The table of the states, and whole nodes whose links fail.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::event::ItemState::{Active, Failing, Standby};
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::config::{Config, Executable, Interface, IpItem, Isolated};
+use crate::io::Input;
+use crate::node::items::link_state::{LinkTrouble, LinkTroubles, Turn};
+use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
+
+const MATURE: Duration = Duration::from_secs(3);
+
+/// Returns a letter for each state: Usable, uNusable, Returning.
+fn letter(ground: &LinkTroubles) -> char {
+    match ground.troubled.get(&ITEM) {
+        None => 'u',
+        Some(LinkTrouble { returning: false, .. }) => 'n',
+        Some(LinkTrouble { returning: true, .. }) => 'r',
+    }
+}
+
+#[test]
+fn every_state_meets_every_word() {
+    let t = Time::from_millis;
+    const WELL: Option<&str> = None;
+    const TROUBLE: Option<&str> = Some("eth0 has no carrier");
+    // The reports before and their times, the report at 5000 ms, the state after it, and its
+    // effect.
+    type Word = Option<&'static str>;
+    type Row = (&'static [(u64, Word)], Word, char, Turn);
+    let table: [Row; 6] = [
+        (&[], WELL, 'u', Turn::None),
+        (&[], TROUBLE, 'n', Turn::Lost),
+        (&[(0, TROUBLE)], TROUBLE, 'n', Turn::None),
+        (&[(0, TROUBLE)], WELL, 'r', Turn::Returning),
+        (&[(0, TROUBLE), (4000, WELL)], WELL, 'r', Turn::None),
+        (&[(0, TROUBLE), (4000, WELL)], TROUBLE, 'n', Turn::Lost),
+    ];
+    for (before, word, state, turn) in table {
+        let mut ground = LinkTroubles::default();
+        for (at, word) in before {
+            ground.hear(ITEM, word.map(str::to_owned), t(*at));
+        }
+        assert_eq!(ground.hear(ITEM, word.map(str::to_owned), t(5000)), turn, "{before:?} {word:?}");
+        assert_eq!(letter(&ground), state, "{before:?} {word:?}");
+    }
+}
+
+#[test]
+fn it_returns_after_an_uninterrupted_while() {
+    let t = Time::from_millis;
+    let mut ground = LinkTroubles::default();
+    let trouble = || Some("eth0 is down".to_owned());
+    ground.hear(ITEM, trouble(), t(0));
+    assert_eq!((ground.next(MATURE), ground.settle(MATURE, t(99_999))), (None, vec![]), "it is not well");
+    ground.hear(ITEM, None, t(1000));
+    ground.hear(ITEM, trouble(), t(3900));
+    ground.hear(ITEM, None, t(4000));
+    // Another report without a problem does not restart the time.
+    ground.hear(ITEM, None, t(6000));
+    assert_eq!(ground.next(MATURE), Some(t(7000)));
+    assert_eq!(ground.settle(MATURE, t(6999)), []);
+    assert_eq!(ground.fitness(ITEM), Fitness::Unproven);
+    assert_eq!(ground.settle(MATURE, t(7000)), [ITEM]);
+    assert_eq!((ground.fitness(ITEM), ground.next(MATURE)), (Fitness::Fit, None));
+}
+
+/// Returns a cluster whose first server holds the item, which has no health checks.
+fn cluster() -> TestCluster {
+    let mut cluster = TestCluster::new("abc", |config| {
+        config.systems[0].items[0].checks.clear();
+        config.timing.mature = MATURE;
+    });
+    cluster.run(MS(1000));
+    assert_eq!(cluster.holders(), [0]);
+    cluster
+}
+
+fn lose(cluster: &mut TestCluster, node: usize) {
+    let trouble = Some("eth0 has no carrier".to_owned());
+    cluster.feed(node, Input::Usable { item: ITEM, trouble });
+}
+
+fn well(cluster: &mut TestCluster, node: usize) {
+    cluster.feed(node, Input::Usable { item: ITEM, trouble: None });
+}
+
+#[test]
+fn an_item_without_ground_moves_at_once_and_returns_when_it_has_had_it_for_a_while() {
+    let mut cluster = cluster();
+    lose(&mut cluster, 0);
+    cluster.run(MS(60));
+    assert_eq!(cluster.states(), [Failing, Active, Standby], "no probe was awaited");
+    let status = cluster.nodes[0].status(cluster.now);
+    assert_eq!(status.items[0].unusable.as_ref().expect("it says why").why, "eth0 has no carrier");
+    assert_eq!(cluster.nodes[2].status(cluster.now).items[0].unhealthy_on, ["a"], "everybody knows");
+    cluster.run(MS(5000));
+    well(&mut cluster, 0);
+    cluster.run(MATURE - MS(10));
+    assert_eq!(cluster.holders(), [1]);
+    let returns = cluster.nodes[0].status(cluster.now).items[0].unusable.as_ref().unwrap().returns_in_ms;
+    assert_eq!(returns, Some(10));
+    cluster.run(MS(200));
+    assert_eq!(cluster.states(), [Active, Standby, Standby]);
+    assert_eq!(cluster.nodes[0].status(cluster.now).items[0].unusable, None);
+}
+
+/// Somebody has corrected the name of the interface. The driver looks at the new form of the item,
+/// and reports only what is wrong with it.
+#[test]
+fn the_trouble_of_an_item_ends_with_its_old_form() {
+    let mut cluster = cluster();
+    lose(&mut cluster, 0);
+    lose(&mut cluster, 1);
+    cluster.run(MS(1000));
+    assert_eq!(cluster.holders(), [2]);
+    for node in 0..3 {
+        let mut config = Config::clone(&cluster.nodes[node].parts.base.cx.config);
+        config.systems[0].items[0].ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
+        cluster.nodes[node].adopt(Arc::new(config), cluster.now);
+        cluster.feed(node, Input::Timeout);
+    }
+    cluster.run(MS(1000));
+    assert_eq!(cluster.holders(), [0], "it need not be well for a while first");
+    assert_eq!(cluster.nodes[1].status(cluster.now).items[0].unhealthy_on, [] as [&str; 0]);
+}
+
+#[test]
+fn a_standby_without_ground_gets_nothing() {
+    let mut cluster = cluster();
+    lose(&mut cluster, 1);
+    cluster.run(MS(60));
+    assert_eq!(cluster.states(), [Active, Failing, Standby]);
+    assert!(cluster.nodes[0].status(cluster.now).healthy(), "it is held where it belongs");
+    lose(&mut cluster, 0);
+    cluster.run(MS(60));
+    assert_eq!(cluster.holders(), [2]);
+}
+
+#[test]
+fn where_nobody_has_ground_the_holder_keeps_it_and_who_has_it_first_gets_it() {
+    let mut cluster = cluster();
+    for node in [1, 2, 0] {
+        lose(&mut cluster, node);
+    }
+    cluster.run(MS(1000));
+    assert_eq!(cluster.holders(), [0], "there is none to give it to");
+    assert!(!cluster.nodes[1].status(cluster.now).healthy());
+    // The return of the holder's own link moves nothing.
+    well(&mut cluster, 0);
+    cluster.run(MS(100));
+    assert_eq!(cluster.holders(), [0]);
+    lose(&mut cluster, 0);
+    cluster.run(MS(100));
+    well(&mut cluster, 2);
+    cluster.run(MS(100));
+    assert_eq!(cluster.holders(), [2], "though it has not been well for long");
+    // It stays there until another server has had no problem for long enough.
+    well(&mut cluster, 0);
+    cluster.run(MATURE + MS(200));
+    assert_eq!(cluster.holders(), [0]);
+}
+
+#[test]
+fn who_sees_no_quorum_keeps_what_it_has() {
+    let mut cluster = cluster();
+    cluster.cut = vec![true; 3];
+    cluster.run(MS(8000));
+    lose(&mut cluster, 0);
+    cluster.run(MS(1000));
+    assert_eq!(cluster.holders(), [0], "nothing moves without a quorum");
+}
+
+#[test]
+fn an_exclusive_item_is_let_go_of_at_once() {
+    let mut cluster = TestCluster::new("abc", |config| {
+        config.systems[0].items[0].checks.clear();
+        config.systems[0].items[0].policy.isolated = Isolated::Drop;
+    });
+    cluster.run(MS(15_000));
+    assert_eq!(cluster.holders(), [0]);
+    for node in [1, 2, 0] {
+        lose(&mut cluster, node);
+    }
+    assert_eq!(cluster.holders(), [] as [usize; 0]);
+    well(&mut cluster, 1);
+    cluster.run(MS(8000));
+    assert_eq!(cluster.holders(), [1]);
+}
+
+#[test]
+fn ground_and_checks_both_have_to_be_well() {
+    let mut cluster = TestCluster::new("abc", |_| {});
+    cluster.run(MS(3000));
+    lose(&mut cluster, 0);
+    cluster.run(MS(100));
+    assert_eq!(cluster.holders(), [1]);
+    cluster.answers[0] = CheckAnswer::Sick;
+    cluster.run(MS(4000));
+    well(&mut cluster, 0);
+    cluster.run(MS(20_000));
+    assert_eq!(cluster.holders(), [1], "its checks fail");
+    cluster.answers[0] = CheckAnswer::Well;
+    cluster.run(MS(3000));
+    assert_eq!(cluster.holders(), [0]);
+}
+
+#[test]
+fn items_that_are_not_in_the_config_are_no_matter() {
+    let mut cluster = cluster();
+    let trouble = Some("?".to_owned());
+    for item in [ItemRef { system: 0, item: 9 }, ItemRef { system: 9, item: 0 }] {
+        cluster.feed(0, Input::Usable { item, trouble: trouble.clone() });
+    }
+    assert!(cluster.nodes[0].parts.items.links.troubled.is_empty());
+}
+
+/// A database that becomes a replica of the new holder must not get the clients back before.
+#[test]
+fn an_item_comes_home_when_its_program_has_made_this_server_ready() {
+    for checked in [false, true] {
+        let mut cluster = TestCluster::new("ab", |config| {
+            let program = Executable { path: "/notify".to_owned(), args: Vec::new() };
+            config.systems[0].items[0].notify = Some(Arc::new(program));
+            if !checked {
+                config.systems[0].items[0].checks.clear();
+            }
+            config.timing.mature = MATURE;
+            config.timing.hook_timeout = MS(20_000);
+        });
+        let runs = |cluster: &mut TestCluster, node: usize, runs| {
+            let item = cluster.nodes[node].parts.base.cx.item_id(ITEM);
+            cluster.feed(node, Input::Preparing { item, runs });
+        };
+        cluster.run(MS(1000));
+        runs(&mut cluster, 1, true);
+        assert_eq!(cluster.holders(), [0]);
+        // The other server is not ready either, but nobody else is there.
+        cluster.feed(0, Input::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
+        cluster.run(MS(100));
+        assert_eq!(cluster.holders(), [1], "checked: {checked}");
+        cluster.feed(0, Input::Usable { item: ITEM, trouble: None });
+        // It is told `released` as soon as it may have the item again.
+        let back = |cluster: &TestCluster| cluster.state(0) == Standby;
+        while !back(&cluster) {
+            cluster.run(MS(1));
+        }
+        runs(&mut cluster, 0, true);
+        cluster.run(MATURE + MS(5000));
+        assert_eq!(cluster.holders(), [1], "checked: {checked}");
+        runs(&mut cluster, 0, false);
+        cluster.run(MS(500));
+        assert_eq!(cluster.holders(), [0], "checked: {checked}");
+        runs(&mut cluster, 1, true);
+        cluster.run(MS(20_100));
+        assert!(!cluster.nodes[1].parts.items.links.is_preparing(ITEM), "the time limit");
+    }
+}

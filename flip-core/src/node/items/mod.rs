@@ -1,0 +1,132 @@
+//! The items: where they belong, and the hooks that bring them up and take them down on this node.
+//!
+//! ```text
+//!            wanted, quorum seen            hook ok
+//!  Standby ──────────────────────▶ Acquiring ─────▶ Active
+//!     ▲  ▲                            │  ▲ retry      │ not wanted, and its successor has it;
+//!     │  │ hook ok                    │  │            │ or shut down
+//!     │  └──────── Releasing ◀────────│──│────────────┘
+//!     │ after a while                 ▼ failed 3 times
+//!     └─────────────────────────── Failing (the item goes elsewhere; also if a health check fails)
+//! ```
+//!
+//! At most one hook runs on an item. When it ends, the newest decision counts. Each system runs as
+//! many hooks at once as the config says. Items that may come up have their step before those that
+//! may go down, so that a takeover loses no time.
+
+pub(crate) mod announce;
+pub(crate) mod base;
+pub(crate) mod changes;
+pub(crate) mod config_skew;
+pub(crate) mod demand;
+pub(crate) mod handover;
+pub(crate) mod health;
+pub(crate) mod history;
+pub(crate) mod hooks;
+pub(crate) mod host_items;
+pub(crate) mod leased;
+pub(crate) mod link_state;
+pub(crate) mod news;
+pub(crate) mod next;
+pub(crate) mod observed;
+pub(crate) mod outdated;
+pub(crate) mod own_address;
+pub(crate) mod places;
+pub(crate) mod post;
+pub(crate) mod queue;
+pub(crate) mod retry;
+pub(crate) mod stays;
+pub(crate) mod steps;
+pub(crate) mod table;
+pub(crate) mod taking;
+#[cfg(test)]
+mod tests;
+pub(crate) mod wire_check;
+
+use std::collections::BTreeMap;
+
+use crate::base::time::Time;
+use crate::config::Config;
+use crate::config::translation::Translation;
+use crate::node::items::base::Base;
+use crate::node::items::health::Health;
+use crate::node::items::health::passes::PassHistory;
+use crate::node::items::host_items::HostItems;
+use crate::node::items::link_state::LinkTroubles;
+use crate::node::items::places::InReach;
+use crate::node::items::stays::Stays;
+use crate::node::items::table::ItemTable;
+
+/// Everything that this node knows about its items, and about how fit it is for them.
+pub(crate) struct Items {
+    pub(crate) table: ItemTable,
+    pub(crate) health: Health,
+    pub(crate) passes: PassHistory,
+    pub(crate) links: LinkTroubles,
+    pub(crate) host_items: HostItems,
+    /// Since when the host has lacked the address that this node uses to talk to its peers.
+    pub(crate) own_address_gone: Option<Time>,
+    pub(crate) in_reach: InReach,
+    /// By system, the placement without the servers that work with another config. Computed when
+    /// needed.
+    pub(crate) without_skewed: BTreeMap<usize, Vec<crate::placement::Holders>>,
+    pub(crate) stays: Stays,
+}
+
+impl Items {
+    /// Returns the items of a node that has just started.
+    pub(crate) fn new(config: &Config, now: Time) -> Self {
+        Self {
+            table: ItemTable::new(config, now),
+            health: Health::new(config, now),
+            passes: PassHistory::default(),
+            links: LinkTroubles::default(),
+            host_items: HostItems::default(),
+            own_address_gone: None,
+            in_reach: InReach::default(),
+            without_skewed: BTreeMap::new(),
+            stays: Stays::default(),
+        }
+    }
+
+    /// Continues with another config. Returns the new position of each health check, and the checks
+    /// that are new.
+    pub(crate) fn translate(
+        &mut self,
+        to: &Translation,
+        (old, new): (&Config, &Config),
+        now: Time,
+    ) -> (Vec<Option<usize>>, Vec<usize>) {
+        let Self {
+            table,
+            health,
+            passes,
+            links,
+            host_items,
+            own_address_gone: _,
+            in_reach,
+            without_skewed,
+            stays: _,
+        } = self;
+        table.translate(to, new, now);
+        let forgot = [links.translate(to, old, new), host_items.translate(to, old, new)];
+        if forgot.contains(&true) {
+            // The other servers still keep these items away from this host, or leave them to it.
+            table.fitness_changed();
+        }
+        passes.translate(to, old, new);
+        in_reach.forget();
+        without_skewed.clear();
+        health.translate(to, new, now)
+    }
+
+    /// Starts the health checks, and makes this node state that they have not ended yet. Other
+    /// servers need that to place the items.
+    pub(crate) fn begin(&mut self, base: &mut Base) {
+        self.look_for_scripts(base);
+        if self.health.any() {
+            self.table.fitness_changed();
+            self.begin_checks(base);
+        }
+    }
+}

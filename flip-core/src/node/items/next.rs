@@ -1,0 +1,259 @@
+//! The next step of an item on this server: a table of its state, and of what is wanted of it.
+//!
+//! ```text
+//!  all parts of the node ─▶ demand ─▶ Demand ────┐
+//!                                                ├─▶ next ─▶ NextStep ─▶ steps.rs carries it out
+//!  the item's own entry ────────────▶ Situation ─┘
+//! ```
+
+use crate::base::event::{ItemState, Reason};
+use crate::io::HookAction;
+
+/// The demand on an item on this server. The first one that applies counts:
+/// [`Items::demand`](crate::node::items::Items::demand) has them in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Demand {
+    /// The config has no such server or item any more, or defines the item in a new way.
+    Gone(Reason),
+    /// This server shuts down. True if the item stays on the host.
+    Shutdown { stays: bool },
+    /// The host has it by other means too. Flip's own copy is there as well, and silent.
+    Beside,
+    /// The host had it too until a moment ago. Another host may have it by now.
+    Doubtful,
+    /// A host has the item outside of flip.
+    LeftToHost,
+    /// Other servers take the item, because they cannot hear this one.
+    TakenByOthers,
+    /// Clients cannot reach the item here. True if no other server would be better.
+    NoLink { stays: bool },
+    /// Its checks have not ended since the start.
+    Unproven,
+    /// Its checks fail here, and the config does not let it stay.
+    Unhealthy,
+    /// It needs a lease, and has none that is long enough.
+    LeaseOver,
+    /// It belongs here.
+    Here,
+    /// It belongs only to servers with another config, and nobody has it.
+    Unclaimed,
+    /// It belongs to other servers, or to none.
+    Elsewhere,
+}
+
+/// An item on this server, as far as its next step depends on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Situation {
+    pub(crate) state: ItemState,
+    /// It is on the host although it should not be.
+    pub(crate) stray: bool,
+    /// It needs a lease (`"isolated": "drop"`).
+    pub(crate) leased: bool,
+    /// It needs a lease since a moment ago, and still waits for the first one.
+    pub(crate) awaits_lease: bool,
+    /// A quorum is in sight, or the item may be taken without one.
+    pub(crate) may_be_taken: bool,
+    /// Its `down` hook has failed as often as the config allows.
+    pub(crate) exhausted: bool,
+    /// Nothing speaks against it if it comes back while it is being released.
+    pub(crate) may_return: bool,
+}
+
+/// The next step of an item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NextStep {
+    /// It stays as it is.
+    Stay,
+    /// This server gives up the plan to take it.
+    Forget,
+    /// A hook runs, for this reason.
+    Run(HookAction, Reason),
+    /// A hook runs, for the reason for which placement puts the item where it is.
+    Place(HookAction),
+    /// The `down` hook runs again, and the item stays unclean meanwhile.
+    RunAgain,
+    /// It changes its state without a hook. Without a reason, it has recovered.
+    Become(ItemState, Option<Reason>),
+    /// It comes here, once nothing speaks against that.
+    Take,
+    /// It comes here if none of its own servers takes it.
+    Inherit,
+    /// Its lease is claimed.
+    Claim,
+    /// It stays, and is repaired and announced if necessary.
+    Keep,
+    /// It stays, and is not announced.
+    KeepSilent,
+    /// It stays if no other host answers for it.
+    FindOut,
+    /// It goes, once another server has it.
+    HandOver,
+    /// It goes with this server, if possible once another server has it.
+    ShutDown,
+}
+
+/// Returns the next step of an item.
+pub(crate) const fn next(item: Situation, demand: Demand) -> NextStep {
+    use Demand::{
+        Beside, Doubtful, Gone, Here, LeaseOver, LeftToHost, NoLink, Shutdown, TakenByOthers, Unclaimed,
+        Unhealthy,
+    };
+    use HookAction::{Alive, Down};
+    use ItemState::{Acquiring, Active, Failing, Releasing, Standby, Unclean};
+    use NextStep::{
+        Become, Claim, FindOut, Forget, HandOver, Inherit, Keep, KeepSilent, Place, Run, RunAgain, ShutDown,
+        Stay, Take,
+    };
+    match (item.state, demand) {
+        (_, Shutdown { stays: true }) => Stay,
+
+        (Standby, Gone(reason)) if item.stray => Run(Down, reason),
+        (Standby, Gone(_) | Shutdown { .. }) => Forget,
+        (Standby | Acquiring, Beside) => Run(Alive, Reason::Home),
+        (Standby, _) if item.stray && item.leased => Run(Down, Reason::Drift),
+        (Standby, Here) if item.may_be_taken => Take,
+        (Standby, Unclaimed) => Inherit,
+        (Standby, _) if item.stray => Run(Down, Reason::Drift),
+        (Standby, NoLink { .. }) => Become(Failing, Some(Reason::Unusable)),
+        (Standby, Unhealthy) => Become(Failing, Some(Reason::HealthCheck)),
+        (Standby, _) => Forget,
+
+        (Acquiring | Active, Gone(reason)) => Run(Down, reason),
+        (Acquiring | Active, Shutdown { .. }) => ShutDown,
+        (Active, Beside) => KeepSilent,
+        (Active, Doubtful) => FindOut,
+        (Acquiring | Active, LeftToHost) => Run(Down, Reason::Conflict),
+        (Acquiring | Active, NoLink { stays: true }) => Stay,
+        (Acquiring | Active, TakenByOthers | NoLink { .. }) => Run(Down, Reason::Unusable),
+        (Acquiring | Active, Unhealthy) => Run(Down, Reason::HealthCheck),
+        (Acquiring | Active, LeaseOver) => Run(Down, Reason::LeaseLost),
+
+        // After a failed hook, the item waits for the end of the partition: nothing moves
+        // meanwhile.
+        (Acquiring, _) if !item.leased && !item.may_be_taken => Stay,
+        (Acquiring, Here) => Take,
+        (Acquiring, _) => Place(Down),
+
+        (Active, Here) if item.awaits_lease => Claim,
+        (Active, _) if item.awaits_lease => Place(Down),
+        (Active, Here) => Keep,
+        (Active, _) => HandOver,
+
+        (Releasing, Shutdown { .. }) if item.exhausted => Stay,
+        (Releasing, Shutdown { .. }) => Run(Down, Reason::Shutdown),
+        (Releasing, Here) if item.may_be_taken && item.may_return && !item.leased => Place(Alive),
+        (Releasing, _) => Run(Down, Reason::HookFailed),
+
+        (Failing, Gone(reason)) => Become(Standby, Some(reason)),
+        (Failing, Shutdown { .. }) => Stay,
+        (Failing, NoLink { .. } | Unhealthy) => Forget,
+        (Failing, _) => Become(Standby, None),
+
+        (Unclean, Shutdown { .. }) if item.exhausted => Stay,
+        (Unclean, _) => RunAgain,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Write as _;
+
+    use super::*;
+
+    const TABLE: &str = include_str!("next.txt");
+
+    fn row(name: &str, cells: [String; 6]) -> String {
+        let mut row = format!("{name:<17}");
+        cells.iter().for_each(|cell| write!(row, " {cell:<22}").expect("text"));
+        row.trim_end().to_owned()
+    }
+
+    fn cell(step: NextStep) -> String {
+        match step {
+            NextStep::Stay => "-".to_owned(),
+            NextStep::Run(action, reason) => format!("{}: {}", action.name(), reason.name()),
+            NextStep::Place(action) => format!("{}: by placement", action.name()),
+            NextStep::Become(state, reason) => {
+                format!("{state:?}: {}", reason.map_or("recovered", Reason::name))
+            }
+            step => format!("{step:?}"),
+        }
+    }
+
+    /// Whoever changes a rule changes a cell of `next.txt`.
+    #[test]
+    fn the_table_is_as_it_was_reviewed() {
+        let demands = [
+            ("gone", Demand::Gone(Reason::Removed)),
+            ("shutdown", Demand::Shutdown { stays: false }),
+            ("shutdown, stays", Demand::Shutdown { stays: true }),
+            ("beside", Demand::Beside),
+            ("doubtful", Demand::Doubtful),
+            ("left to host", Demand::LeftToHost),
+            ("taken by others", Demand::TakenByOthers),
+            ("no link", Demand::NoLink { stays: false }),
+            ("no link anywhere", Demand::NoLink { stays: true }),
+            ("unproven", Demand::Unproven),
+            ("unhealthy", Demand::Unhealthy),
+            ("lease over", Demand::LeaseOver),
+            ("here", Demand::Here),
+            ("unclaimed", Demand::Unclaimed),
+            ("elsewhere", Demand::Elsewhere),
+        ];
+        let states = [
+            ItemState::Standby,
+            ItemState::Acquiring,
+            ItemState::Active,
+            ItemState::Releasing,
+            ItemState::Failing,
+            ItemState::Unclean,
+        ];
+        let plain = Situation {
+            state: ItemState::Standby,
+            stray: false,
+            leased: false,
+            awaits_lease: false,
+            may_be_taken: true,
+            exhausted: false,
+            may_return: true,
+        };
+        let variants = [
+            ("plain", plain),
+            ("no quorum", Situation { may_be_taken: false, ..plain }),
+            ("stray", Situation { stray: true, ..plain }),
+            ("leased", Situation { leased: true, ..plain }),
+            ("leased, stray", Situation { leased: true, stray: true, ..plain }),
+            ("awaits lease", Situation { leased: true, awaits_lease: true, ..plain }),
+            ("exhausted", Situation { exhausted: true, may_return: false, ..plain }),
+        ];
+        let mut table = String::new();
+        let mut first: Vec<[String; 6]> = Vec::new();
+        for (name, item) in variants {
+            writeln!(table, "{}", row(name, states.map(|state| format!("{state:?}")))).expect("text");
+            for (at, (name, demand)) in demands.into_iter().enumerate() {
+                let mut cells = states.map(|state| cell(next(Situation { state, ..item }, demand)));
+                let Some(plain) = first.get(at) else {
+                    writeln!(table, "{}", row(name, cells.clone())).expect("text");
+                    first.push(cells);
+                    continue;
+                };
+                // Of the other variants, only what differs from a plain item.
+                if *plain != cells {
+                    cells.iter_mut().zip(plain).filter(|(cell, plain)| cell == plain).for_each(
+                        |(cell, _)| {
+                            "=".clone_into(cell);
+                        },
+                    );
+                    writeln!(table, "{}", row(name, cells)).expect("text");
+                }
+            }
+            table.push('\n');
+        }
+        if std::env::var_os("FLIP_BLESS").is_some() {
+            std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/src/node/items/next.txt"), &table)
+                .expect("a file");
+            return;
+        }
+        assert_eq!(table, TABLE, "if the new table is right, run this test with FLIP_BLESS=1");
+    }
+}

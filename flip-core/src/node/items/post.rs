@@ -1,0 +1,143 @@
+//! `post` hooks. Each runs once when all moves of its system are done, and gets everything that has
+//! changed (Wackamole's `post up` and `post down`). A failure is reported and not retried: the hook
+//! is called again after the next moves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::event::{Event, ItemState, Reason};
+use crate::base::id::ItemRef;
+use crate::config::translation::Translation;
+use crate::io::{Change, Output, PostCall};
+use crate::node::items::Items;
+use crate::node::items::base::Base;
+use crate::node::items::table::ItemTable;
+
+/// The changes that `post` hooks have to report, by system.
+#[derive(Debug)]
+pub(crate) struct Posts {
+    systems: Vec<SystemPosts>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct SystemPosts {
+    /// Number of items that are coming or going.
+    moving: usize,
+    /// Items that are here.
+    here: BTreeSet<usize>,
+    /// Items that have changed since the last call: whether each is here, and the reason.
+    changed: BTreeMap<usize, (bool, Reason)>,
+    /// The hook that runs.
+    running: Option<u64>,
+}
+
+impl Posts {
+    /// Continues with another config. If a system is gone, the result of its hook is ignored.
+    pub(crate) fn translate(&mut self, to: &Translation, systems: usize) {
+        let mut plans = vec![SystemPosts::default(); systems];
+        let Self { systems: before } = self;
+        for (system, plan) in std::mem::take(before).into_iter().enumerate() {
+            let Some(after) = to.system(system) else { continue };
+            let place = |item| to.item(ItemRef { system, item }).map(|at| at.item);
+            plans[after] = SystemPosts {
+                moving: plan.moving,
+                here: plan.here.into_iter().filter_map(place).collect(),
+                changed: (plan.changed.into_iter())
+                    .filter_map(|(item, change)| Some((place(item)?, change)))
+                    .collect(),
+                running: plan.running,
+            };
+        }
+        *before = plans;
+    }
+
+    /// Returns whether a change of an item still has to be reported.
+    pub(crate) fn names(&self, at: ItemRef) -> bool {
+        self.systems[at.system].changed.contains_key(&at.item)
+    }
+
+    pub(crate) fn new(systems: usize) -> Self {
+        Self { systems: vec![SystemPosts::default(); systems] }
+    }
+
+    /// Returns whether no `post` hook runs. Changes that still have to be reported then wait for
+    /// items that are coming or going.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.systems.iter().all(|plan| plan.running.is_none())
+    }
+}
+
+const fn moves(state: ItemState) -> bool {
+    matches!(state, ItemState::Acquiring | ItemState::Releasing)
+}
+
+impl ItemTable {
+    pub(crate) const fn next_id(&mut self) -> u64 {
+        let id = self.next_hook;
+        self.next_hook += 1;
+        id
+    }
+}
+
+impl Items {
+    /// Notes a change of an item's state for the `post` hook of its system.
+    pub(crate) fn note_change(
+        &mut self,
+        base: &Base,
+        at: ItemRef,
+        from: ItemState,
+        to: ItemState,
+        why: Reason,
+    ) {
+        let plan = &mut self.table.posts.systems[at.system];
+        plan.moving = plan.moving + usize::from(moves(to)) - usize::from(moves(from));
+        if base.cx.config.systems[at.system].hooks.post.is_none() {
+            return;
+        }
+        let here = to == ItemState::Active;
+        let gone = matches!(to, ItemState::Standby | ItemState::Failing);
+        let news = if here { plan.here.insert(at.item) } else { gone && plan.here.remove(&at.item) };
+        // An item that was found here at the start has not come.
+        if !news || from == ItemState::Standby {
+            return;
+        }
+        // An item that came and went again has not changed.
+        match plan.changed.get(&at.item) {
+            Some((before, _)) if *before != here => {
+                plan.changed.remove(&at.item);
+            }
+            _ => {
+                plan.changed.insert(at.item, (here, why));
+            }
+        }
+    }
+
+    /// Calls the `post` hooks of systems in which no item is coming or going.
+    pub(crate) fn call_post_hooks(&mut self, base: &mut Base) {
+        for system in 0..self.table.posts.systems.len() {
+            let id = self.table.next_hook;
+            let waits = self.table.queue.is_busy(system);
+            let plan = &mut self.table.posts.systems[system];
+            if plan.changed.is_empty() || plan.moving > 0 || plan.running.is_some() || waits {
+                continue;
+            }
+            let changed = std::mem::take(&mut plan.changed);
+            let changes =
+                changed.into_iter().map(|(item, (here, reason))| Change { item, here, reason }).collect();
+            plan.running = Some(id);
+            self.table.next_id();
+            let own = base.cx.config.systems[system].hooks.timeout;
+            let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
+            base.cx.outputs.push_back(Output::Post(PostCall { id, system, changes, timeout }));
+        }
+    }
+
+    /// Takes in the result of a `post` hook.
+    pub(crate) fn on_post_done(&mut self, base: &mut Base, hook: u64, result: Result<(), String>) {
+        let plans = &mut self.table.posts.systems;
+        let Some(system) = plans.iter().position(|plan| plan.running == Some(hook)) else { return };
+        plans[system].running = None;
+        if let Err(error) = result {
+            base.cx.event(Event::PostFailed { system, error });
+        }
+    }
+}

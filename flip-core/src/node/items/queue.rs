@@ -1,0 +1,304 @@
+//! The items that need a step, and those that wait until another hook of their system has ended.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::Isolated;
+use crate::config::translation::{Translation, arrange};
+use crate::io::HookAction;
+use crate::node::channel::ctx::Timer;
+use crate::node::items::Items;
+use crate::node::items::base::Base;
+use crate::node::items::steps::lets_go;
+
+/// The items that need a step. If there are many, each turn takes only some of them.
+#[derive(Debug)]
+pub(crate) struct StepQueue {
+    /// All items need a step, for a reason that is not the change of a single one.
+    all: bool,
+    /// Single items that need a step.
+    due: BTreeSet<ItemRef>,
+    /// The rest of a round over all items.
+    rest: VecDeque<ItemRef>,
+    /// It is time for the next part of many items.
+    goes_on: bool,
+    systems: Vec<Lane>,
+}
+
+/// The hooks of one system.
+#[derive(Clone, Debug, Default)]
+struct Lane {
+    /// Number of running hooks, without announcements.
+    running: usize,
+    /// Items that have a step when one of these has ended: first those that may come, then those
+    /// that may go.
+    waiting: BTreeSet<(bool, ItemRef)>,
+    /// Number of running announcements.
+    announcing: usize,
+    /// Items that are announced when one of these has ended.
+    unannounced: BTreeSet<ItemRef>,
+}
+
+impl StepQueue {
+    pub(crate) fn new(systems: usize) -> Self {
+        let systems = vec![Lane::default(); systems];
+        Self { all: true, due: BTreeSet::new(), rest: VecDeque::new(), goes_on: false, systems }
+    }
+
+    /// Continues with another config. All items have a step again, so none has to wait.
+    pub(crate) fn translate(&mut self, to: &Translation, systems: usize) {
+        let Self { all, due, rest, goes_on: _, systems: lanes } = self;
+        let before = std::mem::take(lanes).into_iter().enumerate();
+        let before = before.filter_map(|(before, lane)| Some((to.system(before)?, lane)));
+        let hooks = |Lane { running, waiting: _, announcing, unannounced: _ }| Lane {
+            running,
+            announcing,
+            ..Lane::default()
+        };
+        *lanes = arrange(systems, before.map(|(at, lane)| (at, hooks(lane))), Lane::default);
+        due.clear();
+        rest.clear();
+        *all = true;
+    }
+
+    pub(crate) const fn look_at_all(&mut self) {
+        self.all = true;
+    }
+
+    pub(crate) fn look_at(&mut self, at: ItemRef) {
+        self.due.insert(at);
+    }
+
+    /// Lets the next part of many items have their step.
+    pub(crate) const fn go_on(&mut self) {
+        self.goes_on = true;
+    }
+
+    /// Returns the number of steps that are needed if there are this many items.
+    fn looks(&self, items: usize) -> usize {
+        self.due.len() + self.rest.len() + if self.all { items } else { 0 }
+    }
+
+    /// Returns whether steps are needed, and in this turn.
+    pub(crate) fn is_due(&self, items: usize) -> bool {
+        let looks = self.looks(items);
+        (self.all || looks > 0) && (looks <= limits::LOOKED_AT_ONCE || self.goes_on)
+    }
+
+    /// Returns whether the last round over all items has ended.
+    pub(crate) fn has_looked(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    /// Returns the items that have their step in this turn. `all` are the items of the config.
+    fn next(&mut self, all: impl Iterator<Item = ItemRef>) -> Vec<ItemRef> {
+        self.goes_on = false;
+        if self.all && self.rest.is_empty() {
+            self.all = false;
+            self.rest = all.collect();
+            // A short round includes the items that are due by themselves. In a long one they come
+            // first.
+            if self.rest.len() <= limits::LOOKED_AT_ONCE {
+                self.due.clear();
+                self.systems.iter_mut().for_each(|lane| lane.waiting.clear());
+            }
+        }
+        let due = std::iter::from_fn(|| self.due.pop_first());
+        let mut next: Vec<_> = due.take(limits::LOOKED_AT_ONCE).collect();
+        next.extend(self.rest.drain(..self.rest.len().min(limits::LOOKED_AT_ONCE)));
+        next
+    }
+
+    pub(crate) fn wait(&mut self, at: ItemRef, lets_go: bool) {
+        self.systems[at.system].waiting.insert((lets_go, at));
+    }
+
+    /// Returns whether hooks of a system run, or items wait for them.
+    pub(crate) fn is_busy(&self, system: usize) -> bool {
+        let lane = &self.systems[system];
+        lane.running > 0 || !lane.waiting.is_empty()
+    }
+
+    /// Returns the number of running hooks of an item's system, if the item waits for one of them
+    /// to end.
+    pub(crate) fn waits(&self, at: ItemRef) -> Option<usize> {
+        let lane = &self.systems[at.system];
+        lane.waiting.iter().any(|(_, waiting)| *waiting == at).then_some(lane.running)
+    }
+
+    /// Returns the number of items that wait for a hook to end.
+    pub(crate) fn waiting(&self) -> usize {
+        self.systems.iter().map(|lane| lane.waiting.len() + lane.unannounced.len()).sum()
+    }
+
+    pub(crate) fn began(&mut self, system: usize, action: HookAction) {
+        *self.count(system, action) += 1;
+    }
+
+    pub(crate) fn ended(&mut self, system: usize, action: HookAction) {
+        let count = self.count(system, action);
+        *count = count.saturating_sub(1);
+    }
+
+    fn count(&mut self, system: usize, action: HookAction) -> &mut usize {
+        let lane = &mut self.systems[system];
+        if action == HookAction::Announce { &mut lane.announcing } else { &mut lane.running }
+    }
+
+    /// Returns whether an item may be announced now. Otherwise it has another step when it may.
+    pub(crate) fn may_announce(&mut self, at: ItemRef) -> bool {
+        let lane = &mut self.systems[at.system];
+        let may = lane.may_announce();
+        if !may {
+            lane.unannounced.insert(at);
+        }
+        may
+    }
+}
+
+impl Lane {
+    const fn may_announce(&self) -> bool {
+        self.announcing < limits::ANNOUNCED_AT_ONCE
+    }
+}
+
+impl Items {
+    /// Returns whether another hook of a system may start.
+    pub(crate) fn has_slot(&self, base: &Base, system: usize) -> bool {
+        let most = base.cx.config.systems[system].hooks.parallel;
+        self.table.queue.systems[system].running < most
+    }
+
+    /// Returns whether an item has to go at once because its lease has ended. It does not wait for
+    /// other hooks: its lease does not either.
+    pub(crate) fn is_urgent(&self, base: &Base, at: ItemRef, now: Time) -> bool {
+        let here = !matches!(self.table.at(at).state, ItemState::Standby | ItemState::Failing);
+        here && base.cx.isolated(at) == Isolated::Drop
+            && !base.leases.may_hold(&base.cx, &base.members, &base.gossip, at, now)
+    }
+
+    /// Returns whether any item can have a step in this turn.
+    pub(crate) fn has_due_items(&self, base: &Base) -> bool {
+        let queue = &self.table.queue;
+        let lanes = || queue.systems.iter().enumerate();
+        queue.is_due(base.cx.config.item_count())
+            || lanes().any(|(system, lane)| {
+                !lane.waiting.is_empty() && self.has_slot(base, system)
+                    || !lane.unannounced.is_empty() && lane.may_announce()
+            })
+    }
+
+    /// Leaves the steps that are still needed to a later turn, so that other inputs come first.
+    pub(crate) fn plan_next_steps(&mut self, base: &mut Base) {
+        if self.table.queue.looks(base.cx.config.item_count()) > 0 {
+            base.cx.timers.set_earlier(Timer::Look, base.cx.now);
+        }
+    }
+
+    /// Takes one step of each item that needs one. Many items are spread over several turns: this
+    /// node hears no other server meanwhile, and they would miss each other.
+    pub(crate) fn step_due_items(&mut self, base: &mut Base) {
+        if self.table.queue.is_due(base.cx.config.item_count()) {
+            let all = self.table.refs();
+            let next = self.table.queue.next(all);
+            self.step_each(base, &next);
+        }
+        for system in 0..base.cx.config.systems.len() {
+            while self.has_slot(base, system)
+                && let Some((_, at)) = self.table.queue.systems[system].waiting.pop_first()
+            {
+                self.step(base, at);
+            }
+            while self.table.queue.systems[system].may_announce()
+                && let Some(at) = self.table.queue.systems[system].unannounced.pop_first()
+            {
+                self.step(base, at);
+            }
+        }
+    }
+
+    /// Takes a step of each of these items: first of those that may come, then of the others.
+    pub(crate) fn step_each(&mut self, base: &mut Base, items: &[ItemRef]) {
+        for wave in [false, true] {
+            for at in items {
+                if lets_go(self.table.at(*at).state) == wave {
+                    self.step(base, *at);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::event::Event;
+    use crate::config::SystemKind;
+    use crate::testing;
+    use crate::testing::cluster::{MS, TestCluster};
+
+    #[test]
+    fn none_of_many_items_is_passed_over() {
+        let many = limits::LOOKED_AT_ONCE + 1;
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.systems[0].kind = SystemKind::Replicate;
+            config.systems[0].items = testing::items(many);
+        });
+        cluster.run(MS(5_000));
+        let here = |cluster: &TestCluster| {
+            let states = cluster.nodes.iter().flat_map(|node| node.parts.items.table.states());
+            states.filter(|state| *state == ItemState::Active).count()
+        };
+        assert_eq!(here(&cluster), 3 * many);
+        cluster.events.clear();
+        cluster.freeze(0);
+        cluster.run(MS(500));
+        cluster.thaw(0);
+        cluster.run(MS(5_000));
+        assert_eq!(here(&cluster), 3 * many);
+        let told = cluster.events.iter().filter_map(|event| match event {
+            (0, Event::Reannounced { item }) => Some(*item),
+            _ => None,
+        });
+        assert_eq!(told.collect::<BTreeSet<_>>().len(), many);
+    }
+
+    #[test]
+    fn many_items_are_looked_at_in_turns() {
+        let many = 2 * limits::LOOKED_AT_ONCE + 1;
+        let all = || (0..many).map(|item| ItemRef { system: 0, item });
+        let mut queue = StepQueue::new(1);
+        assert!(!queue.is_due(many), "others have their turn first");
+        queue.go_on();
+        assert!(queue.is_due(many));
+        let mut looked = queue.next(all());
+        assert!(looked.len() == limits::LOOKED_AT_ONCE && !queue.has_looked() && !queue.is_due(many));
+        // An item that changes meanwhile does not wait for the others. A new round over all items
+        // begins after this one.
+        queue.look_at(looked[0]);
+        queue.look_at_all();
+        queue.go_on();
+        let next = queue.next(all());
+        assert_eq!(next[0], looked[0]);
+        looked.extend(&next[1..]);
+        queue.go_on();
+        looked.extend(queue.next(all()));
+        assert!(queue.has_looked() && looked.into_iter().eq(all()));
+        let last = ItemRef { system: 0, item: many - 1 };
+        queue.look_at(last);
+        queue.go_on();
+        let next = queue.next(all());
+        assert!(next[0] == last && next.len() == 1 + limits::LOOKED_AT_ONCE);
+    }
+
+    #[test]
+    fn few_items_are_looked_at_at_once() {
+        let mut queue = StepQueue::new(1);
+        assert!(queue.is_due(0), "even if there are none");
+        assert_eq!(queue.next(std::iter::empty()), []);
+        assert!(queue.has_looked() && !queue.is_due(0));
+    }
+}

@@ -1,0 +1,445 @@
+//! The state of each item here.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::time::Time;
+use crate::config::Config;
+use crate::config::translation::Translation;
+use crate::io::HookAction;
+use crate::node::items::announce::Confirmation;
+use crate::node::items::post::Posts;
+use crate::node::items::queue::StepQueue;
+use crate::node::items::wire_check::{OnWire, WireCheck};
+use crate::placement::{self, Holders};
+
+/// All items of the config as this node knows them.
+#[derive(Debug)]
+pub(crate) struct ItemTable {
+    /// By system, then by item.
+    items: Vec<Vec<LocalItem>>,
+    /// The servers to which placement assigns each item. Follows the view after it has settled.
+    pub(crate) placement: Vec<Vec<Holders>>,
+    /// The homes of each system's items ([`placement::homes`]).
+    homes: Vec<Vec<usize>>,
+    pub(crate) hooks: BTreeMap<u64, (ItemRef, HookAction)>,
+    pub(crate) next_hook: u64,
+    /// The changes that `post` hooks have to report.
+    pub(crate) posts: Posts,
+    /// The view has changed, and placement waits for it to settle.
+    pub(crate) stale: bool,
+    /// The items that need a step, and the number of running hooks.
+    pub(crate) queue: StepQueue,
+    /// Something has changed since the facts were stated.
+    pub(crate) unstated: bool,
+    /// When the facts were last stated because of such a change.
+    pub(crate) stated: Option<Time>,
+    /// Since placement was computed, an item has become `Failing` here or ceased to be so, or the
+    /// fitness of this node has changed.
+    pub(crate) misplaced: bool,
+    /// With a quorum in sight, placement was computed and every item had a step, at least once.
+    pub(crate) placed: bool,
+    /// Items that the config defines in a new way. Their old form has to go from here first.
+    pub(crate) outdated: BTreeSet<ItemId>,
+    /// Something of an earlier config is left.
+    pub(crate) adopting: bool,
+    /// Some while a list of members is being taken in: whether placement has to be computed at its
+    /// end.
+    pub(crate) learning: Option<bool>,
+}
+
+/// An item of the config, as it is on this node.
+#[derive(Debug, Hash)]
+pub(crate) struct LocalItem {
+    pub(crate) state: ItemState,
+    pub(crate) since: Time,
+    /// Why its last `alive` or `down` hook was started.
+    pub(crate) reason: Reason,
+    pub(crate) hooks: HookRuns,
+    pub(crate) taking: Taking,
+    pub(crate) here: Here,
+    pub(crate) announcing: Announcing,
+    pub(crate) found: Found,
+    /// The server to which it belonged before it belonged here, since this node started.
+    pub(crate) before: Option<ShortId>,
+    /// Its state has changed since this node started, other than by being found here.
+    pub(crate) decided: bool,
+    /// It came into the config while this node ran, and has not been here since.
+    pub(crate) fresh: bool,
+    /// Some server has had it, as far as this node has learned since it started.
+    pub(crate) was_held: bool,
+}
+
+/// The hooks of an item: the one that runs, and the results of the last ones.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct HookRuns {
+    pub(crate) running: Option<u64>,
+    /// When its last `alive` hook began.
+    pub(crate) began: Option<Time>,
+    /// Number of failed `alive` or `down` hooks in a row.
+    pub(crate) failures: u32,
+    /// How many times in a row the item became `Failing` here after failures of hooks.
+    pub(crate) given_up: u32,
+    /// The error of the last hook that failed, until one succeeds.
+    pub(crate) error: Option<String>,
+    /// No hook starts before this time.
+    pub(crate) not_before: Option<Time>,
+    /// The `alive` hook failed too often, or a conflict forces this node to give the item up. It
+    /// becomes `Failing` when the `down` hook has succeeded.
+    pub(crate) exhausted: bool,
+}
+
+/// The way of an item from standby to this server.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct Taking {
+    /// Since when this node has wanted to take the item from a live holder.
+    pub(crate) asked: Option<Time>,
+    /// The check whether another host still answers for the item.
+    pub(crate) wire_check: Option<WireCheck>,
+    /// Since when no server has had the item, because it belongs only to servers with another
+    /// config.
+    left_out: Option<Time>,
+}
+
+/// Reasons for which an active item may have to leave this server.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct Here {
+    /// The kernel reports that the item is gone.
+    pub(crate) missing: bool,
+    /// The host had the item by other means too, and since then nobody has found out which host has
+    /// it now.
+    pub(crate) beside: bool,
+    /// Since when the item has belonged elsewhere.
+    pub(crate) unwanted: Option<Time>,
+    /// Some if another server has the item too, with the time since which such a server has been
+    /// heard.
+    pub(crate) rival: Option<Option<Time>>,
+    /// The hook of such a server may have taken the item away from this host, as where a cloud
+    /// routes an address to one host.
+    pub(crate) taken: bool,
+}
+
+/// The announcements of an active item to its neighbours.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct Announcing {
+    /// The item has to be announced as soon as no hook runs.
+    pub(crate) due: bool,
+    /// The item is not announced, because another server is about to take it.
+    pub(crate) stopped: bool,
+    /// When it was last announced again. Clients that heard that send to this host.
+    pub(crate) last: Option<Time>,
+    /// The newest report of another server about who answers for the item, since `last`.
+    pub(crate) confirmation: Option<Confirmation>,
+    /// Another host that has the item's hardware address, in one line for the operator.
+    pub(crate) same_mac: Option<String>,
+    /// Number of failed announcements in a row.
+    pub(crate) failures: u32,
+    /// The earliest time for the next one.
+    pub(crate) not_before: Option<Time>,
+}
+
+/// Differences between an item and the host that flip did not make.
+#[derive(Debug, Hash)]
+pub(crate) struct Found {
+    /// The item was here at the start, or another server had it too for a while, and its `alive`
+    /// hook has to run again.
+    pub(crate) adopted: bool,
+    /// The item is here, though it should not be.
+    pub(crate) stray: bool,
+    /// How many times in a row something other than flip changed the item, and when it last did.
+    pub(crate) drifts: (u32, Time),
+}
+
+impl LocalItem {
+    /// Returns an item that is not here, and of which nothing is known yet.
+    fn new(now: Time) -> Self {
+        Self {
+            state: ItemState::Standby,
+            since: now,
+            reason: Reason::Home,
+            hooks: HookRuns::default(),
+            taking: Taking::default(),
+            here: Here::default(),
+            announcing: Announcing::default(),
+            found: Found { adopted: false, stray: false, drifts: (0, now) },
+            before: None,
+            decided: false,
+            fresh: false,
+            was_held: false,
+        }
+    }
+
+    fn translate(self, to: &Translation) -> Self {
+        let Self {
+            state,
+            since,
+            reason,
+            hooks,
+            taking,
+            here,
+            announcing,
+            found,
+            before,
+            decided,
+            fresh,
+            was_held,
+        } = self;
+        let confirmation = announcing.confirmation.and_then(|confirmation| confirmation.translate(to));
+        let announcing = Announcing { confirmation, ..announcing };
+        Self {
+            state,
+            since,
+            reason,
+            hooks,
+            taking,
+            here,
+            announcing,
+            found,
+            before,
+            decided,
+            fresh,
+            was_held,
+        }
+    }
+}
+
+impl ItemTable {
+    /// Adds the table to a digest of what a node knows, except for what follows from the config.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn trace(&self, trace: &mut crate::sim::trace::Trace) {
+        use std::hash::Hash;
+        (&self.items, &self.placement, self.next_hook, self.hooks.len()).hash(trace);
+        (self.stale, self.unstated, self.stated, self.misplaced, self.placed, self.learning).hash(trace);
+    }
+
+    /// Returns the table for a config, with no item here.
+    pub(crate) fn new(config: &Config, now: Time) -> Self {
+        let item = || LocalItem::new(now);
+        Self {
+            items: config
+                .systems
+                .iter()
+                .map(|system| system.items.iter().map(|_| item()).collect())
+                .collect(),
+            placement: config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect(),
+            homes: (0..config.systems.len()).map(|system| placement::homes(config, system)).collect(),
+            hooks: BTreeMap::new(),
+            next_hook: 1,
+            posts: Posts::new(config.systems.len()),
+            stale: true,
+            queue: StepQueue::new(config.systems.len()),
+            unstated: false,
+            stated: None,
+            misplaced: false,
+            placed: false,
+            learning: None,
+            outdated: BTreeSet::new(),
+            adopting: false,
+        }
+    }
+
+    /// Continues with another config. Placement has to be computed again; running hooks go on.
+    pub(crate) fn translate(&mut self, to: &Translation, config: &Config, now: Time) {
+        let Self {
+            items,
+            placement,
+            homes,
+            hooks,
+            next_hook: _,
+            posts,
+            stale: _,
+            queue,
+            unstated: _,
+            stated: _,
+            misplaced: _,
+            placed: _,
+            outdated: _,
+            adopting: _,
+            learning: _,
+        } = self;
+        let fresh = || LocalItem { fresh: true, ..LocalItem::new(now) };
+        let rows = config.systems.iter().map(|system| system.items.iter().map(|_| fresh()).collect());
+        let before = std::mem::replace(items, rows.collect());
+        for (system, row) in before.into_iter().enumerate() {
+            for (item, known) in row.into_iter().enumerate() {
+                let Some(at) = to.item(ItemRef { system, item }) else { continue };
+                items[at.system][at.item] = known.translate(to);
+            }
+        }
+        *placement = config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect();
+        *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
+        let running = std::mem::take(hooks).into_iter();
+        *hooks = running.filter_map(|(id, (at, action))| Some((id, (to.item(at)?, action)))).collect();
+        posts.translate(to, config.systems.len());
+        queue.translate(to, config.systems.len());
+    }
+
+    /// Returns whether an item is here or on its way, or a hook runs on it.
+    pub(crate) fn is_engaged(&self, at: ItemRef) -> bool {
+        let item = self.at(at);
+        item.state != ItemState::Standby || item.hooks.running.is_some()
+    }
+
+    /// Returns whether a `post` hook still has to report an item.
+    pub(crate) fn is_told_of(&self, at: ItemRef) -> bool {
+        self.posts.names(at)
+    }
+
+    /// Ends every wait of an item that has to go from here for good. What failed was its old form.
+    pub(crate) fn dismiss(&mut self, at: ItemRef) {
+        let item = self.at_mut(at);
+        if matches!(item.state, ItemState::Failing | ItemState::Acquiring) {
+            item.hooks.not_before = None;
+        }
+        item.taking.asked = None;
+    }
+
+    pub(crate) const fn is_stale(&self) -> bool {
+        self.stale
+    }
+
+    /// Notes that the view has changed, and that placement waits for it to settle.
+    pub(crate) const fn set_stale(&mut self) {
+        self.stale = true;
+    }
+
+    /// Notes that the fitness of this node has changed, so that its facts are stated again.
+    pub(crate) fn fitness_changed(&mut self) {
+        self.queue.look_at_all();
+        self.unstated = true;
+        self.misplaced = true;
+    }
+
+    /// Schedules a step of every item.
+    pub(crate) const fn look_at_all(&mut self) {
+        self.queue.look_at_all();
+    }
+
+    /// Continues with the next part of many items that need a step.
+    pub(crate) const fn continue_look(&mut self) {
+        self.queue.go_on();
+    }
+
+    /// Schedules a step of an item.
+    pub(crate) fn look_at(&mut self, at: ItemRef) {
+        self.queue.look_at(at);
+    }
+
+    /// Returns the items that are not in standby here, with their states and when these began.
+    pub(crate) fn held(&self, config: &Config) -> BTreeMap<ItemId, (ItemState, Time)> {
+        self.refs()
+            .filter(|at| self.at(*at).state != ItemState::Standby)
+            .map(|at| (config.systems[at.system].items[at.item].id, (self.at(at).state, self.at(at).since)))
+            .collect()
+    }
+
+    /// Returns the same items without the times, in listed order.
+    pub(crate) fn states_held(&self, config: &Config) -> impl Iterator<Item = (ItemId, ItemState)> {
+        let rows = self.items.iter().zip(&config.systems);
+        let states = rows.flat_map(|(row, system)| row.iter().zip(&system.items));
+        let held = states.filter(|(item, _)| item.state != ItemState::Standby);
+        held.map(|(item, spec)| (spec.id, item.state))
+    }
+
+    /// Returns the states of all items of the config here.
+    pub(crate) fn states(&self) -> impl Iterator<Item = ItemState> {
+        self.items.iter().flatten().map(|item| item.state)
+    }
+
+    /// Returns whether everything that is wanted here was placed and tried, and no hook runs. Only
+    /// the items for which `counts` is true matter.
+    pub(crate) fn at_rest(&self, counts: impl Fn(ItemRef) -> bool) -> bool {
+        let untried = |item: &LocalItem| item.state == ItemState::Acquiring && item.hooks.failures == 0;
+        let at = |system| move |(item, local)| (ItemRef { system, item }, local);
+        let mut items = self
+            .items
+            .iter()
+            .enumerate()
+            .flat_map(|(system, items)| items.iter().enumerate().map(at(system)));
+        self.placed
+            && !self.stale
+            && !self.hooks.values().any(|(item, _)| counts(*item))
+            && !items.any(|(at, local)| untried(local) && counts(at))
+    }
+
+    /// Returns whether another server has an item too, and since when such a server has been heard.
+    pub(crate) fn rival(&mut self, at: ItemRef) -> &mut Option<Option<Time>> {
+        &mut self.at_mut(at).here.rival
+    }
+
+    /// Returns since when an item has been here although it belongs elsewhere.
+    pub(crate) fn unwanted(&self, at: ItemRef) -> Option<Time> {
+        self.at(at).here.unwanted
+    }
+
+    /// Returns since when no server has had an item that belongs only to those with another config.
+    pub(crate) fn left_out(&mut self, at: ItemRef) -> &mut Option<Time> {
+        &mut self.at_mut(at).taking.left_out
+    }
+
+    /// Returns the hook that runs on an item.
+    pub(crate) fn running(&self, at: ItemRef) -> Option<(u64, HookAction)> {
+        let hook = self.at(at).hooks.running?;
+        self.hooks.get(&hook).map(|(_, action)| (hook, *action))
+    }
+
+    /// Returns the servers to which placement assigns an item.
+    pub(crate) fn holders(&self, at: ItemRef) -> &Holders {
+        &self.placement[at.system][at.item]
+    }
+
+    /// Returns where an item belongs when all servers are up.
+    pub(crate) fn home(&self, at: ItemRef) -> Option<usize> {
+        self.homes[at.system].get(at.item).copied()
+    }
+
+    /// Returns all items of the config.
+    pub(crate) fn refs(&self) -> impl Iterator<Item = ItemRef> + use<> {
+        let lens: Vec<_> = self.items.iter().map(Vec::len).collect();
+        lens.into_iter()
+            .enumerate()
+            .flat_map(|(system, len)| (0..len).map(move |item| ItemRef { system, item }))
+    }
+
+    pub(crate) fn at(&self, at: ItemRef) -> &LocalItem {
+        &self.items[at.system][at.item]
+    }
+
+    pub(crate) fn at_mut(&mut self, at: ItemRef) -> &mut LocalItem {
+        &mut self.items[at.system][at.item]
+    }
+
+    /// Returns why the last `alive` or `down` hook of an item was started.
+    pub(crate) fn trigger(&self, at: ItemRef) -> Reason {
+        self.at(at).reason
+    }
+
+    /// Returns the progress of an item here.
+    pub(crate) fn progress(&self, at: ItemRef) -> Progress {
+        Progress {
+            hook: self.running(at).map(|(_, action)| action),
+            waits_for: self.queue.waits(at),
+            asked: self.at(at).taking.asked,
+            on_wire: self.at(at).taking.wire_check.and_then(|look| look.holder()),
+        }
+    }
+
+    /// Returns the number of running hooks, and of items that wait for one to end.
+    pub(crate) fn depths(&self) -> (usize, usize) {
+        (self.hooks.len(), self.queue.waiting())
+    }
+}
+
+/// The progress of an item here, for the operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Progress {
+    /// The hook that runs.
+    pub(crate) hook: Option<HookAction>,
+    /// The number of running hooks of its system, if it waits for one of them to end.
+    pub(crate) waits_for: Option<usize>,
+    /// Since when this node has wanted to take it from its present holder.
+    pub(crate) asked: Option<Time>,
+    /// The host that answers for it on the network.
+    pub(crate) on_wire: Option<OnWire>,
+}

@@ -1,0 +1,523 @@
+//! The rules of hooks on a node that is alone: which ones run, wait, or are tried again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::event::{Event, ItemState, Reason};
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::config::{Config, Hooks, Isolated, OnExit, Release, SystemKind};
+use crate::io::{Change, Command, HookAction, HookCall, Input, Output, PostCall};
+use crate::node::{Node, Start};
+use crate::testing;
+use crate::testing::cluster::{ITEM, MS, TestCluster};
+
+/// A node whose hooks end when the test says so.
+struct Alone {
+    node: Node,
+    now: Time,
+    running: Vec<HookCall>,
+    posts: Vec<PostCall>,
+    most: usize,
+    events: Vec<Event>,
+    answers: Vec<Result<String, String>>,
+    left: bool,
+}
+
+impl Alone {
+    fn new(items: usize, hooks: Hooks) -> Self {
+        Self::with(items, hooks, |_| {})
+    }
+
+    /// Returns a node with this many replicated items and these hooks.
+    fn with(items: usize, hooks: Hooks, change: fn(&mut Config)) -> Self {
+        let mut config = testing::config("a", "a");
+        config.systems[0].items = testing::items(items);
+        config.systems[0].kind = SystemKind::Replicate;
+        config.systems[0].hooks = hooks;
+        change(&mut config);
+        let now = Time::from_millis(1000);
+        let node = Node::new(Arc::new(config), Start { generation: 1, seed: [5; 32], keys: None }, now);
+        let (running, events, answers) = (Vec::new(), Vec::new(), Vec::new());
+        let posts = Vec::new();
+        Self { node, now, running, posts, most: 0, events, answers, left: false }
+    }
+
+    /// Passes an input to the node, and keeps its outputs.
+    fn feed(&mut self, input: Input<'_>) {
+        self.node.handle(input, self.now);
+        while let Some(output) = self.node.poll_output() {
+            match output {
+                Output::Hook(call) => {
+                    assert!(self.running.iter().all(|other| other.item != call.item), "hooks overlap");
+                    self.running.push(call);
+                }
+                Output::Post(call) => {
+                    assert!(self.running.is_empty(), "something is under way");
+                    self.posts.push(call);
+                }
+                Output::Event(event) => self.events.push(event),
+                Output::Done { result, .. } => self.answers.push(result),
+                Output::Left => self.left = true,
+                _ => {}
+            }
+        }
+        self.most = self.most.max(self.running.len());
+    }
+
+    fn command(&mut self, command: Command) -> Result<String, String> {
+        self.feed(Input::Command { asker: 1, command });
+        self.answers.pop().expect("an answer")
+    }
+
+    fn drain(&mut self, set: bool) {
+        let server = "a".to_owned();
+        let command = if set { Command::Drain { server } } else { Command::Undrain { server } };
+        self.command(command).expect("drained or not");
+    }
+
+    /// Ends the hook that began first.
+    fn end(&mut self, result: Result<(), &str>) -> HookCall {
+        let call = self.running.remove(0);
+        self.feed(Input::HookDone { hook: call.id, result: result.map_err(str::to_owned) });
+        call
+    }
+
+    /// Ends all hooks with success, also those that start meanwhile, and returns them.
+    fn end_all(&mut self) -> Vec<(HookAction, usize)> {
+        let mut ended = Vec::new();
+        while !self.running.is_empty() {
+            let call = self.end(Ok(()));
+            ended.push((call.action, call.item.item));
+        }
+        ended
+    }
+
+    /// Runs to the moment at which a hook starts. Returns how long that took.
+    fn run_to_a_hook(&mut self, most: Duration) -> Option<Duration> {
+        let begin = self.now;
+        while self.running.is_empty() {
+            self.now = self.node.poll_timeout().filter(|at| at.since(begin) <= most)?;
+            self.feed(Input::Timeout);
+        }
+        Some(self.now.since(begin))
+    }
+
+    fn state(&self, item: usize) -> ItemState {
+        self.node.parts.items.item_state(ItemRef { system: 0, item }).0
+    }
+}
+
+fn limited(parallel: usize) -> Hooks {
+    Hooks { parallel, ..Hooks::default() }
+}
+
+#[test]
+fn so_many_hooks_at_once_and_no_more() {
+    let mut alone = Alone::new(10, limited(3));
+    alone.feed(Input::Timeout);
+    assert_eq!(alone.running.len(), 3);
+    let ended = alone.end_all();
+    assert_eq!(ended, (0..10).map(|item| (HookAction::Alive, item)).collect::<Vec<_>>(), "in listed order");
+    assert_eq!(alone.most, 3);
+    assert!((0..10).all(|item| alone.state(item) == ItemState::Active));
+}
+
+/// An `alive` hook that waits never starts if the item has to leave. One that runs is followed by
+/// `down`.
+#[test]
+fn the_newest_wish_wins() {
+    let mut alone = Alone::new(5, limited(2));
+    alone.feed(Input::Timeout);
+    alone.drain(true);
+    let ended = alone.end_all();
+    let alive = (HookAction::Alive, 0);
+    assert_eq!(ended, [alive, (HookAction::Alive, 1), (HookAction::Down, 0), (HookAction::Down, 1)]);
+    assert!((0..5).all(|item| alone.state(item) == ItemState::Standby));
+}
+
+/// An item that is wanted again before its `down` hook has started just stays.
+#[test]
+fn a_down_that_waits_is_not_started_when_the_item_is_wanted_again() {
+    let mut alone = Alone::new(4, limited(1));
+    alone.feed(Input::Timeout);
+    alone.end_all();
+    alone.drain(true);
+    assert_eq!(alone.running.len(), 1);
+    alone.drain(false);
+    assert_eq!(alone.end_all(), [(HookAction::Down, 0), (HookAction::Alive, 0)]);
+}
+
+/// The original started all `alive` hooks of a plan before its `down` hooks.
+#[test]
+fn what_comes_is_before_what_goes() {
+    let mut alone = Alone::new(4, limited(1));
+    alone.feed(Input::Timeout);
+    for _ in 0..2 {
+        alone.end(Ok(()));
+    }
+
+    // Two are here and the third is coming: its hook fails, and waits for a retry.
+    alone.end(Err("not yet"));
+    alone.end(Ok(()));
+    assert_eq!(alone.state(2), ItemState::Acquiring);
+    let item = ItemRef { system: 0, item: 0 };
+    // A hook runs while the kernel reports that the first is missing, and the third is due for its
+    // retry.
+    alone.feed(Input::Observed { item: ItemRef { system: 0, item: 1 }, present: false });
+    assert_eq!(alone.running[0].item.item, 1);
+    alone.feed(Input::Observed { item, present: false });
+    while alone.now < Time::from_millis(1400) {
+        alone.now = alone.node.poll_timeout().expect("a timer").min(Time::from_millis(1400));
+        alone.feed(Input::Timeout);
+    }
+    let ended: Vec<_> = alone.end_all().into_iter().map(|(_, item)| item).collect();
+    assert_eq!(ended, [1, 2, 0], "the one that comes goes first, then the one that is here is repaired");
+}
+
+#[test]
+fn an_item_fails_after_so_many_failures_and_comes_back_after_the_cool_down() {
+    let cool_down = Duration::from_secs(7);
+    let mut alone = Alone::new(1, Hooks { fall: 2, cool_down, ..Hooks::default() });
+    alone.feed(Input::Timeout);
+    alone.end(Err("exit code 1"));
+    let pause = alone.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
+    assert!((187..=313).contains(&pause.as_millis()), "250 ms, a quarter more or less: {pause:?}");
+    alone.end(Err("exit code 1"));
+    assert_eq!(alone.end(Ok(())).action, HookAction::Down, "what it did half is undone");
+    assert_eq!(alone.state(0), ItemState::Failing);
+    // No other server may have it, so the full pause would be of no use.
+    for seconds in [1, 2, 4, 7, 7] {
+        let pause = alone.run_to_a_hook(Duration::from_secs(60));
+        assert_eq!(pause, Some(cool_down.min(Duration::from_secs(seconds))));
+        alone.end(Err("exit code 1"));
+        alone.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
+        alone.end(Err("exit code 1"));
+        alone.end(Ok(()));
+    }
+    assert_eq!(alone.run_to_a_hook(Duration::from_secs(60)), Some(cool_down));
+    assert_eq!(alone.end(Ok(())).action, HookAction::Alive);
+    assert_eq!(alone.state(0), ItemState::Active);
+}
+
+#[test]
+fn pauses_grow_up_to_a_limit_and_differ() {
+    let mut alone = Alone::new(1, Hooks { fall: 1000, ..Hooks::default() });
+    alone.feed(Input::Timeout);
+    let mut pauses = Vec::new();
+    for _ in 0..14 {
+        alone.end(Err("exit code 1"));
+        pauses.push(alone.run_to_a_hook(Duration::from_secs(100)).expect("it is tried again").as_secs_f64());
+    }
+    for (n, pause) in (0..).zip(&pauses) {
+        let middle = (0.25 * 2f64.powi(n)).min(60.0);
+        assert!((middle * 0.74..middle * 1.26).contains(pause), "{n}: {pause}");
+    }
+    assert!(pauses[10..].windows(2).any(|pair| pair[0] != pair[1]));
+}
+
+#[test]
+fn an_operator_has_it_tried_again_at_once() {
+    let mut alone = Alone::new(2, Hooks { fall: 1, ..Hooks::default() });
+    alone.feed(Input::Timeout);
+    let retry = |item: &str| Command::Retry { item: item.into() };
+    assert!(alone.command(retry("7")).unwrap_err().contains("no item 7"));
+    assert!(alone.command(retry("0")).unwrap_err().contains("nothing to retry"));
+    alone.end(Err("exit code 1"));
+    alone.end(Ok(()));
+    assert_eq!(alone.end(Ok(())).action, HookAction::Down);
+    assert_eq!(alone.state(0), ItemState::Failing);
+    let status = alone.node.status(alone.now);
+    assert_eq!(status.troubles().next().as_deref(), Some("0 is active nowhere: hooks fail on a"));
+    alone.command(retry("0")).expect("it waits");
+    assert_eq!(alone.running.len(), 1);
+    alone.end(Ok(()));
+    assert_eq!(alone.state(0), ItemState::Active);
+}
+
+#[test]
+fn on_exit_down_or_keep() {
+    let mut alone = Alone::new(3, Hooks::default());
+    alone.feed(Input::Timeout);
+    alone.end_all();
+    alone.feed(Input::Leave);
+    assert_eq!(alone.end_all(), [(HookAction::Down, 0), (HookAction::Down, 1), (HookAction::Down, 2)]);
+    alone.run_to_a_hook(Duration::from_secs(5));
+    assert!(alone.left);
+    let mut alone = Alone::new(3, Hooks { on_exit: OnExit::Keep, ..Hooks::default() });
+    alone.feed(Input::Timeout);
+    alone.end_all();
+    alone.feed(Input::Leave);
+    assert!(alone.running.is_empty());
+    alone.run_to_a_hook(Duration::from_secs(5));
+    assert!(alone.left && alone.running.is_empty());
+}
+
+/// Items that an earlier generation left are taken down if they are not wanted, unless the config
+/// says otherwise.
+#[test]
+fn leftovers() {
+    for remove_on_start in [true, false] {
+        let hooks = Hooks { remove_on_start, ..Hooks::default() };
+        // The server takes no part in the system.
+        let mut alone = Alone::with(1, hooks, |config| config.servers[0].systems.clear());
+        alone.node.leftovers(&[ItemRef { system: 0, item: 0 }], alone.now);
+        alone.feed(Input::Timeout);
+        let ended = alone.end_all();
+        let expected: &[_] = if remove_on_start { &[(HookAction::Down, 0)] } else { &[] };
+        assert_eq!(ended, expected, "remove_on_start {remove_on_start}");
+    }
+}
+
+/// Each failure is reported with its error.
+#[test]
+fn a_failure_is_an_event_with_its_text() {
+    let mut alone = Alone::new(1, Hooks::default());
+    alone.feed(Input::Timeout);
+    alone.end(Err("no route to the cloud"));
+    let told = alone.events.iter().any(|event| {
+        matches!(event, Event::HookFailed { error, failures: 1, .. } if error == "no route to the cloud")
+    });
+    assert!(told);
+}
+
+/// It is called once after all moves, with everything that has changed. An item that came and went
+/// meanwhile is not reported.
+#[test]
+fn a_post_hook_is_called_once_after_each_plan() {
+    let hooks = Hooks { post: Some("tell".into()), ..limited(2) };
+    let mut alone = Alone::new(5, hooks);
+    alone.feed(Input::Timeout);
+    for _ in 0..4 {
+        alone.end(Ok(()));
+        assert!(alone.posts.is_empty(), "four of five");
+    }
+    alone.end(Ok(()));
+    let told: Vec<_> = alone.posts[0].changes.clone();
+    let home = |item| Change { item, here: true, reason: Reason::Home };
+    assert_eq!(told, (0..5).map(home).collect::<Vec<_>>());
+    // Other moves end while the hook runs: they are reported afterwards.
+    alone.drain(true);
+    alone.end_all();
+    assert_eq!(alone.posts.len(), 1);
+    alone.feed(Input::HookDone { hook: alone.posts[0].id, result: Err("no such file".into()) });
+    assert!(alone.events.iter().any(|event| matches!(event, Event::PostFailed { system: 0, .. })));
+    assert_eq!(alone.posts.len(), 2);
+    assert!(alone.posts[1].changes.iter().all(|change| !change.here && change.reason == Reason::Drain));
+    // The items came and went before that could be reported, so nothing has changed.
+    alone.drain(false);
+    alone.end_all();
+    alone.drain(true);
+    alone.end_all();
+    alone.feed(Input::HookDone { hook: alone.posts[1].id, result: Ok(()) });
+    assert_eq!(alone.posts.len(), 2);
+}
+
+/// A server that sees a quorum at once must not take down leftovers before it has heard of all of
+/// them.
+#[test]
+fn leftovers_that_are_wanted_do_not_blink() {
+    let mut alone = Alone::new(3, limited(1));
+    let all: Vec<_> = (0..3).map(|item| ItemRef { system: 0, item }).collect();
+    alone.node.leftovers(&all, alone.now);
+    alone.feed(Input::Timeout);
+    let alive = |item| (HookAction::Alive, item);
+    assert_eq!(alone.end_all(), [alive(0), alive(1), alive(2)], "made this life's own, and never gone");
+}
+
+/// Without its hook, an item that was here at the start would keep the lifetime that it has.
+#[test]
+fn the_hook_of_a_leftover_is_tried_again() {
+    let mut alone = Alone::new(1, Hooks::default());
+    alone.node.leftovers(&[ItemRef { system: 0, item: 0 }], alone.now);
+    alone.feed(Input::Timeout);
+    assert_eq!(alone.end(Err("busy")).action, HookAction::Alive);
+    assert!(alone.running.is_empty(), "after a pause");
+    alone.run_to_a_hook(Duration::from_secs(5)).expect("another try");
+    assert_eq!(alone.end(Ok(())).action, HookAction::Alive);
+    assert_eq!(alone.end_all(), [(HookAction::Announce, 0)]);
+}
+
+/// Another server keeps the item by its own config, so nobody would take the second copy away.
+#[test]
+fn a_stray_goes_while_its_holder_keeps_the_item() {
+    let mut cluster = TestCluster::new("abc", |_| {});
+    cluster.run(MS(10_000));
+    let drain = |set: bool| match set {
+        true => Command::Drain { server: "a".into() },
+        false => Command::Undrain { server: "a".into() },
+    };
+    cluster.feed(0, Input::Command { asker: 1, command: drain(true) });
+    cluster.run(MS(5_000));
+    let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.holders()) };
+    cluster.nodes[0].parts.base.members.believe_other_config(holder);
+    cluster.feed(0, Input::Command { asker: 1, command: drain(false) });
+    cluster.events.clear();
+    cluster.feed(0, Input::Observed { item: ITEM, present: true });
+    cluster.run(MS(500));
+    let goes = |(node, event): &(usize, Event)| {
+        *node == 0 && matches!(event, Event::Item { to: ItemState::Releasing, reason: Reason::Drift, .. })
+    };
+    assert!(cluster.events.iter().any(goes), "{:?}", cluster.events);
+}
+
+/// Something adds items that are not wanted here: they go, and wait for their turn like all others.
+#[test]
+fn strays_are_removed() {
+    let mut alone = Alone::with(2, limited(1), |config| config.servers[0].systems.clear());
+    alone.feed(Input::Timeout);
+    for item in 0..2 {
+        alone.feed(Input::Observed { item: ItemRef { system: 0, item }, present: true });
+    }
+    assert_eq!(alone.end_all(), [(HookAction::Down, 0), (HookAction::Down, 1)]);
+    assert_eq!(alone.most, 1);
+}
+
+#[test]
+fn all_hear_what_came_of_reading_scripts_again() {
+    let mut alone = Alone::new(1, Hooks::default());
+    for result in [Ok("1 of 2 scripts changed: job".to_owned()), Err("job.lua:2: no".to_owned())] {
+        assert_eq!(alone.command(Command::Reloaded { result: result.clone() }), result);
+        assert!(alone.events.contains(&Event::Reloaded { result }));
+    }
+}
+
+/// A foreign host has the item's address: the item goes, is `Failing` for a while, and is tried
+/// again.
+#[test]
+fn an_item_is_given_up_to_a_foreign_host_where_the_config_says_so() {
+    let mut alone = Alone::new(2, Hooks::default());
+    alone.feed(Input::Timeout);
+    alone.end_all();
+    let item = ItemRef { system: 0, item: 0 };
+    let with = || "02:00:00:00:00:09".to_owned();
+    alone.feed(Input::Conflict { item, with: with(), give_up: false });
+    assert_eq!(alone.state(0), ItemState::Active, "it is defended elsewhere");
+    assert!(alone.running.is_empty());
+    alone.feed(Input::Conflict { item, with: with(), give_up: true });
+    assert_eq!(alone.running[0].reason, Reason::Conflict);
+    assert_eq!(alone.end_all(), [(HookAction::Down, 0)]);
+    assert_eq!((alone.state(0), alone.state(1)), (ItemState::Failing, ItemState::Active));
+    let told = alone.events.iter().filter(|event| matches!(event, Event::Conflict { .. })).count();
+    assert_eq!(told, 2);
+    let failure = alone.node.status(alone.now).items[0].failure.clone().expect("it says why");
+    assert!(failure.error.contains("02:00:00:00:00:09"), "{failure:?}");
+    // An item that is not here need not be given up.
+    alone.feed(Input::Conflict { item, with: with(), give_up: true });
+    alone.feed(Input::Conflict { item: ItemRef { system: 7, item: 0 }, with: with(), give_up: true });
+    assert!(alone.running.is_empty());
+    let waited = alone.run_to_a_hook(Duration::from_secs(600)).expect("it is tried again");
+    assert!(waited >= Hooks::default().cool_down, "{waited:?}");
+    assert_eq!(alone.end_all(), [(HookAction::Alive, 0)]);
+    assert_eq!(alone.node.status(alone.now).items[0].failure, None);
+}
+
+/// The first try to take the item down fails. It still waits as long as the config says.
+#[test]
+fn a_hook_that_is_tried_again_keeps_its_reason() {
+    let mut alone = Alone::new(1, Hooks::default());
+    alone.feed(Input::Timeout);
+    alone.end_all();
+    let item = ItemRef { system: 0, item: 0 };
+    alone.feed(Input::Conflict { item, with: "02:00:00:00:00:09".to_owned(), give_up: true });
+    alone.end(Err("exit code 1"));
+    alone.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
+    assert_eq!(alone.end(Ok(())).action, HookAction::Down);
+    assert_eq!(alone.state(0), ItemState::Failing);
+    let waited = alone.run_to_a_hook(Duration::from_secs(600)).expect("it comes back");
+    assert!(waited >= Hooks::default().cool_down, "{waited:?}");
+}
+
+/// Only a hook that works can take the items down.
+#[test]
+fn a_trial_begins_when_the_items_are_released() {
+    let mut alone = Alone::new(1, Hooks::default());
+    alone.feed(Input::Timeout);
+    alone.end_all();
+    let mut trial = Config::clone(alone.node.config());
+    trial.systems[0].trial = true;
+    alone.node.adopt(Arc::new(trial), alone.now);
+    assert!(!alone.node.config().systems[0].trial);
+    alone.feed(Input::Timeout);
+    assert_eq!(alone.end(Ok(())).action, HookAction::Down);
+    alone.feed(Input::Timeout);
+    assert!(alone.node.config().systems[0].trial);
+    alone.end_all();
+    assert_eq!(alone.state(0), ItemState::Active, "in the trial");
+}
+
+/// Nobody had to confirm that the item is gone, so the log must not say so.
+#[test]
+fn an_unclean_item_that_is_released_after_all_says_so() {
+    let mut alone = Alone::with(1, Hooks { fall: 1, ..Hooks::default() }, |config| {
+        config.systems[0].kind = SystemKind::Shard;
+        config.systems[0].release = Release::Hook;
+        config.systems[0].items[0].policy.isolated = Isolated::Drop;
+    });
+    alone.run_to_a_hook(Duration::from_secs(60)).expect("a lease");
+    alone.end_all();
+    let mut without = Config::clone(alone.node.config());
+    without.systems[0].items.clear();
+    alone.node.adopt(Arc::new(without), alone.now);
+    alone.feed(Input::Timeout);
+    alone.end(Err("exit code 1"));
+    assert_eq!(alone.state(0), ItemState::Unclean);
+    alone.run_to_a_hook(Duration::from_secs(60)).expect("it is tried again");
+    alone.end(Ok(()));
+    let reasons = alone.events.iter().filter_map(|event| match event {
+        Event::Item { to: ItemState::Standby, reason, .. } => Some(*reason),
+        _ => None,
+    });
+    assert_eq!(reasons.collect::<Vec<_>>(), [Reason::HookDone]);
+}
+
+#[test]
+fn repairs_are_counted_until_there_is_peace_for_a_while() {
+    let mut alone = Alone::new(1, Hooks::default());
+    alone.feed(Input::Timeout);
+    alone.end_all();
+    let item = ItemRef { system: 0, item: 0 };
+    let mut times = Vec::new();
+    for pause in [1, 10, 59, 60, 5] {
+        alone.now += Duration::from_secs(pause);
+        // After a stop the node waits for a moment before it repairs anything.
+        for _ in 0..4 {
+            alone.feed(Input::Timeout);
+            alone.end_all();
+            alone.now += Duration::from_millis(50);
+        }
+        alone.events.clear();
+        alone.feed(Input::Observed { item, present: false });
+        assert_eq!(alone.end_all(), [(HookAction::Alive, 0)], "at once");
+        times.extend(alone.events.iter().filter_map(|event| match event {
+            Event::Drift { present: false, times, .. } => Some(*times),
+            _ => None,
+        }));
+    }
+    assert_eq!(times, [1, 2, 3, 1, 2]);
+}
+
+/// The server that gave an item up is the only one left for it: it does not wait for the whole
+/// pause.
+#[test]
+fn the_last_server_does_not_sit_out_its_pause() {
+    let mut cluster = TestCluster::new("abc", |config| {
+        config.systems[0].items[0].checks.clear();
+        config.servers[2].systems.clear();
+    });
+    cluster.run(Duration::from_secs(2));
+    assert_eq!(cluster.holders(), [0]);
+    cluster.broken = Some(0);
+    let item = ItemRef { system: 0, item: 0 };
+    cluster.feed(0, Input::Observed { item, present: false });
+    cluster.run(Duration::from_secs(5));
+    assert_eq!(
+        (cluster.holders(), cluster.state(0)),
+        (vec![1], ItemState::Failing),
+        "it spares it, as it should"
+    );
+    cluster.broken = None;
+    cluster.cut[1] = true;
+    cluster.run(Duration::from_secs(3));
+    assert_eq!(cluster.state(0), ItemState::Active);
+}

@@ -1,0 +1,192 @@
+//! Decides whether this node may hold an item under its lease.
+
+use std::time::Duration;
+
+use crate::base::event::{Event, ItemState};
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::config::Isolated;
+use crate::io::Output;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::gossip::Gossip;
+use crate::node::leases::{NodeLeases, PendingClaim};
+use crate::node::membership::Membership;
+use crate::report::hint::OperatorHint;
+use crate::rules::lease::{Tenure, Term};
+
+impl NodeLeases {
+    /// Returns until when this node may hold an item under its lease; none without a lease.
+    pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
+        self.holder.deadline(cx.row.at(at))
+    }
+
+    /// Returns how long before its deadline an item is given up. To remove an address takes one
+    /// call to the kernel, but a down hook needs time to end (rule R10).
+    pub(crate) fn stop_budget(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
+        let length = self.holder.length(now);
+        if cx.released_by_kernel(at) { length / 16 } else { length / 3 }
+    }
+
+    /// Returns how long the down hook of a leased item may run: less than the time left when it
+    /// starts.
+    pub(crate) fn stop_time(&self, now: Time) -> Duration {
+        self.holder.length(now) / 4
+    }
+
+    /// Returns whether an item may be here now: it needs no lease, has one, or may wait for its
+    /// first one.
+    pub(crate) fn may_hold(
+        &self,
+        cx: &Ctx,
+        members: &Membership,
+        gossip: &Gossip,
+        at: ItemRef,
+        now: Time,
+    ) -> bool {
+        self.is_leased(cx, at, now) || self.awaits_first_lease(cx, members, gossip, at, now)
+    }
+
+    /// Returns whether an item has the lease that it needs. True if it needs none.
+    pub(crate) fn is_leased(&self, cx: &Ctx, at: ItemRef, now: Time) -> bool {
+        cx.isolated(at) != Isolated::Drop
+            || self
+                .lease_deadline(cx, at)
+                .is_some_and(|deadline| now + self.stop_budget(cx, at, now) < deadline)
+    }
+
+    /// Returns whether an item may be brought up now. Its lease must last long enough to use it.
+    pub(crate) fn may_take(&self, cx: &Ctx, members: &Membership, at: ItemRef, now: Time) -> bool {
+        self.is_leased(cx, at, now) && self.hook_lifetime(cx, members, at, now).is_some()
+    }
+
+    /// Claims an item, unless it is claimed or has to wait.
+    pub(crate) fn want_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
+        let position = cx.row.at(at);
+        if self.holder.epoch(position).is_some() {
+            return;
+        }
+        if let Some(wish) = self.wishes.get(&position).filter(|wish| wish.next > cx.now) {
+            return cx.timers.set_earlier(Timer::Item(at), wish.next);
+        }
+        self.holder.claim(position);
+        self.wishes.insert(position, PendingClaim::new(cx.now));
+        cx.timers.set(Timer::Lease, cx.now);
+    }
+
+    /// Returns whether this node may run commands that belong to an item, whose state here is
+    /// `state`.
+    pub(crate) fn tenure(&self, cx: &Ctx, at: ItemRef, state: ItemState) -> Tenure {
+        let until = match cx.isolated(at) {
+            Isolated::Keep | Isolated::Take => None,
+            Isolated::Drop => self.lease_deadline(cx, at),
+        };
+        let term = Term { until, lease: self.lease };
+        match state {
+            _ if cx.config.systems[at.system].trial => Tenure::Away,
+            // It has only just become "drop".
+            _ if until.is_none() && cx.isolated(at) == Isolated::Drop => Tenure::Away,
+            ItemState::Acquiring => Tenure::Coming(term),
+            ItemState::Active => Tenure::Here(term),
+            ItemState::Releasing => Tenure::Leaving(term),
+            _ => Tenure::Away,
+        }
+    }
+
+    /// Ends the claim on an item that is gone from here or was never taken (rule R8). While
+    /// commands of an earlier generation may run, the claim stays, because its release would free
+    /// the item for other servers; the item's step tries again.
+    pub(crate) fn release_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
+        let position = cx.row.at(at);
+        self.kernel[position] = None;
+        if cx.now < self.commands_until && self.holder.epoch(position).is_some() {
+            return cx.timers.set_earlier(Timer::Item(at), self.commands_until);
+        }
+        self.end_claim(cx, position);
+    }
+
+    /// Ends the claim on an item, and queues its release.
+    pub(crate) fn end_claim(&mut self, cx: &mut Ctx, position: usize) {
+        let id = cx.row.id(position);
+        self.wishes.remove(&position);
+        self.awaited.remove(&position);
+        self.note_held(cx, position, false);
+        let Some(epoch) = self.holder.give_up(position, id) else { return };
+        self.voter.release((position, id), cx.config.me, epoch);
+        self.queue_release(cx, id, epoch.counter);
+    }
+
+    /// Returns a hint for each server whose clock differs by more than leases allow.
+    pub(crate) fn clock_hints(&self, cx: &Ctx, now: Time) -> impl Iterator<Item = OperatorHint> {
+        self.clocks.out(now).map(|(server, ppm)| {
+            OperatorHint::new(format!(
+                "the clock of {} runs {}: leases allow 1 %, so two servers may hold a \"drop\" item",
+                cx.config.servers[server].id,
+                crate::report::record::speed(ppm),
+            ))
+            .act("correct the clock that is wrong")
+        })
+    }
+
+    /// Compares a holder's clock, which read `sent` when it sent a renewal, with the clock of this
+    /// node.
+    pub(crate) fn compare_clocks(&mut self, cx: &mut Ctx, server: usize, session: u64, sent: u64) {
+        if let Some(ppm) = self.clocks.hear(server, session, sent, cx.now) {
+            cx.event(Event::ClockDiffers { server, ppm });
+        }
+    }
+
+    /// Stores the longest lease that promises of this node may stand for. Comes before a promise
+    /// for `lease`, because the next generation must know how long to outwait it.
+    pub(crate) fn store_lease(&mut self, cx: &mut Ctx, lease: Duration) {
+        if let Some(longest) = self.longest.promise(lease, cx.now) {
+            cx.outputs.push_back(Output::StoreLease(longest));
+        }
+    }
+
+    /// Notes whether an item has its lease, and reports a change.
+    pub(crate) fn note_held(&mut self, cx: &mut Ctx, position: usize, held: bool) {
+        let changed = if held { self.held.insert(position) } else { self.held.remove(&position) };
+        if changed {
+            let item = cx.row.item(position);
+            cx.event(Event::Lease { item, held });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Release;
+    use crate::io::{Command, Input};
+    use crate::testing;
+    use crate::testing::cluster::{MS, TestCluster};
+
+    /// A new generation may take an item and release it at once. Without this rule, its release
+    /// would free the item for others while a command of the earlier generation still runs.
+    #[test]
+    fn no_lease_is_released_while_commands_of_an_earlier_generation_may_run() {
+        let moved_after = |left: bool| {
+            let mut cluster = TestCluster::new("abc", |config| {
+                config.lease = Duration::from_secs(4);
+                config.systems[0].items = testing::items(1);
+                config.systems[0].items[0].policy.isolated = Isolated::Drop;
+                config.systems[0].release = Release::Kernel;
+            });
+            cluster.run(Duration::from_secs(15));
+            assert_eq!(cluster.holders(), [0]);
+            if left {
+                cluster.nodes[0].set_commands_left();
+            }
+            let since = cluster.now;
+            cluster.feed(0, Input::Command { asker: 1, command: Command::Drain { server: "a".to_owned() } });
+            while cluster.holders().iter().all(|holder| *holder == 0) {
+                cluster.run(MS(10));
+                assert!(cluster.now.since(since) < Duration::from_secs(20), "it stays nowhere");
+            }
+            cluster.now.since(since)
+        };
+        assert!(moved_after(false) < Duration::from_secs(1));
+        let waited = moved_after(true);
+        assert!((MS(3_900)..MS(5_000)).contains(&waited), "{waited:?}");
+    }
+}

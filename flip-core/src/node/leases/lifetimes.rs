@@ -1,0 +1,114 @@
+//! The lifetimes that the kernel gets for addresses (rules R5 to R7, K1 and K5).
+
+use std::time::Duration;
+
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::config::Isolated;
+use crate::io::{Lifetime, Output, RefreshCall};
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::leases::{KernelLifetime, NodeLeases};
+use crate::node::membership::Membership;
+use crate::rules::lease::{SHORTEST_UNFENCED, fenced_lifetime, lifetime};
+
+impl NodeLeases {
+    /// Returns the lifetime for an alive hook; none if the lease is missing or ends too soon for
+    /// one.
+    pub(crate) fn hook_lifetime(
+        &self,
+        cx: &Ctx,
+        members: &Membership,
+        at: ItemRef,
+        now: Time,
+    ) -> Option<Lifetime> {
+        if !cx.released_by_kernel(at) {
+            return Some(Lifetime::ENDLESS);
+        }
+        if cx.isolated(at) == Isolated::Drop {
+            let deadline = self.lease_deadline(cx, at)?;
+            // Only a node with a fence asks for such short leases.
+            if self.lease < SHORTEST_UNFENCED {
+                return fenced_lifetime(deadline, now);
+            }
+            return lifetime(deadline, now);
+        }
+        Some(match self.orphan(cx, members, at) {
+            Some(seconds) => Lifetime { seconds, latest: None },
+            None => Lifetime::ENDLESS,
+        })
+    }
+
+    /// Returns the lifetime for an address that is here. One that brings its own hardware address
+    /// is soon gone after this daemon: both hosts answer alike, so the next holder could not
+    /// overrule it (rule K5). While its hook runs, nobody refreshes it, so [`Self::hook_lifetime`]
+    /// gives more.
+    pub(crate) fn refresh_lifetime(
+        &self,
+        cx: &Ctx,
+        members: &Membership,
+        at: ItemRef,
+        now: Time,
+    ) -> Option<Lifetime> {
+        let mut lifetime = self.hook_lifetime(cx, members, at, now)?;
+        let is_limited = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
+        if is_limited && cx.config.systems[at.system].items[at.item].has_own_mac() {
+            // A third of it may be over when the daemon falls silent for a time that is forgiven.
+            // The pace of the refreshes depends on the lease.
+            let stays = cx.config.lease.max(2 * cx.config.timing.ping_timeout);
+            let seconds = u32::try_from(stays.as_millis().div_ceil(1000));
+            lifetime.seconds = lifetime.seconds.min(seconds.unwrap_or(Lifetime::FOREVER));
+        }
+        Some(lifetime)
+    }
+
+    /// Returns how many seconds an address outlives this daemon; none if it stays. It ends only
+    /// while another server could take it over (rules K1 and K5).
+    pub(crate) fn orphan(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<u32> {
+        let orphan = cx.config.systems[at.system].orphan?;
+        let other =
+            cx.others().any(|server| cx.config.takes_part(server, at.system) && members.view.is_up(server));
+        (other && members.has_quorum)
+            .then(|| u32::try_from(orphan.as_secs()).unwrap_or(Lifetime::FOREVER - 1))
+    }
+
+    /// Plans a turn if the quorum or the view has changed, on which [`Self::orphan`] and the pace
+    /// of renewals depend.
+    pub(crate) fn follow_membership(&mut self, cx: &mut Ctx, members: &Membership) {
+        if !self.used {
+            return;
+        }
+        let membership = (members.has_quorum, members.view.digest());
+        if std::mem::replace(&mut self.membership, membership) != membership {
+            cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
+        }
+    }
+
+    /// Notes the lifetime that a hook gives an address, and plans its first refresh.
+    pub(crate) fn note_lifetime(&mut self, cx: &mut Ctx, at: ItemRef, given: Lifetime) {
+        self.set_lifetime(cx, at, given);
+        cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
+    }
+
+    fn set_lifetime(&mut self, cx: &Ctx, at: ItemRef, given: Lifetime) {
+        let kept = match given.seconds {
+            Lifetime::FOREVER => KernelLifetime::Forever,
+            0 => KernelLifetime::Until(given.latest.unwrap_or(cx.now)),
+            seconds => KernelLifetime::Until(cx.now + Duration::from_secs(u64::from(seconds))),
+        };
+        let at = cx.row.at(at);
+        self.kernel[at] = Some(kept);
+    }
+
+    /// Gives items of one system a new lifetime.
+    pub(crate) fn refresh(&mut self, cx: &mut Ctx, system: usize, items: &[usize], lifetime: Lifetime) {
+        for item in items {
+            self.set_lifetime(cx, ItemRef { system, item: *item }, lifetime);
+        }
+        let id = self.next_refresh;
+        self.next_refresh += 1;
+        let call = RefreshCall { id, system, items: items.to_vec(), lifetime };
+        let called = items.iter().map(|item| (*item, ItemRef { system, item: *item }));
+        self.refreshes.insert(id, called.collect());
+        cx.outputs.push_back(Output::Refresh(call));
+    }
+}

@@ -1,0 +1,139 @@
+//! Renewals: one digest renews everything that a voter has granted (rule R3).
+
+use std::time::Duration;
+
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::leases::{MANY, NodeLeases};
+use crate::node::membership::Membership;
+use crate::wire::message::{Message, Renew, Renewed};
+
+/// Shortest pause between two renewals, unless the lease is too short for it.
+const UNHURRIED: Duration = Duration::from_millis(200);
+
+impl NodeLeases {
+    /// Renews the grants that this node, as a voter, gave to itself. If they differ from its
+    /// claims, it claims all items again.
+    pub(crate) fn renew_own(&mut self, cx: &mut Ctx) {
+        let me = cx.config.me;
+        let Some(digest) = self.holder.digest(me) else { return };
+        self.store_lease(cx, self.lease);
+        let row = &cx.row;
+        if self.voter.renew(me, digest, self.lease, |at| row.id(at), cx.now) {
+            self.holder.renewed(me, cx.now, cx.now);
+        } else {
+            let claimed: Vec<_> = self.holder.claimed().collect();
+            self.claim_own(cx, &claimed);
+        }
+    }
+
+    /// Returns the time between two renewals. A voter gets several within a lease, but only a few
+    /// per second, unless the lease is very short.
+    pub(crate) fn renewal_interval(&self) -> Duration {
+        (self.lease / 8).max(UNHURRIED.min(self.lease / 4))
+    }
+
+    /// Returns whether a voter has to get a renewal now, even if nothing else is sent to it.
+    pub(crate) fn renewal_due(&self, members: &Membership, voter: usize, now: Time) -> bool {
+        self.next_renewal(members, voter, self.renewal_interval()).is_some_and(|due| due <= now)
+    }
+
+    /// Notes that a server has to get all claims if it grants leases and has granted none of this
+    /// node, as when it is new.
+    pub(crate) fn ask_new(&mut self, members: &Membership, voter: usize, me: usize, now: Time) {
+        let pause = UNHURRIED.min(self.lease / 4);
+        // Claims that some voter has not granted go to all of them anyway.
+        if self.holder.count() == 0
+            || !self.wishes.is_empty()
+            || self.holder.digest(voter).is_some()
+            || voter != me && !members.view.is_up(voter)
+        {
+            return;
+        }
+        let renewal = self.renewals.entry(voter).or_default();
+        if renewal.offered.is_none_or(|at| now.since(at) >= pause) {
+            renewal.offered = Some(now);
+            self.disagree.insert(voter);
+        }
+    }
+
+    /// Returns when a voter gets its next renewal: `pause` after the newest one, or a step after it
+    /// while that has no answer. It waits for the answer to claims that were sent a moment ago.
+    /// None if there is nothing to renew.
+    pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
+        self.holder.digest(voter)?;
+        let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
+        let eager = !renewal.answered() && renewal.unanswered < 16 && members.view.is_up(voter);
+        let due = renewal.sent.map(|sent| sent + if eager { self.step() } else { pause });
+        Some(due.max(renewal.claimed.map(|at| at + 2 * self.step())).unwrap_or(Time::ZERO))
+    }
+
+    /// Sends a renewal that is nearly due along with something else for the same server.
+    pub(crate) fn renew_along(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
+        if self.holder.count() > 0
+            && cx.grants(to)
+            && self.next_renewal(members, to, self.lease / 16).is_some_and(|due| due <= cx.now)
+        {
+            self.renew(cx, to);
+        }
+    }
+
+    /// Asks a voter to renew everything that it has granted.
+    pub(crate) fn renew(&mut self, cx: &mut Ctx, voter: usize) {
+        let Some(digest) = self.holder.digest(voter) else { return };
+        let lease_ms = self.lease_ms();
+        let renewal = self.renewals.entry(voter).or_default();
+        renewal.unanswered = if renewal.answered() { 0 } else { renewal.unanswered.saturating_add(1) };
+        renewal.sent = Some(cx.now);
+        let renew = Renew {
+            electorate: cx.electorate,
+            session: self.holder.session(),
+            sent: cx.now.as_nanos(),
+            lease_ms,
+            digest,
+        };
+        cx.send(voter, &Message::Renew(renew));
+        cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
+    }
+
+    /// Handles a holder's renewal, as a voter.
+    pub(crate) fn on_renew(&mut self, cx: &mut Ctx, members: &mut Membership, from: usize, renew: &Renew) {
+        if renew.electorate != cx.electorate {
+            members.note_difference(cx, from);
+            return;
+        }
+        if !cx.grants(cx.config.me) {
+            return;
+        }
+        let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::LEASE_MAX);
+        self.store_lease(cx, lease);
+        self.compare_clocks(cx, from, renew.session, renew.sent);
+        let row = &cx.row;
+        let done = self.voter.renew(from, renew.digest, lease, |at| row.id(at), cx.now);
+        cx.send(from, &Message::Renewed(Renewed { session: renew.session, sent: renew.sent, done }));
+    }
+
+    /// Handles a voter's answer to a renewal. If it disagrees about its grants, it gets all claims
+    /// again.
+    pub(crate) fn on_renewed(&mut self, cx: &mut Ctx, voter: usize, renewed: Renewed) {
+        if renewed.session != self.holder.session() {
+            return;
+        }
+        let sent = Time::from_nanos(renewed.sent);
+        let renewal = self.renewals.entry(voter).or_default();
+        if sent <= cx.now {
+            renewal.done = renewal.done.max(Some(sent));
+        }
+        if renewed.done {
+            self.holder.renewed(voter, sent, cx.now);
+            // The next turn passes the new deadline on to the fence. A short one runs while the
+            // process is awake anyway.
+            let pause = if self.holder.count() > MANY { self.step() } else { Duration::ZERO };
+            cx.timers.set_earlier(Timer::Lease, cx.now + pause);
+        } else if self.disagree.insert(voter) {
+            let pause = self.step();
+            cx.timers.set_earlier(Timer::Lease, cx.now + pause);
+        }
+    }
+}

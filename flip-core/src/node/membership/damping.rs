@@ -1,0 +1,139 @@
+//! Flap damping: a server that was recently declared down gets items only after it has been up for
+//! a while, twice as long for each further verdict. `start_delay` demands the same after each
+//! start.
+//!
+//! A server that returns needs to know this too, so the members that notice its return send it the
+//! verdicts.
+
+use std::time::Duration;
+
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::node::channel::ctx::Ctx;
+use crate::node::membership::Membership;
+use crate::node::membership::records::ServerRecord;
+
+impl ServerRecord {
+    /// Notes a verdict, and forgets the oldest ones if there are too many.
+    fn note_flap(&mut self, generation: u64, at: Time) {
+        self.flaps.entry(generation).or_insert(at);
+        while self.flaps.len() > limits::FLAPS {
+            self.flaps.pop_first();
+        }
+    }
+
+    /// Returns how many verdicts still count.
+    fn flap_count(&self, now: Time) -> u32 {
+        let recent = self.flaps.values().filter(|at| now.since(**at) < limits::FLAP_MEMORY);
+        u32::try_from(recent.count()).unwrap_or(u32::MAX)
+    }
+}
+
+impl Membership {
+    /// Notes that a quorum declared a generation of a server down.
+    pub(crate) fn note_flap(&mut self, server: usize, generation: u64, now: Time) {
+        // A server that was never seen did not flap.
+        if generation > 0 {
+            self.records.at(server).note_flap(generation, now);
+        }
+    }
+
+    /// Returns the recent verdicts on a server: generations, and ages in seconds.
+    pub(crate) fn flaps_of(&self, server: usize, now: Time) -> Vec<(u64, u32)> {
+        let age = |at: Time| u32::try_from(now.since(at).as_secs()).unwrap_or(u32::MAX);
+        self.records.of(server).flaps.iter().map(|(generation, at)| (*generation, age(*at))).collect()
+    }
+
+    /// Takes in the verdicts on a server that another server remembers.
+    pub(crate) fn merge_flaps(&mut self, cx: &mut Ctx, server: usize, flaps: &[(u64, u32)]) {
+        let record = self.records.at(server);
+        let before = record.flap_count(cx.now);
+        for (generation, age) in flaps.iter().take(limits::FLAPS) {
+            let age = Duration::from_secs(u64::from(*age));
+            if age < limits::FLAP_MEMORY && *generation > 0 {
+                record.note_flap(*generation, cx.now - age);
+            }
+        }
+        if record.flap_count(cx.now) != before {
+            cx.news.place = true;
+        }
+    }
+
+    /// Takes in since when another server has seen this generation alive. Without that, a node that
+    /// has just started would give no items to servers that were declared down earlier, while all
+    /// others do.
+    pub(crate) fn merge_up_since(&mut self, cx: &mut Ctx, about: (usize, u64), since: Time) {
+        let (server, generation) = about;
+        let counts =
+            self.records.of(server).flap_count(cx.now) > 0 || !cx.config.timing.start_delay.is_zero();
+        if self.view.seen_before(server, generation, since) && counts {
+            cx.news.up = true;
+        }
+    }
+
+    /// Returns since when the others count this generation of this node as up, as far as it can
+    /// know. If it counted from its start, it would take items back too early, while the others
+    /// still hold them.
+    pub(crate) fn counted_since(&self, cx: &Ctx, now: Time) -> Time {
+        self.view.get(cx.config.me).since.max(self.first_quorum.unwrap_or(now))
+    }
+
+    /// Returns the time from which a server may get items.
+    pub(crate) fn mature_at(&self, cx: &Ctx, server: usize, now: Time) -> Time {
+        let since = if server == cx.config.me && self.first_quorum.is_some() {
+            self.counted_since(cx, now)
+        } else {
+            self.view.get(server).since
+        };
+        match self.records.of(server).flap_count(now) {
+            0 => since + cx.config.timing.start_delay,
+            flaps => {
+                let wait = cx.config.timing.mature * 2u32.pow((flaps - 1).min(16));
+                since + wait.min(limits::MATURE_MAX).max(cx.config.timing.start_delay)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::Node;
+    use crate::testing::cluster::{MS, TestCluster};
+
+    /// The wait doubles with each verdict up to a limit, and ends after ten minutes. A node that
+    /// has the verdicts only from another one computes the same wait.
+    #[test]
+    fn who_falls_again_waits_twice_as_long() {
+        let mut cluster = TestCluster::new("abc", |config| config.timing.mature = MS(3_000));
+        cluster.run(MS(3_000));
+        let now = cluster.now;
+        let (told, seen) = cluster.nodes.split_at_mut(1);
+        let (told, seen) = (&mut told[0], &mut seen[0]);
+        let wait = |node: &Node, now| {
+            node.parts
+                .base
+                .members
+                .mature_at(&node.parts.base.cx, 2, now)
+                .since(node.parts.base.members.view.get(2).since)
+        };
+        assert_eq!(wait(seen, now), Duration::ZERO);
+        let first = seen.parts.base.cx.config.timing.mature;
+        for fall in 1..=12 {
+            // Each generation can be declared down once, however often that is reported.
+            seen.parts.base.members.note_flap(2, fall, now);
+            seen.parts.base.members.note_flap(2, fall, now);
+            let factor = 2u32.pow(u32::try_from(fall).expect("few").min(8) - 1);
+            assert_eq!(wait(seen, now), (first * factor).min(limits::MATURE_MAX), "after {fall}");
+            told.parts.base.cx.now = now;
+            told.parts.base.members.merge_flaps(
+                &mut told.parts.base.cx,
+                2,
+                &seen.parts.base.members.flaps_of(2, now),
+            );
+            assert_eq!(wait(told, now), wait(seen, now));
+        }
+        assert_eq!(wait(seen, now), limits::MATURE_MAX);
+        assert_eq!(wait(seen, now + limits::FLAP_MEMORY), Duration::ZERO);
+    }
+}

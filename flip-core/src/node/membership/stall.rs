@@ -1,0 +1,214 @@
+//! Detects stalls of this node's own loop. After a stall, nothing that the node was waiting for
+//! means anything, and it must hear the others again before it acts.
+//!
+//! If many nodes on one host stall together, their questions must not keep the host busy. The first
+//! stall asks at once. Stalls shortly after another one ask after ever longer pauses. Messages that
+//! arrive by themselves meanwhile count all the same.
+
+use std::time::Duration;
+
+use crate::base::event::Event;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::membership::Membership;
+use crate::rules::loss::Purpose;
+
+/// Shortest time between two rounds of questions.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+
+/// When the others were last asked after a stall, and how soon they may be asked again.
+#[derive(Debug)]
+pub(crate) struct StallQuestions {
+    last: Option<Time>,
+    pause: Duration,
+}
+
+impl Default for StallQuestions {
+    fn default() -> Self {
+        Self { last: None, pause: FIRST_PAUSE }
+    }
+}
+
+impl StallQuestions {
+    /// Returns when to ask after a stall that was noticed at `now`.
+    fn due(&self, now: Time) -> Time {
+        self.last.map_or(now, |last| (last + self.pause).max(now))
+    }
+
+    /// Notes that the others were asked. The next pause is longer, unless there was no stall for a
+    /// while.
+    fn asked(&mut self, now: Time) {
+        let calm = self.last.is_none_or(|last| now.since(last) > 4 * limits::ASKING_PAUSE);
+        self.pause = if calm { FIRST_PAUSE } else { (2 * self.pause).min(limits::ASKING_PAUSE) };
+        self.last = Some(now);
+    }
+}
+
+impl Membership {
+    /// Returns true if the loop was late by more than half a window, and then resets what this node
+    /// was waiting for. It cannot tell a dead peer from its own absence, so nothing heard before
+    /// counts.
+    pub(crate) fn detect_stall(&mut self, cx: &mut Ctx) -> bool {
+        let Some(due) = self.next_timeout(cx) else { return false };
+        // Inputs that waited during the same stall do not count as another one.
+        let late = cx.now.since(self.distrust_before.map_or(due, |noticed| noticed.max(due)));
+        if late <= cx.config.timing.window() / 2 {
+            return false;
+        }
+        cx.event(Event::Stalled { late });
+        self.distrust_before = Some(cx.now);
+        self.pings.forget();
+        self.ballots.clear();
+        for server in self.turns.forget_asked() {
+            cx.timers.cancel(Timer::Answer(server));
+        }
+        self.void_cases(cx);
+        cx.timers.set_earlier(Timer::Ask, self.asking.due(cx.now));
+        true
+    }
+
+    /// Returns true for half a window after a stall. By then, all ballots that still stand were
+    /// repeated.
+    pub(crate) fn has_just_stalled(&self, cx: &Ctx, now: Time) -> bool {
+        self.distrust_before.is_some_and(|stall| now.since(stall) <= cx.config.timing.window() / 2)
+    }
+
+    /// Returns whether this node was stopped or starved so lately that it may take its own delay
+    /// for a fault of the network.
+    pub(crate) fn was_late(&self, now: Time) -> bool {
+        self.distrust_before.is_some_and(|stall| now.since(stall) <= limits::STALL_MEMORY)
+    }
+
+    /// Returns until when this node announces nothing after a stall. The others may have taken over
+    /// its items meanwhile, and the messages that waited in its socket do not show that.
+    pub(crate) fn silent_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
+        let stall = self.distrust_before.filter(|_| self.has_just_stalled(cx, now))?;
+        Some(stall + cx.config.timing.window() / 2 + Duration::from_millis(1))
+    }
+
+    /// Returns the end of this node's startup; none if it is over. Until then it waits for the
+    /// statements of others before it announces items that it found on its host.
+    pub(crate) fn startup_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
+        let until = match self.first_quorum {
+            Some(heard) => heard + cx.config.timing.window() / 2,
+            None => cx.started + cx.grace(),
+        };
+        (until > now).then_some(until)
+    }
+
+    /// Pings the voters that were not heard since the stall, because an old pong proves nothing,
+    /// and greets the servers that are not up.
+    pub(crate) fn ask_voters(&mut self, cx: &mut Ctx) {
+        self.asking.asked(cx.now);
+        for voter in cx.config.voters.clone() {
+            if voter != cx.config.me && self.view.is_up(voter) && !self.heard_since_stall(voter) {
+                self.ping(cx, voter, Purpose::Probe);
+            }
+        }
+        self.greet_soon(cx);
+    }
+
+    pub(crate) fn heard_since_stall(&self, server: usize) -> bool {
+        self.distrust_before.is_none_or(|stall| self.last_heard(server).is_some_and(|at| at >= stall))
+    }
+
+    /// Returns true if a server answers, as far as this node can tell.
+    pub(crate) fn is_heard(&self, server: usize) -> bool {
+        self.heard_since_stall(server) && self.cases.get(&server).is_none_or(|case| !case.silent())
+    }
+
+    /// Returns when the node has to be woken up if no input comes before.
+    pub(crate) fn next_timeout(&self, cx: &Ctx) -> Option<Time> {
+        [cx.timers.next(), self.swim.poll_timeout()].into_iter().flatten().min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::event::{CaseCause, Event, ItemState, Reason};
+    use crate::config::Config;
+    use crate::io::Input;
+    use crate::testing::cluster::{MS, TestCluster};
+
+    /// Because of messages that waited in its socket, a stopped holder sees a quorum before it
+    /// learns that it was declared down. It must neither announce the item nor keep it.
+    #[test]
+    fn a_holder_that_was_stopped_announces_nothing_and_lets_go_of_what_others_took() {
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.systems[0].items[0].checks.clear();
+            config.timing.mature = MS(60_000);
+        });
+        cluster.run(MS(1000));
+        assert_eq!(cluster.holders(), [0]);
+        cluster.freeze(0);
+        cluster.run(MS(20_000));
+        assert_eq!(cluster.holders().len(), 2, "its kernel has it still, and another daemon");
+        let winner = cluster.holders()[1];
+        cluster.events.clear();
+        cluster.thaw(0);
+        cluster.run(MS(1000));
+        assert_eq!(cluster.holders(), [winner]);
+        assert_eq!(cluster.state(0), ItemState::Standby);
+        let announced = |(node, event): &&(usize, Event)| {
+            *node == 0
+                && matches!(event, Event::Reannounced { .. } | Event::Item { reason: Reason::Drift, .. })
+        };
+        assert_eq!(cluster.events.iter().find(announced), None);
+    }
+
+    /// A ballot opens a case before this node opens one by itself, which it then need not do.
+    #[test]
+    fn who_never_came_is_looked_for_again_after_a_stall() {
+        let change = |config: &mut Config| config.systems[0].items[0].checks.clear();
+        let mut cluster = TestCluster::new("abc", change);
+        // All servers were off, and the third one stays off.
+        cluster.cut[2] = true;
+        for (node, id) in [(0, 'a'), (1, 'b')] {
+            cluster.nodes[node] = TestCluster::node("abc", id, 2, cluster.now, &change);
+            cluster.feed(node, Input::Timeout);
+        }
+        cluster.run(cluster.nodes[0].parts.base.cx.grace() - MS(50));
+        let now = cluster.now;
+        for node in 0..2 {
+            let node = &mut cluster.nodes[node];
+            node.parts.base.cx.now = now;
+            node.parts.base.members.open_case(&mut node.parts.base.cx, 2, CaseCause::Ballot);
+        }
+        cluster.run(MS(100));
+        (0..2).for_each(|node| cluster.freeze(node));
+        cluster.run(MS(1000));
+        (0..2).for_each(|node| cluster.thaw(node));
+        cluster.events.clear();
+        cluster.run(MS(10_000));
+        let down = |(node, event): &&(usize, Event)| {
+            *node < 2 && matches!(event, Event::MemberDown { server: 2, .. })
+        };
+        assert_eq!(cluster.events.iter().filter(down).count(), 2);
+    }
+
+    #[test]
+    fn who_stalls_again_and_again_asks_ever_less() {
+        let mut asking = StallQuestions::default();
+        let mut asked = Vec::new();
+        let mut waiting: Option<Time> = None;
+        for millis in (0..60_000).step_by(10) {
+            let now = Time::from_millis(millis);
+            if millis % 200 == 0 {
+                waiting = Some(waiting.map_or(asking.due(now), |at| at.min(asking.due(now))));
+            }
+            if waiting.is_some_and(|at| at <= now) {
+                waiting = None;
+                asking.asked(now);
+                asked.push(millis);
+            }
+        }
+        assert_eq!(asked[..3], [0, 200, 400], "{asked:?}");
+        assert!((30..40).contains(&asked.len()), "{asked:?}");
+        let later = Time::from_millis(90_000);
+        assert_eq!(asking.due(later), later, "after a calm time the first stall asks at once");
+        asking.asked(later);
+        assert_eq!(asking.due(later), later + FIRST_PAUSE);
+    }
+}

@@ -1,0 +1,158 @@
+//! The witness: an address outside of the cluster whose answers show that this node's network
+//! works.
+
+use crate::base::time::Time;
+use crate::base::{limits, quorum};
+use crate::io::Output;
+use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::membership::Membership;
+use crate::node::membership::cases::Case;
+use crate::rules::view::Life;
+
+/// The state of the pings to the witness.
+#[derive(Debug, Default)]
+pub(crate) struct Witness {
+    next: u16,
+    asked: std::collections::VecDeque<(u16, Time)>,
+    /// When the newest ping that it answered was sent.
+    answered: Option<Time>,
+    /// When another voter was last in contact.
+    contact: Option<Time>,
+    /// True while the witness is pinged repeatedly, because no other voter is in contact.
+    asking: bool,
+}
+
+impl Witness {
+    /// Number of pings whose answers are still accepted.
+    const OPEN: usize = 64;
+
+    /// Takes in an answer of the witness.
+    pub(crate) fn answered(&mut self, nonce: u16) {
+        if let Some((_, sent)) = self.asked.iter().find(|(asked, _)| *asked == nonce) {
+            self.answered = self.answered.max(Some(*sent));
+        }
+    }
+}
+
+impl Membership {
+    /// Pings the witness, if there is one.
+    pub(crate) fn ask_witness(&mut self, cx: &mut Ctx) {
+        if cx.config.witness.is_none() {
+            return;
+        }
+        self.witness.next = self.witness.next.wrapping_add(1);
+        let nonce = self.witness.next;
+        self.witness.asked.push_back((nonce, cx.now));
+        if self.witness.asked.len() > Witness::OPEN {
+            self.witness.asked.pop_front();
+        }
+        cx.outputs.push_back(Output::PingWitness { nonce });
+    }
+
+    /// Returns whether the witness answered a ping that was sent at `since` or later. Without a
+    /// witness, this is always true.
+    pub(crate) fn witness_answered(&self, cx: &Ctx, since: Time) -> bool {
+        cx.config.witness.is_none() || self.witness.answered.is_some_and(|sent| sent >= since)
+    }
+
+    /// Returns whether this node's own network works, as far as it can tell: another voter is in
+    /// contact, or the witness answered recently. This matters with `quorum: 1`, which needs no
+    /// other voter.
+    pub(crate) fn has_way_out(&mut self, cx: &mut Ctx, contacts: usize) -> bool {
+        if contacts > 0 {
+            (self.witness.contact, self.witness.asking) = (Some(cx.now), false);
+            return true;
+        }
+        if !self.needs_witness(cx) {
+            return true;
+        }
+        if !self.witness.asking {
+            self.witness.asking = true;
+            self.repeat_witness(cx);
+        }
+        let last = self.witness.contact.max(self.witness.answered);
+        last.is_some_and(|at| cx.now.since(at) <= cx.grace())
+    }
+
+    /// Returns whether only the witness can show that this node is not cut off.
+    pub(crate) fn needs_witness(&self, cx: &Ctx) -> bool {
+        cx.config.witness.is_some() && cx.config.voters.len() > 1 && quorum::has_contact(0, cx.config.quorum)
+    }
+
+    /// Pings the witness repeatedly, as long as no other voter is in contact.
+    pub(crate) fn repeat_witness(&mut self, cx: &mut Ctx) {
+        if self.witness.asking {
+            self.ask_witness(cx);
+            let pause = cx.config.timing.probe_interval.max(limits::WITNESS_PAUSE);
+            cx.timers.set(Timer::Witness, cx.now + pause);
+        }
+    }
+
+    /// Returns whether this node has seen a quorum since its start, or had enough time to find the
+    /// others. It finds nobody whose address it does not know.
+    pub(crate) fn has_looked_around(&self, cx: &Ctx, now: Time) -> bool {
+        self.ever_had_quorum || now.since(cx.started) >= cx.grace() && cx.knows_all_places()
+    }
+
+    /// Returns for each server whether it may hold items: by the verdicts of a quorum or, without
+    /// one, if it answers this node.
+    pub(crate) fn usable_servers(&self, cx: &Ctx, by_quorum: bool) -> Vec<bool> {
+        let is_usable = |server: usize| match by_quorum {
+            true => self.view.is_live(server),
+            false => server == cx.config.me || !self.is_out_of_reach(server),
+        };
+        (0..cx.config.servers.len()).map(is_usable).collect()
+    }
+
+    /// Returns whether a server is gone, or did not answer for a whole window of a case.
+    pub(crate) fn is_out_of_reach(&self, server: usize) -> bool {
+        matches!(self.view.get(server).life, Life::Down | Life::Left)
+            || self.cases.get(&server).is_some_and(Case::silent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::node::Node;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::io::Input;
+    use crate::node::Start;
+    use crate::testing;
+
+    /// With `quorum: 1`, a server that starts and hears neither the other one nor the witness has
+    /// no quorum.
+    #[test]
+    fn who_hears_neither_another_voter_nor_the_witness_has_no_quorum() {
+        let mut config = testing::config("ab", "a");
+        (config.quorum, config.witness) = (1, Some([10, 0, 0, 9].into()));
+        let mut now = Time::from_millis(1000);
+        let mut node = Node::new(Arc::new(config), Start { generation: 1, seed: [1; 32], keys: None }, now);
+        let mut run = |node: &mut Node, seconds: u64, answers: bool| {
+            let end = now + Duration::from_secs(seconds);
+            while now < end {
+                now = node.poll_timeout().map_or(end, |at| at.max(now)).min(end);
+                node.handle(Input::Timeout, now);
+                let mut asked = Vec::new();
+                while let Some(output) = node.poll_output() {
+                    if let Output::PingWitness { nonce } = output {
+                        asked.push(nonce);
+                    }
+                }
+                for nonce in asked.into_iter().filter(|_| answers) {
+                    node.handle(Input::WitnessAnswered { nonce }, now);
+                    while node.poll_output().is_some() {}
+                }
+            }
+            (
+                node.has_quorum(),
+                node.status(now).hints.iter().any(|hint| hint.contains("the witness 10.0.0.9")),
+            )
+        };
+        assert_eq!(run(&mut node, 20, false), (false, true));
+        assert_eq!(run(&mut node, 2, true), (true, false), "it is alone, and not cut off");
+        assert_eq!(run(&mut node, 20, false), (false, true), "the witness is silent again");
+    }
+}

@@ -1,0 +1,196 @@
+//! The rules for which servers may hold an item. Placement uses them, and so do [`crate::placement::plan`],
+//! which predicts it, and [`crate::report::why`], which explains it.
+
+use std::cell::OnceCell;
+use std::time::Duration;
+
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::config::{Config, SystemKind, WhenAllFail};
+use crate::placement::{self, Holders};
+
+/// What the rules have to know of the cluster. A node knows it from its members and their facts, a
+/// plan supposes some of it.
+pub(crate) trait ClusterLook {
+    fn now(&self) -> Time;
+    /// Returns from when on a server may get items; none if it may hold none at all.
+    fn mature_at(&self, server: usize) -> Option<Time>;
+    /// Returns whether a server may be unfit for an item that has no health checks.
+    fn is_any_unfit(&self) -> bool;
+    /// Returns the item's fitness on a server, by its checks and its link.
+    fn fitness(&self, server: usize, at: ItemRef) -> Fitness;
+    /// Returns whether the item's hooks failed too often on a server.
+    fn is_failing(&self, server: usize, at: ItemRef) -> bool;
+    /// Returns whether a server has the item, or is about to.
+    fn holds(&self, server: usize, at: ItemRef) -> bool;
+    /// Returns whether a server must not get the item, because another host may have it.
+    fn is_barred(&self, server: usize, at: ItemRef) -> bool;
+}
+
+/// The rules for one system: which servers may hold its items now, and which ones do.
+pub(crate) struct SystemRules<'a, L> {
+    config: &'a Config,
+    system: usize,
+    look: L,
+    ready: Vec<bool>,
+    mature: Vec<bool>,
+    /// When the next server may get items that has not been up for long enough.
+    pub(crate) next_mature: Option<Time>,
+    /// By item, which servers may hold it, if they differ in that. Empty if they do for no item.
+    fit: Vec<OnceCell<Option<Vec<bool>>>>,
+}
+
+impl<'a, L: ClusterLook> SystemRules<'a, L> {
+    pub(crate) fn new(config: &'a Config, system: usize, look: L) -> Self {
+        let spec = &config.systems[system];
+        let member = |server: usize| config.takes_part(server, system);
+        let servers = 0..config.servers.len();
+        let times: Vec<_> = servers.map(|server| look.mature_at(server).filter(|_| member(server))).collect();
+        let ready: Vec<_> = times.iter().map(Option::is_some).collect();
+        // Damping avoids moves. A replicated item does not move: it would only vanish for a while.
+        let (mature, next_mature) = match spec.kind {
+            SystemKind::Shard => {
+                let next = times.iter().flatten().filter(|at| **at > look.now()).min().copied();
+                (mature(&times, look.now(), config.timing.mature), next)
+            }
+            SystemKind::Replicate => (ready.clone(), None),
+        };
+        let differ = look.is_any_unfit()
+            || !spec.checks.is_empty()
+            || spec.items.iter().any(|item| !item.checks.is_empty());
+        let fit = vec![OnceCell::new(); if differ { spec.items.len() } else { 0 }];
+        Self { config, system, look, ready, mature, next_mature, fit }
+    }
+
+    /// Returns whether a server may hold an item, as far as the cluster's state matters.
+    pub(crate) fn may_hold(&self, server: usize, item: usize) -> bool {
+        let at = ItemRef { system: self.system, item };
+        if self.look.is_barred(server, at) {
+            return false;
+        }
+        let fit = self.fit.get(item).and_then(|fit| fit.get_or_init(|| self.fit_for(at)).as_ref());
+        match fit {
+            Some(fit) => fit[server],
+            None => self.mature[server] && !self.look.is_failing(server, at),
+        }
+    }
+
+    fn fit_for(&self, at: ItemRef) -> Option<Vec<bool>> {
+        let spec = &self.config.systems[at.system];
+        let item = &spec.items[at.item];
+        let look = Look {
+            checked: !spec.checks.is_empty() || !item.checks.is_empty(),
+            keep: item.policy.when_all_fail == WhenAllFail::Keep,
+            fitness: &|server| self.look.fitness(server, at),
+            failing: &|server| self.look.is_failing(server, at),
+            // With "keep", all servers go on that have a replicated item, not only the last one.
+            holds: &|server| {
+                self.look.holds(server, at)
+                    && (spec.kind == SystemKind::Shard || self.look.fitness(server, at) != Fitness::Unhealthy)
+            },
+        };
+        if item.placing.is_none() {
+            return look.fit(&self.ready, &self.mature);
+        }
+        look.fit(&item.among(&self.ready), &item.among(&self.mature))
+    }
+
+    /// Returns for each server whether it may hold an item.
+    pub(crate) fn eligible(&self, item: usize) -> Vec<bool> {
+        let spec = &self.config.systems[self.system].items[item];
+        let servers = 0..self.config.servers.len();
+        servers.map(|server| spec.may_be_on(server) && self.may_hold(server, item)).collect()
+    }
+
+    /// Places all items. `steady` is false while a server runs a release that deals all items anew.
+    pub(crate) fn place(&self, steady: bool) -> Vec<Holders> {
+        let may_hold = |server: usize, item: usize| self.may_hold(server, item);
+        if !steady {
+            return placement::place(self.config, self.system, may_hold);
+        }
+        placement::place_steadily(self.config, self.system, may_hold, |server, item| {
+            self.look.holds(server, ItemRef { system: self.system, item })
+        })
+    }
+}
+
+/// Returns which servers have been up for long enough to get items. `times` has, for each server
+/// that may hold items at all, when that is so. If none have, all of them may get items.
+fn mature(times: &[Option<Time>], now: Time, damping: Duration) -> Vec<bool> {
+    // If two servers declared each other down and met again, neither may take items from the other
+    // because it has been up a moment longer.
+    let first = times.iter().flatten().min().copied().unwrap_or(now);
+    let until = if first <= now { now.max(first + damping / 4) } else { now };
+    let mut mature: Vec<_> = times.iter().map(|at| at.is_some_and(|at| at <= until)).collect();
+    let ready: Vec<_> = times.iter().map(Option::is_some).collect();
+    forgive(&mut mature, &ready);
+    mature
+}
+
+/// The state of one item on every server.
+pub struct Look<'a> {
+    /// True if the item has health checks.
+    pub checked: bool,
+    /// True if a server may keep the item although its checks fail there, as long as they fail
+    /// everywhere (`when_all_fail`).
+    pub keep: bool,
+    /// Returns the item's fitness on a server, by its checks and its link.
+    pub fitness: &'a dyn Fn(usize) -> Fitness,
+    /// Returns whether its hooks failed too often on a server.
+    pub failing: &'a dyn Fn(usize) -> bool,
+    /// Returns whether a server has the item or is about to.
+    pub holds: &'a dyn Fn(usize) -> bool,
+}
+
+impl Look<'_> {
+    /// Returns which servers may hold the item. `ready` has the servers that may hold items at all,
+    /// and `mature` those of them that damping does not hold back. None if the servers do not
+    /// differ, so that only the item's hooks count.
+    ///
+    /// A server that is not mature is better than an unhealthy one. If no server passes, and none
+    /// may pass soon, `"when_all_fail": "keep"` leaves the item to its holder, or else allows all
+    /// servers whose checks fail.
+    #[must_use]
+    pub fn fit(&self, ready: &[bool], mature: &[bool]) -> Option<Vec<bool>> {
+        let is_fit = |server: usize| !ready[server] || (self.fitness)(server) == Fitness::Fit;
+        if !self.checked && (0..ready.len()).all(is_fit) {
+            return None;
+        }
+        let choose = |from: &[bool], may: &dyn Fn(usize) -> bool| {
+            let chosen: Vec<_> = (0..from.len()).map(|server| from[server] && may(server)).collect();
+            chosen.contains(&true).then_some(chosen)
+        };
+        let fit = |server| match (self.fitness)(server) {
+            Fitness::Fit | Fitness::Young => !(self.failing)(server),
+            // The server held the item before it was restarted, and keeps it until its checks end.
+            Fitness::Unproven => (self.holds)(server),
+            Fitness::Unhealthy => false,
+        };
+        if let Some(fit) = choose(mature, &fit).or_else(|| choose(ready, &fit)) {
+            return Some(fit);
+        }
+        let nobody = Some(vec![false; ready.len()]);
+        let hope = |server| (self.fitness)(server) == Fitness::Unproven;
+        if !self.checked {
+            // A link that is back, but not for long, is better than none.
+            return choose(ready, &hope).or(nobody);
+        }
+        if !self.keep || choose(ready, &hope).is_some() {
+            return nobody;
+        }
+        let unhealthy = |server| (self.fitness)(server) == Fitness::Unhealthy;
+        let holder = |server| unhealthy(server) && (self.holds)(server);
+        choose(ready, &holder).or_else(|| choose(ready, &unhealthy)).or(nobody)
+    }
+}
+
+/// Makes all ready servers mature if none of them is, because damping must not leave an item
+/// without a holder.
+pub fn forgive(mature: &mut [bool], ready: &[bool]) {
+    if !mature.iter().zip(ready).any(|(mature, ready)| *mature && *ready) {
+        for (mature, ready) in mature.iter_mut().zip(ready) {
+            *mature |= ready;
+        }
+    }
+}

@@ -1,0 +1,473 @@
+//! Placement: a pure function that computes the holders of all items from the config, the live
+//! servers, and the items that each of them may hold.
+//!
+//! It needs no messages: two nodes with the same config and the same live members compute the same
+//! holders. The present holder only decides whether an item stays there ([`place_steadily`]).
+
+pub mod eligible;
+pub mod plan;
+mod steady;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use crate::base::id::{ItemId, ShortId};
+use crate::config::{Config, Item, System, SystemKind};
+pub use crate::placement::steady::place_steadily;
+
+/// Positions of the servers that hold an item: one for a sharded item, any number for a replicated
+/// one, none if no server may hold it.
+pub type Holders = Vec<usize>;
+
+/// Returns the home of each item of `system`: the server to which it belongs while all are up.
+///
+/// An item is at home on the server that it prefers, or else on the one that the catalog names for
+/// it. The other items are dealt in listed order, each to the server of the system that is home to
+/// the fewest so far: first those that may not be everywhere. Ties are decided by priority, then by
+/// listed order, so without preferences this is round robin. With `spread_systems`, the servers
+/// with the fewest items of the systems before this one come first. Retired items have no home. The
+/// result is empty if the system has no servers or is replicated.
+#[must_use]
+pub fn homes(config: &Config, system: usize) -> Vec<usize> {
+    if !config.rules.spread_systems {
+        return homes_of(config, system, members(config, system));
+    }
+    let mut loads = vec![0usize; config.servers.len()];
+    let mut homes = Vec::new();
+    for system in 0..=system {
+        let mut members = members(config, system);
+        members.sort_by_key(|member| loads[*member]);
+        homes = homes_of(config, system, members);
+        homes.iter().for_each(|home| loads[*home] += 1);
+    }
+    homes
+}
+
+/// Returns the homes of a system whose items are dealt to `members` in this order.
+fn homes_of(config: &Config, system: usize, members: Vec<usize>) -> Vec<usize> {
+    let spec = &config.systems[system];
+    if members.is_empty() || spec.kind == SystemKind::Replicate {
+        return Vec::new();
+    }
+    // Retired items come last.
+    let items = &spec.items[..spec.items.iter().take_while(|item| !item.retired).count()];
+    // This is called often, and without preferences it is simple.
+    if items.iter().all(is_plain) {
+        return (0..items.len()).map(|item| members[item % members.len()]).collect();
+    }
+    let mut position = vec![None; config.servers.len()];
+    for (at, member) in members.iter().enumerate() {
+        position[*member] = Some(at);
+    }
+    let preferred = |item: &Item| {
+        let at = |home: Option<usize>| *position.get(home?)?;
+        at(item.prefer).or_else(|| at(item.home.filter(|home| item.may_be_on(*home))))
+    };
+    let mut homes: Vec<_> = items.iter().map(preferred).collect();
+    let mut load = vec![0usize; members.len()];
+    for member in homes.iter().flatten() {
+        load[*member] += 1;
+    }
+    let apart = Apart::new(items);
+    for (at, item) in items.iter().enumerate().filter(|(_, item)| item.placing.is_some()) {
+        if homes[at].is_some() {
+            continue;
+        }
+        let may = |member: &usize| item.may_be_on(members[*member]);
+        let alone = |member: &usize| apart.of(at).iter().all(|other| homes[*other] != Some(*member));
+        let fewest = |member: &usize| (load[*member], *member);
+        let home = (0..members.len())
+            .filter(|member| may(member) && alone(member))
+            .min_by_key(fewest)
+            .or_else(|| (0..members.len()).filter(may).min_by_key(fewest));
+        homes[at] = home;
+        home.into_iter().for_each(|member| load[member] += 1);
+    }
+    let mut fewest: BinaryHeap<_> =
+        load.into_iter().enumerate().map(|(member, load)| Reverse((load, member))).collect();
+    let mut deal = || {
+        let mut next = fewest.peek_mut()?;
+        let Reverse((load, member)) = &mut *next;
+        *load += 1;
+        Some(*member)
+    };
+    homes.into_iter().filter_map(|home| home.or_else(&mut deal)).map(|at| members[at]).collect()
+}
+
+/// Returns the server with the most items, if `spread_systems` would give it fewer.
+#[must_use]
+pub fn crowded(config: &Config) -> Option<usize> {
+    let most = |config: &Config| {
+        let mut loads = vec![0usize; config.servers.len()];
+        let systems = 0..config.systems.len();
+        systems.flat_map(|system| homes(config, system)).for_each(|home| loads[home] += 1);
+        let (load, Reverse(server)) =
+            loads.into_iter().enumerate().map(|(server, load)| (load, Reverse(server))).max()?;
+        Some((load, server))
+    };
+    let (now, server) = most(config)?;
+    let mut spread = config.clone();
+    spread.rules.spread_systems = true;
+    let (spread, _) = most(&spread)?;
+    (spread < now).then_some(server)
+}
+
+/// Returns whether an item may be at home on any server of its system.
+pub(crate) const fn is_plain(item: &Item) -> bool {
+    item.prefer.is_none() && item.home.is_none() && item.placing.is_none()
+}
+
+/// Returns the servers of a system by priority, then by listed order. Homes are dealt in this
+/// order.
+#[must_use]
+pub fn members(config: &Config, system: usize) -> Vec<usize> {
+    let takes_part = |index: &usize| config.takes_part(*index, system);
+    let mut members: Vec<_> = (0..config.servers.len()).filter(takes_part).collect();
+    members.sort_by_key(|index| (config.servers[*index].priority, *index));
+    members
+}
+
+/// Places all items of `system`. `eligible(server, item)` tells whether a server may hold an item
+/// now.
+///
+/// An item that stays on a server (`failback`) is there while that one is eligible, and otherwise
+/// at home while its home is eligible, or else on the first eligible one that it names after its
+/// home. The other items go, in listed order, to the eligible server with the fewest items. Two
+/// items that are to be apart are never on one server, even if one of them is then nowhere. Ties
+/// are decided by priority, then by rendezvous hash. So if a node fails, only its items move, and
+/// when it returns, only its items come back. Loads differ by at most one if all items may be
+/// everywhere.
+#[must_use]
+pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
+    deal(config, system, eligible).0
+}
+
+/// Places all items of a system. Also returns the orphans in listed order: the items that are not
+/// where they wish to be, but on the server with the fewest.
+fn deal(
+    config: &Config,
+    system: usize,
+    eligible: impl Fn(usize, usize) -> bool,
+) -> (Vec<Holders>, Vec<usize>) {
+    let spec = &config.systems[system];
+    let members = members(config, system);
+    let eligible = |server: usize, item: usize| !spec.items[item].retired && eligible(server, item);
+    let may = |server: usize, item: usize| spec.items[item].may_be_on(server) && eligible(server, item);
+    if spec.kind == SystemKind::Replicate {
+        let able = |item| members.iter().copied().filter(|server| may(*server, item)).collect();
+        return ((0..spec.items.len()).map(able).collect(), Vec::new());
+    }
+    let homes = homes(config, system);
+    let mut load = vec![0usize; config.servers.len()];
+    let mut placed: Vec<Holders> = vec![Vec::new(); spec.items.len()];
+    let apart = Apart::new(&spec.items);
+    for (item, home) in homes.iter().enumerate() {
+        let next = spec.items[item].placing.iter().flat_map(|placing| &placing.next);
+        let stay = spec.items[item].stay.iter();
+        let member = |server: &&usize| config.takes_part(**server, system);
+        let mut wishes = stay.filter(member).chain([home]).chain(next.filter(member)).copied();
+        let fits = |server: &usize| may(*server, item) && apart.allows(&placed, item, *server);
+        if let Some(server) = wishes.find(fits) {
+            load[server] += 1;
+            placed[item].push(server);
+        }
+    }
+    let mut fewest = Fewest::new(config, &members, &load);
+    let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
+    for &item in &orphans {
+        // Many servers are asked about each item, so items without limits are not slowed down.
+        let found = if spec.items[item].placing.is_none() && apart.of(item).is_empty() {
+            fewest.take(spec, item, eligible)
+        } else {
+            fewest.take(spec, item, |server, item| may(server, item) && apart.allows(&placed, item, server))
+        };
+        placed[item].extend(found);
+    }
+    (placed, orphans)
+}
+
+/// Returns the positions of the items that are never on one server with this one.
+#[must_use]
+pub fn apart_from(items: &[Item], item: usize) -> Vec<usize> {
+    Apart::new(items).of(item).to_vec()
+}
+
+/// The items of a system that are never on one server, for each of them the others.
+struct Apart(BTreeMap<usize, Vec<usize>>);
+
+impl Apart {
+    fn new(items: &[Item]) -> Self {
+        let names = |item: &Item| item.placing.as_ref().is_some_and(|placing| !placing.apart.is_empty());
+        let mut pairs: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        if items.iter().any(names) {
+            let by_id: BTreeMap<ItemId, usize> =
+                items.iter().enumerate().map(|(at, item)| (item.id, at)).collect();
+            for (at, item) in items.iter().enumerate() {
+                let apart = item.placing.iter().flat_map(|placing| &placing.apart);
+                for other in apart.filter_map(|id| by_id.get(id)).filter(|other| **other != at) {
+                    pairs.entry(at).or_default().push(*other);
+                    pairs.entry(*other).or_default().push(at);
+                }
+            }
+        }
+        Self(pairs)
+    }
+
+    /// Returns the items that are never on one server with this one.
+    fn of(&self, item: usize) -> &[usize] {
+        self.0.get(&item).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether none of them is placed on a server.
+    fn allows(&self, placed: &[Holders], item: usize, server: usize) -> bool {
+        self.of(item).iter().all(|other| !placed[*other].contains(&server))
+    }
+}
+
+/// The members of a system by their number of items, so that an orphan finds its server without a
+/// search through all of them.
+struct Fewest {
+    /// By load and priority. The rendezvous hash decides between equal ones.
+    waiting: BTreeMap<(usize, u64), Vec<(usize, ShortId)>>,
+}
+
+impl Fewest {
+    /// Sorts these members by their load.
+    fn new(config: &Config, members: &[usize], load: &[usize]) -> Self {
+        let mut waiting: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for index in members {
+            let server = &config.servers[*index];
+            waiting.entry((load[*index], server.priority)).or_default().push((*index, server.short));
+        }
+        Self { waiting }
+    }
+
+    /// Returns the eligible server with the fewest items, and counts this item for it.
+    pub(crate) fn take(
+        &mut self,
+        spec: &System,
+        item: usize,
+        eligible: impl Fn(usize, usize) -> bool,
+    ) -> Option<usize> {
+        let id = spec.items[item].id;
+        let found = self.waiting.iter().find_map(|(key, servers)| {
+            let fit = servers.iter().enumerate().filter(|(_, (server, _))| eligible(*server, item));
+            let (at, _) = fit.min_by_key(|(_, (_, short))| weight(id, *short))?;
+            Some((*key, at))
+        });
+        let ((load, priority), at) = found?;
+        let servers = self.waiting.get_mut(&(load, priority))?;
+        let taken = servers.swap_remove(at);
+        if servers.is_empty() {
+            self.waiting.remove(&(load, priority));
+        }
+        self.waiting.entry((load + 1, priority)).or_default().push(taken);
+        Some(taken.0)
+    }
+}
+
+/// Returns the rendezvous weight of a server for an item (Thaler and Ravishankar 1998). The lowest
+/// one wins.
+///
+/// The id of an item is the hash of its name. It is the seed of a generator (SplitMix64: Steele,
+/// Lea and Flood 2014), and the number of the server picks one of the outputs. No two servers get
+/// the same.
+const fn weight(ItemId(item): ItemId, ShortId(server): ShortId) -> u64 {
+    let state = item.wrapping_add((server as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
+    let state = (state ^ state >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let state = (state ^ state >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
+    state ^ state >> 31
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::Placing;
+    use crate::testing;
+
+    /// Returns the config of a cluster with that many nodes and items.
+    fn cluster(nodes: usize, items: usize) -> Config {
+        let ids = &"abcdefghi"[..nodes];
+        let mut config = testing::config(ids, "a");
+        config.systems[0].items = testing::items(items);
+        config
+    }
+
+    /// The permutation test of the original: for every set of live nodes, with up to nine nodes and
+    /// nine items, each item has exactly one holder, loads differ by at most one, and no item moves
+    /// away from a live home.
+    #[test]
+    fn every_set_of_live_nodes() {
+        for nodes in 1..=9 {
+            for items in 0..=9 {
+                let config = cluster(nodes, items);
+                let homes = homes(&config, 0);
+                for up in 0..1u32 << nodes {
+                    let is_up = |server: usize| up & (1 << server) != 0;
+                    let placed = place(&config, 0, |server, _| is_up(server));
+                    assert_eq!(placed.len(), items);
+                    let mut load = vec![0; nodes];
+                    for (item, holders) in placed.iter().enumerate() {
+                        if up == 0 {
+                            assert!(holders.is_empty());
+                            continue;
+                        }
+                        assert_eq!(holders.len(), 1, "nodes {nodes} items {items} up {up:b} item {item}");
+                        assert!(is_up(holders[0]));
+                        if is_up(homes[item]) {
+                            assert_eq!(holders[0], homes[item], "an item of a live home moved");
+                        }
+                        load[holders[0]] += 1;
+                    }
+                    let live: Vec<_> = (0..nodes).filter(|n| is_up(*n)).map(|n| load[n]).collect();
+                    if let (Some(most), Some(fewest)) = (live.iter().max(), live.iter().min()) {
+                        assert!(most - fewest <= 1, "nodes {nodes} items {items} up {up:b}: {live:?}");
+                    }
+                }
+            }
+        }
+    }
+
+    /// If one more node fails, only its items move.
+    #[test]
+    fn survivors_lose_nothing() {
+        let config = cluster(5, 9);
+        for up in 1..1u32 << 5 {
+            let before = place(&config, 0, |server, _| up & (1 << server) != 0);
+            for lost in (0..5).filter(|n| up & (1 << n) != 0) {
+                let after = place(&config, 0, |server, _| up & !(1 << lost) & (1 << server) != 0);
+                if up.count_ones() > 1 {
+                    for item in 0..9 {
+                        let home = homes(&config, 0)[item];
+                        if before[item] != vec![lost] && before[item] == vec![home] {
+                            assert_eq!(before[item], after[item], "up {up:b} lost {lost} item {item}");
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// For every choice of preferred homes for up to four items on three servers, each item is at
+    /// home on the server that it prefers. The others are dealt in listed order, as evenly as that
+    /// allows.
+    #[test]
+    fn preferred_homes_are_kept_and_the_rest_is_dealt_evenly() {
+        for items in 0..=4usize {
+            for choice in 0..4usize.pow(items as u32) {
+                let mut config = cluster(3, items);
+                let wish = |item: usize| Some(choice / 4usize.pow(item as u32) % 4).filter(|home| *home < 3);
+                for item in 0..items {
+                    config.systems[0].items[item].prefer = wish(item);
+                }
+                let homes = homes(&config, 0);
+                assert_eq!(homes.len(), items);
+                let mut wished = [0; 3];
+                for (item, home) in homes.iter().enumerate() {
+                    assert!(wish(item).is_none_or(|wish| wish == *home), "{choice:b} {item}");
+                    wished[*home] += usize::from(wish(item).is_some());
+                }
+                let load = |server: usize| homes.iter().filter(|home| **home == server).count();
+                for (full, spare) in (0..3).flat_map(|a| (0..3).map(move |b| (a, b))) {
+                    // A server gets other items than those that prefer it only while no server has
+                    // fewer.
+                    assert!(
+                        load(full) == wished[full] || load(full) <= load(spare) + 1,
+                        "{choice:b}: {homes:?}"
+                    );
+                }
+                let placed = place(&config, 0, |_, _| true);
+                assert_eq!(placed, homes.iter().map(|home| vec![*home]).collect::<Vec<_>>());
+            }
+        }
+    }
+
+    fn limit(config: &mut Config, item: usize, placing: Placing) {
+        config.systems[0].items[item].placing = Some(Arc::new(placing));
+    }
+
+    /// For every set of live servers and all limits of three items on three servers: an item is
+    /// only on servers that may hold it, items that are apart never meet, and the others are always
+    /// somewhere if they can be.
+    #[test]
+    fn limits_hold_for_every_set_of_live_servers() {
+        for choice in 0..8usize.pow(3) * 4 {
+            let mut config = cluster(3, 4);
+            let masks = [choice / 4 % 8, choice / 32 % 8, choice / 256];
+            let ids: Vec<_> = config.systems[0].items.iter().map(|item| item.id).collect();
+            for (item, mask) in masks.into_iter().enumerate() {
+                let servers = (0..3).filter(|server| mask & (1 << server) != 0).collect();
+                // The first item is apart from the next ones, or from none.
+                let apart = if item == 0 { ids[1..=choice % 4 % 3].to_vec() } else { Vec::new() };
+                limit(&mut config, item, Placing { servers: Some(servers), next: Vec::new(), apart });
+            }
+            let homes = homes(&config, 0);
+            assert_eq!(homes.len(), if masks.contains(&0) { homes.len() } else { 4 });
+            for up in 0..8usize {
+                let placed = place(&config, 0, |server, _| up & (1 << server) != 0);
+                for (item, mask) in masks.into_iter().chain([7]).enumerate() {
+                    let apart: Vec<_> = apart_from(&config.systems[0].items, item);
+                    let may = mask & up;
+                    let case = format!("{masks:?} up {up:b} item {item} apart {apart:?}: {placed:?}");
+                    assert!(placed[item].iter().all(|server| may & (1 << server) != 0), "{case}");
+                    assert!(
+                        apart.iter().all(|other| placed[*other].is_empty() || placed[*other] != placed[item]),
+                        "{case}"
+                    );
+                    assert_eq!(
+                        placed[item].len(),
+                        usize::from(may != 0).min(if apart.is_empty() { 1 } else { placed[item].len() }),
+                        "{case}"
+                    );
+                }
+            }
+        }
+    }
+
+    /// With `"prefer": ["c", "a"]`, an item is on c, else on a, and else where there is room.
+    #[test]
+    fn an_item_follows_the_order_of_its_servers() {
+        let mut config = cluster(4, 3);
+        config.systems[0].items[1].prefer = Some(2);
+        limit(&mut config, 1, Placing { next: vec![0], ..Placing::default() });
+        let on = |up: &[usize]| place(&config, 0, |server, _| up.contains(&server))[1].clone();
+        assert_eq!(
+            [on(&[0, 1, 2, 3]), on(&[0, 1, 3]), on(&[1]), on(&[])],
+            [vec![2], vec![0], vec![1], vec![]]
+        );
+    }
+
+    /// An example from vippy: one of four groups prefers the second server.
+    #[test]
+    fn one_preferred_home_of_four() {
+        let mut config = cluster(2, 4);
+        config.systems[0].items[0].prefer = Some(1);
+        assert_eq!(homes(&config, 0), [1, 0, 0, 1]);
+        assert_eq!(place(&config, 0, |server, _| server == 0), vec![vec![0]; 4]);
+        // A server that takes no part in the system is no item's home.
+        config.servers[1].systems.clear();
+        assert_eq!(homes(&config, 0), [0; 4]);
+    }
+
+    /// The example from the original's README: flip1 has priority 1, flip none, and flip2 is an
+    /// arbiter.
+    #[test]
+    fn the_original_example() {
+        let mut config = testing::config("abc", "a");
+        config.servers[1].priority = 1;
+        config.servers[2].systems.clear();
+        config.systems[0].items = testing::items(2);
+        assert_eq!(place(&config, 0, |_, _| true), [vec![1], vec![0]]);
+        assert_eq!(place(&config, 0, |server, _| server != 1), [vec![0], vec![0]]);
+        assert_eq!(place(&config, 0, |server, _| server == 2), vec![Vec::<usize>::new(); 2]);
+    }
+
+    #[test]
+    fn replicated_items_are_everywhere() {
+        let mut config = cluster(3, 2);
+        config.systems[0].kind = SystemKind::Replicate;
+        assert_eq!(place(&config, 0, |server, item| (server, item) != (1, 0)), [vec![0, 2], vec![0, 1, 2]]);
+    }
+}

@@ -1,0 +1,471 @@
+//! Plans: the moves that an event would cause, computed by the rules that nodes themselves follow.
+//!
+//! [`plan`] is a function of the config and of a node's present knowledge ([`ClusterState`]). It
+//! changes nothing. The answer is the final state. On the way there, items may be elsewhere for a
+//! while, because a hook fails, a lease must end first, or a server has not been up for long
+//! enough.
+
+pub(crate) mod stop;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::fitness::Fitness;
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::time::Time;
+use crate::config::{Check, Config, Isolated, Item, SystemKind};
+use crate::placement::Holders;
+use crate::placement::eligible::{ClusterLook, SystemRules};
+
+/// A hypothetical event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum WhatIf {
+    /// The server with this id dies.
+    Down(String),
+    /// The server with this id comes back, and stays up for long enough to get items.
+    Up(String),
+    /// An operator drains the server with this id.
+    Drain(String),
+    /// An operator undrains the server with this id.
+    Undrain(String),
+    /// The server with this id stops after it has handed its items over. Drained servers without
+    /// items count as stopped, too.
+    Stop(String),
+    /// An item is added at the end of a system's list.
+    AddItem {
+        /// Name of the system.
+        system: String,
+        /// Name of the item.
+        name: String,
+    },
+}
+
+/// A node's knowledge of the cluster, as far as placement depends on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Present {
+    /// The servers, in listed order.
+    pub servers: Vec<Standing>,
+    /// Items that some server holds, or that are not equally fit on all servers.
+    pub items: BTreeMap<ItemId, Known>,
+}
+
+/// The condition of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// True if it is up, or if nothing speaks against that.
+    pub live: bool,
+    /// True if an operator keeps items away from it.
+    pub drained: bool,
+    /// True if it reports that it is unfit for items.
+    pub inactive: bool,
+    /// True if it is shutting down.
+    pub leaving: bool,
+    /// True if it has been up for long enough to get items.
+    pub mature: bool,
+}
+
+impl Standing {
+    /// The condition of a server without any restrictions.
+    pub const WELL: Self = Self { live: true, drained: false, inactive: false, leaving: false, mature: true };
+
+    const fn ready(self) -> bool {
+        self.live && !self.drained && !self.inactive && !self.leaving
+    }
+}
+
+/// The condition of an item. Servers are given by their positions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Known {
+    /// Servers whose checks of it, or whose link for it, are not all well.
+    pub unfit: BTreeMap<usize, Fitness>,
+    /// Servers on which its hooks failed too often.
+    pub failing: BTreeSet<usize>,
+    /// Servers that hold it, or are about to.
+    pub holds: BTreeSet<usize>,
+    /// True if it may still be on a server that should have released it. Then no server takes it.
+    pub unclean: bool,
+}
+
+/// All that placement depends on.
+#[derive(Clone, Debug)]
+pub struct ClusterState {
+    /// The servers and items.
+    pub present: Present,
+    /// The time that it is.
+    pub now: Time,
+    /// From when on each server may get items. This counts, and not [`Standing::mature`].
+    pub mature: Vec<Time>,
+    /// False while a server runs a release that deals all items anew with each change.
+    pub steady: bool,
+}
+
+impl From<&Present> for ClusterState {
+    fn from(present: &Present) -> Self {
+        let now = Time::ZERO;
+        let at = |server: &Standing| if server.mature { now } else { now + Duration::MAX / 2 };
+        let mature = present.servers.iter().map(at).collect();
+        Self { now, mature, steady: true, present: present.clone() }
+    }
+}
+
+/// A cluster state, perhaps without one of its servers.
+struct Supposed<'a> {
+    config: &'a Config,
+    state: &'a ClusterState,
+    gone: Option<usize>,
+}
+
+impl Supposed<'_> {
+    fn known(&self, at: ItemRef) -> Option<&Known> {
+        self.state.present.items.get(&self.config.systems[at.system].items[at.item].id)
+    }
+}
+
+impl ClusterLook for Supposed<'_> {
+    fn now(&self) -> Time {
+        self.state.now
+    }
+
+    fn mature_at(&self, server: usize) -> Option<Time> {
+        let standing = self.state.present.servers.get(server).copied().unwrap_or(Standing::WELL);
+        let mature = self.state.mature.get(server).copied().unwrap_or(self.state.now);
+        (standing.ready() && self.gone != Some(server)).then_some(mature)
+    }
+
+    fn is_any_unfit(&self) -> bool {
+        self.state.present.items.values().any(|known| !known.unfit.is_empty())
+    }
+
+    fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
+        self.known(at).and_then(|known| known.unfit.get(&server)).copied().unwrap_or_default()
+    }
+
+    fn is_failing(&self, server: usize, at: ItemRef) -> bool {
+        self.known(at).is_some_and(|known| known.failing.contains(&server))
+    }
+
+    fn holds(&self, server: usize, at: ItemRef) -> bool {
+        self.known(at).is_some_and(|known| known.holds.contains(&server))
+    }
+
+    fn is_barred(&self, _: usize, at: ItemRef) -> bool {
+        self.known(at).is_some_and(|known| known.unclean)
+    }
+}
+
+/// The answer to a question for a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Plan {
+    /// The hypothetical events.
+    pub what_if: Vec<WhatIf>,
+    /// The quorum after the events.
+    pub quorum: QuorumAfter,
+    /// The items that move, in listed order.
+    pub moves: Vec<Move>,
+    /// The items that no server holds after the events, in listed order.
+    pub unheld: Vec<ItemName>,
+    /// The number of items of each server, in listed order.
+    pub loads: Vec<Load>,
+    /// Further notes for the operator, one sentence each.
+    pub notes: Vec<String>,
+    /// For each server that would `stop`: why it should not, because some items would be on no
+    /// server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub against: Vec<String>,
+}
+
+/// The voters and the quorum after some events.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct QuorumAfter {
+    /// Number of voters that are still alive.
+    pub live_voters: usize,
+    /// Number of voters that a quorum needs.
+    pub needed: usize,
+    /// True if there are enough.
+    pub seen: bool,
+}
+
+/// One item that moves.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Move {
+    /// The item.
+    #[serde(flatten)]
+    pub item: ItemName,
+    /// Ids of the servers where it belongs at present; empty if no server may have it, or if it is
+    /// new.
+    pub from: Vec<String>,
+    /// Ids of the servers where it belongs after the events.
+    pub to: Vec<String>,
+}
+
+/// An item by its names.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct ItemName {
+    /// Name of its system.
+    pub system: String,
+    /// Name of the item.
+    pub item: String,
+}
+
+/// The number of items on one server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Load {
+    /// Id of the server.
+    pub server: String,
+    /// Number at present.
+    pub before: usize,
+    /// Number after the events.
+    pub after: usize,
+}
+
+/// Returns the consequences for the items of `config` if all events in `what_if` happen at once.
+///
+/// # Errors
+/// If a server or a system is unknown, or an item to add exists already. The error is one line for
+/// the operator.
+pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<WhatIf>) -> Result<Plan, String> {
+    let cluster = cluster.into();
+    let mut after = cluster.clone();
+    let mut grown = config.clone();
+    let mut notes = Vec::new();
+    for one in &what_if {
+        apply(one, &mut grown, &mut after, &mut notes)?;
+    }
+    let before = place_all(config, &cluster);
+    let quorum = quorum(config, &after.present);
+    let placed = place_all(&grown, &after);
+    let mut answer = Plan {
+        what_if,
+        quorum,
+        moves: Vec::new(),
+        unheld: Vec::new(),
+        loads: Vec::new(),
+        notes,
+        against: Vec::new(),
+    };
+    let name = |server: &usize| config.servers[*server].id.clone();
+    let mut loads = vec![(0, 0); config.servers.len()];
+    for (system, spec) in grown.systems.iter().enumerate() {
+        for (item, each) in spec.items.iter().enumerate() {
+            let none = Holders::new();
+            let was = before[system].get(item).unwrap_or(&none);
+            let is = match answer.quorum.seen {
+                true => placed[system][item].clone(),
+                false => without_quorum(each, was, &placed[system][item], &after.present),
+            };
+            let named = || ItemName { system: spec.name.clone(), item: each.name.clone() };
+            was.iter().for_each(|server| loads[*server].0 += 1);
+            is.iter().for_each(|server| loads[*server].1 += 1);
+            if is.is_empty() {
+                answer.unheld.push(named());
+            }
+            let set = |holders: &Holders| holders.iter().copied().collect::<BTreeSet<_>>();
+            if set(was) != set(&is) {
+                let (from, to) = (was.iter().map(name).collect(), is.iter().map(name).collect());
+                answer.moves.push(Move { item: named(), from, to });
+            }
+        }
+    }
+    if !answer.quorum.seen {
+        let QuorumAfter { live_voters, needed, .. } = answer.quorum;
+        answer.notes.push(format!(
+            "{live_voters} live voters are fewer than the quorum of {needed}, so each item follows its \
+             \"isolated\": keep stays where it is, take goes to a server that is left, drop is released"
+        ));
+    }
+    let load =
+        |(server, (before, after)): (usize, (usize, usize))| Load { server: name(&server), before, after };
+    answer.loads = loads.into_iter().enumerate().map(load).collect();
+    Ok(answer)
+}
+
+/// Returns the servers of every item, by system, then item.
+#[must_use]
+pub fn place(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Vec<Holders>> {
+    place_all(config, &cluster.into())
+}
+
+fn place_all(config: &Config, state: &ClusterState) -> Vec<Vec<Holders>> {
+    let rules = |system| SystemRules::new(config, system, Supposed { config, state, gone: None });
+    (0..config.systems.len()).map(|system| rules(system).place(state.steady)).collect()
+}
+
+/// Returns for each server whether it may have an item.
+#[must_use]
+pub fn eligible(config: &Config, cluster: impl Into<ClusterState>, at: ItemRef) -> Vec<bool> {
+    let state = cluster.into();
+    SystemRules::new(config, at.system, Supposed { config, state: &state, gone: None }).eligible(at.item)
+}
+
+/// An item that no server could take if its holder died.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExposedItem {
+    /// The item.
+    pub item: ItemRef,
+    /// Position of its holder.
+    pub holder: usize,
+    /// The reason against a takeover.
+    pub because: NoTakeover,
+}
+
+/// The reason that keeps all others from taking an item over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoTakeover {
+    /// The config gives it to no other server, or lets no quorum outvote a dead one.
+    Config,
+    /// Voters are gone, so there would be no quorum.
+    Quorum,
+    /// No server that is left may have it at present.
+    Servers,
+}
+
+/// Returns the items that no server could take if their holder died, in listed order. Items that
+/// follow a role, such as that of a primary, are left out: other servers may have them once they
+/// get it.
+#[must_use]
+pub fn exposed(config: &Config, cluster: impl Into<ClusterState>) -> Vec<ExposedItem> {
+    let state = cluster.into();
+    let mut exposed = Vec::new();
+    let systems = config.systems.iter().enumerate();
+    for (system, spec) in systems.filter(|(_, spec)| spec.kind == SystemKind::Shard && !spec.trial) {
+        // The rules without a server, by the server that dies.
+        let mut without = BTreeMap::new();
+        for (item, each) in spec.items.iter().enumerate() {
+            let live = |server: &&usize| state.present.servers.get(**server).is_none_or(|server| server.live);
+            let mut holders = state.present.items.get(&each.id).into_iter().flat_map(|known| &known.holds);
+            let Some(holder) = holders.find(live).copied() else { continue };
+            let follows_role = spec.checks.iter().chain(&each.checks).any(Check::looks_for_role);
+            if each.retired || follows_role {
+                continue;
+            }
+            let item = ItemRef { system, item };
+            let left = Supposed { config, state: &state, gone: Some(holder) };
+            let rules = without.entry(holder).or_insert_with(|| SystemRules::new(config, system, left));
+            let because = no_takeover(config, &state.present, (item, holder), rules);
+            exposed.extend(because.map(|because| ExposedItem { item, holder, because }));
+        }
+    }
+    exposed
+}
+
+/// Returns what would keep all others from taking an item if its holder died; none if one could.
+/// `rules` are those without the holder.
+fn no_takeover(
+    config: &Config,
+    present: &Present,
+    (at, holder): (ItemRef, usize),
+    rules: &SystemRules<Supposed>,
+) -> Option<NoTakeover> {
+    let item = &config.systems[at.system].items[at.item];
+    let voters = || config.voters.iter().filter(|voter| **voter != holder);
+    let live = |voter: &&usize| present.servers.get(**voter).is_none_or(|server| server.live);
+    let other = |server: &usize| {
+        *server != holder && config.takes_part(*server, at.system) && item.may_be_on(*server)
+    };
+    let needed = if item.policy.isolated == Isolated::Take { 0 } else { config.quorum };
+    let mut others = (0..config.servers.len()).filter(other).peekable();
+    if voters().count() < needed || others.peek().is_none() {
+        return Some(NoTakeover::Config);
+    }
+    if voters().filter(live).count() < needed {
+        return Some(NoTakeover::Quorum);
+    }
+    (!others.any(|server| rules.may_hold(server, at.item))).then_some(NoTakeover::Servers)
+}
+
+fn apply(
+    one: &WhatIf,
+    config: &mut Config,
+    state: &mut ClusterState,
+    notes: &mut Vec<String>,
+) -> Result<(), String> {
+    let find = |id: &str| {
+        config.servers.iter().position(|server| server.id == id).ok_or_else(|| {
+            let known: Vec<_> = config.servers.iter().map(|server| server.id.as_str()).collect();
+            format!("there is no server {id}; the servers are {}", known.join(", "))
+        })
+    };
+    let present = &mut state.present;
+    match one {
+        WhatIf::Down(id) => {
+            let server = find(id)?;
+            if !present.servers[server].live {
+                notes.push(format!("{id} is not there now"));
+            }
+            present.servers[server].live = false;
+            forget(present, server);
+        }
+        WhatIf::Up(id) => {
+            let server = find(id)?;
+            if present.servers[server].live {
+                notes.push(format!("{id} is there now"));
+            } else {
+                // The server starts a new life, in which only an operator's flag still applies.
+                forget(present, server);
+                let drained = present.servers[server].drained;
+                present.servers[server] = Standing { drained, ..Standing::WELL };
+                state.mature[server] = state.now;
+                if drained {
+                    notes.push(format!("{id} is drained: it gets nothing until flip undrain {id}"));
+                }
+            }
+        }
+        WhatIf::Stop(id) => {
+            for server in stop::lost_by_stop(config, state, find(id)?).gone {
+                state.present.servers[server].live = false;
+                forget(&mut state.present, server);
+            }
+        }
+        WhatIf::Drain(id) => present.servers[find(id)?].drained = true,
+        WhatIf::Undrain(id) => present.servers[find(id)?].drained = false,
+        WhatIf::AddItem { system, name } => {
+            let Some(spec) = config.systems.iter_mut().find(|spec| spec.name == *system) else {
+                let known: Vec<_> = config.systems.iter().map(|spec| spec.name.as_str()).collect();
+                return Err(format!("there is no system {system}; the systems are {}", known.join(", ")));
+            };
+            if spec.items.iter().any(|item| item.is_called(name)) {
+                return Err(format!("{name} is an item of {system} already"));
+            }
+            let like = spec.items.last().map_or(Isolated::default(), |item| item.policy.isolated);
+            let mut item = Item::plain(system, name);
+            item.policy.isolated = like;
+            spec.items.push(item);
+        }
+    }
+    Ok(())
+}
+
+/// Removes everything that a server reported about items, because that ends with its life.
+fn forget(present: &mut Present, server: usize) {
+    for known in present.items.values_mut() {
+        known.unfit.remove(&server);
+        known.failing.remove(&server);
+        known.holds.remove(&server);
+    }
+}
+
+fn quorum(config: &Config, present: &Present) -> QuorumAfter {
+    let live = |voter: &&usize| present.servers.get(**voter).is_none_or(|server| server.live);
+    let live_voters = config.voters.iter().filter(live).count();
+    QuorumAfter { live_voters, needed: config.quorum, seen: live_voters >= config.quorum }
+}
+
+/// Returns the servers of an item after the events if there is no quorum.
+fn without_quorum(item: &Item, was: &Holders, placed: &Holders, after: &Present) -> Holders {
+    match item.policy.isolated {
+        Isolated::Keep => was.iter().copied().filter(|server| after.servers[*server].live).collect(),
+        Isolated::Take => placed.clone(),
+        Isolated::Drop => Holders::new(),
+    }
+}

@@ -1,0 +1,242 @@
+//! The health of a whole cluster, with the reasons if it is not healthy.
+
+use crate::base::event::ItemState;
+use crate::report::hint::{by_number, listed, named};
+use crate::report::status::{CheckHealth, ExposedBy, ItemStatus, MemberState, MemberStatus, Status};
+
+impl Status {
+    /// Returns true if the cluster is healthy: every member is up (or left on purpose) and has been
+    /// for long enough to get items, a quorum is seen, no case is open, and every item is active
+    /// exactly where placement wants it, healthy and undisturbed there, or works outside of flip.
+    /// And no trouble keeps all other servers from taking an item over.
+    #[must_use]
+    pub fn healthy(&self) -> bool {
+        self.troubles().next().is_none()
+    }
+
+    /// Returns the reasons why the cluster is not healthy, one line each, the worst first.
+    pub fn troubles(&self) -> impl Iterator<Item = String> + '_ {
+        let quorum = (!self.has_quorum).then(|| "this server sees no quorum".to_owned());
+        let (nowhere, items): (Vec<_>, Vec<_>) =
+            self.items.iter().filter(|item| !is_where_it_belongs(item)).partition(|item| is_nowhere(item));
+        let items = items.into_iter().map(|item| {
+            let name = &item.item;
+            match item.silent_on.is_empty() || is_active(item) {
+                true => format!("{name} is not where it belongs yet"),
+                false => format!("{name} was on {}, which does not answer", item.silent_on.join(", ")),
+            }
+        });
+        let items = active_nowhere(&nowhere).into_iter().chain(items);
+        let unhealthy = self.items.iter().filter(|item| is_where_it_belongs(item)).filter_map(works_nowhere);
+        let conflicts = self.conflicts();
+        let leases = self.grants_in_ms.map(|left| {
+            format!("this server has just started, and grants leases in {} s", left.div_ceil(1000))
+        });
+        let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposedBy::Trouble);
+        let exposed = exposed.map(|exposed| exposed.text.clone());
+        let members = self.members.iter().filter_map(of_member);
+        quorum
+            .into_iter()
+            .chain(members)
+            .chain(items)
+            .chain(unhealthy)
+            .chain(conflicts)
+            .chain(self.unwatched())
+            .chain(exposed)
+            .chain(leases)
+    }
+
+    /// Returns which items nobody watches here, because their checks cannot be asked.
+    fn unwatched(&self) -> impl Iterator<Item = String> + '_ {
+        let is_here = |item: &&ItemStatus| is_active_on(item, &self.node);
+        self.items.iter().filter(is_here).filter_map(|item| {
+            let check = item.checks.iter().find(|check| check.unanswered && check.failures >= UNWATCHED)?;
+            let why = check.error.as_deref().unwrap_or("it cannot be asked");
+            Some(format!("{} is not checked on {}: {why}", item.item, self.node))
+        })
+    }
+
+    /// Returns which items are disturbed by other hosts where they are: what this server knows of
+    /// its own, and what the others told of theirs.
+    fn conflicts(&self) -> impl Iterator<Item = String> + '_ {
+        let line = |item: &ItemStatus, server: &str, why: &str| format!("{} on {server}: {why}", item.item);
+        let own = self.items.iter().filter_map(move |item| Some(line(item, &self.node, &item.conflict()?)));
+        let told = self.members.iter().filter(|member| !member.is_self);
+        let told = told.flat_map(|member| member.troubles.iter().map(move |trouble| (&member.id, trouble)));
+        own.chain(told.filter_map(move |(server, (at, why))| {
+            let is_it = |item: &&ItemStatus| {
+                at.split_once('/') == Some((&item.system, &item.item)) && is_active_on(item, server)
+            };
+            Some(line(self.items.iter().find(is_it)?, server, why))
+        }))
+    }
+
+    /// Returns what becomes of the items if one more server dies, in one line. None if nobody can
+    /// say so, or if [`Self::troubles`] does.
+    #[must_use]
+    pub fn if_one_more_dies(&self) -> Option<String> {
+        // Nobody takes what is nowhere already.
+        let exposed = self.exposed.as_ref().filter(|_| !self.items.iter().all(is_nowhere))?;
+        if exposed.iter().any(|exposed| exposed.by == ExposedBy::Trouble) {
+            return None;
+        }
+        let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
+        Some(if texts.is_empty() { "the others take its items".to_owned() } else { texts.join("; ") })
+    }
+}
+
+/// After so many runs in vain, nobody watches a service any more.
+const UNWATCHED: u32 = 10;
+/// The number of troubles that one line names.
+const NAMED: usize = 3;
+
+impl Status {
+    /// Returns in one line whether all is well, and whether it still would be if one more server
+    /// died.
+    #[must_use]
+    pub fn in_one_line(&self) -> String {
+        match (self.named_troubles(), self.if_one_more_dies()) {
+            (Some(troubles), _) => format!("degraded: {troubles}"),
+            (None, Some(then)) => format!("healthy; if one more server dies: {then}"),
+            (None, None) => "healthy".to_owned(),
+        }
+    }
+
+    /// Returns the worst troubles, and how many more there are; none if the cluster is healthy.
+    #[must_use]
+    pub fn named_troubles(&self) -> Option<String> {
+        let mut troubles = self.troubles();
+        let first: Vec<_> = troubles.by_ref().take(NAMED).collect();
+        let more = match troubles.count() {
+            0 => String::new(),
+            more => format!("; and {more} more"),
+        };
+        (!first.is_empty()).then(|| first.join("; ") + &more)
+    }
+}
+
+impl ItemStatus {
+    /// Returns which other host disturbs the item on the answering node, which holds it.
+    #[must_use]
+    pub fn conflict(&self) -> Option<String> {
+        let announced = self.announced.as_ref()?;
+        let other = announced.other.as_ref();
+        let other = other.map(|mac| format!("another host answers for it, too ({mac}): take it off there"));
+        other.or_else(|| announced.same_mac.clone())
+    }
+
+    /// Returns why the answering node cannot hold the item: its link, its checks and its hooks.
+    /// None if nothing is known against it.
+    #[must_use]
+    pub fn trouble_here(&self) -> Option<String> {
+        let link = self.unusable.iter().filter(|unusable| unusable.returns_in_ms.is_none());
+        let checks = self.checks.iter().filter(|check| check.health == CheckHealth::Unhealthy);
+        let checks = checks.map(|check| match &check.error {
+            // The error of a program begins with its path.
+            Some(error) if check.check.strip_prefix("exec ").is_some_and(|path| error.starts_with(path)) => {
+                error.clone()
+            }
+            Some(error) => format!("{}: {error}", check.check),
+            None => check.check.clone(),
+        });
+        let hooks = self.failure.iter().map(|failure| failure.error.clone());
+        let all: Vec<_> = link.map(|unusable| unusable.why.clone()).chain(checks).chain(hooks).collect();
+        (!all.is_empty()).then(|| all.join("; "))
+    }
+}
+
+fn of_member(member: &MemberStatus) -> Option<String> {
+    let id = &member.id;
+    match member.state {
+        MemberState::Unknown => Some(format!("{id} was not heard yet")),
+        MemberState::Suspect => Some(format!("{id} does not answer")),
+        MemberState::Down => Some(format!("{id} is down")),
+        MemberState::Up | MemberState::Left if member.config_differs => {
+            Some(format!("{id} runs another config"))
+        }
+        MemberState::Up | MemberState::Left => {
+            let wait = member.immature_ms?.div_ceil(1000);
+            Some(format!("{id} is not up for long enough, and gets items in {wait} s"))
+        }
+    }
+}
+
+/// Says which items are nowhere. Those with the same cause are one line.
+fn active_nowhere(items: &[&ItemStatus]) -> Vec<String> {
+    let mut causes: Vec<(String, Vec<&str>)> = Vec::new();
+    for item in items {
+        let cause = match &item.unclean_on {
+            Some(server) => format!(": may still be on {server}"),
+            None if item.wanted.is_empty() => no_server_is_fit(item),
+            None => String::new(),
+        };
+        match causes.iter_mut().find(|(known, _)| *known == cause) {
+            Some((_, names)) => names.push(&item.item),
+            None => causes.push((cause, vec![&item.item])),
+        }
+    }
+    let line = |(cause, names): (String, Vec<&str>)| {
+        format!("{} {} active nowhere{cause}", named(&names), by_number(names.len(), "is", "are"))
+    };
+    causes.into_iter().map(line).collect()
+}
+
+/// Says on which servers an item failed: its hooks, or its checks.
+fn no_server_is_fit(item: &ItemStatus) -> String {
+    let gave_up = servers_in(item, ItemState::Failing);
+    let hooks: Vec<_> = gave_up.filter(|server| !item.unhealthy_on.contains(server)).collect();
+    let hooks = (!hooks.is_empty()).then(|| format!("hooks fail on {}", listed(&hooks)));
+    let checks =
+        (!item.unhealthy_on.is_empty()).then(|| format!("unhealthy on {}", listed(&item.unhealthy_on)));
+    let causes: Vec<_> = hooks.into_iter().chain(checks).collect();
+    if causes.is_empty() { String::new() } else { format!(": {}", causes.join(", ")) }
+}
+
+/// Says where an item is although its checks fail there, because they fail everywhere
+/// (`when_all_fail`).
+fn works_nowhere(item: &ItemStatus) -> Option<String> {
+    let active = servers_in(item, ItemState::Active);
+    let servers: Vec<_> = active.filter(|server| item.unhealthy_on.contains(server)).collect();
+    (!servers.is_empty()).then(|| {
+        let has = by_number(servers.len(), "has", "have");
+        format!("{} is unhealthy on {}, which {has} it", item.item, listed(&servers))
+    })
+}
+
+/// Returns the servers on which an item is in this state.
+fn servers_in(item: &ItemStatus, state: ItemState) -> impl Iterator<Item = &String> {
+    item.holders.iter().filter(move |holder| holder.state == state).map(|holder| &holder.server)
+}
+
+fn is_active(item: &ItemStatus) -> bool {
+    servers_in(item, ItemState::Active).next().is_some()
+}
+
+fn is_active_on(item: &ItemStatus, server: &str) -> bool {
+    servers_in(item, ItemState::Active).any(|holder| holder == server)
+}
+
+/// Returns whether no server has an item that one should have, also none that does not answer.
+fn is_nowhere(item: &ItemStatus) -> bool {
+    !is_where_it_belongs(item) && !is_active(item) && item.silent_on.is_empty()
+}
+
+fn is_where_it_belongs(item: &ItemStatus) -> bool {
+    if item.trial {
+        return true;
+    }
+    // It works, and flip may have it on the same host.
+    if let Some(outside) = &item.outside {
+        return item.holders.iter().all(|h| h.state == ItemState::Active && h.server == *outside);
+    }
+    if item.parked {
+        return item.holders.is_empty();
+    }
+    let mut active: Vec<_> = servers_in(item, ItemState::Active).collect();
+    let mut wanted: Vec<_> = item.wanted.iter().collect();
+    active.sort();
+    wanted.sort();
+    // Placement knows which servers gave an item up, because of its checks, its link or its hooks.
+    let mut others = item.holders.iter().filter(|h| h.state != ItemState::Active);
+    !wanted.is_empty() && active == wanted && others.all(|h| h.state == ItemState::Failing)
+}

@@ -1,0 +1,272 @@
+//! Hints: what is wrong, the steps that mend it, what they cost, and when it ends by itself. They are
+//! data, from which the status, the page and refusals are written.
+
+use std::fmt::{self, Write};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::catalog::Edit;
+use crate::io::Command;
+use crate::report::status::{HintDetail, Status, StepDetail};
+
+/// Something that is wrong, and the way out.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OperatorHint {
+    /// What is wrong and what follows from it, without a full stop at the end.
+    pub trouble: String,
+    /// The steps that mend it, in this order. A step whose premise is not true is left out.
+    pub steps: Vec<HintStep>,
+    /// What the steps cost, as a sentence; none if they cost nothing.
+    pub cost: Option<String>,
+    /// The time after which the trouble ends by itself; none if it does not.
+    pub ends: Option<Duration>,
+    /// True if the commands are for the federation, not for this cluster.
+    pub global: bool,
+}
+
+impl Status {
+    /// Adds a hint, as text and as data.
+    pub fn add_hint(&mut self, hint: &OperatorHint) {
+        self.hints.push(hint.to_string());
+        self.hint_details.push(hint.detail());
+    }
+}
+
+/// One step out of a trouble.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HintStep {
+    /// Something that is done without a command of flip, such as "start web2".
+    Act(String),
+    /// Start the daemon of this server again.
+    Restart(String),
+    /// A command to type.
+    Type {
+        /// The command.
+        command: Command,
+        /// When to type it.
+        premise: StepPremise,
+        /// Ids of the servers on any of which to type it; empty for the server that gives the hint.
+        on: Vec<String>,
+    },
+}
+
+/// What must be true in the world, and only the operator can know, before a step is taken.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StepPremise {
+    /// Nothing.
+    Always,
+    /// These servers never come back. Otherwise the step does harm.
+    Gone(Vec<String>),
+    /// This server is at this address now.
+    Moved(String, SocketAddr),
+    /// The operator wants this: "to send it home".
+    Wish(String),
+}
+
+impl OperatorHint {
+    /// Returns a hint without steps.
+    #[must_use]
+    pub fn new(trouble: impl Into<String>) -> Self {
+        Self { trouble: trouble.into(), ..Self::default() }
+    }
+
+    /// Adds something that is done without a command of flip.
+    #[must_use]
+    pub fn act(self, what: impl Into<String>) -> Self {
+        self.step(HintStep::Act(what.into()))
+    }
+
+    /// Adds a command to type on this server.
+    #[must_use]
+    pub fn run(self, premise: StepPremise, command: Command) -> Self {
+        self.step(HintStep::Type { command, premise, on: Vec::new() })
+    }
+
+    /// Adds a command to type on any of these servers.
+    #[must_use]
+    pub fn run_on(self, on: Vec<String>, premise: StepPremise, command: Command) -> Self {
+        self.step(HintStep::Type { command, premise, on })
+    }
+
+    /// Adds a command to type if these servers are gone for good: it removes them.
+    pub(crate) fn remove_gone(self, ids: &[String], force: bool) -> Self {
+        let edits = ids.iter().map(|id| Edit::RemoveServer { id: id.clone() }).collect();
+        self.run(StepPremise::Gone(ids.to_vec()), Command::of_edits(edits, force))
+    }
+
+    /// Returns a hint about servers that do not answer; `before` is the beginning of its trouble.
+    pub(crate) fn silent(before: &str, ids: &[String]) -> Self {
+        let verb = by_number(ids.len(), "does", "do");
+        Self::new(format!("{before}{} {verb} not answer", listed(ids)))
+            .act(format!("start {}, or mend the network", by_number(ids.len(), "it", "them")))
+    }
+
+    /// Adds a step.
+    #[must_use]
+    pub fn step(mut self, step: HintStep) -> Self {
+        self.steps.push(step);
+        self
+    }
+
+    /// Returns the hint as it is shown to tools.
+    #[must_use]
+    pub fn detail(&self) -> HintDetail {
+        let Self { trouble, steps, cost, ends, global } = self;
+        HintDetail {
+            trouble: trouble.clone(),
+            steps: steps.iter().map(|step| step.detail(*global)).collect(),
+            cost: cost.clone(),
+            ends_ms: ends.map(|ends| u64::try_from(ends.as_millis()).unwrap_or(u64::MAX)),
+        }
+    }
+}
+
+impl HintStep {
+    /// Returns the step as a sentence. `global` is true if its command is for the federation.
+    fn text(&self, global: bool) -> String {
+        let (command, premise, on) = match self {
+            Self::Act(what) => return what.clone(),
+            Self::Restart(server) => return format!("restart the daemon on {server}"),
+            Self::Type { command, premise, on } => (command, premise, on),
+        };
+        let comma = if *premise == StepPremise::Always { "" } else { ", " };
+        let what = match shell_line(command, global) {
+            Some(line) => format!("run `{line}`"),
+            None => command.to_string(),
+        };
+        let place =
+            on.first().map_or_else(String::new, |first| format!(" on another server, such as {first}"));
+        format!("{premise}{comma}{what}{place}")
+    }
+
+    fn detail(&self, global: bool) -> StepDetail {
+        let text = self.text(global);
+        match self {
+            Self::Act(_) | Self::Restart(_) => StepDetail { text, ..StepDetail::default() },
+            Self::Type { command, premise, on } => {
+                let only_if = (*premise != StepPremise::Always).then(|| premise.to_string());
+                StepDetail { text, command: shell_line(command, global), on: on.clone(), only_if }
+            }
+        }
+    }
+}
+
+/// The hint in one line, without a full stop at its end.
+impl fmt::Display for OperatorHint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.trouble)?;
+        for step in &self.steps {
+            let text = step.text(self.global);
+            let mut letters = text.chars();
+            f.write_str(". ")?;
+            letters
+                .next()
+                .into_iter()
+                .flat_map(char::to_uppercase)
+                .try_for_each(|letter| f.write_char(letter))?;
+            f.write_str(letters.as_str())?;
+        }
+        if let Some(cost) = &self.cost {
+            write!(f, ". {cost}")?;
+        }
+        // Watchers of the status get every change of a hint, so it has no seconds.
+        match self.ends.map(|ends| ends.as_secs().div_ceil(60)) {
+            None => Ok(()),
+            Some(minutes @ 0..60) => write!(f, ". It ends by itself within {} min", minutes.max(1)),
+            Some(minutes) => write!(f, ". It ends by itself within {} h", minutes.div_ceil(60)),
+        }
+    }
+}
+
+/// The step as a sentence that begins with a small letter and has no full stop.
+impl fmt::Display for HintStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text(false))
+    }
+}
+
+/// Returns the line to type for a command, which may be for the federation.
+fn shell_line(command: &Command, global: bool) -> Option<String> {
+    command.shell_line().map(|line| line + if global { " --global" } else { "" })
+}
+
+/// The premise as the beginning of a sentence; empty if there is none.
+impl fmt::Display for StepPremise {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Always => Ok(()),
+            Self::Gone(ids) => {
+                write!(f, "if {} {} gone for good", listed(ids), by_number(ids.len(), "is", "are"))
+            }
+            Self::Moved(id, to) => write!(f, "if {id} is at {to} now"),
+            Self::Wish(what) => f.write_str(what),
+        }
+    }
+}
+
+/// Returns the word that fits this number of things.
+pub(crate) const fn by_number(count: usize, one: &'static str, more: &'static str) -> &'static str {
+    if count == 1 { one } else { more }
+}
+
+/// Returns names as a person lists them: `a`, `a and b`, or `a, b and c`.
+#[must_use]
+pub fn listed(names: &[impl AsRef<str>]) -> String {
+    let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
+    match names.split_last() {
+        None => String::new(),
+        Some((last, [])) => (*last).to_owned(),
+        Some((last, first)) => format!("{} and {last}", first.join(", ")),
+    }
+}
+
+/// Number of names that a hint has of one kind.
+const NAMED: usize = 3;
+
+/// Returns the first names of a list, and how many more there are.
+#[must_use]
+pub(crate) fn named(names: &[&str]) -> String {
+    match names.len().saturating_sub(NAMED) {
+        0 => listed(names),
+        more => format!("{} and {more} more", names[..NAMED].join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hint_is_read_once() {
+        let ids = ["web2".to_owned(), "vote".to_owned()];
+        let edits = ids.iter().map(|id| Edit::RemoveServer { id: id.clone() }).collect();
+        let mut hint = OperatorHint::new("web2 and vote do not answer")
+            .act("start them")
+            .run(StepPremise::Gone(ids.to_vec()), Command::of_edits(edits, true));
+        let text = "web2 and vote do not answer. Start them. If web2 and vote are gone for good, run `flip server \
+                    remove web2 vote --force`";
+        assert_eq!(hint.to_string(), text);
+        let detail = hint.detail();
+        assert_eq!(detail.steps[0].command, None);
+        assert_eq!(detail.steps[1].command.as_deref(), Some("flip server remove web2 vote --force"));
+        assert_eq!(detail.steps[1].only_if.as_deref(), Some("if web2 and vote are gone for good"));
+        hint.global = true;
+        assert_eq!(hint.to_string(), format!("{} --global`", text.trim_end_matches('`')));
+        hint = OperatorHint { ends: Some(Duration::from_secs(90)), ..OperatorHint::new("frozen") }.run_on(
+            vec!["a".into()],
+            StepPremise::Always,
+            Command::Undrain { server: "b".into() },
+        );
+        assert_eq!(
+            hint.to_string(),
+            "frozen. Run `flip undrain b` on another server, such as a. It ends by itself within 2 min"
+        );
+    }
+
+    #[test]
+    fn long_lists_of_names_are_cut() {
+        assert_eq!(named(&["a"]), "a");
+        assert_eq!(named(&["a", "b", "c"]), "a, b and c");
+        assert_eq!(named(&["a", "b", "c", "d", "e"]), "a, b, c and 2 more");
+    }
+}

@@ -1,0 +1,626 @@
+//! Outages: for how long nobody reached an address, and for how long two hosts had it, from what
+//! each server has recorded ([`Span`]). It believes kernels and answers, never flip's item states.
+//!
+//! ```text
+//!  spans of all servers ─► facts ─► slices in which nothing changes ─► verdict of each ─► outages
+//! ```
+//!
+//! | verdict | when |
+//! | --- | --- |
+//! | nobody | every server that asks gets no answer; or, if none asks, each server that may have the address is known to lack it, or to be down |
+//! | two | the kernels of two hosts have it |
+//! | partly | one server that asks gets no answer, and another one does |
+//! | unknown | a server without a record may have had it, or the servers have all lost each other |
+//!
+//! A missing answer does not count while the server that asks sees no quorum. For the items of a
+//! trial, the same rules say what flip would have had.
+
+mod facts;
+mod verdicts;
+
+use serde::{Deserialize, Serialize};
+
+use facts::Facts;
+use verdicts::{ItemFacts, Subject, Trouble, Verdict};
+
+/// What a server can record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Seen {
+    /// It was recording. Concerns no item.
+    Watched,
+    /// It saw no quorum, or stood still. With an item: that one was not in its config.
+    Blind,
+    /// It took another server for dead, whose id stands in place of the item.
+    Lost,
+    /// Its kernel had the address.
+    Has,
+    /// It asked the address for answers.
+    Asks,
+    /// It got none.
+    Silent,
+    /// flip had the item there, or would have had it in a trial.
+    Flip,
+}
+
+/// Stands in place of the item of [`Seen::Watched`] for a time in which the host was up, and its
+/// daemon was not.
+pub const HOST: &str = "host";
+
+/// What a server records about another one. It stands in place of the item of [`Seen::Watched`],
+/// where older releases ignore it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Peer {
+    /// The config allows it to have addresses. A server also records this of itself.
+    Member,
+    /// It stopped in order.
+    Left,
+    /// It was declared down before it was ever heard.
+    NeverSeen,
+    /// It was declared down, but its kernel still answered.
+    HostAnswers,
+    /// It runs on the same host.
+    SameHost,
+}
+
+impl Peer {
+    const ALL: [Self; 5] = [Self::Member, Self::Left, Self::NeverSeen, Self::HostAnswers, Self::SameHost];
+
+    /// Returns the item of a span that says this of a server.
+    #[must_use]
+    pub fn of(self, server: &str) -> String {
+        format!("{} {server}", self.word())
+    }
+
+    fn parse(item: &str) -> Option<(Self, &str)> {
+        let (word, server) = item.split_once(' ')?;
+        Some((Self::ALL.into_iter().find(|peer| peer.word() == word)?, server))
+    }
+
+    const fn word(self) -> &'static str {
+        match self {
+            Self::Member => "member",
+            Self::Left => "left",
+            Self::NeverSeen => "never_seen",
+            Self::HostAnswers => "host_answers",
+            Self::SameHost => "same_host",
+        }
+    }
+}
+
+/// A time in which a server saw something.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    /// What it saw.
+    pub what: Seen,
+    /// The item as `system/name`; empty if it concerns none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub item: String,
+    /// Its start, in milliseconds since 1970.
+    pub from: u64,
+    /// Its end.
+    pub to: u64,
+}
+
+/// The record of one server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recorded {
+    /// Id of the server.
+    pub server: String,
+    /// Its spans, by the clock of the server that compares them.
+    pub spans: Vec<Span>,
+}
+
+/// For how long something was wrong, in milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Times {
+    /// Nobody reached the address.
+    pub nobody_ms: u64,
+    /// Two servers had it.
+    pub two_ms: u64,
+    /// Some servers reached it, and others did not. Known only in a trial.
+    pub partly_ms: u64,
+}
+
+/// One outage of an item.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Outage {
+    /// The item as `system/name`.
+    pub item: String,
+    /// Its start, in milliseconds since 1970.
+    pub from_ms: u64,
+    /// What clients had.
+    pub had: Times,
+    /// What they would have had with flip, if the item is in a trial.
+    pub flip: Option<Times>,
+    /// What happened to servers at that time, one entry each.
+    pub saw: Vec<String>,
+}
+
+/// The outages of a time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Report {
+    /// Since when some server has recorded, in milliseconds since 1970.
+    pub from_ms: u64,
+    /// The time of the report.
+    pub to_ms: u64,
+    /// Ids of the servers whose records it contains.
+    pub servers: Vec<String>,
+    /// The servers without one, each with the reason.
+    pub missing: Vec<String>,
+    /// The outages, oldest first.
+    pub outages: Vec<Outage>,
+}
+
+/// A time for which the records do not show whether clients reached an item. It is no outage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct UnknownTime {
+    /// The item as `system/name`.
+    pub item: String,
+    /// Its start, in milliseconds since 1970.
+    pub from_ms: u64,
+    /// Its end.
+    pub to_ms: u64,
+}
+
+/// A report, and the times for which it has no evidence.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct FullReport {
+    /// The outages.
+    #[serde(flatten)]
+    pub report: Report,
+    /// The times without evidence, oldest first.
+    #[serde(default)]
+    pub unknown: Vec<UnknownTime>,
+}
+
+impl FullReport {
+    /// Judges these items between two times. Each item is `system/name`, with whether it is in a
+    /// trial. A server whose record is missing has one without spans. The caller fills in
+    /// [`Report::servers`] and [`Report::missing`].
+    #[must_use]
+    pub fn new(records: &[Recorded], items: &[(String, bool)], from_ms: u64, to_ms: u64) -> Self {
+        let facts = Facts::new(records);
+        let (mut outages, mut unknown) = (Vec::new(), Vec::new());
+        for (item, trial) in items {
+            let own = facts.of_items.get(item.as_str()).map_or(&[][..], Vec::as_slice);
+            let troubles = ItemFacts { facts: &facts, own, trial: *trial }.troubles(from_ms, to_ms);
+            let gaps =
+                troubles.iter().filter(|one| (one.subject, one.verdict) == (Subject::Had, Verdict::Unknown));
+            unknown.extend(gaps.map(|gap| UnknownTime {
+                item: item.clone(),
+                from_ms: gap.from,
+                to_ms: gap.to,
+            }));
+            for (outage, end) in merged(item, *trial, &troubles) {
+                outages.push(Outage { saw: facts.causes((outage.from_ms, end), to_ms), ..outage });
+            }
+        }
+        outages.sort_by(|a, b| (a.from_ms, &a.item).cmp(&(b.from_ms, &b.item)));
+        unknown.sort_by_key(|gap| gap.from_ms);
+        Self { report: Report { from_ms, to_ms, outages, ..Report::default() }, unknown }
+    }
+}
+
+/// The questions of one server whether an address answers.
+///
+/// ```text
+///  answered ──missed──▶ missed once ──missed, and bad luck is unlikely──▶ silent
+///     ▲                      │                                              │
+///     └───────answered───────┴──────────────────answered────────────────────┘
+/// ```
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Questions {
+    /// Somebody has answered, so a missing answer means something.
+    known: bool,
+    /// Questions without an answer since the last answer.
+    missed: u32,
+    /// The time of the first one.
+    first: u64,
+    /// Running estimate of the loss, from 0 to 1.
+    loss: f64,
+}
+
+/// A change in what [`Questions`] show, with its time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Heard {
+    /// The first answer: from here on, the questions count.
+    First(u64),
+    /// There has been no answer since.
+    Silent(u64),
+    /// There is an answer again.
+    Again(u64),
+}
+
+/// Accepted probability that the silence which one server hears is bad luck. Two servers make that
+/// one in a million.
+const BAD_LUCK: f64 = 1e-3;
+
+impl Questions {
+    /// Takes in whether a question was answered that was asked at this time.
+    pub fn take(&mut self, answered: bool, at: u64) -> Option<Heard> {
+        if !answered {
+            if self.missed == 0 {
+                self.first = at;
+            }
+            self.missed = self.missed.saturating_add(1);
+            return (self.known && self.missed == self.enough()).then_some(Heard::Silent(self.first));
+        }
+        let was_silent = self.missed >= self.enough();
+        let was_known = std::mem::replace(&mut self.known, true);
+        // A longer silence was an outage, and says nothing about single questions.
+        let lost = if was_known && self.missed <= crate::rules::loss::OUTAGE { self.missed } else { 0 };
+        for lost in std::iter::repeat_n(1.0, lost as usize).chain([0.0]) {
+            self.loss += (lost - self.loss) * crate::rules::loss::WEIGHT;
+        }
+        self.missed = 0;
+        if !was_known {
+            return Some(Heard::First(at));
+        }
+        was_silent.then_some(Heard::Again(at))
+    }
+
+    /// Returns whether the last question was in vain. Then the next one is asked sooner.
+    #[must_use]
+    pub const fn is_in_doubt(&self) -> bool {
+        self.missed > 0
+    }
+
+    /// Returns how many questions in vain are no bad luck.
+    fn enough(&self) -> u32 {
+        let needed = BAD_LUCK.ln() / self.loss.clamp(0.03, 0.9).ln();
+        // At most 66.
+        (needed.ceil() as u32).max(2)
+    }
+}
+
+/// Troubles of an item with less time in between are one outage.
+const TOGETHER: u64 = 5_000;
+/// How long a host keeps its addresses without a daemon, unless `on_daemon_death` says otherwise,
+/// in milliseconds. A report needs the records from so much earlier on.
+pub const KEPT: u64 = 60_000;
+/// A cause may be recorded this much before its effect, or after it.
+const NEAR: u64 = 2_000;
+
+/// Returns the outages of these items, oldest first. Each item is `system/name`, with whether it is
+/// in a trial.
+#[must_use]
+pub fn outages(records: &[Recorded], items: &[(String, bool)], from: u64, to: u64) -> Vec<Outage> {
+    FullReport::new(records, items, from, to).report.outages
+}
+
+/// Merges the troubles of an item into outages, and returns each with its end.
+fn merged(item: &str, trial: bool, troubles: &[Trouble]) -> Vec<(Outage, u64)> {
+    let mut outages: Vec<(Outage, u64)> = Vec::new();
+    for &Trouble { from, to, subject, verdict } in troubles {
+        let part: fn(&mut Times) -> &mut u64 = match verdict {
+            Verdict::Nobody => |times| &mut times.nobody_ms,
+            Verdict::Two => |times| &mut times.two_ms,
+            Verdict::Partly => |times| &mut times.partly_ms,
+            Verdict::Unknown => continue,
+        };
+        if outages.last().is_none_or(|(_, end)| from > end + TOGETHER) {
+            let (had, flip) = (Times::default(), trial.then(Times::default));
+            outages.push((Outage { item: item.to_owned(), from_ms: from, had, flip, saw: Vec::new() }, to));
+        }
+        let Some((outage, end)) = outages.last_mut() else { continue };
+        *end = to.max(*end);
+        *part(match subject {
+            Subject::Had => &mut outage.had,
+            Subject::Flip => outage.flip.get_or_insert_default(),
+        }) += to - from;
+    }
+    outages
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    /// Reads one record per line: `a: watched 0-100, has 0-50, left b 20-30`. Times are in tenths
+    /// of a second. `lost` is about a, unless it names a server, and `members ab` about both.
+    fn records(text: &str) -> Vec<Recorded> {
+        let words: BTreeMap<_, _> = [
+            ("watched", Seen::Watched),
+            ("host", Seen::Watched),
+            ("blind", Seen::Blind),
+            ("unknown", Seen::Blind),
+            ("lost", Seen::Lost),
+            ("has", Seen::Has),
+            ("asks", Seen::Asks),
+            ("silent", Seen::Silent),
+            ("flip", Seen::Flip),
+        ]
+        .into();
+        let span = |text: &str| {
+            let (word, times) = text.trim().rsplit_once(' ').expect("what, when");
+            let (from, to) = times.split_once('-').expect("from, to");
+            let at = |text: &str| text.parse::<u64>().expect("a number") * 100;
+            let span = |what, item: &str| Span { what, item: item.to_owned(), from: at(from), to: at(to) };
+            let what = match word.split_once(' ') {
+                Some(("members", ids)) => {
+                    return ids
+                        .chars()
+                        .map(|id| span(Seen::Watched, &Peer::Member.of(&id.to_string())))
+                        .collect();
+                }
+                Some(("lost", server)) => return vec![span(Seen::Lost, server)],
+                Some(_) => return vec![span(Seen::Watched, word)],
+                None => words[word],
+            };
+            let item = match what {
+                Seen::Watched if word == "host" => HOST,
+                Seen::Blind if word == "unknown" => "ip/x",
+                Seen::Watched | Seen::Blind => "",
+                Seen::Lost => "a",
+                _ => "ip/x",
+            };
+            vec![span(what, item)]
+        };
+        let record = |line: &str| {
+            let (server, spans) = line.trim().split_once(':').expect("a server");
+            Recorded {
+                server: server.to_owned(),
+                spans: spans.split_terminator(", ").flat_map(span).collect(),
+            }
+        };
+        text.lines().filter(|line| !line.trim().is_empty()).map(record).collect()
+    }
+
+    fn times(nobody: u64, two: u64, partly: u64) -> Times {
+        Times { nobody_ms: nobody * 100, two_ms: two * 100, partly_ms: partly * 100 }
+    }
+
+    fn judged(text: &str, trial: bool) -> Vec<(u64, Times, Option<Times>)> {
+        let all = outages(&records(text), &[("ip/x".to_owned(), trial)], 0, 100_000);
+        all.into_iter().map(|one| (one.from_ms / 100, one.had, one.flip)).collect()
+    }
+
+    #[test]
+    fn kernels_tell_how_long_nobody_had_an_address_and_how_long_two_did() {
+        let all_well = "a: watched 0-1000, has 0-1000\n b: watched 0-1000";
+        assert_eq!(judged(all_well, false), []);
+        // The host of a dies at 100. b misses it, and takes over at 106.
+        let dies = "a: watched 0-100, has 0-100\n b: watched 0-1000, lost 100-300, has 106-1000";
+        assert_eq!(judged(dies, false), [(100, times(6, 0, 0), None)]);
+        // a is cut off and keeps the address. Its own record counts when it is back.
+        let cut = "a: watched 0-1000, blind 100-180, has 0-185\n \
+                   b: watched 0-1000, lost 105-180, has 106-1000";
+        assert_eq!(judged(cut, false), [(100, times(6, 79, 0), None)]);
+        // A planned move: two have it for a moment.
+        let moved = "a: watched 0-1000, has 0-102\n b: watched 0-1000, has 100-1000";
+        assert_eq!(judged(moved, false), []);
+        assert_eq!(judged("a: watched 0-100, has 0-100, blind 50-100", false), [], "nobody can tell");
+    }
+
+    #[test]
+    fn nobody_misses_an_address_before_it_is_in_the_config() {
+        let added = "a: watched 0-1000, unknown 0-500, has 501-1000\n b: watched 0-1000, unknown 0-502";
+        assert_eq!(judged(added, false), []);
+        let late = "a: watched 0-1000, unknown 0-500, has 520-1000\n b: watched 0-1000, unknown 0-500";
+        assert_eq!(judged(late, false), [(500, times(20, 0, 0), None)]);
+        assert_eq!(outages(&records(late), &[("ip/x".to_owned(), false)], 0, 100_000)[0].saw, [""; 0]);
+        // b was away when the address was added. What a knows of the time before counts.
+        let missed = "a: watched 0-1000, has 0-100, has 110-1000\n b: watched 0-1000, unknown 0-500";
+        assert_eq!(judged(missed, false), [(100, times(10, 0, 0), None)]);
+    }
+
+    #[test]
+    fn a_dead_daemon_does_not_end_what_its_host_has() {
+        // The daemon of a is killed at 100, and back at 180. Both have the address from 113 on.
+        let killed = "a: watched 0-100, host 100-180, watched 180-1000, has 0-100, has 182-185\n \
+                      b: watched 0-1000, lost 105-183, has 113-1000";
+        assert_eq!(judged(killed, false), [(113, times(0, 67, 0), None)]);
+        // It is stopped in order, and the last look at the kernel was a little earlier.
+        let stopped = "a: watched 0-100, host 100-180, watched 180-1000, has 0-100\n \
+                       b: watched 0-1000, has 101-1000";
+        assert_eq!(judged(stopped, false), []);
+        let saw = &outages(&records(killed), &[("ip/x".to_owned(), false)], 0, 100_000)[0].saw;
+        assert_eq!(saw, &["the daemon of a did not run for 8.0 s"]);
+        // The daemon of a has no processor time for a moment.
+        let busy = "a: watched 0-1000, has 0-1000, blind 100-105\n b: watched 0-1000";
+        assert_eq!(judged(busy, false), []);
+        // The host loses its power at 100. The last three seconds were not on its disk.
+        let dies = "a: watched 0-70, watched 400-1000, has 0-70\n \
+                    b: watched 0-1000, lost 100-400, has 106-1000";
+        assert_eq!(judged(dies, false), [(100, times(6, 0, 0), None)]);
+    }
+
+    #[test]
+    fn answers_count_more_than_kernels() {
+        // a has the address, and b and c get no answer: first both, then only b.
+        let text = "a: watched 0-1000, has 0-1000\n \
+                    b: watched 0-1000, asks 0-1000, silent 100-130\n \
+                    c: watched 0-1000, asks 0-1000, silent 100-110";
+        assert_eq!(judged(text, true)[0].1, times(10, 0, 20));
+        // Only c asks, and b has it too.
+        let text = "a: watched 0-1000, has 0-1000\n b: watched 0-1000, has 100-120, asks 0-1000, silent \
+                    90-120\n c: watched 0-1000, asks 0-1000";
+        assert_eq!(judged(text, true)[0].1, times(0, 20, 10));
+    }
+
+    #[test]
+    fn a_trial_says_what_flip_would_have_had() {
+        let text = "a: watched 0-100, has 0-100, flip 0-100\n \
+                    b: watched 0-1000, lost 100-900, asks 0-1000, silent 100-130, has 131-1000, flip 106-1000\n \
+                    c: watched 0-1000, asks 0-1000, silent 100-130";
+        assert_eq!(judged(text, true), [(100, times(30, 0, 0), Some(times(6, 0, 0)))]);
+        let saw = &outages(&records(text), &[("ip/x".to_owned(), true)], 0, 100_000)[0].saw;
+        assert_eq!(saw, &["a has recorded nothing since"]);
+    }
+
+    /// Returns a report in words, with times in tenths of a second.
+    fn told(text: &str, trial: bool) -> String {
+        let full = FullReport::new(&records(text), &[("ip/x".to_owned(), trial)], 0, 100_000);
+        let mut words = Vec::new();
+        for outage in &full.report.outages {
+            let (had, flip) = (outage.had, outage.flip.unwrap_or_default());
+            let parts = [
+                ("nobody", had.nobody_ms),
+                ("two", had.two_ms),
+                ("partly", had.partly_ms),
+                ("flip", flip.nobody_ms),
+            ];
+            words.extend(
+                parts.iter().filter(|(_, ms)| *ms > 0).map(|(word, ms)| format!("{word} {}", ms / 100)),
+            );
+            words.push(format!("({})", outage.saw.join("; ")));
+        }
+        words.extend(
+            full.unknown.iter().map(|gap| format!("unknown {}-{}", gap.from_ms / 100, gap.to_ms / 100)),
+        );
+        words.join(" ")
+    }
+
+    #[test]
+    fn time_without_evidence_is_unknown_and_a_failover_is_an_outage() {
+        let failover = "nobody 7 (a was declared down) unknown 0-500";
+        for (name, text, expected) in [
+            ("dead", "a:\n b: watched 0-1000, members ab 0-1000, lost 500-1000, has 507-1000", failover),
+            (
+                "removed",
+                "b: watched 0-1000, members b 0-1000, members a 0-600, lost 500-1000, has 507-1000",
+                failover,
+            ),
+            ("removed, in a record of 0.1.0", "b: watched 0-1000, lost 500-1000, has 507-1000", failover),
+            (
+                "back without its state dir",
+                "a: watched 700-1000, members ab 700-1000\n b: watched 0-1000, members ab 0-1000, lost 500-701, has 507-1000",
+                failover,
+            ),
+            (
+                "back with it",
+                "a: watched 0-495, has 0-495, watched 700-1000\n b: watched 0-1000, lost 500-701, has 507-1000",
+                "nobody 7 (a recorded nothing for 20.0 s)",
+            ),
+            (
+                "a fast profile",
+                "b: watched 0-1000, members ab 0-1000, lost 500-1000, has 502-1000",
+                "nobody 2 (a was declared down) unknown 0-500",
+            ),
+            (
+                "nobody takes over",
+                "b: watched 0-1000, members ab 0-1000, lost 500-1000",
+                "nobody 500 (a was declared down) unknown 0-500",
+            ),
+            (
+                "only its daemon is dead",
+                "b: watched 0-1000, members ab 0-1000, lost 500-1000, host_answers a 500-1000, has 507-1000",
+                "unknown 0-507",
+            ),
+            ("it is up and gives no record", "a:\n b: watched 0-1000, members ab 0-1000", "unknown 0-1000"),
+            ("the same, in a record of 0.1.0", "a:\n b: watched 0-1000", "unknown 0-1000"),
+            (
+                "drained, stopped and removed",
+                "b: watched 0-1000, members b 0-1000, members a 0-700, has 500-1000, left a 600-1000",
+                "unknown 0-500",
+            ),
+            (
+                "upgraded from a release without records",
+                "a: watched 520-1000, members ab 520-1000, has 600-1000\n \
+                 b: watched 0-1000, members ab 0-1000, has 500-601, left a 501-521",
+                "unknown 0-500",
+            ),
+            (
+                "a missing arbiter hides no outage",
+                "b: watched 0-1000, members b 0-1000, has 0-100, has 200-1000, lost 50-1000",
+                "nobody 100 (a was declared down)",
+            ),
+            (
+                "a stopped server hides none",
+                "b: watched 0-1000, members ab 0-1000, has 0-100, has 200-1000, left a 50-1000",
+                "nobody 100 (a was stopped)",
+            ),
+            (
+                "no daemon runs",
+                "a: watched 0-100, has 0-100, watched 400-1000, has 400-1000",
+                "unknown 100-400",
+            ),
+            (
+                "daemons of one host",
+                "a: watched 0-1000, has 0-1000\n b: watched 0-1000, has 0-1000, same_host a 0-1000",
+                "",
+            ),
+        ] {
+            assert_eq!(told(text, false), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_first_start_is_no_outage() {
+        let late = "a: watched 0-1000, members abc 0-1000, blind 0-82, never_seen c 90-1000, has 110-1000\n \
+                    b: watched 80-1000, members abc 80-1000, blind 80-82";
+        assert_eq!(told(late, false), "unknown 0-90");
+        assert_eq!(told("a: watched 0-1000, has 30-1000\n b: watched 0-1000", false), "");
+        assert_eq!(told("a: watched 0-1000\n b: watched 0-1000", false), "nobody 1000 ()", "it never comes");
+    }
+
+    #[test]
+    fn a_pair_knows_only_what_both_kernels_show() {
+        let both = |ms: &str| {
+            format!("(a saw no quorum or stood still for {ms}; b saw no quorum or stood still for {ms})")
+        };
+        // The cable of the master is out, and keepalived gives up the address.
+        let master = "a: watched 0-1000, has 0-100, flip 0-100, blind 100-350, asks 0-1000, silent 100-350\n \
+                      b: watched 0-1000, blind 100-350, asks 0-1000, silent 100-130, has 130-1000, flip 106-1000";
+        assert_eq!(told(master, true), format!("nobody 30 flip 6 {} unknown 130-350", both("25.0 s")));
+        let standby = "a: watched 0-1000, has 0-1000, flip 0-1000, blind 100-350\n \
+                       b: watched 0-1000, blind 100-350, asks 0-1000, silent 100-350";
+        assert_eq!(told(standby, true), "unknown 100-350");
+        // With `quorum: 1`, each declares the other down.
+        let mutual =
+            "a: watched 0-1000, has 0-1000, lost b 101-350\n b: watched 0-1000, lost 100-350, has 106-351";
+        assert_eq!(told(mutual, false), "two 245 (a was declared down; b was declared down) unknown 101-350");
+        let dead = "a:\n b: watched 0-1000, members ab 0-1000, blind 500-1000";
+        assert_eq!(told(dead, false), "unknown 0-1000", "b may be the one that is cut off");
+        assert_eq!(
+            told(&format!("{dead}, has 507-1000"), false),
+            "nobody 7 (a has no record of that time; b saw no quorum or stood still for 50.0 s) unknown 0-500"
+        );
+        let rebooted =
+            "a: watched 0-500, has 0-500, watched 800-1000, has 810-1000\n b: watched 0-1000, blind 500-802";
+        assert!(told(rebooted, false).starts_with("nobody 310 ("), "{}", told(rebooted, false));
+    }
+
+    #[test]
+    fn older_releases_read_a_full_report_and_the_other_way_round() {
+        let text = "b: watched 0-1000, lost 500-1000, has 507-1000";
+        let full = FullReport::new(&records(text), &[("ip/x".to_owned(), false)], 0, 100_000);
+        let old: Report = serde_json::from_value(serde_json::to_value(&full).unwrap()).unwrap();
+        assert_eq!(old, full.report);
+        let new: FullReport = serde_json::from_value(serde_json::to_value(&old).unwrap()).unwrap();
+        assert_eq!(new, FullReport { unknown: Vec::new(), ..full });
+    }
+
+    #[test]
+    fn a_lost_answer_is_no_silence() {
+        let mut questions = Questions::default();
+        assert_eq!(questions.take(false, 1), None, "perhaps pings are filtered");
+        assert_eq!(questions.take(true, 2), Some(Heard::First(2)));
+        assert_eq!((questions.take(false, 3), questions.is_in_doubt()), (None, true));
+        assert_eq!(questions.take(false, 4), Some(Heard::Silent(3)));
+        assert_eq!(questions.take(false, 5), None);
+        assert_eq!(questions.take(true, 6), Some(Heard::Again(6)));
+        // Every second answer is lost for a while: now more silence is needed.
+        let heard = (0..200).filter_map(|at| questions.take(at % 2 == 0, at)).count();
+        assert_eq!(heard, 0);
+        let missed = (0..50).position(|at| questions.take(false, at).is_some()).expect("at last");
+        assert!(missed > 4, "{missed}");
+    }
+
+    #[test]
+    fn troubles_close_together_are_one_outage() {
+        let text = "a: watched 0-1000, has 0-100, has 110-200, has 300-1000\n b: watched 0-1000";
+        assert_eq!(judged(text, false), [(100, times(10, 0, 0), None), (200, times(100, 0, 0), None)]);
+    }
+}

@@ -1,0 +1,288 @@
+//! Records: events as the log, plugins, event streams and their clients get them. They have names
+//! instead of positions, numbers with their units, and a sentence for the operator.
+//!
+//! Only this module turns an [`Event`] into words. `docs/events.md` has a table of all kinds.
+
+mod causes;
+#[cfg(test)]
+mod tests;
+mod words;
+
+pub use causes::Causes;
+pub(crate) use words::speed;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::event::{Event, ItemState};
+use crate::base::id::{CheckRef, ItemRef};
+use crate::config::Config;
+
+/// One event. Fields that its kind does not use are left out.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Record {
+    /// Sequence number of the event since the daemon's start, from 1, without gaps.
+    pub seq: u64,
+    /// Time of the event by the host's clock, in milliseconds since 1970.
+    pub wall_ms: u64,
+    /// Kind of the event. Its name does not change between releases: `member_down`.
+    pub kind: Cow<'static, str>,
+    /// Importance for the operator.
+    pub level: Level,
+    /// The event in plain words, without the names and numbers in the other fields.
+    pub text: Cow<'static, str>,
+    /// Id of the server to which the event refers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<String>,
+    /// Name of the system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system: Option<String>,
+    /// Name of the item.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub item: Option<String>,
+    /// The health check: its kind and target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<String>,
+    /// The item's previous state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<ItemState>,
+    /// The item's new state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<ItemState>,
+    /// The reason, as one word.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Cow<'static, str>>,
+    /// The reason why an item came here or left, when its hook is done. Then `reason` only says
+    /// that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cow<'static, str>>,
+    /// The member's generation, or its new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
+    /// The generation that ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_generation: Option<u64>,
+    /// Ids of the servers whose ballots made a verdict.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub voters: Vec<String>,
+    /// Number of ballots that count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ballots: Option<u64>,
+    /// Number of ballots or live members that are needed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quorum: Option<u64>,
+    /// A duration or delay that belongs to the event, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after_ms: Option<f64>,
+    /// The delay of this process, or the length of the machine's sleep, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub late_ms: Option<f64>,
+    /// Time until the next try, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_ms: Option<f64>,
+    /// Source address of a datagram or a request, `ip:port`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
+    /// The address that was expected instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected: Option<String>,
+    /// The hook: `alive`, `down`, `announce` or `post`. Or the request: `POST /v1/drain/a`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<Cow<'static, str>>,
+    /// The error, or the result of a reload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// Number of failures in a row.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failures: Option<u64>,
+    /// Number of failures in a row that make a difference.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fall: Option<u64>,
+    /// Id of the server that observed it; or the client that requested it: a token, or a user and a
+    /// process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
+    /// Hardware address of the other host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
+    /// Number of times that it happened in a row.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub times: Option<u64>,
+    /// True if a state began, false if it ended: drained, inactive, unclean, healthy, leased,
+    /// present, given up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on: Option<bool>,
+    /// Version of a config file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
+    /// Names of the entries whose edits a config file ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended: Vec<String>,
+    /// Ids of the keys, first the one that seals messages.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
+}
+
+/// The importance of an event for the operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Level {
+    /// Useful when looking for the cause of a problem.
+    Debug,
+    /// A change that matters to a user.
+    Info,
+    /// A problem that an operator should look into.
+    Warning,
+    /// A failure.
+    Error,
+}
+
+impl Record {
+    /// Creates the record of `event`, with the sequence number `seq` and the time `wall_ms`.
+    /// `config` is the config that the node ran when the event happened.
+    #[must_use]
+    pub fn new(event: &Event, config: &Config, seq: u64, wall_ms: u64) -> Self {
+        let mut record = words::of(event, config);
+        (record.seq, record.wall_ms) = (seq, wall_ms);
+        record
+    }
+
+    /// Creates the record of a site of the federation that went up or down. The node gives it its
+    /// number and time.
+    #[must_use]
+    pub fn site(name: &str, up: bool) -> Self {
+        words::site(name, up)
+    }
+
+    /// Creates the record that no server could take some items if their holder died, with the items
+    /// and the reasons as `text`; or, if that is empty, that others could take them again.
+    /// `trouble` is false if an operator wants that for a while. The node gives it its number and
+    /// time.
+    #[must_use]
+    pub fn standby(text: String, trouble: bool) -> Self {
+        words::standby(text, trouble)
+    }
+
+    /// Returns a record with a kind, a level and a text only.
+    fn plain(kind: &'static str, level: Level, text: &'static str) -> Self {
+        Self {
+            seq: 0,
+            wall_ms: 0,
+            kind: Cow::Borrowed(kind),
+            level,
+            text: Cow::Borrowed(text),
+            server: None,
+            system: None,
+            item: None,
+            check: None,
+            from: None,
+            to: None,
+            reason: None,
+            cause: None,
+            generation: None,
+            old_generation: None,
+            voters: Vec::new(),
+            ballots: None,
+            quorum: None,
+            after_ms: None,
+            late_ms: None,
+            retry_ms: None,
+            address: None,
+            expected: None,
+            action: None,
+            error: None,
+            failures: None,
+            fall: None,
+            by: None,
+            mac: None,
+            times: None,
+            on: None,
+            version: None,
+            ended: Vec::new(),
+            keys: Vec::new(),
+        }
+    }
+
+    fn server(mut self, config: &Config, server: usize) -> Self {
+        self.server = Some(config.servers[server].id.clone());
+        self
+    }
+
+    fn item(mut self, config: &Config, at: ItemRef) -> Self {
+        let system = &config.systems[at.system];
+        self.system = Some(system.name.clone());
+        self.item = Some(system.items[at.item].name.clone());
+        self
+    }
+
+    /// Adds a check, with its system and its item. A check of a whole system has no item.
+    fn check(mut self, config: &Config, at: CheckRef) -> Self {
+        let system = &config.systems[at.system];
+        self.system = Some(system.name.clone());
+        self.item = at.item.map(|item| system.items[item].name.clone());
+        self.check = config.check(at).map(|check| check.kind.to_string());
+        self
+    }
+
+    /// Returns the memory that the record takes with its texts, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let owned = |text: &Cow<'static, str>| if matches!(text, Cow::Owned(_)) { text.len() } else { 0 };
+        let texts = [
+            &self.server,
+            &self.system,
+            &self.item,
+            &self.check,
+            &self.address,
+            &self.expected,
+            &self.error,
+            &self.by,
+            &self.mac,
+        ];
+        let texts: usize = texts.into_iter().flatten().map(String::capacity).sum();
+        let lists = self.voters.iter().chain(&self.keys).chain(&self.ended);
+        let lists: usize = lists.map(|text| text.capacity() + size_of::<String>()).sum();
+        let words = owned(&self.kind) + owned(&self.text);
+        let words =
+            words + [&self.reason, &self.cause, &self.action].into_iter().flatten().map(owned).sum::<usize>();
+        size_of::<Self>() + texts + lists + words
+    }
+
+    /// Returns the record as one line for the operator, without its time: the text, then the other
+    /// fields as `name=value`.
+    #[must_use]
+    pub fn line(&self) -> String {
+        let mut line = self.text.to_string();
+        // A record is an object of simple values and lists of texts.
+        let Ok(serde_json::Value::Object(fields)) = serde_json::to_value(self) else { return line };
+        for (name, value) in fields {
+            if ["seq", "wall_ms", "kind", "level", "text"].contains(&name.as_str()) {
+                continue;
+            }
+            let value = match value {
+                serde_json::Value::String(text) if is_word(&text) => text,
+                serde_json::Value::Array(list) => {
+                    let texts: Vec<_> = list.iter().filter_map(serde_json::Value::as_str).collect();
+                    texts.join(",")
+                }
+                value => value.to_string(),
+            };
+            line.push_str(&format!(" {name}={value}"));
+        }
+        line
+    }
+}
+
+/// Returns whether a text needs no quotes.
+fn is_word(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"' && byte != b'=')
+}
+
+/// Converts a duration to milliseconds, rounded to microseconds.
+fn ms(span: Duration) -> f64 {
+    (span.as_secs_f64() * 1_000_000.0).round() / 1_000.0
+}

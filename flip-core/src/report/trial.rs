@@ -1,0 +1,148 @@
+//! The change between another tool and flip, as far as the status shows it: `flip trial end` and
+//! `flip trial begin`.
+//!
+//! ```text
+//!                     flip trial end                 the other tool is stopped
+//!  "trial": true ──────────────────────▶ "both" ───────────────────────────────▶ no trial
+//!        ▲                               │    ▲                                     │
+//!        └───────────────────────────────┘    └─────────────────────────────────────┘
+//!          the other tool has all addresses              flip trial begin
+//! ```
+
+use crate::base::event::ItemState;
+use crate::catalog::Edit;
+use crate::report::status::{ItemStatus, MemberState, MemberStatus, Status};
+
+/// The items of the systems that change from one tool to the other.
+#[derive(Clone, Debug)]
+pub struct Changing<'a> {
+    status: &'a Status,
+    items: Vec<&'a ItemStatus>,
+}
+
+impl<'a> Changing<'a> {
+    /// Selects the items with addresses for which `is_one` is true.
+    #[must_use]
+    pub fn new(status: &'a Status, is_one: impl Fn(&ItemStatus) -> bool) -> Self {
+        let has_addresses = |item: &&ItemStatus| !item.addresses.is_empty() && !item.retired;
+        Self {
+            status,
+            items: status.items.iter().filter(has_addresses).filter(|item| is_one(item)).collect(),
+        }
+    }
+
+    /// Returns whether there is nothing to change.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    /// Returns the names of the systems.
+    #[must_use]
+    pub fn systems(&self) -> Vec<String> {
+        let mut systems: Vec<_> = self.items.iter().map(|item| item.system.clone()).collect();
+        systems.sort();
+        systems.dedup();
+        systems
+    }
+
+    /// Returns the edits that give the key `trial` of the systems this value.
+    #[must_use]
+    pub fn edits(&self, trial: &serde_json::Value) -> Vec<Edit> {
+        let change = |name| Edit::ChangeSystem {
+            name,
+            change: serde_json::Map::from_iter([("trial".to_owned(), trial.clone())]),
+        };
+        self.systems().into_iter().map(change).collect()
+    }
+
+    /// Returns the edits by which each item stays where the other tool has it.
+    #[must_use]
+    pub fn stays(&self) -> Vec<Edit> {
+        let elsewhere = |item: &&&ItemStatus| item.outside_on.len() == 1 && item.wanted != item.outside_on;
+        let stay = |item: &&ItemStatus| Edit::MoveItem {
+            system: item.system.clone(),
+            item: item.item.clone(),
+            to: item.outside_on[0].clone(),
+        };
+        self.items.iter().filter(elsewhere).map(stay).collect()
+    }
+
+    /// Returns what is wrong with the servers: each has to be up, with the same config and the
+    /// rights that it needs.
+    #[must_use]
+    pub fn against_servers(&self) -> Vec<String> {
+        let members = self.status.members.iter().filter(|member| !member.retired);
+        let mut against: Vec<_> = members.clone().filter_map(wrong_with).collect();
+        for member in members {
+            let concerns = |(at, _): &(&String, &String)| {
+                let system = at.split('/').next().unwrap_or_default();
+                self.items.iter().any(|item| item.system == system)
+            };
+            let troubles = member.troubles.iter().filter(concerns);
+            against.extend(troubles.map(|(_, text)| format!("{}: {text}", member.id)));
+        }
+        against
+    }
+
+    /// Returns the items that the other tool does not have on exactly one server, and what is wrong
+    /// with each.
+    #[must_use]
+    pub fn against_other(&self) -> Vec<String> {
+        let wrong = |item: &&ItemStatus| match &item.outside_on[..] {
+            [] => Some(format!("no server has {}", item.item)),
+            [host] if item.unhealthy_on.contains(host) => {
+                Some(format!("{} is on {host}, where flip would not leave it: see `flip why {0}`", item.item))
+            }
+            [_] => None,
+            hosts => Some(format!("{} is on {} at the same time", item.item, hosts.join(" and "))),
+        };
+        self.items.iter().filter_map(wrong).collect()
+    }
+
+    /// Returns the items that flip does not have on exactly one server.
+    #[must_use]
+    pub fn against_flip(&self) -> Vec<String> {
+        let wrong = |item: &&&ItemStatus| active(item).count() != 1;
+        self.items.iter().filter(wrong).map(|item| format!("flip has {} on no server", item.item)).collect()
+    }
+
+    /// Returns the items of which flip has no copy beside that of the other tool.
+    #[must_use]
+    pub fn without_copy(&self) -> Vec<&'a str> {
+        let has_copy = |item: &ItemStatus| active(item).eq(item.outside_on.iter().map(String::as_str));
+        self.items.iter().filter(|item| !has_copy(item)).map(|item| item.item.as_str()).collect()
+    }
+
+    /// Returns the servers on which the other tool still has an item.
+    #[must_use]
+    pub fn others(&self) -> Vec<&'a str> {
+        let mut hosts: Vec<_> =
+            self.items.iter().flat_map(|item| &item.outside_on).map(String::as_str).collect();
+        hosts.sort_unstable();
+        hosts.dedup();
+        hosts
+    }
+}
+
+/// Returns the servers on which flip has an item.
+fn active(item: &ItemStatus) -> impl Iterator<Item = &str> {
+    item.holders
+        .iter()
+        .filter(|holder| holder.state == ItemState::Active)
+        .map(|holder| holder.server.as_str())
+}
+
+fn wrong_with(member: &MemberStatus) -> Option<String> {
+    let id = &member.id;
+    match member.state {
+        MemberState::Up if member.config_differs => Some(format!("{id} runs another config")),
+        MemberState::Up if member.older_release => Some(format!("{id} runs an older release of flip")),
+        MemberState::Up if member.drained => Some(format!("{id} is drained: `flip undrain {id}`")),
+        MemberState::Up => None,
+        MemberState::Left => Some(format!("flip is stopped on {id}")),
+        MemberState::Unknown | MemberState::Suspect | MemberState::Down => {
+            Some(format!("{id} does not answer"))
+        }
+    }
+}

@@ -1,0 +1,439 @@
+//! The reasons why an item is where it is, as `flip why` shows them. Serialisable.
+//!
+//! This is one node's view, step by step: the item's home, each server as a place for it, the
+//! choice of placement, the reasons for a delay, and the last moves.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::event::ItemState;
+use crate::report::status::{CheckStatus, FailureStatus, HolderStatus};
+
+/// The whole answer. Ages are in milliseconds; `…_in_ms` and `for_ms` are times still to come.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Why {
+    /// Id of the answering node.
+    pub node: String,
+    /// The system's name.
+    pub system: String,
+    /// The item's name.
+    pub item: String,
+    /// Its behaviour without a quorum: `keep`, `take` or `drop`.
+    pub isolated: String,
+    /// True if every server that may have it holds it.
+    pub replicated: bool,
+    /// The servers that hold it, take it or release it.
+    pub holders: Vec<HolderStatus>,
+    /// Its server when all are up; none if it is replicated, or if no server takes part in its
+    /// system.
+    pub home: Option<Home>,
+    /// The server where it stays away from home; none if it goes home as soon as it may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stay: Option<Stay>,
+    /// Every server in listed order, with the reasons against it.
+    pub servers: Vec<Candidate>,
+    /// True if flip only says what it would do with it (`trial`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trial: bool,
+    /// Ids of the servers on which placement puts it.
+    pub wanted: Vec<String>,
+    /// The reason for that choice.
+    pub because: Because,
+    /// Everything it waits for; empty when it is where it belongs.
+    pub waits: Vec<Wait>,
+    /// The lease, for an item with `"isolated": "drop"`.
+    pub lease: Option<LeaseWhy>,
+    /// Open cases about servers that matter for it, with their ballots.
+    pub cases: Vec<CaseWhy>,
+    /// Its last moves, oldest first, as far as this node remembers.
+    pub moves: Vec<Moved>,
+    /// Its health checks on the answering node.
+    pub checks: Vec<CheckStatus>,
+    /// The last failure of its hooks on the answering node.
+    pub failure: Option<FailureStatus>,
+}
+
+/// A server on which an item stays away from home, and the end of that.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Stay {
+    /// Id of the server.
+    pub server: String,
+    /// `failback` as the config says it: `"never"`, `"manual"` or a time in milliseconds.
+    pub failback: String,
+    /// Time until it goes home, ms. Only the server that holds it knows this, and only while the
+    /// home may have it.
+    pub home_in_ms: Option<u64>,
+}
+
+/// The home of an item.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Home {
+    /// Id of the server.
+    pub server: String,
+    /// True if the config names it (`prefer`).
+    pub preferred: bool,
+    /// True if the item was moved there, or was there when servers or items were added or removed.
+    #[serde(default)]
+    pub kept: bool,
+    /// The item's place in the list of its system, from 1.
+    pub place: usize,
+    /// The servers over which items are distributed in turn: by priority, then as listed.
+    pub dealt_over: Vec<String>,
+}
+
+/// One server as a place for the item.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Candidate {
+    /// Its id.
+    pub server: String,
+    /// True if it may have the item now.
+    pub eligible: bool,
+    /// Reasons against it. It may be eligible all the same, if no server is in better health.
+    pub against: Vec<Obstacle>,
+    /// Number of items of the system that placement puts there.
+    pub items: usize,
+}
+
+/// A reason against a server.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Obstacle {
+    /// It takes no part in the item's system, or is an arbiter.
+    NotInSystem,
+    /// The config does not let it hold the item (`servers`).
+    NotListed,
+    /// It has an item that is never on one server with this one (`apart`).
+    Apart {
+        /// Name of that item.
+        from: String,
+    },
+    /// A quorum agreed that it is down.
+    Down {
+        /// Age of that, ms.
+        since_ms: u64,
+        /// Ids of the servers that agreed on it.
+        voters: Vec<String>,
+    },
+    /// It was stopped in order.
+    Left {
+        /// Age of that, ms.
+        since_ms: u64,
+    },
+    /// It does not answer, and the answering node sees no quorum.
+    OutOfReach,
+    /// An operator drained it.
+    Drained,
+    /// It reports that it is not fit for items.
+    Inactive {
+        /// Names of the reasons.
+        reasons: Vec<String>,
+    },
+    /// It is shutting down.
+    Leaving,
+    /// It was down lately and has not been up for long enough.
+    Immature {
+        /// Time until it gets items again, ms.
+        for_ms: u64,
+    },
+    /// Health checks of the item fail there, or its link is gone.
+    Unhealthy {
+        /// The checks with their errors; known of the answering node only.
+        checks: Vec<FailedCheck>,
+        /// The problem of its link; known of the answering node only.
+        trouble: Option<String>,
+    },
+    /// Too few health checks have ended there, or its link has not been back for long enough.
+    Unproven {
+        /// Time until it counts as healthy, ms, if known.
+        returns_in_ms: Option<u64>,
+    },
+    /// The item's program under `notify` still gets that server ready, or its checks have not
+    /// ended.
+    Preparing {
+        /// The longest time until the program ends, ms; known of the answering node only.
+        for_ms: Option<u64>,
+    },
+    /// Its hooks failed too often there.
+    HooksFailing {
+        /// The last error; known of the answering node only.
+        error: Option<String>,
+    },
+    /// The item may still be on a server that should have released it, so no other server takes it.
+    Unclean {
+        /// Id of that server.
+        on: String,
+    },
+    /// The address is set up on a host outside of flip, so no server takes it.
+    HostHas {
+        /// Id of that server.
+        on: String,
+    },
+}
+
+/// A health check that fails.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct FailedCheck {
+    /// Its kind and target.
+    pub check: String,
+    /// Its error.
+    pub error: Option<String>,
+}
+
+/// The reason for a choice of placement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Because {
+    /// Its home may have it.
+    Home,
+    /// Its home may not have it; of the servers that may, this one has the fewest items.
+    Fewest,
+    /// Every server that may have it holds it.
+    Replicated,
+    /// No server may have it.
+    Nobody,
+    /// There is no quorum, and the item goes to a server in reach (`"isolated": "take"`).
+    InReach,
+}
+
+/// Something that an item waits for.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Wait {
+    /// The answering node sees no quorum: it takes nothing.
+    NoQuorum {
+        /// Number of live members that it sees.
+        live: usize,
+        /// Number that is needed.
+        quorum: usize,
+    },
+    /// More servers may be down: placement waits a moment, to move everything once.
+    Settling,
+    /// No server may have it.
+    NobodyMay,
+    /// The address is set up on a host outside of flip, which leaves it alone.
+    HostHas {
+        /// Id of the server.
+        on: String,
+    },
+    /// The item may still be there; a person has to make sure that it is not.
+    Unclean {
+        /// Id of the server.
+        on: String,
+    },
+    /// The server does not answer, and no quorum has agreed yet that it is down.
+    Case {
+        /// Id of the server.
+        server: String,
+        /// Number of ballots that say so.
+        ballots: usize,
+        /// Number that is needed.
+        quorum: usize,
+        /// Ids of the servers that it answers: only its path to the answering node is broken.
+        #[serde(default)]
+        heard_by: Vec<String>,
+    },
+    /// A server is to take it and does not hold it yet.
+    NotYet {
+        /// Id of the server.
+        server: String,
+        /// Its state there, as that server reports it.
+        state: ItemState,
+    },
+    /// A hook runs on the answering node.
+    HookRuns {
+        /// The hook: `alive`, `down` or `announce`.
+        action: String,
+        /// Its age, ms.
+        since_ms: u64,
+    },
+    /// A hook failed on the answering node.
+    Retry {
+        /// Its error.
+        error: String,
+        /// Time until the next try, ms.
+        in_ms: u64,
+    },
+    /// The system runs as many hooks at once as `parallel` allows.
+    Parallel {
+        /// Number of hooks that run.
+        running: usize,
+        /// Number of hooks that may run.
+        limit: usize,
+    },
+    /// A planned move is about to begin: first the present holder has to answer.
+    AsksHolder {
+        /// Id of the holder.
+        holder: String,
+    },
+    /// The present holder runs a different config and may keep the item, so it is not taken over.
+    OtherConfig {
+        /// Id of the holder.
+        holder: String,
+    },
+    /// A live server may still hold it: its latest list of items has not arrived.
+    WordMissing {
+        /// Id of that server.
+        server: String,
+    },
+    /// UDP or TCP does not pass between the answering node and another server.
+    PathBlocked {
+        /// The problem and its remedy.
+        what: String,
+    },
+    /// Another host still answers for the address (`arp_witness`).
+    StillAnswered {
+        /// Id of the server; none if no known member has that hardware address.
+        by: Option<String>,
+        /// Its hardware address.
+        mac: String,
+        /// Age of that, ms.
+        since_ms: u64,
+        /// Time until the address is taken over anyway, ms.
+        taken_in_ms: u64,
+    },
+    /// The lease is not granted by enough voters.
+    Lease {
+        /// Number of voters that granted it.
+        granted: usize,
+        /// Number that is needed.
+        needed: usize,
+    },
+    /// The holder keeps it until its successor holds it.
+    Handover {
+        /// Id of the holder.
+        from: String,
+        /// Ids of the successors.
+        to: Vec<String>,
+    },
+    /// The holder has to release it first, because only one server may hold it.
+    Releasing {
+        /// Id of the holder.
+        from: String,
+    },
+    /// The holder keeps it until others can get its lease: the voters have changed, and grant no
+    /// new leases yet.
+    VotersChanged {
+        /// Id of the holder.
+        from: String,
+        /// Time until it may be released, ms.
+        in_ms: u64,
+    },
+    /// Its successor holds it, and the former holder releases it as soon as clients know that.
+    Lingers {
+        /// Id of the former holder.
+        from: String,
+        /// Ids of the successors.
+        to: Vec<String>,
+    },
+    /// Something that a later release of flip knows.
+    #[serde(other)]
+    Other,
+}
+
+/// The lease of an item, as the answering node knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct LeaseWhy {
+    /// True if the answering node asks for it.
+    pub claimed: bool,
+    /// Time for which the answering node may still hold the item, ms.
+    pub held_for_ms: Option<u64>,
+    /// Number of voters that must grant it.
+    pub needed: usize,
+    /// Ids of the voters that have granted it.
+    pub granted: Vec<String>,
+    /// The voters that have refused it.
+    pub refused: Vec<RefusedLease>,
+    /// Id of the server to which the answering node, as a voter, has granted it.
+    pub promised_to: Option<String>,
+    /// Time for which the answering node, as a voter, grants nothing because it has just started,
+    /// ms.
+    pub silent_for_ms: Option<u64>,
+}
+
+/// A voter that refused a lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct RefusedLease {
+    /// Id of the voter.
+    pub voter: String,
+    /// Time for which it refuses, ms.
+    pub for_ms: u64,
+}
+
+/// An open case.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct CaseWhy {
+    /// Id of the server that is examined.
+    pub server: String,
+    /// The event that opened it.
+    pub cause: String,
+    /// Age, ms.
+    pub since_ms: u64,
+    /// Ids of the voters that say it is down.
+    pub ballots: Vec<String>,
+    /// Number that is needed.
+    pub quorum: usize,
+    /// True if the answering node gets no answer either, but does not vote because the fault may be
+    /// its own.
+    pub abstains: bool,
+}
+
+/// One move of the item.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Moved {
+    /// Age, ms.
+    pub ago_ms: u64,
+    /// Id of the server.
+    pub server: String,
+    /// The kind of move.
+    pub what: What,
+    /// The cause, as `reason` in events; none if the answering node cannot know it.
+    pub trigger: Option<String>,
+}
+
+/// One move of any item that the answering node remembers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct ItemMoved {
+    /// The system's name.
+    pub system: String,
+    /// The item's name.
+    pub item: String,
+    /// Age, ms.
+    pub ago_ms: u64,
+    /// Id of the server.
+    pub server: String,
+    /// The kind of move.
+    pub what: What,
+    /// As in [`Moved`].
+    pub trigger: Option<String>,
+}
+
+/// The kinds of moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum What {
+    /// It was active there from then on.
+    Came,
+    /// It was released there.
+    Went,
+    /// The server was declared down with it.
+    Died,
+    /// It could not be held there.
+    Failed,
+    /// It could not be released there.
+    Stuck,
+}

@@ -1,0 +1,150 @@
+//! The ballots that count: statements of voters that a member does not answer their own pings.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::coverage::reached;
+use crate::base::time::Time;
+use crate::config::translation::{Translation, rekey};
+use crate::wire::message::{About, Ballot};
+
+/// The newest ballot of each voter about each server.
+#[derive(Debug, Default, Hash)]
+pub struct Ballots {
+    /// By subject and voter, both as positions in the config.
+    newest: BTreeMap<(usize, usize), BallotEntry>,
+}
+
+#[derive(Debug, Hash)]
+struct BallotEntry {
+    subject_generation: u64,
+    voter_generation: u64,
+    seq: u32,
+    down: bool,
+    received: Time,
+}
+
+impl Ballots {
+    /// Keeps a ballot, unless a newer one of the same voter is known. Returns false if it came too
+    /// late.
+    pub fn record(&mut self, subject: usize, voter: usize, ballot: &Ballot, now: Time) -> bool {
+        let order = |generation, seq| (generation, seq);
+        if let Some(old) = self.newest.get(&(subject, voter))
+            && order(old.voter_generation, old.seq) > order(ballot.voter_generation, ballot.seq)
+        {
+            reached!("ballot: an old voter's Down came after its Up");
+            return false;
+        }
+        let entry = BallotEntry {
+            subject_generation: ballot.about.generation,
+            voter_generation: ballot.voter_generation,
+            seq: ballot.seq,
+            down: ballot.down,
+            received: now,
+        };
+        self.newest.insert((subject, voter), entry);
+        true
+    }
+
+    /// Returns the voters, with their generations, whose `Down` ballots about this generation of
+    /// `subject` are not older than `validity`. Each voter counts once.
+    pub fn standing(
+        &self,
+        subject: usize,
+        generation: u64,
+        now: Time,
+        validity: Duration,
+    ) -> impl Iterator<Item = (usize, u64)> {
+        self.recent(subject, generation, now, validity)
+            .filter(|(_, entry)| entry.down)
+            .map(|(voter, entry)| (voter, entry.voter_generation))
+    }
+
+    /// Returns the voters that say that `subject` answers them, by ballots as recent.
+    pub fn opposed(
+        &self,
+        subject: usize,
+        generation: u64,
+        now: Time,
+        validity: Duration,
+    ) -> impl Iterator<Item = usize> {
+        self.recent(subject, generation, now, validity)
+            .filter(|(_, entry)| !entry.down)
+            .map(|(voter, _)| voter)
+    }
+
+    fn recent(
+        &self,
+        subject: usize,
+        generation: u64,
+        now: Time,
+        validity: Duration,
+    ) -> impl Iterator<Item = (usize, &BallotEntry)> {
+        let about = self.newest.range((subject, 0)..=(subject, usize::MAX));
+        about.map(|((_, voter), entry)| (*voter, entry)).filter(move |(_, entry)| {
+            entry.subject_generation == generation && now.since(entry.received) <= validity
+        })
+    }
+
+    /// Forgets all ballots about `subject`, because it answered or is down.
+    pub fn forget(&mut self, subject: usize) {
+        let about = self.newest.range((subject, 0)..=(subject, usize::MAX));
+        let gone: Vec<_> = about.map(|(key, _)| *key).collect();
+        for key in gone {
+            self.newest.remove(&key);
+        }
+    }
+
+    /// Translates the positions to another config. Ballots of or about servers that are gone are
+    /// dropped.
+    pub fn translate(&mut self, to: &Translation) {
+        let Self { newest } = self;
+        rekey(newest, |(subject, voter)| Some((to.server(subject)?, to.server(voter)?)));
+    }
+
+    /// Returns the number of ballots.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn len(&self) -> usize {
+        self.newest.len()
+    }
+
+    /// Forgets all ballots, because after a stall nothing counts that was heard before.
+    pub fn clear(&mut self) {
+        self.newest.clear();
+    }
+}
+
+/// Returns the ballots of a verdict in the form of its message.
+#[must_use]
+pub fn evidence(voters: impl Iterator<Item = (u16, u64)>) -> Vec<About> {
+    voters.map(|(id, generation)| About { id, generation }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ballot(generation: u64, seq: u32, down: bool) -> Ballot {
+        Ballot { electorate: 0, voter_generation: 1, about: About { id: 9, generation }, seq, down }
+    }
+
+    #[test]
+    fn they_expire_and_the_newest_counts() {
+        let mut ballots = Ballots::default();
+        let validity = Duration::from_millis(300);
+        let at = Time::from_millis;
+        let count = |ballots: &Ballots, now| ballots.standing(0, 5, at(now), validity).count();
+        assert!(ballots.record(0, 1, &ballot(5, 1, true), at(0)));
+        assert!(ballots.record(0, 1, &ballot(5, 2, true), at(10)));
+        assert!(ballots.record(0, 2, &ballot(4, 1, true), at(10)));
+        assert_eq!(count(&ballots, 10), 1, "one voter counts once, another generation not at all");
+        assert!(ballots.record(0, 2, &ballot(5, 2, true), at(20)));
+        assert_eq!(count(&ballots, 20), 2);
+        assert_eq!(count(&ballots, 315), 1, "the older one has expired");
+        assert!(ballots.record(0, 2, &ballot(5, 3, false), at(20)));
+        assert!(!ballots.record(0, 2, &ballot(5, 2, true), at(30)), "a late Down does not undo an Up");
+        assert_eq!(count(&ballots, 30), 1);
+        ballots.forget(0);
+        assert_eq!(count(&ballots, 30), 0);
+    }
+}

@@ -1,0 +1,290 @@
+//! Facts: small values that each member states about itself, such as the items that it holds, and
+//! those for which it is unfit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+pub use crate::base::fitness::Fitness;
+use crate::base::hash::word;
+use crate::base::id::ItemId;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::translation::Translation;
+use crate::wire::message::{self, Held, STATES};
+
+/// The newest facts of each server.
+#[derive(Debug)]
+pub struct Facts {
+    count: usize,
+    /// Number of servers that the config names. They come first.
+    named: usize,
+    /// The servers that have stated something.
+    servers: BTreeMap<usize, Stated>,
+    /// The digest, cached until something changes.
+    digest: OnceLock<u64>,
+}
+
+/// The facts of a server that has not stated any.
+static NOTHING: Stated = Stated {
+    generation: 0,
+    seq: 0,
+    departing: false,
+    held: BTreeMap::new(),
+    unfit: BTreeMap::new(),
+    host_has: BTreeSet::new(),
+};
+
+/// The last facts of one server.
+#[derive(Clone, Debug, Default)]
+pub struct Stated {
+    /// The generation that stated them.
+    pub generation: u64,
+    /// A number that grows with each change within the generation.
+    pub seq: u32,
+    /// True if the server is about to leave.
+    pub departing: bool,
+    /// The items that are not in standby there, and since when.
+    pub held: BTreeMap<ItemId, (ItemState, Time)>,
+    /// The items that health checks or links keep away from there.
+    pub unfit: BTreeMap<ItemId, Fitness>,
+    /// The items that the host has although flip did not put them there.
+    pub host_has: BTreeSet<ItemId>,
+}
+
+/// Stands for standby on the wire. The other states are sent as positions in [`STATES`].
+const STANDBY: u8 = 0x0f;
+/// Means that the host has the item by itself. Servers of the first release ignore it.
+const HOST_HAS: u8 = 0x1f;
+/// Added if the checks have not ended.
+const UNPROVEN: u8 = 0x40;
+/// Added if checks fail.
+const UNHEALTHY: u8 = 0x80;
+/// Added if the checks have not ended but will in a moment.
+const YOUNG: u8 = 0x20;
+
+/// Returns state and fitness from the wire; none for a value of a newer version.
+fn unpack(byte: u8) -> Option<(Option<ItemState>, Fitness)> {
+    let state = match byte & STANDBY {
+        STANDBY => None,
+        at => Some(*STATES.get(usize::from(at))?),
+    };
+    let fitness = match byte & !STANDBY {
+        0 => Fitness::Fit,
+        YOUNG => Fitness::Young,
+        UNPROVEN => Fitness::Unproven,
+        UNHEALTHY => Fitness::Unhealthy,
+        _ => return None,
+    };
+    Some((state, fitness))
+}
+
+/// Returns state and fitness in the form that [`unpack`] reads.
+fn pack(state: Option<ItemState>, fitness: Fitness) -> Option<u8> {
+    let at = match state {
+        None | Some(ItemState::Standby) => STANDBY,
+        Some(state) => u8::try_from(STATES.iter().position(|known| *known == state)?).ok()?,
+    };
+    Some(match fitness {
+        Fitness::Fit => at,
+        Fitness::Young => at | YOUNG,
+        Fitness::Unproven => at | UNPROVEN,
+        Fitness::Unhealthy => at | UNHEALTHY,
+    })
+}
+
+/// The items that an update changed, with their states before and after.
+pub type Changes = Vec<(ItemId, Option<ItemState>, Option<ItemState>)>;
+
+impl Facts {
+    /// Returns empty facts for that many servers.
+    #[must_use]
+    pub fn new(servers: usize) -> Self {
+        Self { count: servers, named: servers, servers: BTreeMap::new(), digest: OnceLock::new() }
+    }
+
+    /// Translates the positions to another config.
+    pub fn translate(&mut self, to: &Translation) {
+        let Self { count, named, servers, digest } = self;
+        to.by_server(servers);
+        (*count, *named) = (to.servers(), to.named_servers());
+        *digest = OnceLock::new();
+    }
+
+    /// Returns the last facts of a server.
+    #[must_use]
+    pub fn of(&self, server: usize) -> &Stated {
+        debug_assert!(server < self.count, "server {server} of {}", self.count);
+        self.servers.get(&server).unwrap_or(&NOTHING)
+    }
+
+    /// Returns whether `(generation, seq)` is newer than the known facts of the server.
+    #[must_use]
+    pub fn is_newer(&self, server: usize, generation: u64, seq: u32) -> bool {
+        let stated = self.of(server);
+        (generation, seq) > (stated.generation, stated.seq)
+    }
+
+    /// Takes in facts from the wire if they are newer. Returns what changed; none if they are old
+    /// or are sent by stream.
+    pub fn update(&mut self, server: usize, facts: &message::Facts, now: Time) -> Option<Changes> {
+        let held = facts.held.as_ref()?;
+        if !self.is_newer(server, facts.generation, facts.seq) || held.len() > limits::FACTS {
+            return None;
+        }
+        let (generation, seq, departing) = (facts.generation, facts.seq, facts.departing);
+        let mut new = Stated { generation, seq, departing, ..Stated::default() };
+        for held in held {
+            if held.state == HOST_HAS {
+                new.host_has.insert(ItemId(held.item));
+                continue;
+            }
+            let Some((state, fitness)) = unpack(held.state) else { continue };
+            let id = ItemId(held.item);
+            if let Some(state) = state {
+                new.held.insert(id, (state, now - Duration::from_millis(u64::from(held.age_ms))));
+            }
+            if fitness != Fitness::Fit {
+                new.unfit.insert(id, fitness);
+            }
+        }
+        Some(self.replace(server, new))
+    }
+
+    /// Replaces the facts of a server without comparing them.
+    pub fn put(&mut self, server: usize, stated: Stated) {
+        self.digest = OnceLock::new();
+        self.servers.insert(server, stated);
+    }
+
+    /// Replaces the facts of a server. Returns what changed.
+    pub fn replace(&mut self, server: usize, stated: Stated) -> Changes {
+        self.digest = OnceLock::new();
+        let old = self.servers.insert(server, stated).unwrap_or_default();
+        let new = &self.of(server).held;
+        let state = |map: &BTreeMap<ItemId, (ItemState, Time)>, item| map.get(item).map(|(state, _)| *state);
+        let mut changes: Changes = old
+            .held
+            .iter()
+            .filter(|(item, (was, _))| state(new, item) != Some(*was))
+            .map(|(item, (was, _))| (*item, Some(*was), state(new, item)))
+            .collect();
+        changes.extend(
+            new.iter()
+                .filter(|(item, _)| !old.held.contains_key(item))
+                .map(|(item, (is, _))| (*item, None, Some(*is))),
+        );
+        changes
+    }
+
+    /// Returns the facts of a server for the wire. The list of items is missing if it is too long
+    /// for a datagram and `by_stream` is false.
+    #[must_use]
+    pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> message::Facts {
+        let stated = self.of(server);
+        let standby = stated.unfit.keys().filter(|item| !stated.held.contains_key(item));
+        let count = stated.held.len() + standby.clone().count() + stated.host_has.len();
+        let held = (by_stream || message::facts_fit(count)).then(|| {
+            let age = |since: Time| u32::try_from(now.since(since).as_millis()).unwrap_or(u32::MAX);
+            let fitness = |item| stated.unfit.get(item).copied().unwrap_or_default();
+            let held = stated.held.iter().filter_map(|(item, (state, since))| {
+                Some(Held { item: item.0, state: pack(Some(*state), fitness(item))?, age_ms: age(*since) })
+            });
+            let standby = standby
+                .filter_map(|item| Some(Held { item: item.0, state: pack(None, fitness(item))?, age_ms: 0 }));
+            let of_host =
+                stated.host_has.iter().map(|item| Held { item: item.0, state: HOST_HAS, age_ms: 0 });
+            held.chain(standby).chain(of_host).collect()
+        });
+        message::Facts { generation: stated.generation, seq: stated.seq, departing: stated.departing, held }
+    }
+
+    /// Returns a digest of the versions of all facts.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        *self.digest.get_or_init(|| self.digest_anew())
+    }
+
+    /// Computes the digest.
+    fn digest_anew(&self) -> u64 {
+        let mut hasher = blake3::Hasher::new_derive_key("flip facts v1");
+        for stated in (0..self.named).map(|server| self.of(server)) {
+            hasher.update(&stated.generation.to_be_bytes());
+            hasher.update(&stated.seq.to_be_bytes());
+        }
+        word(&hasher)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fitness_travels_with_the_state_and_without_one() {
+        let now = Time::from_millis(100);
+        let item = ItemId;
+        let stated = Stated {
+            generation: 3,
+            seq: 9,
+            departing: false,
+            held: [(item(1), (ItemState::Active, now)), (item(2), (ItemState::Failing, now))].into(),
+            unfit: [
+                (item(2), Fitness::Unhealthy),
+                (item(3), Fitness::Unproven),
+                (item(1), Fitness::Unproven),
+            ]
+            .into(),
+            host_has: [item(3), item(4)].into(),
+        };
+        let mut here = Facts::new(1);
+        here.replace(0, stated.clone());
+        let wire = here.to_wire(0, now, false);
+        let mut there = Facts::new(1);
+        assert_eq!(there.update(0, &wire, now).expect("newer").len(), 2, "what is held");
+        assert_eq!((&there.of(0).held, &there.of(0).unfit), (&stated.held, &stated.unfit));
+        assert_eq!(there.of(0).host_has, stated.host_has);
+        assert_eq!(unpack(HOST_HAS), None, "the first release passes over it");
+        for byte in 0..=u8::MAX {
+            if let Some((state, fitness)) = unpack(byte) {
+                assert_eq!(pack(state, fitness), Some(byte), "{byte:#x}");
+            }
+        }
+        assert_eq!(unpack(1), Some((Some(ItemState::Active), Fitness::Fit)), "as before there were checks");
+        assert_eq!(unpack(0x2f), Some((None, Fitness::Young)));
+        assert_eq!((unpack(0x10), unpack(0xc1), unpack(0x07)), (None, None, None));
+    }
+
+    #[test]
+    fn newer_facts_replace_older_ones_and_name_the_changes() {
+        let mut facts = Facts::new(2);
+        let wire = |generation, seq, held: &[(u64, u8)]| message::Facts {
+            generation,
+            seq,
+            departing: false,
+            held: Some(
+                held.iter().map(|(item, state)| Held { item: *item, state: *state, age_ms: 5 }).collect(),
+            ),
+        };
+        let now = Time::from_millis(100);
+        let changes = facts.update(0, &wire(1, 1, &[(7, 0), (8, 1)]), now).expect("newer");
+        assert_eq!(changes.len(), 2);
+        assert_eq!(facts.of(0).held[&ItemId(7)], (ItemState::Acquiring, Time::from_millis(95)));
+        assert_eq!(facts.update(0, &wire(1, 1, &[]), now), None, "the same again");
+        let before = facts.digest();
+        let changes = facts.update(0, &wire(1, 2, &[(7, 1), (9, 1)]), now).expect("newer");
+        assert_eq!(
+            changes,
+            [
+                (ItemId(7), Some(ItemState::Acquiring), Some(ItemState::Active)),
+                (ItemId(8), Some(ItemState::Active), None),
+                (ItemId(9), None, Some(ItemState::Active)),
+            ]
+        );
+        assert_eq!(facts.digest(), facts.digest_anew());
+        assert_ne!(facts.digest(), before);
+        assert_eq!(facts.update(0, &wire(2, 0, &[]), now).expect("a new generation").len(), 2);
+        assert_eq!(facts.update(0, &wire(1, 9, &[(7, 1)]), now), None, "an old generation");
+    }
+}

@@ -1,0 +1,410 @@
+//! The holder's side: what it claims, what it was granted, and until when it may hold it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Epoch;
+use crate::base::id::ItemId;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::translation::{Translation, row_of_items};
+
+/// All claims of one node. Items are positions in a [`super::Row`], voters are positions of
+/// servers.
+#[derive(Debug)]
+pub struct Holder {
+    session: u64,
+    counter: u32,
+    lease: Duration,
+    /// When the lease last became longer, and its length before. Requests sent until then were
+    /// promised for less.
+    since: Time,
+    before: Duration,
+    /// How many grants a lease needs.
+    quorum: usize,
+    claims: Vec<Option<u32>>,
+    /// The voters that count, ascending.
+    voters: Vec<usize>,
+    /// What each of them granted, and what servers granted that will be voters.
+    granted: BTreeMap<usize, Granted>,
+    count: usize,
+}
+
+/// The grants of one voter.
+#[derive(Clone, Debug)]
+struct Granted {
+    items: Vec<Option<HeldGrant>>,
+    /// Sum of the digests of all current grants: a renewal names it.
+    digest: u64,
+    count: usize,
+    /// When the newest renewal that it acknowledged was sent, and the length that was asked for.
+    renewed: Option<(Time, Duration)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct HeldGrant {
+    counter: u32,
+    /// When the claim was sent that this grant answers.
+    sent: Time,
+    /// When it arrived. Renewals that were sent before do not include it.
+    received: Time,
+    /// The length that was asked for. The lease of the config may have changed since.
+    lease: Duration,
+}
+
+/// A voter's answer about one item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// Promised.
+    Granted,
+    /// Not promised.
+    Refused,
+}
+
+impl Holder {
+    /// A node without claims. `session` is random and new; `quorum` is more than half of the
+    /// voters.
+    #[must_use]
+    pub fn new(items: usize, voters: &[usize], quorum: usize, lease: Duration, session: u64) -> Self {
+        let none = Granted { items: vec![None; items], digest: 0, count: 0, renewed: None };
+        Self {
+            session,
+            counter: 0,
+            lease,
+            since: Time::ZERO,
+            before: lease,
+            quorum,
+            claims: vec![None; items],
+            voters: voters.to_vec(),
+            granted: voters.iter().map(|voter| (*voter, none.clone())).collect(),
+            count: 0,
+        }
+    }
+
+    /// Goes on under another config with `items` items; `at` maps an old position to the new one.
+    /// An item that is gone must not be claimed. Grants of servers that still grant leases
+    /// (`granters`) remain valid.
+    pub fn translate(
+        &mut self,
+        to: &Translation,
+        (items, at): (usize, &impl Fn(usize) -> Option<usize>),
+        ((voters, granters), quorum): ((&[usize], &[usize]), usize),
+        lease: Duration,
+        now: Time,
+    ) {
+        let Self {
+            session: _,
+            counter: _,
+            lease: _,
+            since: _,
+            before: _,
+            quorum: needed,
+            claims,
+            voters: counted,
+            granted,
+            count,
+        } = self;
+        *needed = quorum;
+        *counted = voters.to_vec();
+        row_of_items(claims, items, at);
+        *count = claims.iter().flatten().count();
+        to.by_server(granted);
+        granted.retain(|voter, _| granters.contains(voter));
+        for Granted { items: row, digest: _, count: _, renewed: _ } in granted.values_mut() {
+            row_of_items(row, items, at);
+        }
+        for voter in granters {
+            let none = Granted { items: vec![None; items], digest: 0, count: 0, renewed: None };
+            granted.entry(*voter).or_insert(none);
+        }
+        self.set_lease(lease, now);
+    }
+
+    /// Changes the length of leases. A grant keeps its original end, because voters have promised
+    /// no more than they were asked for.
+    pub fn set_lease(&mut self, lease: Duration, now: Time) {
+        if lease > self.lease {
+            // A message that leaves at this very moment may have been written before.
+            (self.since, self.before) = (now + Duration::from_nanos(1), self.length(now));
+        }
+        self.lease = lease;
+    }
+
+    /// The shortest length that current grants were promised for. An item that must be released
+    /// before its lease ends gets only a part of that.
+    #[must_use]
+    pub fn length(&self, now: Time) -> Duration {
+        if now < self.since + self.before { self.before.min(self.lease) } else { self.lease }
+    }
+
+    /// The session of all claims.
+    #[must_use]
+    pub const fn session(&self) -> u64 {
+        self.session
+    }
+
+    /// How many items are claimed.
+    #[must_use]
+    pub const fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Claims an item under a new epoch, unless it is claimed (R1).
+    pub fn claim(&mut self, at: usize) {
+        if self.claims[at].is_none() {
+            self.counter += 1;
+            self.claims[at] = Some(self.counter);
+            self.count += 1;
+        }
+    }
+
+    /// The epoch under which an item is claimed.
+    #[must_use]
+    pub fn epoch(&self, at: usize) -> Option<Epoch> {
+        self.claims[at].map(|counter| Epoch { session: self.session, counter })
+    }
+
+    /// Positions of all claimed items.
+    pub fn claimed(&self) -> impl Iterator<Item = usize> + '_ {
+        self.claims.iter().enumerate().filter(|(_, claim)| claim.is_some()).map(|(at, _)| at)
+    }
+
+    /// Gives a claim up and returns its epoch, which is to be released. The item must be gone (R8).
+    pub fn give_up(&mut self, at: usize, id: ItemId) -> Option<Epoch> {
+        let epoch = self.epoch(at)?;
+        self.claims[at] = None;
+        self.count -= 1;
+        for granted in self.granted.values_mut() {
+            granted.drop_item(at, id, self.session);
+        }
+        Some(epoch)
+    }
+
+    /// A voter answered the claim on an item that was sent at `sent`.
+    pub fn answered(
+        &mut self,
+        voter: usize,
+        (at, id): (usize, ItemId),
+        counter: u32,
+        sent: Time,
+        answer: Answer,
+        now: Time,
+    ) {
+        // After the lease became longer, claims are sent again: an answer to an earlier one does
+        // not count.
+        if self.claims[at] != Some(counter) || sent > now || sent < self.since {
+            return;
+        }
+        let session = self.session;
+        let items = self.claims.len();
+        let none = || Granted { items: vec![None; items], digest: 0, count: 0, renewed: None };
+        let granted = self.granted.entry(voter).or_insert_with(none);
+        match answer {
+            // A refusal may be overtaken by the grant of a later claim.
+            Answer::Refused if granted.sent(at).is_some_and(|newer| newer > sent) => {}
+            Answer::Refused => granted.drop_item(at, id, session),
+            // A grant that arrives after its end is worthless.
+            Answer::Granted if now.since(sent) >= self.lease => {}
+            Answer::Granted => {
+                let (mut sent, mut received) = (sent, now);
+                if let Some(known) = granted.items[at].filter(|known| known.counter == counter) {
+                    sent = sent.max(known.sent);
+                    received = known.received;
+                } else {
+                    granted.drop_item(at, id, session);
+                    granted.digest = granted.digest.wrapping_add(Epoch { session, counter }.digest(id));
+                    granted.count += 1;
+                }
+                granted.items[at] = Some(HeldGrant { counter, sent, received, lease: self.lease });
+            }
+        }
+    }
+
+    /// The digest that a renewal to `voter` names. None if there is nothing to renew.
+    #[must_use]
+    pub fn digest(&self, voter: usize) -> Option<u64> {
+        let granted = self.granted.get(&voter)?;
+        (granted.count > 0).then_some(granted.digest)
+    }
+
+    /// A voter renewed everything that a renewal sent at `sent` named.
+    pub fn renewed(&mut self, voter: usize, sent: Time, now: Time) {
+        if sent > now || sent < self.since {
+            return;
+        }
+        if let Some(granted) = self.granted.get_mut(&voter)
+            && granted.renewed.is_none_or(|(newer, _)| newer < sent)
+        {
+            granted.renewed = Some((sent, self.lease));
+        }
+    }
+
+    /// Returns whether a voter has granted the present claim on an item.
+    #[must_use]
+    pub fn has(&self, voter: usize, at: usize) -> bool {
+        self.granted.get(&voter).is_some_and(|granted| granted.items[at].is_some())
+    }
+
+    /// How many grants a lease needs.
+    #[must_use]
+    pub const fn needed(&self) -> usize {
+        self.quorum
+    }
+
+    /// The voters that have granted the present claim on an item.
+    pub fn granted_by(&self, at: usize) -> impl Iterator<Item = usize> + '_ {
+        self.voters.iter().copied().filter(move |voter| self.has(*voter, at))
+    }
+
+    /// Returns until when an item may be held (R3): the q-th largest of the voters' grants, each
+    /// counted from when its claim or renewal was sent.
+    #[must_use]
+    pub fn deadline(&self, at: usize) -> Option<Time> {
+        self.claims[at]?;
+        // Runs for every item several times a second, so it does not allocate.
+        let mut times = [Time::ZERO; limits::ALL_VOTE];
+        let mut count = 0;
+        for until in self.voters.iter().filter_map(|voter| self.granted.get(voter)?.until(at)) {
+            times[count] = until;
+            count += 1;
+        }
+        let enough = count.checked_sub(self.quorum)?;
+        let times = &mut times[..count];
+        times.sort_unstable();
+        Some(times[enough])
+    }
+}
+
+impl Granted {
+    /// When the newest claim or renewal that covers this item was sent.
+    fn sent(&self, at: usize) -> Option<Time> {
+        let grant = self.items[at]?;
+        Some(self.renewal(&grant).map_or(grant.sent, |(renewed, _)| renewed.max(grant.sent)))
+    }
+
+    /// Until when this voter's promise for an item is certain.
+    fn until(&self, at: usize) -> Option<Time> {
+        let grant = self.items[at]?;
+        let until = grant.sent + grant.lease;
+        Some(self.renewal(&grant).map_or(until, |(renewed, lease)| until.max(renewed + lease)))
+    }
+
+    /// The newest renewal, if it was sent after the grant had arrived.
+    fn renewal(&self, grant: &HeldGrant) -> Option<(Time, Duration)> {
+        self.renewed.filter(|(renewed, _)| *renewed >= grant.received)
+    }
+
+    fn drop_item(&mut self, at: usize, id: ItemId, session: u64) {
+        if let Some(HeldGrant { counter, .. }) = self.items[at].take() {
+            self.digest = self.digest.wrapping_sub(Epoch { session, counter }.digest(id));
+            self.count -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const L: Duration = Duration::from_secs(4);
+    const X: (usize, ItemId) = (0, ItemId(70));
+    const Y: (usize, ItemId) = (1, ItemId(71));
+
+    fn at(millis: u64) -> Time {
+        Time::from_millis(millis)
+    }
+
+    fn holder() -> Holder {
+        let mut holder = Holder::new(2, &[0, 1, 2], 2, L, 9);
+        holder.claim(0);
+        holder
+    }
+
+    fn grant(holder: &mut Holder, voter: usize, sent: u64, now: u64) {
+        let counter = holder.epoch(0).expect("claimed").counter;
+        holder.answered(voter, X, counter, at(sent), Answer::Granted, at(now));
+    }
+
+    #[test]
+    fn the_deadline_counts_from_when_the_claim_was_sent_and_needs_a_quorum() {
+        let mut holder = holder();
+        assert_eq!(holder.deadline(0), None);
+        grant(&mut holder, 0, 1000, 1000);
+        grant(&mut holder, 0, 1500, 1900);
+        assert_eq!(holder.deadline(0), None, "one voter counts once");
+        grant(&mut holder, 7, 1500, 1600);
+        assert_eq!(holder.deadline(0), None, "who has no vote does not count");
+        grant(&mut holder, 1, 1200, 2900);
+        assert_eq!(holder.deadline(0), Some(at(1200) + L), "the second largest");
+        grant(&mut holder, 2, 1400, 1900);
+        assert_eq!(holder.deadline(0), Some(at(1400) + L));
+        holder.answered(2, X, 1, at(1300), Answer::Refused, at(2000));
+        assert_eq!(holder.deadline(0), Some(at(1400) + L), "an older refusal says nothing");
+        holder.answered(2, X, 1, at(1400), Answer::Refused, at(2000));
+        assert_eq!(holder.deadline(0), Some(at(1200) + L));
+    }
+
+    #[test]
+    fn what_answers_an_older_claim_or_comes_too_late_says_nothing() {
+        let mut holder = holder();
+        grant(&mut holder, 0, 1000, 5000);
+        grant(&mut holder, 1, 1000, 5000);
+        assert_eq!(holder.deadline(0), None, "it has ended when it arrives");
+        grant(&mut holder, 0, 6000, 5000);
+        grant(&mut holder, 1, 6000, 5000);
+        assert_eq!(holder.deadline(0), None, "nobody answers what was not sent");
+        assert_eq!(holder.give_up(0, X.1).map(|epoch| epoch.counter), Some(1));
+        holder.claim(0);
+        holder.answered(0, X, 1, at(5000), Answer::Granted, at(5100));
+        holder.answered(1, X, 1, at(5000), Answer::Granted, at(5100));
+        assert_eq!(holder.deadline(0), None, "an epoch is never reused");
+    }
+
+    #[test]
+    fn a_renewal_covers_what_was_granted_when_it_was_sent() {
+        let mut holder = holder();
+        grant(&mut holder, 0, 1000, 1000);
+        grant(&mut holder, 1, 1000, 1100);
+        let digest = holder.digest(1).expect("something to renew");
+        assert_eq!(digest, holder.epoch(0).expect("claimed").digest(X.1));
+        assert_eq!(holder.digest(2), None);
+        holder.renewed(0, at(2000), at(2000));
+        holder.renewed(1, at(2000), at(2300));
+        assert_eq!(holder.deadline(0), Some(at(2000) + L));
+        // The second item was granted after a renewal had left, so that renewal does not cover it.
+        holder.claim(1);
+        for voter in [0, 1] {
+            holder.answered(voter, Y, 2, at(2400), Answer::Granted, at(2600));
+            holder.renewed(voter, at(2500), at(2700));
+        }
+        assert_eq!(holder.deadline(1), Some(at(2400) + L));
+        assert_eq!(holder.deadline(0), Some(at(2500) + L));
+        assert_ne!(holder.digest(1), Some(digest));
+        holder.give_up(1, Y.1);
+        assert_eq!(holder.digest(1), Some(digest));
+        assert_eq!(holder.claimed().collect::<Vec<_>>(), [0]);
+    }
+
+    #[test]
+    fn a_longer_lease_begins_with_what_is_asked_for_it() {
+        let mut holder = holder();
+        let long = L * 10;
+        grant(&mut holder, 0, 1000, 1000);
+        grant(&mut holder, 1, 1000, 1100);
+        grant(&mut holder, 2, 1000, 1100);
+        holder.set_lease(long, at(2000));
+        assert_eq!(holder.deadline(0), Some(at(1000) + L), "they have promised no more");
+        holder.renewed(1, at(1900), at(2100));
+        grant(&mut holder, 2, 1900, 2100);
+        assert_eq!(holder.deadline(0), Some(at(1000) + L), "nor did those who were asked before");
+        holder.renewed(0, at(2200), at(2200));
+        grant(&mut holder, 1, 2200, 2300);
+        assert_eq!(holder.deadline(0), Some(at(2200) + long));
+        holder.set_lease(L, at(2400));
+        assert_eq!(holder.deadline(0), Some(at(2200) + long), "what was promised for long is so");
+        holder.renewed(0, at(2500), at(2500));
+        holder.renewed(1, at(2500), at(2600));
+        grant(&mut holder, 2, 2500, 2600);
+        assert_eq!(holder.deadline(0), Some(at(2500) + L), "and what is renewed for less is for less");
+    }
+}

@@ -1,0 +1,91 @@
+//! The longest promise that a voter may have forgotten, which it waits out after a start (rule R4).
+//! It may be longer than the lease of the config, if somebody has shortened the lease meanwhile.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::quarantine;
+use crate::base::time::Time;
+
+/// The longest lease for which promises of this voter may stand, as its disk knows it.
+#[derive(Debug)]
+pub struct Longest {
+    /// Lengths that were promised, each shorter than the one before, and when each was promised
+    /// last. Each of them may become the longest one day.
+    lengths: VecDeque<(Duration, Time)>,
+    /// The length on disk.
+    stored: Duration,
+}
+
+/// Lengths are rounded up to a multiple of this, in milliseconds, which limits how many are kept.
+const STEP: u128 = 100;
+
+impl Longest {
+    /// Starts a voter whose earlier life had `before` on disk.
+    #[must_use]
+    pub fn new(before: Duration, now: Time) -> Self {
+        Self { lengths: VecDeque::from([(before, now)]), stored: before }
+    }
+
+    /// The length that is on disk.
+    #[must_use]
+    pub const fn lease(&self) -> Duration {
+        self.stored
+    }
+
+    /// Notes that something is about to be promised for `lease`. Returns the length that must be on
+    /// disk before that, if it changes.
+    pub fn promise(&mut self, lease: Duration, now: Time) -> Option<Duration> {
+        let steps = lease.as_millis().div_ceil(STEP);
+        let lease = Duration::from_millis(u64::try_from(steps * STEP).unwrap_or(u64::MAX));
+        while self.lengths.back().is_some_and(|(shorter, _)| *shorter <= lease) {
+            self.lengths.pop_back();
+        }
+        self.lengths.push_back((lease, now));
+        while self.lengths.front().is_some_and(|(length, last)| now.since(*last) >= quarantine(*length)) {
+            self.lengths.pop_front();
+        }
+        let longest = self.lengths.front().map_or(lease, |(length, _)| *length);
+        (std::mem::replace(&mut self.stored, longest) != longest).then_some(longest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shorter_lease_counts_when_the_last_longer_promise_is_over() {
+        let (short, long) = (Duration::from_secs(3), Duration::from_secs(60));
+        let start = Time::from_millis(5_000);
+        let mut longest = Longest::new(Duration::ZERO, start);
+        assert_eq!(longest.promise(short, start), Some(short), "nothing is promised before it is on disk");
+        assert_eq!(longest.promise(short, start + short), None);
+        let last = start + short * 2;
+        assert_eq!(longest.promise(long, last), Some(long));
+        let over = last + quarantine(long);
+        assert_eq!(longest.promise(short, over - Duration::from_nanos(1)), None);
+        assert_eq!(longest.lease(), long);
+        assert_eq!(longest.promise(short, over), Some(short));
+        let mut next = Longest::new(long, over);
+        assert_eq!(next.promise(short, over + short), None, "what the earlier life promised may stand");
+    }
+
+    #[test]
+    fn no_length_in_between_is_forgotten() {
+        let seconds = Duration::from_secs;
+        let at = |second: u64| Time::from_millis(second * 1000);
+        let mut longest = Longest::new(Duration::ZERO, at(0));
+        assert_eq!(longest.promise(seconds(60), at(0)), Some(seconds(60)));
+        assert_eq!(longest.promise(seconds(30), at(50)), None);
+        assert_eq!(longest.promise(seconds(29), at(60)), None);
+        assert_eq!(longest.promise(seconds(3), at(61)), None);
+        assert_eq!(longest.promise(seconds(3), at(63)), Some(seconds(30)), "until 81");
+        assert_eq!(longest.promise(seconds(3), at(82)), Some(seconds(29)), "until 90");
+        assert_eq!(longest.promise(seconds(3), at(91)), Some(seconds(3)));
+        for n in 0..100_000 {
+            longest.promise(seconds(60) - Duration::from_micros(n * 500), at(92));
+        }
+        assert!(longest.lengths.len() <= 600);
+    }
+}

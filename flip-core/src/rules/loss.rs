@@ -1,0 +1,246 @@
+//! Pings in flight, and the loss that they reveal.
+//!
+//! The window of a case must be so long that silence means death and not bad luck. With a
+//! round-trip loss of `p`, `m` pings in a row are lost with probability `p^m`. So a node estimates
+//! the loss to each peer from its own pings, and a case sends as many as bring that probability
+//! below one in a million.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::base::coverage::reached;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::translation::Translation;
+
+/// Weight of one sample in the running estimate of the loss.
+pub(crate) const WEIGHT: f64 = 1.0 / 24.0;
+/// One part in this many is the weight of a sample of the round trip (RFC 6298 §2.3).
+const ROUND_TRIP: u32 = 8;
+/// Accepted probability that the silence of a whole window is bad luck, per voter.
+const BAD_LUCK: f64 = 1e-6;
+
+/// Loss below which a case needs no additional pings.
+const NEGLIGIBLE: f64 = 0.02;
+/// If more pings in a row are lost than this, that is an outage and not loss.
+pub const OUTAGE: u32 = 24;
+
+/// The reason for a ping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// To find a server that is not up, or to probe one that is.
+    Probe,
+    /// To examine the subject of a case.
+    Case,
+    /// To find out during a case about this server whether others still answer.
+    Contact(usize),
+}
+
+/// A ping without a pong so far.
+#[derive(Clone, Copy, Debug)]
+pub struct InFlight {
+    /// The receiver.
+    pub to: usize,
+    /// When it was sent.
+    pub sent: Time,
+    /// The reason for it.
+    pub purpose: Purpose,
+}
+
+/// All pings in flight, and the state of each path.
+#[derive(Debug, Default)]
+pub struct Pings {
+    in_flight: BTreeMap<u32, InFlight>,
+    /// Nonces in the order in which they were sent.
+    order: std::collections::VecDeque<(Time, u32)>,
+    /// The paths to all servers that were pinged. In a large cluster, those are few.
+    paths: BTreeMap<usize, Path>,
+    /// Paths with a loss that counts. A large cluster has few of them.
+    lossy: BTreeSet<usize>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Path {
+    /// Running estimate of the round-trip loss, from 0 to 1.
+    loss: f64,
+    /// Pings that were given up since the last pong. They count as lost only if a pong follows,
+    /// because a dead peer is not a bad path.
+    given_up: u32,
+    /// When the last pong came.
+    pong: Option<Time>,
+    /// Running estimate of the round trip.
+    round_trip: Option<Duration>,
+}
+
+impl Pings {
+    /// Notes that a ping is sent.
+    pub fn sent(&mut self, nonce: u32, ping: InFlight) {
+        self.in_flight.insert(nonce, ping);
+        self.order.push_back((ping.sent, nonce));
+    }
+
+    /// Takes in a pong. Returns the ping that it answers, if this node sent that one to the same
+    /// server.
+    pub fn answered(&mut self, nonce: u32, from: usize, now: Time) -> Option<InFlight> {
+        if self.in_flight.get(&nonce)?.to != from {
+            return None;
+        }
+        let ping = self.in_flight.remove(&nonce)?;
+        let path = self.paths.entry(from).or_default();
+        // Silence before the first pong means that the peer was absent, and a longer one was an
+        // outage. Neither tells anything about single pings.
+        let was_there = path.pong.replace(now).is_some();
+        let lost = if was_there && path.given_up <= OUTAGE { path.given_up } else { 0 };
+        for lost in std::iter::repeat_n(1.0, lost as usize).chain([0.0]) {
+            path.loss += (lost - path.loss) * WEIGHT;
+        }
+        path.given_up = 0;
+        let took = now.since(ping.sent);
+        path.round_trip =
+            Some(path.round_trip.map_or(took, |before| (before * (ROUND_TRIP - 1) + took) / ROUND_TRIP));
+        if path.loss < NEGLIGIBLE {
+            self.lossy.remove(&from);
+        } else {
+            self.lossy.insert(from);
+        }
+        Some(ping)
+    }
+
+    /// Gives up pings older than `patience`.
+    pub fn give_up(&mut self, patience: Duration, now: Time) {
+        while let Some((sent, nonce)) = self.order.front().copied() {
+            if now.since(sent) <= patience {
+                break;
+            }
+            self.order.pop_front();
+            if let Some(ping) = self.in_flight.remove(&nonce) {
+                let path = self.paths.entry(ping.to).or_default();
+                path.given_up = path.given_up.saturating_add(1);
+            }
+        }
+    }
+
+    /// Returns the running estimate of the round trip to a server; none before its first answer.
+    #[must_use]
+    pub fn round_trip(&self, server: usize) -> Option<Duration> {
+        self.paths.get(&server)?.round_trip
+    }
+
+    /// Notes that a member is down or has left. The silence until its next pong does not count as
+    /// loss.
+    pub fn gone(&mut self, server: usize) {
+        if let Some(path) = self.paths.get_mut(&server) {
+            path.pong = None;
+        }
+    }
+
+    /// Translates the positions to another config. Pings to servers that are gone, or because of
+    /// them, are forgotten.
+    pub fn translate(&mut self, to: &Translation) {
+        let known = |ping: InFlight| {
+            let purpose = match ping.purpose {
+                Purpose::Contact(subject) => Purpose::Contact(to.server(subject)?),
+                purpose @ (Purpose::Probe | Purpose::Case) => purpose,
+            };
+            Some(InFlight { to: to.server(ping.to)?, sent: ping.sent, purpose })
+        };
+        let Self { in_flight, order: _, paths, lossy } = self;
+        let pings = std::mem::take(in_flight).into_iter();
+        *in_flight = pings.filter_map(|(nonce, ping)| Some((nonce, known(ping)?))).collect();
+        to.by_server(paths);
+        to.set_of_servers(lossy);
+    }
+
+    /// Returns the number of pings in flight.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    /// Returns when the last pong of a server came.
+    #[must_use]
+    pub fn last_pong(&self, server: usize) -> Option<Time> {
+        self.paths.get(&server)?.pong
+    }
+
+    /// Returns the estimated round-trip loss to a server, from 0 to 1.
+    #[must_use]
+    pub fn loss(&self, server: usize) -> f64 {
+        self.paths.get(&server).map_or(0.0, |path| path.loss)
+    }
+
+    /// Returns the servers to which the loss counts, with the estimate.
+    pub fn losses(&self) -> impl Iterator<Item = (usize, f64)> {
+        self.lossy.iter().map(|server| (*server, self.loss(*server)))
+    }
+
+    /// Forgets pings in flight and old pongs, because after a stall they prove nothing.
+    pub fn forget(&mut self) {
+        self.in_flight.clear();
+        self.order.clear();
+        for path in self.paths.values_mut() {
+            path.given_up = 0;
+            path.pong = None;
+        }
+    }
+}
+
+/// Returns how many pings in a row must be lost before silence is not just bad luck, at this
+/// round-trip loss.
+#[must_use]
+pub fn pings_needed(loss: f64, at_least: u32) -> u32 {
+    if loss < NEGLIGIBLE {
+        return at_least;
+    }
+    reached!("case: window stretched by loss");
+    // The estimate lags behind a growing loss, so it gets a margin.
+    let assumed = (loss * 1.1 + 0.03).min(0.9);
+    let needed = (BAD_LUCK.ln() / assumed.ln()).ceil();
+    (needed as u32).clamp(at_least, limits::CASE_PINGS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_stretches_with_the_loss() {
+        assert_eq!(pings_needed(0.0, 8), 8);
+        let table: Vec<_> =
+            [0.05, 0.19, 0.36, 0.51, 0.64, 0.75, 1.0].map(|loss| pings_needed(loss, 8)).into();
+        assert_eq!(table, [8, 10, 17, 27, 45, 89, 96]);
+    }
+
+    #[test]
+    fn a_dead_peer_is_not_a_bad_path() {
+        let mut pings = Pings::default();
+        let at = Time::from_millis;
+        let mut now = 0;
+        let mut nonce = 0;
+        let mut ping = |pings: &mut Pings, answer: bool| {
+            now += 10;
+            nonce += 1;
+            pings.sent(nonce, InFlight { to: 0, sent: at(now), purpose: Purpose::Probe });
+            if answer {
+                assert!(pings.answered(nonce, 0, at(now + 1)).is_some());
+            }
+            pings.give_up(Duration::from_millis(15), at(now));
+        };
+        // Silence before the first pong, a long one, and one after a verdict are no loss.
+        for silence in [20, 100, 20] {
+            for _ in 0..silence {
+                ping(&mut pings, false);
+            }
+            ping(&mut pings, true);
+            assert!(pings.loss(0) < 0.01, "{silence}: {}", pings.loss(0));
+            pings.gone(0);
+        }
+        ping(&mut pings, true);
+        for n in 0..200 {
+            ping(&mut pings, n % 2 == 0);
+        }
+        assert!((0.35..0.65).contains(&pings.loss(0)), "{}", pings.loss(0));
+        assert!(pings.answered(nonce, 0, at(now)).is_some(), "late is better than never");
+        assert!(pings.answered(nonce, 0, at(now)).is_none(), "but it counts once");
+    }
+}

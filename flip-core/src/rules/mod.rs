@@ -1,0 +1,14 @@
+//! Protocols as state machines. They know no node, and get all they need as arguments.
+
+pub mod ballot;
+pub mod facts;
+pub mod federation;
+pub mod host;
+pub mod join;
+pub mod lan;
+pub mod lease;
+pub mod loss;
+pub mod supervise;
+pub mod swim;
+pub mod timer;
+pub mod view;

@@ -1,0 +1,288 @@
+//! Notices to a service manager about a node. This is a pure state machine beside the node, which
+//! runs once in each turn of the loop.
+//!
+//! ```text
+//!            looked around             asked to leave
+//!  Starting ───────────────▶ Running ─────────────────▶ Stopping
+//!     │      READY, STATUS      │ STATUS when it changes    ▲ EXTEND_TIMEOUT while turns go on
+//!     │                         │ WATCHDOG while in time    │
+//!     └─────────────────────────────────────────────────────┘
+//! ```
+//!
+//! **Only progress feeds the watchdog.** A turn feeds it only if the turn came in time: the node's
+//! next deadline after the last turn was not overdue by more than a third of the watchdog's period.
+//! So a loop that hangs feeds nothing, and neither does one that turns but is always late. After a
+//! single late turn, as after a sleep of the machine, the next one feeds again.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use crate::base::time::Time;
+
+/// Time between two updates of the status line: while the node starts, and afterwards.
+const LOOK: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The additional time that each request during a stop asks for.
+const EXTEND: Duration = Duration::from_secs(15);
+
+/// The state of a node in a few numbers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Seen {
+    /// True if it has looked around and has taken the items that it gets at once.
+    pub ready: bool,
+    /// True if it was asked to leave.
+    pub leaving: bool,
+    /// True if it sees no quorum.
+    pub isolated: bool,
+    /// Number of servers that are up, itself included.
+    pub up: usize,
+    /// Number of all servers.
+    pub servers: usize,
+    /// Number of servers that it must see.
+    pub quorum: usize,
+    /// Number of items that are here.
+    pub held: usize,
+    /// Number of items that failed here.
+    pub failing: usize,
+}
+
+impl Seen {
+    /// Returns the state as one line for the operator.
+    #[must_use]
+    pub fn line(&self) -> String {
+        let mut line = String::new();
+        let items = if self.held == 1 { "item" } else { "items" };
+        // Writing to a string cannot fail.
+        let _ = match self.leaving {
+            true => write!(line, "leaving: {} {items} to hand over or let go", self.held),
+            false => write!(line, "holds {} {items}", self.held),
+        };
+        if self.failing > 0 {
+            let _ = write!(line, ", {} failing", self.failing);
+        }
+        let _ = write!(line, "; {} of {} servers up", self.up, self.servers);
+        if self.isolated && !self.leaving {
+            let _ = write!(line, ", NO QUORUM (needs {})", self.quorum);
+        }
+        line
+    }
+}
+
+/// A notice to the service manager (sd_notify(3)).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// READY=1.
+    Ready,
+    /// STATUS=…
+    Status(String),
+    /// WATCHDOG=1.
+    Watchdog,
+    /// STOPPING=1.
+    Stopping,
+    /// EXTEND_TIMEOUT_USEC=…
+    Extend(Duration),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SupervisorPhase {
+    Starting,
+    Running,
+    Stopping,
+}
+
+/// Decides when to send which notice about one node.
+#[derive(Debug)]
+pub struct Supervisor {
+    /// Time without a notice after which the service manager ends the process.
+    watchdog: Option<Duration>,
+    phase: SupervisorPhase,
+    /// The node's next deadline, as of the last turn.
+    promised: Option<Time>,
+    /// Time of the next watchdog notice.
+    feed: Time,
+    /// Time of the next look at the node.
+    look: Time,
+    /// Time of the next request for more time.
+    extend: Time,
+    line: String,
+}
+
+impl Supervisor {
+    /// Creates the supervisor for a node that starts. `watchdog` is the time for which it may be
+    /// silent.
+    #[must_use]
+    pub const fn new(watchdog: Option<Duration>) -> Self {
+        let now = Time::ZERO;
+        let line = String::new();
+        Self {
+            watchdog,
+            phase: SupervisorPhase::Starting,
+            promised: None,
+            feed: now,
+            look: now,
+            extend: now,
+            line,
+        }
+    }
+
+    /// Returns the notices after a turn of the loop. All due work is done, and `due` is the node's
+    /// next deadline. `seen` is called only if its result matters. `leaving` is as in [`Seen`].
+    pub fn turn(
+        &mut self,
+        now: Time,
+        due: Option<Time>,
+        leaving: bool,
+        seen: impl FnOnce() -> Seen,
+    ) -> Vec<Notice> {
+        let mut notices = Vec::new();
+        let promised = std::mem::replace(&mut self.promised, due);
+        if let Some(watchdog) = self.watchdog
+            && now >= self.feed
+            && promised.is_none_or(|promised| now.since(promised) <= watchdog / 3)
+            // Work that is still due after the turn was not done.
+            && due.is_none_or(|due| now.since(due) <= watchdog / 3)
+        {
+            notices.push(Notice::Watchdog);
+            self.feed = now + watchdog / 3;
+        }
+        // The node may be gone before the next look.
+        if now >= self.look || (leaving && self.phase != SupervisorPhase::Stopping) {
+            self.look(now, &seen(), &mut notices);
+        }
+        if self.phase == SupervisorPhase::Stopping && now >= self.extend {
+            notices.push(Notice::Extend(EXTEND));
+            self.extend = now + EXTEND / 3;
+        }
+        notices
+    }
+
+    /// Returns the time at which a turn must happen, even if the node has nothing to do.
+    #[must_use]
+    pub fn due(&self) -> Time {
+        let feed = self.watchdog.map(|_| self.feed);
+        let extend = (self.phase == SupervisorPhase::Stopping).then_some(self.extend);
+        [feed, extend].into_iter().flatten().fold(self.look, Time::min)
+    }
+
+    fn look(&mut self, now: Time, seen: &Seen, notices: &mut Vec<Notice>) {
+        let line = seen.line();
+        if self.phase != SupervisorPhase::Stopping && seen.leaving {
+            self.phase = SupervisorPhase::Stopping;
+            notices.push(Notice::Stopping);
+        }
+        if self.phase == SupervisorPhase::Starting && seen.ready {
+            self.phase = SupervisorPhase::Running;
+            notices.push(Notice::Ready);
+        }
+        if self.line != line {
+            notices.push(Notice::Status(line.clone()));
+            self.line = line;
+        }
+        self.look = now + if self.phase == SupervisorPhase::Starting { LOOK.0 } else { LOOK.1 };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Time {
+        Time::from_millis(millis)
+    }
+
+    fn up(held: usize) -> Seen {
+        Seen { ready: true, up: 2, servers: 3, quorum: 2, held, ..Seen::default() }
+    }
+
+    fn fed(notices: &[Notice]) -> bool {
+        notices.contains(&Notice::Watchdog)
+    }
+
+    const WATCHDOG: Duration = Duration::from_secs(3);
+
+    #[test]
+    fn each_phase_says_what_it_has_to_say_once() {
+        let mut supervisor = Supervisor::new(None);
+        let starting = Seen { ready: false, isolated: true, up: 1, held: 0, ..up(0) };
+        let line = "holds 0 items; 1 of 3 servers up, NO QUORUM (needs 2)".to_owned();
+        assert_eq!(supervisor.turn(at(0), None, false, || starting.clone()), [Notice::Status(line)]);
+        assert_eq!(supervisor.due(), at(50));
+        assert_eq!(supervisor.turn(at(10), None, false, || panic!("not asked so soon")), []);
+        let line = "holds 1 item; 2 of 3 servers up".to_owned();
+        assert_eq!(supervisor.turn(at(60), None, false, || up(1)), [Notice::Ready, Notice::Status(line)]);
+        assert_eq!(supervisor.due(), at(1060));
+        assert_eq!(supervisor.turn(at(1060), None, false, || up(1)), [], "nothing is new");
+        // Readiness is reported once and never withdrawn.
+        assert_eq!(supervisor.turn(at(2060), None, false, || Seen { ready: false, ..up(1) }), []);
+        let line = "holds 1 item, 2 failing; 2 of 3 servers up".to_owned();
+        let notices = supervisor.turn(at(3060), None, false, || Seen { failing: 2, ..up(1) });
+        assert_eq!(notices, [Notice::Status(line)]);
+        let leaving = Seen { leaving: true, ..up(1) };
+        let line = "leaving: 1 item to hand over or let go; 2 of 3 servers up".to_owned();
+        assert_eq!(
+            supervisor.turn(at(3100), None, true, || leaving.clone()),
+            [Notice::Stopping, Notice::Status(line), Notice::Extend(EXTEND)]
+        );
+        // There is more time as long as turns continue, and READY is not sent again.
+        assert_eq!(supervisor.turn(at(8099), None, true, || leaving.clone()), []);
+        assert_eq!(supervisor.due(), at(8100));
+        assert_eq!(supervisor.turn(at(8100), None, true, || leaving.clone()), [Notice::Extend(EXTEND)]);
+    }
+
+    #[test]
+    fn who_leaves_before_it_was_ready_never_says_that_it_is() {
+        let mut supervisor = Supervisor::new(None);
+        let notices = supervisor.turn(at(0), None, true, || Seen { leaving: true, ..up(0) });
+        assert_eq!(notices.first(), Some(&Notice::Stopping));
+        assert!(!notices.contains(&Notice::Ready), "{notices:?}");
+    }
+
+    #[test]
+    fn a_loop_in_time_feeds_three_times_in_a_period() {
+        let mut supervisor = Supervisor::new(Some(WATCHDOG));
+        let mut fed_at = Vec::new();
+        let mut now = at(0);
+        while now <= at(4000) {
+            let due = now + Duration::from_millis(100);
+            if fed(&supervisor.turn(now, Some(due), false, || up(0))) {
+                fed_at.push(now);
+            }
+            now = due.min(supervisor.due());
+        }
+        assert_eq!(fed_at, [0, 1000, 2000, 3000, 4000].map(at));
+    }
+
+    #[test]
+    fn who_has_nothing_due_is_woken_to_feed() {
+        let mut supervisor = Supervisor::new(Some(WATCHDOG));
+        for n in 0..5 {
+            let now = supervisor.due();
+            assert!(now <= at(n * 1000), "{n}");
+            assert!(fed(&supervisor.turn(at(n * 1000), None, false, || up(0))), "{n}");
+        }
+    }
+
+    #[test]
+    fn a_loop_that_turns_too_late_feeds_nothing() {
+        let mut supervisor = Supervisor::new(Some(WATCHDOG));
+        assert!(fed(&supervisor.turn(at(0), Some(at(100)), false, || up(0))));
+        // Each turn comes more than a second after the deadline.
+        for turn in 1..10 {
+            let now = at(turn * 1500);
+            let notices = supervisor.turn(now, Some(now + Duration::from_millis(100)), false, || up(0));
+            assert!(!fed(&notices), "{notices:?}");
+        }
+        // The first turn in time feeds again.
+        assert!(fed(&supervisor.turn(at(13_700), Some(at(13_800)), false, || up(0))));
+    }
+
+    #[test]
+    fn timers_that_are_not_worked_off_feed_nothing() {
+        let mut supervisor = Supervisor::new(Some(WATCHDOG));
+        assert!(fed(&supervisor.turn(at(0), Some(at(0)), false, || up(0))));
+        // The loop turns all the time, but the work that was due at zero is never done.
+        assert!(fed(&supervisor.turn(at(1000), Some(at(0)), false, || up(0))));
+        for now in (1100..10_000).step_by(100) {
+            assert!(!fed(&supervisor.turn(at(now), Some(at(0)), false, || up(0))), "{now}");
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! The state of each server, as this node sees it.
+//!
+//! ```text
+//!            first sign of life            verdict (quorum)
+//!  Unknown ───────────────────────▶ Up ───────────────────────▶ Down
+//!     │                            ▲  │ goodbye                   │
+//!     │ verdict on "never seen"    │  └──────────▶ Left           │
+//!     └──────────────▶ Down        └──── a newer generation ──────┘
+//! ```
+//!
+//! A verdict and a goodbye are irrevocable for their generation, so both only grow, and all views
+//! converge by exchanging them. A server of which nothing is known yet counts as live: no other
+//! server takes its items before a quorum has agreed that it is not there.
+
+use std::sync::OnceLock;
+
+use crate::base::hash::word;
+use crate::base::id::ShortId;
+use crate::base::time::Time;
+use crate::config::translation::Translation;
+use crate::wire::message::Verdict;
+
+/// The state of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Life {
+    /// It was not seen since this node started.
+    Unknown,
+    /// It is alive.
+    Up,
+    /// A verdict declared it down.
+    Down,
+    /// It said goodbye.
+    Left,
+}
+
+/// Everything that is known of one server.
+#[derive(Clone, Debug)]
+pub struct Record {
+    /// Its state.
+    pub life: Life,
+    /// Its newest known generation; zero if there is none.
+    pub generation: u64,
+    /// When it got into this state.
+    pub since: Time,
+    /// The newest verdict. It has its own memory, because a node may know thousands of servers, and
+    /// few of them have a verdict.
+    pub verdict: Option<Box<Verdict>>,
+    /// The newest generation that said goodbye; zero if there is none.
+    pub left: u64,
+}
+
+impl Record {
+    /// Returns the newest generation that cannot come back.
+    fn over(&self) -> u64 {
+        self.left.max(self.verdict.as_ref().map_or(0, |verdict| verdict.about.generation))
+    }
+}
+
+/// The meaning of a sign of life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sign {
+    /// It is nothing new.
+    Known,
+    /// The server was not up in this generation before.
+    NewlyUp,
+    /// This generation is over, and the server has to learn that.
+    Over,
+    /// A newer generation is known, so this is a message from the past.
+    Old,
+}
+
+/// The view: one record for each server of the config, in listed order.
+#[derive(Clone, Debug)]
+pub struct View {
+    records: Vec<Record>,
+    /// Number of servers that are up.
+    up: usize,
+    /// Number of servers that the config names. They come first. The digest contains only them,
+    /// because other nodes may not have the rest.
+    named: usize,
+    /// The digest, cached until something changes.
+    digest: OnceLock<u64>,
+}
+
+impl View {
+    /// Returns a view of that many unknown servers.
+    #[must_use]
+    pub fn new(servers: usize, now: Time) -> Self {
+        let record = Record { life: Life::Unknown, generation: 0, since: now, verdict: None, left: 0 };
+        Self { records: vec![record; servers], up: 0, named: servers, digest: OnceLock::new() }
+    }
+
+    /// Translates the positions to another config. New servers are unknown.
+    pub fn translate(&mut self, to: &Translation, now: Time) {
+        let Self { records, up, named, digest } = self;
+        let fresh = Record { life: Life::Unknown, generation: 0, since: now, verdict: None, left: 0 };
+        to.row_of_servers(records, || fresh.clone());
+        *up = records.iter().filter(|record| record.life == Life::Up).count();
+        *named = to.named_servers();
+        *digest = OnceLock::new();
+    }
+
+    /// Returns everything that is known of a server.
+    #[must_use]
+    pub fn get(&self, server: usize) -> &Record {
+        &self.records[server]
+    }
+
+    /// Returns the number of servers that the config names. They come first; the others are
+    /// retired.
+    #[must_use]
+    pub const fn named(&self) -> usize {
+        self.named
+    }
+
+    /// Returns all records in listed order.
+    pub fn iter(&self) -> impl Iterator<Item = &Record> {
+        self.records.iter()
+    }
+
+    /// Returns whether the server keeps its items, because it is up or nothing is known against it.
+    #[must_use]
+    pub fn is_live(&self, server: usize) -> bool {
+        matches!(self.records[server].life, Life::Unknown | Life::Up)
+    }
+
+    /// Returns whether the server was seen alive, and has neither left nor been declared down
+    /// since.
+    #[must_use]
+    pub fn is_up(&self, server: usize) -> bool {
+        self.records[server].life == Life::Up
+    }
+
+    /// Returns whether all servers are up.
+    #[must_use]
+    pub const fn all_up(&self) -> bool {
+        self.up == self.records.len()
+    }
+
+    /// Changes the state of a server.
+    fn change(&mut self, server: usize, life: Life, generation: u64, now: Time) {
+        let record = &mut self.records[server];
+        self.up -= usize::from(record.life == Life::Up);
+        self.up += usize::from(life == Life::Up);
+        (record.life, record.generation, record.since) = (life, generation, now);
+        self.digest = OnceLock::new();
+    }
+
+    /// Takes in a sign of life from `generation`, and returns what it means.
+    pub fn alive(&mut self, server: usize, generation: u64, now: Time) -> Sign {
+        let record = &self.records[server];
+        if generation == 0 || generation < record.generation && generation > record.over() {
+            return Sign::Old;
+        }
+        if generation <= record.over() {
+            return Sign::Over;
+        }
+        if record.life == Life::Up && generation == record.generation {
+            return Sign::Known;
+        }
+        self.change(server, Life::Up, generation, now);
+        Sign::NewlyUp
+    }
+
+    /// Notes that others saw this generation of a server before this node did, at `at`. Returns
+    /// true if that is new.
+    pub fn seen_before(&mut self, server: usize, generation: u64, at: Time) -> bool {
+        let record = &mut self.records[server];
+        let news = record.life == Life::Up && record.generation == generation && at < record.since;
+        if news {
+            record.since = at;
+        }
+        news
+    }
+
+    /// Notes a generation that another server mentioned, which is no proof that it is alive.
+    pub fn heard_of(&mut self, server: usize, generation: u64) {
+        let record = &mut self.records[server];
+        if generation > record.generation {
+            record.generation = generation;
+            self.digest = OnceLock::new();
+        }
+    }
+
+    /// Takes in a verdict. Returns false if it is outdated.
+    pub fn verdict(&mut self, server: usize, verdict: Verdict, now: Time) -> bool {
+        let record = &mut self.records[server];
+        let generation = verdict.about.generation;
+        let first = record.life == Life::Unknown && record.verdict.is_none() && record.left == 0;
+        if generation < record.generation || generation <= record.over() && !(first && generation == 0) {
+            return false;
+        }
+        record.verdict = Some(Box::new(verdict));
+        self.change(server, Life::Down, generation, now);
+        true
+    }
+
+    /// Takes in a goodbye. Returns true if the server had not left before.
+    pub fn left(&mut self, server: usize, generation: u64, now: Time) -> bool {
+        let record = &mut self.records[server];
+        if generation <= record.left {
+            return false;
+        }
+        record.left = generation;
+        if generation < record.generation {
+            return false;
+        }
+        let changed = record.life != Life::Left;
+        self.change(server, Life::Left, generation, now);
+        changed
+    }
+
+    /// Returns a digest of everything that views exchange. Two nodes with equal digests have
+    /// nothing to exchange.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        *self.digest.get_or_init(|| self.digest_anew())
+    }
+
+    /// Computes the digest.
+    fn digest_anew(&self) -> u64 {
+        let mut hasher = blake3::Hasher::new_derive_key("flip members v1");
+        for record in &self.records[..self.named] {
+            hasher.update(&record.generation.to_be_bytes());
+            hasher.update(&[match record.life {
+                Life::Unknown => 0,
+                Life::Up => 1,
+                Life::Down => 2,
+                Life::Left => 3,
+            }]);
+        }
+        word(&hasher)
+    }
+
+    /// Returns the view id: a digest of the live servers. Nodes with equal view ids and configs
+    /// place items alike.
+    #[must_use]
+    pub fn id(&self, ids: &[ShortId]) -> u64 {
+        let mut hasher = blake3::Hasher::new_derive_key("flip view v1");
+        for (server, id) in ids.iter().enumerate() {
+            if self.is_live(server) {
+                hasher.update(&id.0.to_be_bytes());
+            }
+        }
+        word(&hasher)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::message::About;
+
+    fn verdict(generation: u64) -> Verdict {
+        Verdict { electorate: 0, about: About { id: 0, generation }, ballots: Vec::new(), ack: false }
+    }
+
+    /// Every transition: a state, an input, and the resulting state.
+    #[test]
+    fn transition_table() {
+        // start: life and generation; input; expected life, generation
+        let table = "
+            unknown:0 alive:5     up:5
+            unknown:0 verdict:0   down:0
+            unknown:0 verdict:5   down:5
+            unknown:0 left:5      left:5
+            up:5      alive:4     up:5
+            up:5      alive:5     up:5
+            up:5      alive:6     up:6
+            up:5      verdict:0   up:5
+            up:5      verdict:4   up:5
+            up:5      verdict:5   down:5
+            up:5      verdict:6   down:6
+            up:5      left:4      up:5
+            up:5      left:5      left:5
+            up:5      left:6      left:6
+            down:5    alive:5     down:5
+            down:5    alive:4     down:5
+            down:5    alive:6     up:6
+            down:5    verdict:5   down:5
+            down:5    verdict:6   down:6
+            down:5    left:5      left:5
+            down:5    left:4      down:5
+            down:0    alive:1     up:1
+            left:5    alive:5     left:5
+            left:5    alive:6     up:6
+            left:5    verdict:5   left:5
+            left:5    verdict:6   down:6
+            left:5    left:5      left:5
+        ";
+        for line in table.lines().map(str::trim).filter(|l| !l.is_empty()) {
+            let words: Vec<_> = line.split_whitespace().collect();
+            let split = |word: &str| {
+                let (name, number) = word.split_once(':').expect("name:number");
+                (name.to_string(), number.parse::<u64>().expect("number"))
+            };
+            let mut view = View::new(1, Time::ZERO);
+            let apply = |view: &mut View, (name, generation): (String, u64)| match name.as_str() {
+                "unknown" => {}
+                "alive" | "up" => {
+                    view.alive(0, generation, Time::ZERO);
+                }
+                "verdict" | "down" => {
+                    view.verdict(0, verdict(generation), Time::ZERO);
+                }
+                _ => {
+                    view.left(0, generation, Time::ZERO);
+                }
+            };
+            apply(&mut view, split(words[0]));
+            assert_eq!(view.digest(), view.digest_anew());
+            apply(&mut view, split(words[1]));
+            assert_eq!(view.digest(), view.digest_anew(), "{line}: a digest of before");
+            assert_eq!(view.all_up(), view.is_up(0), "{line}");
+            let record = view.get(0);
+            let name = match record.life {
+                Life::Unknown => "unknown",
+                Life::Up => "up",
+                Life::Down => "down",
+                Life::Left => "left",
+            };
+            assert_eq!(format!("{name}:{}", record.generation), words[2], "{line}");
+        }
+    }
+
+    #[test]
+    fn the_order_of_arrival_does_not_matter() {
+        let inputs: [&dyn Fn(&mut View); 4] = [
+            &|view| {
+                let _ = view.verdict(0, verdict(5), Time::ZERO);
+            },
+            &|view| {
+                let _ = view.verdict(0, verdict(7), Time::ZERO);
+            },
+            &|view| {
+                let _ = view.left(0, 6, Time::ZERO);
+            },
+            &|view| {
+                let _ = view.alive(0, 8, Time::ZERO);
+            },
+        ];
+        let mut digests = std::collections::BTreeSet::new();
+        for order in 0..24usize {
+            let mut left: Vec<usize> = (0..4).collect();
+            let mut view = View::new(1, Time::ZERO);
+            let mut code = order;
+            while !left.is_empty() {
+                let pick = left.remove(code % left.len());
+                code /= left.len() + 1;
+                inputs[pick](&mut view);
+            }
+            assert_eq!((view.get(0).life, view.get(0).generation), (Life::Up, 8));
+            digests.insert(view.digest());
+        }
+        assert_eq!(digests.len(), 1, "whatever the order, nothing is left to exchange");
+    }
+}

@@ -1,0 +1,203 @@
+//! The registry: the handlers that a config may name.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+
+use flip_core::config::{Config, HANDLERS, RUN_HANDLERS};
+
+use crate::lua::{Engine, LuaPost, LuaSystem};
+use crate::run::RunSystem;
+use crate::system::bus::Bus;
+use crate::system::memory::Memory;
+use crate::system::post::{Post, PostOf};
+use crate::system::programs::ProgramSystem;
+use crate::system::tasks::{Task, Tasks};
+use crate::system::{Assigned, Drift, Handler, OpenError, Opened, System};
+
+/// The handlers that a config may name.
+pub struct Registry {
+    pub(super) handlers: Vec<Box<dyn Handler>>,
+    /// Its scripts are handlers as well, unless another one has the name.
+    lua: Option<Arc<Engine>>,
+    posts: BTreeMap<String, Arc<dyn Post>>,
+}
+
+impl Default for Registry {
+    /// Returns a registry with the handlers that flip has ([`HANDLERS`]).
+    fn default() -> Self {
+        let handlers: Vec<Box<dyn Handler>> = vec![
+            #[cfg(feature = "ip")]
+            Box::new(crate::ip::Ip),
+            Box::new(Memory::default()),
+        ];
+        let mut registry = Self { handlers, lua: None, posts: BTreeMap::new() };
+        registry.register_with(RUN_HANDLERS.0, RUN_HANDLERS.1, |_| RunSystem::default());
+        registry
+    }
+}
+
+impl Registry {
+    /// Adds a handler. It replaces one with the same name under `alive`.
+    pub fn register(&mut self, handler: impl Handler + 'static) {
+        self.handlers.retain(|h| h.alive() != handler.alive());
+        self.handlers.push(Box::new(handler));
+    }
+
+    /// Adds a handler that creates each system with a function. It is for systems that share
+    /// nothing, find nothing of an earlier life, and always open. It replaces one with the same
+    /// name under `alive`.
+    pub fn register_with<S: System + 'static>(
+        &mut self,
+        alive: &str,
+        down: &str,
+        make: impl Fn(&Assigned<'_>) -> S + Send + Sync + 'static,
+    ) {
+        self.register(Made { alive: alive.to_owned(), down: down.to_owned(), make });
+    }
+
+    /// Adds a system whose items are tasks: each is a future that runs on the server where its item
+    /// is placed, and is dropped when the item leaves. `name` is the system's name in the config;
+    /// `<name>_up` and `<name>_down` are its handlers.
+    ///
+    /// `down` completes when the future is dropped. A task that ends by itself, or panics, is
+    /// started again after a pause ([`tasks::RESTART`](crate::system::tasks::RESTART)). All run on the
+    /// runtime of the node, so they must not block.
+    pub fn register_tasks<F: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        name: &str,
+        make: impl Fn(Task) -> F + Send + Sync + 'static,
+    ) {
+        self.register(Tasks::new(name, make));
+    }
+
+    /// Uses the scripts of this engine for names that no handler has.
+    pub fn scripts(&mut self, engine: Arc<Engine>) {
+        self.lua = Some(engine);
+    }
+
+    /// Returns the implementation of a name under `post`.
+    fn post(&self, name: &str) -> Option<Arc<dyn Post>> {
+        let script = || Some(Arc::new(LuaPost::new(self.lua.as_ref()?, name)?) as Arc<dyn Post>);
+        self.posts.get(name).cloned().or_else(script)
+    }
+
+    /// Returns the scripts of a system, if its handler is a script.
+    fn lua(
+        &self,
+        config: &Config,
+        system: &flip_core::config::System,
+    ) -> Option<Result<LuaSystem, OpenError>> {
+        let engine = self.lua.as_ref()?;
+        // A script may have the name of the handler for commands.
+        let is_other = system.alive == RUN_HANDLERS.0 && !system.is_run();
+        let is_native = !is_other && self.handlers.iter().any(|h| h.alive() == system.alive);
+        if is_native || engine.script(&system.alive).is_none() {
+            return None;
+        }
+        let made = LuaSystem::new(
+            Arc::clone(engine),
+            system,
+            system.hooks.timeout.unwrap_or(config.timing.hook_timeout),
+        );
+        Some(made.map_err(|name| OpenError::UnknownHandler {
+            system: system.name.clone(),
+            key: "down",
+            name,
+            known: vec!["the scripts of the directory".to_owned()],
+        }))
+    }
+
+    /// Returns the system whose hooks are scripts or programs; none if a registered handler has it.
+    pub(super) fn external(
+        &self,
+        config: &Config,
+        system: &flip_core::config::System,
+    ) -> Option<Result<Arc<dyn System>, OpenError>> {
+        if let Some(programs) = &system.hooks.programs {
+            return Some(Ok(Arc::new(ProgramSystem::new(programs.clone(), &config.my().id, system))));
+        }
+        Some(self.lua(config, system)?.map(|made| Arc::new(made) as Arc<dyn System>))
+    }
+
+    /// Returns the `post` hook of a system, if it has one.
+    pub(super) fn post_of(&self, system: &flip_core::config::System) -> Result<Option<PostOf>, OpenError> {
+        let Some(name) = system.hooks.post.as_ref().filter(|_| !system.trial) else { return Ok(None) };
+        let post = self.post(name).ok_or_else(|| OpenError::UnknownHandler {
+            system: system.name.clone(),
+            key: "post",
+            name: name.clone(),
+            known: self.posts.keys().cloned().collect(),
+        })?;
+        Ok(Some(PostOf { system: system.clone(), post }))
+    }
+
+    /// Adds the implementation of a name under `post`.
+    pub fn register_post(&mut self, name: &str, post: impl Post + 'static) {
+        self.posts.insert(name.to_owned(), Arc::new(post));
+    }
+
+    /// Returns the names that may stand under `alive` and `down`, in pairs.
+    pub fn names(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.handlers.iter().map(|h| (h.alive(), h.down()))
+    }
+
+    /// Returns all names that a config may use because this program registered them. It excludes
+    /// scripts, and flip's own handlers, which the validation of a config already knows.
+    pub fn known(&self) -> impl Iterator<Item = &str> {
+        let own = self.names().filter(|pair| !HANDLERS.contains(pair));
+        own.flat_map(|(alive, down)| [alive, down]).chain(self.posts.keys().map(String::as_str))
+    }
+
+    /// Returns the position of a system's handler.
+    pub(super) fn find(&self, system: &flip_core::config::System) -> Result<usize, OpenError> {
+        let unknown = |key, name: &str| {
+            let known = self.names().map(|(a, d)| if key == "alive" { a } else { d });
+            OpenError::UnknownHandler {
+                system: system.name.clone(),
+                key,
+                name: name.to_owned(),
+                known: known.map(str::to_owned).collect(),
+            }
+        };
+        let position = self
+            .handlers
+            .iter()
+            .position(|h| h.alive() == system.alive)
+            .ok_or_else(|| unknown("alive", &system.alive))?;
+        if self.handlers[position].down() == system.down {
+            return Ok(position);
+        }
+        if self.handlers.iter().all(|h| h.down() != system.down) {
+            return Err(unknown("down", &system.down));
+        }
+        Err(OpenError::Mismatch {
+            system: system.name.clone(),
+            alive: system.alive.clone(),
+            down: system.down.clone(),
+            expected: self.handlers[position].down().to_owned(),
+        })
+    }
+}
+
+/// The handler that [`Registry::register_with`] adds.
+struct Made<F> {
+    alive: String,
+    down: String,
+    make: F,
+}
+
+impl<S: System + 'static, F: Fn(&Assigned<'_>) -> S + Send + Sync> Handler for Made<F> {
+    fn alive(&self) -> &str {
+        &self.alive
+    }
+
+    fn down(&self) -> &str {
+        &self.down
+    }
+
+    fn open(&self, systems: &[Assigned<'_>], _: &Arc<Drift>, _: &Arc<Bus>) -> Result<Opened, OpenError> {
+        let made = systems.iter().map(|assigned| Arc::new((self.make)(assigned)) as Arc<dyn System>);
+        Ok(Opened { systems: made.collect(), leftovers: Vec::new() })
+    }
+}

@@ -1,0 +1,306 @@
+//! All systems of a server, and the calls of their hooks.
+
+mod served;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use flip_core::config::Config;
+use flip_core::id::ItemRef;
+use flip_core::{HookAction, HookCall, Lifetime, OlderConnections, PostCall, RefreshCall};
+
+use self::served::{Job, Served};
+use super::registry::Registry;
+#[cfg(feature = "ip")]
+use crate::ip::World;
+use crate::process::external;
+use crate::system::bus::{Bus, Confirmed, Said};
+use crate::system::post::PostOf;
+use crate::system::{Context, Drift, Leftover, OpenError, Word};
+
+/// All systems in which this server takes part.
+///
+/// Dropping it leaves everything in place, as a crash would, but ends the announcements.
+pub struct Systems {
+    served: Served,
+    posts: BTreeMap<usize, PostOf>,
+    drift: Arc<Drift>,
+    bus: Arc<Bus>,
+    leftovers: Vec<Leftover>,
+    siblings: usize,
+    /// The position of this server in the config.
+    me: usize,
+}
+
+impl Systems {
+    /// Returns, for the operator, the mechanism that removes leased addresses if this process does
+    /// not run: `nftables`, or why it is their lifetime alone. `None` if no lease is needed.
+    #[must_use]
+    pub fn fence(&self) -> Option<String> {
+        #[cfg(feature = "ip")]
+        return World::on_bus(&self.bus)?.fence();
+        #[cfg(not(feature = "ip"))]
+        None
+    }
+
+    /// Returns the connections that stayed with former holders, for `Node::set_older`, if they have
+    /// changed since the last call.
+    pub(crate) fn older_connections(&self) -> Option<Vec<OlderConnections>> {
+        #[cfg(feature = "ip")]
+        if self.bus.older_changed.swap(false, Ordering::Relaxed) {
+            let world = World::on_bus(&self.bus)?;
+            let all = world.older_connections().into_iter();
+            let located = all.filter_map(|(item, server, connections, until)| {
+                let server = server.map_or(Some(self.me), |number| self.position_of(number))?;
+                Some(OlderConnections { item: self.locate(item)?, server, connections, until })
+            });
+            return Some(located.collect());
+        }
+        None
+    }
+
+    /// Tells the other servers that this one is about to stop, and that its older connections go
+    /// on.
+    pub(crate) fn will_stop(&self) {
+        #[cfg(feature = "ip")]
+        if let Some(world) = World::on_bus(&self.bus) {
+            world.will_stop();
+        }
+    }
+
+    /// Ends the older connections that the server at this position serves.
+    pub(crate) fn end_older(&self, server: usize) {
+        #[cfg(feature = "ip")]
+        if let Some(world) = World::on_bus(&self.bus) {
+            world.end_older((server != self.me).then(|| self.bus.number(server)));
+        }
+        #[cfg(not(feature = "ip"))]
+        let _ = server;
+    }
+
+    /// Returns whether something ends the addresses that are here exactly when their lease ends,
+    /// for `Node::set_fenced`.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        self.bus.fenced.load(Ordering::Relaxed)
+    }
+
+    /// Creates the systems that `config` assigns to this server, and looks for items of an earlier
+    /// life: it keeps those that are still configured and removes the others. Must be called within
+    /// a tokio runtime with its clock and its reactor enabled.
+    ///
+    /// A missing interface is no error here, because it may appear later. The hook reports it.
+    ///
+    /// # Errors
+    /// When a handler is unknown, an item or a setting is invalid, or a capability is missing. In
+    /// this case nothing was changed, except that leftovers may have been removed.
+    pub fn open(config: &Config) -> Result<Self, OpenError> {
+        Self::open_with(&Registry::default(), config)
+    }
+
+    /// Like [`Systems::open`], with other handlers.
+    ///
+    /// # Errors
+    /// As [`Systems::open`].
+    pub fn open_with(registry: &Registry, config: &Config) -> Result<Self, OpenError> {
+        let (drift, bus) = (Arc::new(Drift::default()), Arc::new(Bus::default()));
+        let mut systems = Self {
+            served: Served::new(config),
+            posts: BTreeMap::new(),
+            drift,
+            bus,
+            leftovers: Vec::new(),
+            siblings: config.siblings(),
+            me: config.me,
+        };
+        let mut jobs = Vec::new();
+        for &position in &config.my().systems {
+            let system = &config.systems[position];
+            // Its items do not come here before `flip reload` has read the script.
+            if config.missing_script(position).is_some() {
+                continue;
+            }
+            if let Some(post) = registry.post_of(system)? {
+                systems.posts.insert(position, post);
+            }
+            jobs.push(Job { position, number: position, system: system.clone() });
+        }
+        systems.leftovers = systems.open_all(registry, config, &jobs)?;
+        Ok(systems)
+    }
+
+    /// Returns everything that an earlier life of the daemon had left when this was opened.
+    #[must_use]
+    pub fn leftovers(&self) -> &[Leftover] {
+        &self.leftovers
+    }
+
+    /// Runs a hook until it ends or `call.timeout` has passed. The future borrows nothing and may
+    /// be spawned; dropping it ends the hook.
+    ///
+    /// # Errors
+    /// One line for the operator, for `Input::HookDone`.
+    pub fn run(&self, call: HookCall) -> impl Future<Output = Result<(), String>> + Send + use<> {
+        let lifetime = std::future::ready(Ok(call.lifetime));
+        self.run_after(call, lifetime)
+    }
+
+    /// Like [`Systems::run`], when `first` has succeeded. It returns the lifetime of the item.
+    pub(crate) fn run_after<F>(
+        &self,
+        call: HookCall,
+        first: F,
+    ) -> impl Future<Output = Result<(), String>> + Send + use<F>
+    where
+        F: Future<Output = Result<Lifetime, String>> + Send,
+    {
+        let ItemRef { system, item } = call.item;
+        let found = self.served.find(call.item);
+        async move {
+            let context = Context { reason: call.reason, timeout: call.timeout, lifetime: first.await? };
+            let Some((found, item)) = found else {
+                return Err(format!("this server has no item {item} of system {system}"));
+            };
+            let (name, hook) = match call.action {
+                HookAction::Alive => ("alive", found.alive(item, &context)),
+                HookAction::Down => ("down", found.down(item, &context)),
+                HookAction::Announce => ("announce", found.announce(item, &context)),
+            };
+            let late = format!("{name} took longer than {:?} and was ended", call.timeout);
+            external::within(call.timeout, &late, hook).await?
+        }
+    }
+
+    /// Runs a `post` hook until it ends or `call.timeout` has passed. The future borrows nothing
+    /// and may be spawned; dropping it ends the hook.
+    ///
+    /// # Errors
+    /// One line for the operator, for `Input::HookDone`.
+    pub fn post(&self, call: PostCall) -> impl Future<Output = Result<(), String>> + Send + use<> {
+        let hook = self.posts.get(&call.system).map(|of| of.post.run(&of.system, &call));
+        async move {
+            let Some(hook) = hook else {
+                return Err(format!("system {} of this server has no post hook", call.system));
+            };
+            match tokio::time::timeout(call.timeout, hook).await {
+                Ok(result) => result,
+                Err(_) => Err(format!("post took longer than {:?} and was ended", call.timeout)),
+            }
+        }
+    }
+
+    /// Carries out `Output::Refresh` within this call. Returns the items to pass on as
+    /// `Input::Refreshed::gone`. Items that this server does not have count as gone.
+    #[must_use]
+    pub fn refresh(&self, call: &RefreshCall) -> Vec<usize> {
+        self.served.refresh(call)
+    }
+
+    /// Carries out `Output::Hush`.
+    pub fn hush(&self, item: ItemRef) {
+        if let Some((found, item)) = self.served.find(item) {
+            found.hush(item);
+        }
+    }
+
+    /// Carries out `Output::Look`; the answer comes through [`Systems::word`].
+    pub fn look(&self, item: ItemRef) {
+        if let Some((found, item)) = self.served.find(item) {
+            found.look(item);
+        }
+    }
+
+    /// Returns all items of this server's systems, and whether they are really here, no matter who
+    /// brought them up.
+    ///
+    /// # Errors
+    /// One line for the operator when the kernel does not answer.
+    pub async fn observe(&self) -> Result<Vec<(ItemRef, bool)>, String> {
+        self.served.observe().await
+    }
+
+    /// Waits for the next report of a system about an item, other than the end of a hook or a
+    /// change of what is here. Cancel safe.
+    pub async fn word(&self) -> (ItemRef, Word) {
+        loop {
+            let (item, word) = self.drift.next_word().await;
+            if let Some(at) = self.locate(item) {
+                return (at, word);
+            }
+        }
+    }
+
+    /// Returns the next report of [`Systems::word`] without waiting.
+    #[must_use]
+    pub fn word_now(&self) -> Option<(ItemRef, Word)> {
+        loop {
+            let (item, word) = self.drift.take_word()?;
+            if let Some(at) = self.locate(item) {
+                return Some((at, word));
+            }
+        }
+    }
+
+    /// Waits for the next change that no hook made: an item that was added or removed outside of
+    /// flip. Cancel safe.
+    pub async fn drift(&self) -> (ItemRef, bool) {
+        loop {
+            let (item, present) = self.drift.next().await;
+            if let Some(at) = self.locate(item) {
+                return (at, present);
+            }
+        }
+    }
+
+    /// Returns the source of [`Systems::word`] and [`Systems::drift`], to wait for either. Its
+    /// items still have to be located, because the config may change before they are handed in.
+    pub(crate) fn reports(&self) -> &Drift {
+        &self.drift
+    }
+
+    /// Returns the place in the current config of an item that a system reports; `None` if it is no
+    /// longer served.
+    pub(crate) fn locate(&self, item: ItemRef) -> Option<ItemRef> {
+        self.served.locate(item)
+    }
+
+    /// Returns the position of the server with this number ([`Bus::number`]).
+    pub(crate) fn position_of(&self, number: usize) -> Option<usize> {
+        self.bus.position(number)
+    }
+
+    /// Waits for the next message of a system to its counterparts, for `Input::Say`. Cancel safe.
+    pub async fn said(&self) -> Said {
+        self.bus.next().await
+    }
+
+    /// Waits for the next result of another server's look at an item that is here, for
+    /// `Input::Confirmed`. Cancel safe.
+    pub async fn confirmed(&self) -> Confirmed {
+        self.bus.next_confirmed().await
+    }
+
+    /// Returns the next results of [`Systems::said`] and [`Systems::confirmed`] without waiting.
+    #[must_use]
+    pub fn waiting(&self) -> (Option<Said>, Option<Confirmed>) {
+        (self.bus.take(), self.bus.take_confirmed())
+    }
+
+    /// Tells the systems which other servers are up ([`Bus::members`]).
+    pub fn set_members(&self, members: Vec<usize>) {
+        let numbers = members.into_iter().map(|position| self.bus.number(position));
+        self.bus.set_members(numbers.collect());
+    }
+
+    /// Carries out `Output::Heard`.
+    pub fn heard(&self, from: usize, topic: u8, data: &[u8]) {
+        let from = self.bus.number(from);
+        for system in self.served.objects() {
+            system.heard(from, topic, data);
+        }
+    }
+}

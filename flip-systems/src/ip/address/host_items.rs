@@ -1,0 +1,92 @@
+//! Finds items whose addresses are configured on the host outside of flip. They belong to the
+//! host's owner.
+
+use std::io;
+
+use flip_core::config::Config;
+
+use super::Bound;
+use super::plan::{self, Links, There, WantedAddress};
+use crate::ip::address;
+use crate::ip::{AddressState, World};
+use crate::linux::interfaces::Link;
+use crate::linux::netlink::Netlink;
+use crate::system::Word;
+
+/// An item that this host has outside of flip.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostItem {
+    /// Position of its system in the config.
+    pub system: usize,
+    /// Its position in that system.
+    pub item: usize,
+    /// Its address on the host, for the operator: `10.0.0.9/24 on eth0`.
+    pub found: String,
+}
+
+/// Returns the items assigned to this server that its host already has outside of flip.
+///
+/// # Errors
+/// When the kernel cannot list its addresses.
+pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
+    let mut netlink = Netlink::open()?;
+    let links: Links =
+        netlink.links()?.iter().filter_map(Link::from_message).map(|link| (link.index, link)).collect();
+    let mark = address::mark(0);
+    let bound: Vec<_> = netlink.addresses()?.iter().filter_map(|m| Bound::from_message(m, mark)).collect();
+    let mut found = Vec::new();
+    for system in config.my().systems.iter().copied() {
+        for (item, spec) in config.systems[system].items.iter().enumerate() {
+            let parts = spec.ip.iter().flat_map(|ip| &ip.parts).filter(|part| part.mac.is_none());
+            let wanted = parts.map(|part| WantedAddress {
+                net: part.net,
+                interface: &part.interface,
+                at: None,
+                known: None,
+                own: None,
+            });
+            let of_host = plan::found(wanted, &links, &bound).into_iter().find_map(|there| there.of_host);
+            found.extend(of_host.map(|b| {
+                let name = links.get(&b.index).map_or("?", |link| link.name.as_str());
+                HostItem { system, item, found: format!("{} on {name}", b.net) }
+            }));
+        }
+    }
+    Ok(found)
+}
+
+impl World {
+    /// Reports to the core which items the host has outside of flip, if that has changed. `found`
+    /// tells what exists of each part.
+    pub(crate) fn look_at_host_items(&self, state: &mut AddressState, found: &[There]) {
+        for item in 0..state.items.len() {
+            let held = &state.items[item];
+            let of_host = held.parts.clone().find_map(|part| found.get(part)?.of_host);
+            let text = of_host.filter(|_| !held.vacant).map(|bound| {
+                let name = state.links.get(&bound.index).map_or("?", |link| link.name.as_str());
+                format!("{} on {name}", bound.net)
+            });
+            if text == held.of_host {
+                if std::mem::take(&mut state.items[item].is_taken_over) {
+                    self.drift.say(state.items[item].at, Word::HostHas(text));
+                }
+                continue;
+            }
+            match &text {
+                _ if state.items[item].trial => {}
+                Some(text) => tracing::warn!(
+                    item = held.name,
+                    "{text} is set up on this host outside of flip: no server takes the item before it is \
+                     gone there"
+                ),
+                None => tracing::info!(
+                    item = held.name,
+                    "the address is no longer set up on this host outside of flip"
+                ),
+            }
+            self.drift.say(held.at, Word::HostHas(text.clone()));
+            state.items[item].of_host = text;
+            self.hosts_changed.notify_waiters();
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Keeps the host's own IPv4 addresses before those of items on each link.
+//!
+//! `hostname -I`, kubelet and network plugins take the first address of an interface for that of the
+//! host, and so does the kernel for routes without a source. Linux appends each new address. So
+//! after a program has deleted all of them and added its own again, that one comes last.
+
+use std::io;
+
+use flip_core::Lifetime;
+use ipnet::IpNet;
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
+};
+
+use super::lifetime::Installed;
+use super::{Bound, Maker, Manner};
+use crate::ip::address;
+use crate::ip::state::AddressState;
+use crate::linux::clock;
+
+impl AddressState {
+    /// Returns whether an address of the host is on the link of an item.
+    pub(crate) fn is_beside_item(&self, bound: &Bound) -> bool {
+        let on_link = |installed: Installed| installed.index() == bound.index;
+        bound.maker == Maker::Other
+            && bound.net.addr().is_ipv4()
+            && self.parts.iter().any(|part| part.installed.is_some_and(on_link))
+    }
+
+    /// Moves addresses of items behind those of the host, on all links.
+    pub(crate) fn keep_order(&mut self) {
+        let Ok(all) = self.netlink.addresses() else { return };
+        for bound in misplaced(&all, self.mark) {
+            let parts: Vec<_> = self.others.parts_of(bound.net.addr()).collect();
+            for part in parts {
+                if let Some(installed) = self.parts[part].installed.filter(|installed| installed.is(&bound))
+                    && let Err(error) = self.move_behind(part, installed)
+                {
+                    tracing::warn!(%error, "cannot move {} behind the addresses of this host", bound.net);
+                }
+            }
+        }
+    }
+
+    /// Deletes an address and adds it again, as the last one of its link. Meanwhile the link has it
+    /// with another prefix, so that no packet is lost.
+    fn move_behind(&mut self, part: usize, installed: Installed) -> io::Result<()> {
+        let seconds = match installed.ends() {
+            None => Lifetime::FOREVER,
+            Some(ends) => u32::try_from(ends.since(clock::now()).as_secs()).unwrap_or(u32::MAX),
+        };
+        let (net, index) = (installed.net(), installed.index());
+        // The lifetime must not become longer, and 0 is none. Then it stays where it is.
+        if seconds == 0 {
+            return Ok(());
+        }
+        let name = self.links.get(&index).map_or_else(String::new, |link| link.name.clone());
+        let add = |net, manner: Manner| address::add(net, index, &name, self.mark, seconds, manner);
+        let other = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
+        let (again, mut meanwhile) = (add(net, self.manner(part)), add(other, self.manner(part)));
+        meanwhile.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+        self.set_one(meanwhile)?;
+        let moved = self
+            .netlink
+            .delete_address(address::delete(net, index))
+            .and_then(|()| self.set_one(again))
+            .map(|message| message.and_then(|message| Bound::from_message(&message, self.mark)));
+        let deleted = self.netlink.delete_address(address::delete(other, index));
+        // If it is gone now, the notice of that leads to its repair.
+        if let Some(bound) = moved? {
+            self.parts[part].installed = Some(installed.again(&bound));
+        }
+        deleted
+    }
+
+    fn set_one(&mut self, message: AddressMessage) -> io::Result<Option<AddressMessage>> {
+        self.netlink.set_addresses(vec![message])?.pop().unwrap_or(Ok(None))
+    }
+}
+
+/// Returns the addresses with this mark that stand before one of the host's own on their link, in a
+/// list as the kernel has it. Addresses of another scope, and secondary ones, have places of their
+/// own there.
+fn misplaced(all: &[AddressMessage], mark: u8) -> Vec<Bound> {
+    let is_first = |message: &&AddressMessage| {
+        let header = &message.header;
+        header.family == AddressFamily::Inet
+            && header.scope == AddressScope::Universe
+            && !header.flags.contains(AddressHeaderFlags::Secondary)
+    };
+    let primary = all.iter().filter(is_first).filter_map(|message| Bound::from_message(message, mark));
+    let primary: Vec<_> = primary.collect();
+    let of_host = |one: &Bound, other: &Bound| other.index == one.index && other.maker == Maker::Other;
+    let is_misplaced = |(at, one): &(usize, &Bound)| {
+        one.maker == Maker::Us && primary[at + 1..].iter().any(|other| of_host(one, other))
+    };
+    primary.iter().enumerate().filter(is_misplaced).map(|(_, one)| *one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_of_the_host_come_first_on_each_link() {
+        const MARK: u8 = address::PROTOCOL;
+        let own = |net: &str, index| address::delete(net.parse().unwrap(), index);
+        let item = |net: &str, index| {
+            address::add(net.parse().unwrap(), index, "eth0", MARK, Lifetime::FOREVER, Manner::default())
+        };
+        let second = |net: &str, index| {
+            let mut message = own(net, index);
+            message.header.flags = AddressHeaderFlags::Secondary;
+            message
+        };
+        let (a, b) = ("10.0.0.7/32", "10.0.0.8/32");
+        // The addresses in the order of the kernel, and those to move.
+        let table = [
+            (vec![own("10.0.0.1/24", 2), item(a, 2), item(b, 2)], vec![]),
+            (vec![item(a, 2), own("10.0.0.1/24", 2), item(b, 2)], vec![a]),
+            (vec![item(a, 2), item(b, 2), own("10.0.0.1/24", 2)], vec![a, b]),
+            (vec![item(a, 2), own("10.0.0.1/24", 3)], vec![]),
+            (vec![own("10.0.0.1/24", 2), item(a, 2), second("10.0.0.2/24", 2)], vec![]),
+            (vec![item("fd00::7/64", 2), own("fd00::1/64", 2)], vec![]),
+        ];
+        for (all, expected) in table {
+            let found: Vec<_> = misplaced(&all, MARK).iter().map(|bound| bound.net.to_string()).collect();
+            assert_eq!(found, expected, "{all:?}");
+        }
+    }
+}

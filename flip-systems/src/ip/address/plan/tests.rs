@@ -1,0 +1,304 @@
+//! Tests with tables: the wanted and the existing state, and the expected steps.
+
+use flip_core::config::IpItem;
+
+use super::*;
+use crate::linux::interfaces::Mac;
+
+/// `lo`, `eth0` and `eth1`, and `off`, which is switched off.
+fn links() -> Links {
+    let link =
+        |index, name: &str, up| Link::of_kind(index, name, up, index > 1, Some(Mac([2, 0, 0, 0, 0, 1])));
+    [link(1, "lo", true), link(2, "eth0", true), link(3, "eth1", true), link(4, "off", false)]
+        .map(|link| (link.index, link))
+        .into()
+}
+
+/// Parses the addresses of an item, in the notation of `data`.
+fn item(texts: &str) -> IpItem {
+    let part = |text| IpItem::parse(text, &Interface::Name("eth0".into())).unwrap().parts.remove(0);
+    IpItem { parts: texts.split(' ').map(part).collect() }
+}
+
+fn wanted(item: &IpItem) -> Vec<WantedAddress<'_>> {
+    let parts = item.parts.iter();
+    parts
+        .map(|part| WantedAddress {
+            net: part.net,
+            interface: &part.interface,
+            at: None,
+            known: None,
+            own: None,
+        })
+        .collect()
+}
+
+/// Parses existing addresses: `us 10.0.0.1/24@2`, with the index of the link.
+fn bound(text: &str) -> Vec<Bound> {
+    let one = |text: &str| {
+        let (maker, place) = text.split_once(' ').unwrap();
+        let (net, index) = place.split_once('@').unwrap();
+        let maker = match maker {
+            "us" => Maker::Us,
+            "sibling" => Maker::Sibling,
+            _ => Maker::Other,
+        };
+        Bound { net: net.parse().unwrap(), index: index.parse().unwrap(), maker, born: 0, failed: false }
+    };
+    text.split(", ").filter(|text| !text.is_empty()).map(one).collect()
+}
+
+fn show(steps: &[PlanStep]) -> String {
+    let one = |step: &PlanStep| match *step {
+        PlanStep::Set { part, net, index } => format!("set {part} {net}@{index}"),
+        PlanStep::Delete { part, net, index } => format!("delete {part} {net}@{index}"),
+        PlanStep::Announce { part, index } => format!("announce {part}@{index}"),
+        PlanStep::Unlink { index } => format!("unlink {index}"),
+        PlanStep::Link { part, parent } => format!("link {part}@{parent}"),
+    };
+    steps.iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn taking_an_item() {
+    for (item_text, there, expected) in [
+        ("10.0.0.1", "", "set 0 10.0.0.1/32@2, announce 0@2"),
+        // The loopback has no neighbours.
+        ("10.0.0.1@lo", "", "set 0 10.0.0.1/32@1"),
+        // Its network is a separate route.
+        ("10.0.0.1/24", "", "set 0 10.0.0.1/32@2, announce 0@2"),
+        ("fd00::1/64", "", "set 0 fd00::1/64@2, announce 0@2"),
+        // All are added before the first is announced.
+        (
+            "10.0.0.1/24 fd00::1@eth1 10.1.0.1/24@eth1",
+            "",
+            "set 0 10.0.0.1/32@2, set 1 fd00::1/128@3, set 2 10.1.0.1/32@3, announce 0@2, announce 1@3, announce 2@3",
+        ),
+        // The same address is set again, which extends its lifetime.
+        ("10.0.0.1", "us 10.0.0.1/32@2", "set 0 10.0.0.1/32@2, announce 0@2"),
+        // An earlier release added it with its network. Addresses of the host, of a sibling and of
+        // another item stay.
+        (
+            "10.0.0.1/24",
+            "other 10.0.0.1/25@2, us 10.0.0.1/24@2, sibling 10.0.0.1/26@2, us 10.0.0.1/27@3, us 10.0.0.9/24@2",
+            "set 0 10.0.0.1/32@2, delete 0 10.0.0.1/24@2, announce 0@2",
+        ),
+        ("10.0.0.1@auto", "other 10.0.0.7/24@3", "set 0 10.0.0.1/32@3, announce 0@3"),
+    ] {
+        let item = item(item_text);
+        let steps = take(&wanted(&item), &links(), &bound(there));
+        assert_eq!(steps.map(|steps| show(&steps)).as_deref(), Ok(expected), "{item_text} where {there}");
+    }
+}
+
+#[test]
+fn an_item_of_which_one_address_has_no_link_is_not_begun() {
+    for (item_text, there, expected) in [
+        ("10.0.0.1@wan", "", "no interface wan; there are: lo, eth0, eth1, off"),
+        ("10.0.0.1 fd00::1@wan", "", "no interface wan; there are: lo, eth0, eth1, off"),
+        ("10.0.0.1 fd00::1@off", "", "interface off is down: bring it up"),
+        (
+            "10.0.0.1@auto",
+            "",
+            "no interface for 10.0.0.1 (auto): none has an address with a network; name the interface",
+        ),
+        (
+            "10.0.0.1@auto",
+            "other 10.1.0.7/24@2, other 10.2.0.7/32@2, other fd00::1/64@3, us 10.0.0.8/24@3",
+            "no interface for 10.0.0.1 (auto): the interfaces have only the networks 10.1.0.0/24 on eth0; \
+             name the interface",
+        ),
+        (
+            "10.0.0.1@auto",
+            "other 10.0.0.7/24@2, other 10.0.0.8/24@3",
+            "no interface for 10.0.0.1 (auto): eth0 and eth1 have the same network; name one of them",
+        ),
+        ("10.0.0.1@auto", "other 10.0.0.7/24@4", "interface off is down: bring it up"),
+    ] {
+        let item = item(item_text);
+        let refusal = take(&wanted(&item), &links(), &bound(there));
+        assert_eq!(refusal.map_err(|r| r.to_string()), Err(expected.to_owned()), "{item_text} where {there}");
+    }
+}
+
+#[test]
+fn auto_is_the_link_with_the_longest_network() {
+    for (address, there, expected) in [
+        ("10.0.0.1", "other 10.0.0.7/8@2, other 10.0.0.8/24@3", Some(3)),
+        ("10.0.0.1", "other 10.0.0.7/24@2, other 10.0.0.8/8@3", Some(2)),
+        ("10.0.0.1", "other 10.0.0.7/24@2, other 10.0.0.8/24@2", Some(2)),
+        ("fd00::1", "other fd00::7/64@3, other 10.0.0.7/24@2", Some(3)),
+        // Addresses of flip do not count, because they move; neither does the wanted address
+        // itself, nor one without a network.
+        ("10.0.0.1", "us 10.0.0.7/24@2, sibling 10.0.0.8/24@2", None),
+        ("10.0.0.1", "other 10.0.0.1/24@2", None),
+        ("10.0.0.1", "other 10.0.0.1/32@2", None),
+        // The link has vanished meanwhile.
+        ("10.0.0.1", "other 10.0.0.7/24@77", None),
+    ] {
+        let found = auto(address.parse().unwrap(), &links(), &bound(there)).ok().map(|link| link.index);
+        assert_eq!(found, expected, "{address} where {there}");
+    }
+}
+
+#[test]
+fn an_automatic_place_is_kept() {
+    let (links, auto) = (links(), Interface::Auto);
+    let net: IpNet = "10.0.0.1/32".parse().unwrap();
+    for (at, there, expected) in [
+        (None, "", None),
+        (Some(3), "", Some(3)),
+        // Its network moved while the address is here: it is searched on the link where it was
+        // added.
+        (Some(3), "other 10.0.0.7/24@2", Some(3)),
+        (Some(77), "other 10.0.0.7/24@2", Some(2)),
+        // Added by an earlier life.
+        (None, "us 10.0.0.1/32@3", Some(3)),
+        (None, "us 10.0.0.1/32@3, other 10.0.0.7/24@2", Some(2)),
+        (None, "other 10.0.0.1/32@3", None),
+    ] {
+        let wanted = WantedAddress { net, interface: &auto, at, known: None, own: None };
+        assert_eq!(place(&wanted, &links, &bound(there)), expected, "{at:?} where {there}");
+    }
+}
+
+#[test]
+fn releasing_an_item() {
+    for (item_text, there, expected) in [
+        ("10.0.0.1", "", ""),
+        ("10.0.0.1", "us 10.0.0.1/32@2", "delete 0 10.0.0.1/32@2"),
+        // Addresses of the host itself stay.
+        ("10.0.0.1", "other 10.0.0.1/24@2", ""),
+        ("10.0.0.1", "us 10.0.0.1/32@2, other 10.0.0.1/24@2", "delete 0 10.0.0.1/32@2"),
+        ("10.0.0.1", "sibling 10.0.0.1/32@2, us 10.0.0.1/32@3, us 10.0.0.2/32@2", ""),
+        (
+            "10.0.0.1 10.0.0.1@eth1",
+            "us 10.0.0.1/32@3, us 10.0.0.1/32@2",
+            "delete 1 10.0.0.1/32@3, delete 0 10.0.0.1/32@2",
+        ),
+        ("10.0.0.1@wan", "us 10.0.0.1/32@2", ""),
+    ] {
+        let item = item(item_text);
+        let steps = release(wanted(&item).into_iter().enumerate(), &links(), &bound(there));
+        assert_eq!(show(&steps), expected, "{item_text} where {there}");
+    }
+}
+
+#[test]
+fn what_is_there_is_ours_or_the_hosts() {
+    let item = item("10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4@wan 10.0.0.5");
+    let mut there = bound(
+        "other 10.0.0.1/24@2, us 10.0.0.1/32@2, sibling 10.0.0.2/32@2, us 10.0.0.3/32@3, us 10.0.0.4/32@2, \
+         other 10.0.0.5/32@2",
+    );
+    let nothing = There::default();
+    let both = There { ours: Some(there[1]), of_host: Some(there[0]) };
+    let of_host = There { ours: None, of_host: Some(there[5]) };
+    let look = |wanted: Vec<WantedAddress<'_>>, there: &[Bound]| found(wanted.into_iter(), &links(), there);
+    assert_eq!(look(wanted(&item), &there), [both, nothing, nothing, nothing, of_host]);
+    // Another program changed an address that this daemon had added, and with it the mark. It still
+    // counts as the same one until the kernel creates it again.
+    let known = || {
+        let mut wanted = wanted(&item);
+        (wanted[4].at, wanted[4].known) = (Some(2), Some((wanted[4].net, 0)));
+        wanted
+    };
+    assert_eq!(look(known(), &there)[4], There { ours: Some(there[5]), of_host: None });
+    there[5].born = 7;
+    assert_eq!(look(known(), &there)[4].of_host, Some(there[5]));
+}
+
+/// Items are separated by `;`. Addresses that are kept have a `+`.
+#[test]
+fn leftovers_of_an_earlier_life() {
+    for (items, there, expected) in [
+        ("10.0.0.1", "us 10.0.0.1/32@2", "+10.0.0.1/32@2"),
+        (
+            "10.0.0.1",
+            "us 10.0.0.1/24@2, us 10.0.0.1/32@3, us 10.0.0.9/32@2",
+            "-10.0.0.1/24@2 -10.0.0.1/32@3 -10.0.0.9/32@2",
+        ),
+        // Added by an earlier release.
+        ("10.0.0.1/24", "us 10.0.0.1/24@2", "+10.0.0.1/24@2"),
+        ("10.0.0.1", "other 10.0.0.1/32@2, sibling 10.0.0.2/32@2", ""),
+        // An incomplete item is useless.
+        (
+            "10.0.0.1 fd00::1@eth1;10.0.0.2",
+            "us 10.0.0.1/32@2, us 10.0.0.2/32@2",
+            "-10.0.0.1/32@2 +10.0.0.2/32@2",
+        ),
+        ("10.0.0.1 fd00::1@eth1", "us 10.0.0.1/32@2, us fd00::1/128@3", "+10.0.0.1/32@2 +fd00::1/128@3"),
+        ("10.0.0.1 fd00::1@eth1", "us 10.0.0.1/32@2, other fd00::1/64@3", "-10.0.0.1/32@2"),
+        ("10.0.0.1 fd00::1@eth1", "us 10.0.0.1/32@2, us fd00::1/64@3", "-10.0.0.1/32@2 -fd00::1/64@3"),
+        ("10.0.0.1 fd00::1@eth1", "us 10.0.0.1/32@2, sibling fd00::1/128@3", "-10.0.0.1/32@2"),
+        ("10.0.0.1@auto", "us 10.0.0.1/32@3, other 10.0.0.7/24@3", "+10.0.0.1/32@3"),
+        ("10.0.0.1@auto", "us 10.0.0.1/32@3, other 10.0.0.7/24@2", "-10.0.0.1/32@3"),
+    ] {
+        let items: Vec<_> = items.split(';').map(item).collect();
+        let all: Vec<_> = items.iter().flat_map(wanted).collect();
+        let mut next = 0;
+        let ranges = items.iter().map(|item| {
+            next += item.parts.len();
+            next - item.parts.len()..next
+        });
+        let there = bound(there);
+        let sorted = leftovers(&all, ranges, &links(), &there);
+        let show =
+            |(b, kept): &(&Bound, bool)| format!("{}{}@{}", if *kept { '+' } else { '-' }, b.net, b.index);
+        assert_eq!(sorted.iter().map(show).collect::<Vec<_>>().join(" "), expected, "{items:?}");
+    }
+}
+
+#[test]
+fn links_of_its_own() {
+    let mac = Mac([0, 0, 0x5e, 0, 1, 7]);
+    let own = [OwnLink { name: "flip-0".into(), mac }, OwnLink { name: "flip-1".into(), mac }];
+    let there = |mac, parent, up| {
+        let mut link = Link::of_kind(9, "flip-0", up, true, Some(mac));
+        link.parent = Some(parent);
+        link
+    };
+    let other = Mac([2, 0, 0, 0, 0, 9]);
+    for (item_text, owns, there, addresses, expected) in [
+        ("10.0.0.1", &[0][..], None, "", "link 0@2"),
+        ("10.0.0.1 10.0.0.2 fd00::1@eth1", &[0, 0, 1], None, "", "link 0@2, link 2@3"),
+        ("10.0.0.1", &[0], Some(there(mac, 2, true)), "", ""),
+        ("10.0.0.1", &[0], Some(there(other, 2, true)), "", "unlink 9, link 0@2"),
+        ("10.0.0.1", &[0], Some(there(mac, 3, true)), "", "unlink 9, link 0@2"),
+        ("10.0.0.1", &[0], Some(there(mac, 2, false)), "", "unlink 9, link 0@2"),
+        ("10.0.0.1@auto", &[0], None, "other 10.0.0.7/24@3", "link 0@3"),
+        ("10.0.0.1@auto", &[0], Some(there(mac, 2, true)), "other 10.0.0.7/24@3", ""),
+        ("10.0.0.1@auto", &[0], Some(there(mac, 77, true)), "other 10.0.0.7/24@3", "unlink 9, link 0@3"),
+        ("10.0.0.1@off", &[0], None, "", "interface off is down: bring it up"),
+        ("10.0.0.1@wan", &[0], None, "", "no interface wan; there are: lo, eth0, eth1, off"),
+    ] {
+        let item = item(item_text);
+        let mut wanted = wanted(&item);
+        wanted.iter_mut().zip(owns).for_each(|(wanted, at)| wanted.own = Some(&own[*at]));
+        let mut links = links();
+        links.extend(there.map(|link| (link.index, link)));
+        let steps = own_links(&wanted, &links, &bound(addresses));
+        let told = steps.map_or_else(|refusal| refusal.to_string(), |steps| show(&steps));
+        assert_eq!(told, expected, "{item_text} where {addresses}");
+    }
+}
+
+#[test]
+fn an_address_with_a_link_of_its_own_is_on_that_link_alone() {
+    let own = OwnLink { name: "flip-0".into(), mac: Mac([0, 0, 0x5e, 0, 1, 7]) };
+    let item = item("10.0.0.1");
+    let wanted = [WantedAddress { own: Some(&own), ..wanted(&item)[0] }];
+    let there = bound("us 10.0.0.1/32@2, us 10.0.0.1/32@9");
+    let mut links = links();
+    let refusal = take(&wanted, &links, &there).unwrap_err();
+    assert_eq!(refusal.to_string(), "no interface flip-0; there are: lo, eth0, eth1, off");
+    assert_eq!(release(wanted.into_iter().enumerate(), &links, &there), []);
+    links.insert(9, Link::of_kind(9, "flip-0", true, true, Some(own.mac)));
+    let steps = take(&wanted, &links, &there).unwrap();
+    assert_eq!(show(&steps), "set 0 10.0.0.1/32@9, announce 0@9");
+    let steps = release(wanted.into_iter().enumerate(), &links, &there);
+    assert_eq!(show(&steps), "delete 0 10.0.0.1/32@9");
+    // The same address without an own link, from an earlier life, does not belong to it.
+    let left = leftovers(&wanted, std::iter::once(0..1), &links, &there);
+    assert_eq!(left.iter().map(|(b, kept)| (b.index, *kept)).collect::<Vec<_>>(), [(2, false), (9, true)]);
+}

@@ -1,0 +1,52 @@
+//! Answers for an address of the interface `lo` for a moment after it has left.
+//!
+//! ```text
+//!  the address leaves lo ─► a routing daemon withdraws its route ─► routers send packets elsewhere
+//!  └──────────── this host still answers, from another interface ────────────┘
+//! ```
+//!
+//! The kernel removes the second copy by itself, so a daemon that ends leaves nothing behind.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
+
+use super::plan::LOOPBACK;
+use crate::ip::address;
+use crate::ip::item::Part;
+use crate::ip::state::AddressState;
+
+/// How long the second copy stays. Routers need some milliseconds, and the kernel counts in
+/// seconds.
+const SECONDS: u32 = 1;
+
+impl AddressState {
+    /// Puts a copy of each address of an item that is about to leave `lo` on another interface. An
+    /// item that must never be on two servers gets none.
+    pub(crate) fn outlast_routes(&mut self, item: usize) {
+        let other = self.links.values().find(|link| link.up && link.announces() && link.alias.is_none());
+        let Some(other) = other.filter(|_| !self.others.breaks(item)) else { return };
+        let is_on_lo = |part: &Part| self.link_of(part).is_some_and(|link| link.index == LOOPBACK);
+        let is_routed = |part: &&Part| part.present && !part.net.addr().is_loopback() && is_on_lo(part);
+        let parts = self.parts[self.items[item].parts.clone()].iter().filter(is_routed);
+        let copies: Vec<_> =
+            parts.map(|part| copy(part.net.addr(), (other.index, &other.name), self.mark)).collect();
+        if copies.is_empty() {
+            return;
+        }
+        let added = self.netlink.set_addresses(copies);
+        if let Err(error) = added.and_then(|added| added.into_iter().try_for_each(|each| each.map(drop))) {
+            tracing::debug!(%error, "cannot answer until routers know that an address has left");
+        }
+    }
+}
+
+/// Returns the request for a copy. FRR announces the other end of an address, if it has one, and
+/// would go on to announce the address itself.
+fn copy(ip: IpAddr, interface: (u32, &str), mark: u8) -> AddressMessage {
+    let end: IpAddr = if ip.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+    let mut message = address::unseen(ip, interface, mark, SECONDS);
+    message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Address(_)));
+    message.attributes.push(AddressAttribute::Address(end));
+    message
+}

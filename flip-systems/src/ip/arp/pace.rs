@@ -1,0 +1,533 @@
+//! Decides which announcement is sent next, and when. This is pure logic, driven with the time.
+//!
+//! ```text
+//!  start ──▶ due ──▶ sent: round n ──▶ due: round n + 1 … for as long as the schedule goes on
+//!             │            └ round 0 is sent: the known neighbours, one by one
+//!             └ waits while the daemon has sent as many frames as it may
+//! ```
+//!
+//! Many addresses may move at once, and a switch forwards only so many broadcasts a second to its
+//! hosts, or to its own processor. So the frames of the whole daemon go through one leaky bucket.
+//! The most important frames are sent first: the first announcement of every address comes before
+//! the second of any. Neighbours are notified individually when nothing else is due, one for each
+//! address in turn.
+//!
+//! Some switches shut a port that sends more than 15 ARP packets within a second. Only the first
+//! announcement of an address is urgent, and those that the config plans. Everything else is
+//! *patient*: it also waits until the port has been quiet for a while ([`Quiet`]).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use flip_core::Time;
+use flip_core::config::Announce;
+
+use crate::linux::interfaces::Mac;
+
+/// How many neighbours are notified individually of one address. The others depend on the
+/// broadcasts.
+pub(crate) const TARGETS: usize = 8192;
+
+/// How many ARP packets a second the patient ones may add up to with all others. This leaves room
+/// for those of the kernel.
+const QUIET: usize = 7;
+/// With more addresses than this, their first announcements alone are too many for a switch that
+/// limits ARP. Then patient frames only have to stay in proportion.
+const FEW: usize = 12;
+
+/// A neighbour that is notified of an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Target {
+    pub(crate) ip: IpAddr,
+    /// Its hardware address, if known; then no other host gets the frame.
+    pub(crate) mac: Option<Mac>,
+}
+
+/// The kind of announcement to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AnnounceKind {
+    /// The announcement with this number, starting from 0, to everybody.
+    All(u32),
+    /// To one neighbour.
+    To(Target),
+}
+
+/// The next action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next<K> {
+    /// Send this now.
+    Send(K, AnnounceKind),
+    /// Wait until this time.
+    At(Time),
+    /// There is nothing to do.
+    Never,
+}
+
+/// All announcements of a daemon. Each address is identified by a key.
+#[derive(Debug)]
+pub(crate) struct Pacer<K> {
+    /// The largest number of frames in any second. Half of them may be sent at once.
+    rate: u32,
+    /// When the whole burst will be available again; in the past if it is.
+    full: Time,
+    bursts: BTreeMap<K, Burst>,
+    /// Announcements that are not due yet.
+    waiting: BTreeSet<(Time, K)>,
+    /// Announcements that are due; the earliest rounds come first.
+    ready: BTreeSet<(u32, Time, K)>,
+    /// The same for patient ones.
+    patient: BTreeSet<(u32, Time, K)>,
+    quiet: Quiet,
+    /// Addresses whose neighbours still have to be notified individually.
+    turns: VecDeque<K>,
+}
+
+/// A leaky bucket for patient frames, which counts all others as well. It holds three fifths of what
+/// may be sent in a second and leaks the rest, so that no second has more.
+#[derive(Debug, Default)]
+struct Quiet {
+    /// The content, in parts of a frame ([`Quiet::FRAME`]).
+    level: u64,
+    /// When it had this content.
+    at: Time,
+}
+
+impl Quiet {
+    /// The parts of a frame. With these, all shares are whole numbers.
+    const FRAME: u64 = 5000;
+
+    /// Lets out what has leaked. `each_second` is the limit.
+    fn leak(&mut self, each_second: u64, now: Time) {
+        let passed = u64::try_from(now.since(self.at).as_millis()).unwrap_or(u64::MAX);
+        self.level = self.level.saturating_sub(passed.saturating_mul(each_second * 2));
+        self.at = if self.level == 0 { now } else { self.at + Duration::from_millis(passed) };
+    }
+
+    fn add(&mut self, frames: u32, each_second: u64, now: Time) {
+        self.leak(each_second, now);
+        self.level += u64::from(frames) * Self::FRAME;
+    }
+
+    /// Returns until when no patient frame may be sent; `None` if one may.
+    fn blocked_until(&mut self, each_second: u64, now: Time) -> Option<Time> {
+        self.leak(each_second, now);
+        let over = (self.level + Self::FRAME).saturating_sub(each_second * 3000);
+        (over > 0).then(|| now + Duration::from_millis(over.div_ceil(each_second * 2)))
+    }
+}
+
+#[derive(Debug)]
+struct Burst {
+    schedule: Announce,
+    /// When the first announcement was sent.
+    start: Option<Time>,
+    /// The number and time of the next announcement; `None` if there is none.
+    next: Option<(u32, Time)>,
+    targets: VecDeque<Target>,
+}
+
+impl Burst {
+    /// Returns whether this announcement can wait. Those of a schedule from the config are sent as
+    /// it says.
+    fn is_patient(&self, round: u32) -> bool {
+        round > 0 && self.schedule == Announce::default()
+    }
+}
+
+impl<K: Copy + Ord> Pacer<K> {
+    /// Changes the rate.
+    pub(crate) fn set_rate(&mut self, rate: u32) {
+        self.rate = rate.max(1);
+    }
+
+    pub(crate) fn new(rate: u32) -> Self {
+        Self {
+            rate: rate.max(1),
+            full: Time::ZERO,
+            bursts: BTreeMap::new(),
+            waiting: BTreeSet::new(),
+            ready: BTreeSet::new(),
+            patient: BTreeSet::new(),
+            quiet: Quiet::default(),
+            turns: VecDeque::new(),
+        }
+    }
+
+    /// Returns how many frames a second are still quiet.
+    fn quiet_rate(&self) -> u64 {
+        let addresses = self.bursts.len();
+        let quiet = if addresses <= FEW { QUIET } else { 2 * addresses };
+        u64::try_from(quiet).unwrap_or(u64::MAX).min(self.rate.into()).max(2)
+    }
+
+    /// Counts ARP packets that were sent, for whatever purpose.
+    pub(crate) fn heard(&mut self, frames: u32, now: Time) {
+        self.quiet.add(frames, self.quiet_rate(), now);
+    }
+
+    /// Returns until when frames that can wait should do so; `None` if they need not.
+    pub(crate) fn quiet_until(&mut self, now: Time) -> Option<Time> {
+        self.quiet.blocked_until(self.quiet_rate(), now)
+    }
+
+    /// Starts to announce an address, from the first announcement on. The rest of an earlier
+    /// schedule is dropped.
+    pub(crate) fn start(&mut self, key: K, schedule: Announce, now: Time) {
+        self.stop(key);
+        let burst = Burst { schedule, start: None, next: Some((0, now)), targets: VecDeque::new() };
+        self.ready.insert((0, now, key));
+        self.bursts.insert(key, burst);
+    }
+
+    /// Sets the neighbours that are notified individually of an address, after it was announced to
+    /// all.
+    pub(crate) fn tell(&mut self, key: K, targets: Vec<Target>) {
+        let Some(burst) = self.bursts.get_mut(&key) else { return };
+        burst.targets = targets.into();
+        burst.targets.truncate(TARGETS);
+        self.turns.retain(|turn| *turn != key);
+        if burst.start.is_some() && !burst.targets.is_empty() {
+            self.turns.push_back(key);
+        }
+    }
+
+    /// Stops announcing an address: nothing about it is sent after this.
+    pub(crate) fn stop(&mut self, key: K) {
+        let Some(burst) = self.bursts.remove(&key) else { return };
+        if let Some((round, due)) = burst.next {
+            self.waiting.remove(&(due, key));
+            self.ready.remove(&(round, due, key));
+            self.patient.remove(&(round, due, key));
+        }
+        if !burst.targets.is_empty() {
+            self.turns.retain(|turn| *turn != key);
+        }
+    }
+
+    pub(crate) fn is_announcing(&self, key: K) -> bool {
+        self.bursts.contains_key(&key)
+    }
+
+    /// Returns the next action. The caller sends the announcement, if any, and reports it with
+    /// [`Pacer::sent`].
+    pub(crate) fn next(&mut self, now: Time) -> Next<K> {
+        while let Some((due, key)) = self.waiting.first().copied()
+            && due <= now
+        {
+            self.waiting.remove(&(due, key));
+            let Some(burst) = self.bursts.get(&key) else { continue };
+            if let Some((round, due)) = burst.next {
+                let set = if burst.is_patient(round) { &mut self.patient } else { &mut self.ready };
+                set.insert((round, due, key));
+            }
+        }
+        let to_all = |set: &BTreeSet<(u32, Time, K)>| {
+            set.first().map(|(round, _, key)| (*key, AnnounceKind::All(*round)))
+        };
+        let to_one = |key: &K| {
+            let target = self.bursts.get(key)?.targets.front()?;
+            Some((*key, AnnounceKind::To(*target)))
+        };
+        if let Some((key, what)) = to_all(&self.ready) {
+            return self.blocked_until(now).map_or(Next::Send(key, what), Next::At);
+        }
+        let next = self.waiting.first().map(|(due, _)| *due);
+        let patient = to_all(&self.patient).or_else(|| self.turns.front().and_then(to_one));
+        let Some((key, what)) = patient else { return next.map_or(Next::Never, Next::At) };
+        match self.blocked_until(now).max(self.quiet_until(now)) {
+            Some(until) => Next::At(next.map_or(until, |next| next.min(until))),
+            None => Next::Send(key, what),
+        }
+    }
+
+    /// Notes that the announcement from [`Pacer::next`] was sent, in this many frames.
+    pub(crate) fn sent(&mut self, key: K, what: AnnounceKind, frames: u32, now: Time) {
+        self.full = self.full.max(now) + self.each() * frames;
+        let Some(burst) = self.bursts.get_mut(&key) else { return };
+        match what {
+            AnnounceKind::All(round) => {
+                if let Some((round, due)) = burst.next.take() {
+                    self.ready.remove(&(round, due, key));
+                    self.patient.remove(&(round, due, key));
+                }
+                if round == 0 && !burst.targets.is_empty() {
+                    self.turns.push_back(key);
+                }
+                let start = *burst.start.get_or_insert(now);
+                burst.next = burst.schedule.due(round + 1).map(|after| (round + 1, start + after));
+                if let Some((_, due)) = burst.next {
+                    self.waiting.insert((due, key));
+                }
+            }
+            AnnounceKind::To(_) => {
+                burst.targets.pop_front();
+                if self.turns.front() == Some(&key) {
+                    self.turns.pop_front();
+                }
+                if !burst.targets.is_empty() {
+                    self.turns.push_back(key);
+                }
+            }
+        }
+    }
+
+    /// Skips everything that became due while this process was stopped: the core has to decide
+    /// which items are still held here before any of them is announced.
+    pub(crate) fn skip(&mut self, now: Time) {
+        self.turns.clear();
+        self.ready.clear();
+        self.patient.clear();
+        for (key, burst) in &mut self.bursts {
+            burst.targets.clear();
+            let start = *burst.start.get_or_insert(now);
+            while let Some((round, due)) = burst.next
+                && due <= now
+            {
+                self.waiting.remove(&(due, *key));
+                burst.next = burst.schedule.due(round + 1).map(|after| (round + 1, start + after));
+            }
+            if let Some((_, due)) = burst.next {
+                self.waiting.insert((due, *key));
+            }
+        }
+    }
+
+    /// Returns until when no more frames may be sent; `None` if they may.
+    fn blocked_until(&self, now: Time) -> Option<Time> {
+        let depth = Duration::from_secs(1) - self.each();
+        (self.full.since(now) > depth).then(|| self.full - depth)
+    }
+
+    /// Returns the share of a frame in the bucket, which holds one second. Half of the rate goes
+    /// into the burst, so that no second has more frames than the rate.
+    fn each(&self) -> Duration {
+        Duration::from_secs(2) / self.rate
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AT: Time = Time::from_millis(50_000);
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    fn schedule(refresh: u64) -> Announce {
+        Announce { count: 2, interval: ms(100), again_after: vec![ms(1000)], refresh: ms(refresh) }
+    }
+
+    fn target(last: u8) -> Target {
+        Target { ip: [192, 0, 2, last].into(), mac: Some(Mac([2, 0, 0, 0, 0, last])) }
+    }
+
+    fn start(pacer: &mut Pacer<u32>, key: u32, schedule: Announce, targets: Vec<Target>, now: Time) {
+        pacer.start(key, schedule, now);
+        pacer.tell(key, targets);
+    }
+
+    /// Returns everything that is sent until `until`: the milliseconds since the start, the key,
+    /// and the round or the last byte of a neighbour.
+    fn run(
+        pacer: &mut Pacer<u32>,
+        from: Time,
+        until: Duration,
+        frames: u32,
+    ) -> Vec<(u64, u32, Result<u32, u8>)> {
+        let mut now = from;
+        let mut sent = Vec::new();
+        loop {
+            match pacer.next(now) {
+                Next::Send(key, what) => {
+                    pacer.sent(key, what, frames, now);
+                    pacer.heard(frames, now);
+                    let what = match what {
+                        AnnounceKind::All(round) => Ok(round),
+                        AnnounceKind::To(Target { ip: IpAddr::V4(ip), .. }) => Err(ip.octets()[3]),
+                        AnnounceKind::To(_) => unreachable!("only IPv4 here"),
+                    };
+                    sent.push((u64::try_from(now.since(AT).as_millis()).unwrap(), key, what));
+                }
+                Next::At(at) if at <= AT + until => {
+                    assert!(at > now, "time goes on");
+                    now = at;
+                }
+                Next::At(_) | Next::Never => return sent,
+            }
+        }
+    }
+
+    #[test]
+    fn one_address_keeps_its_schedule() {
+        let mut pacer = Pacer::new(1000);
+        start(&mut pacer, 7, schedule(2000), vec![], AT);
+        let times: Vec<_> =
+            run(&mut pacer, AT, ms(6000), 2).into_iter().map(|(at, _, what)| (at, what)).collect();
+        assert_eq!(times, [(0, Ok(0)), (100, Ok(1)), (1000, Ok(2)), (3000, Ok(3)), (5000, Ok(4))]);
+        let mut pacer = Pacer::new(1000);
+        start(&mut pacer, 7, schedule(0), vec![], AT);
+        assert_eq!(run(&mut pacer, AT, ms(60_000), 2).len(), 3, "no refresh, and it ends");
+        assert_eq!(pacer.next(AT + ms(60_000)), Next::Never);
+        assert!(pacer.is_announcing(7), "it is still held");
+    }
+
+    /// 100 addresses at 40 frames a second: 20 at once, then 20 a second, and all first
+    /// announcements before any second one.
+    #[test]
+    fn the_first_of_every_address_comes_before_the_second_of_any() {
+        let mut pacer = Pacer::new(40);
+        for key in 0..100 {
+            start(&mut pacer, key, schedule(0), vec![], AT);
+        }
+        let sent = run(&mut pacer, AT, ms(60_000), 1);
+        assert_eq!(sent.len(), 300);
+        let rounds: Vec<_> = sent.iter().map(|(_, _, what)| what.unwrap()).collect();
+        let second = rounds.iter().position(|round| *round == 1).unwrap();
+        assert_eq!(second, 100, "all firsts, then the seconds");
+        assert_eq!(sent.iter().filter(|(at, ..)| *at == 0).count(), 20, "the bucket at once");
+        for window in 0..14 {
+            let from = 1 + window * 1000;
+            let within = sent.iter().filter(|(at, ..)| (from..from + 1000).contains(at)).count();
+            assert!((19..=21).contains(&within), "{within} in second {window}");
+        }
+        // Each address has its first announcement within five seconds, in the order in which they
+        // were added.
+        let firsts: Vec<_> = sent[..100].iter().map(|(_, key, _)| *key).collect();
+        assert!(firsts.is_sorted());
+    }
+
+    /// A switch that inspects ARP shuts a port after 15 packets within a second, and some of them
+    /// are the kernel's.
+    #[test]
+    fn only_the_first_announcements_are_loud() {
+        for addresses in [1, 2, 5, 12, 20, 256] {
+            let mut pacer = Pacer::new(1000);
+            for key in 0..addresses {
+                start(&mut pacer, key, Announce::default(), (1..=20).map(target).collect(), AT);
+            }
+            let sent = run(&mut pacer, AT, ms(20_000), 1);
+            let firsts = sent.iter().filter(|(at, _, what)| (*at, *what) == (0, Ok(0))).count();
+            assert_eq!(firsts, addresses as usize, "at once");
+            let within = |from: u64| sent.iter().filter(|(at, ..)| (from..from + 1000).contains(at)).count();
+            let most = sent.iter().map(|(at, ..)| within(*at)).max().unwrap();
+            let allowed = if addresses <= 12 { addresses.max(7) } else { 2 * addresses };
+            assert!(most <= allowed as usize, "{most} frames in a second for {addresses} addresses");
+            let told = sent.iter().filter(|(_, _, what)| what.is_err()).count();
+            assert!(addresses > 1 || told == 20, "all neighbours: {told}");
+        }
+    }
+
+    #[test]
+    fn announcements_of_two_frames_cost_two() {
+        let mut pacer = Pacer::new(200);
+        for key in 0..200 {
+            start(
+                &mut pacer,
+                key,
+                Announce { count: 1, again_after: vec![], refresh: Duration::ZERO, ..Announce::default() },
+                vec![],
+                AT,
+            );
+        }
+        let sent = run(&mut pacer, AT, ms(60_000), 2);
+        assert_eq!(sent.iter().filter(|(at, ..)| *at == 0).count(), 50);
+        assert_eq!(sent.last().unwrap().0, 3000 - 20 + 10, "150 more in three seconds");
+    }
+
+    #[test]
+    fn neighbours_are_told_in_turn_and_after_all_else() {
+        let mut pacer = Pacer::new(1000);
+        start(&mut pacer, 1, schedule(0), (1..=3).map(target).collect(), AT);
+        start(&mut pacer, 2, schedule(0), (11..=12).map(target).collect(), AT);
+        let sent: Vec<_> =
+            run(&mut pacer, AT, ms(60_000), 1).into_iter().map(|(_, key, what)| (key, what)).collect();
+        let expected = [
+            (1, Ok(0)),
+            (2, Ok(0)),
+            (1, Err(1)),
+            (2, Err(11)),
+            (1, Ok(1)),
+            (2, Ok(1)),
+            (1, Ok(2)),
+            (2, Ok(2)),
+            (1, Err(2)),
+            (2, Err(12)),
+            (1, Err(3)),
+        ];
+        assert_eq!(sent, expected);
+        // At a low rate, announcements that are due come before waiting neighbours.
+        let mut pacer = Pacer::new(4);
+        start(&mut pacer, 1, schedule(0), (1..=9).map(target).collect(), AT);
+        let sent = run(&mut pacer, AT, ms(60_000), 1);
+        let second = sent.iter().find(|(_, _, what)| *what == Ok(1)).unwrap();
+        assert!(second.0 <= 600, "{sent:?}");
+        assert_eq!(sent.iter().filter(|(_, _, what)| what.is_err()).count(), 9);
+    }
+
+    #[test]
+    fn nothing_follows_a_stop_and_a_new_burst_begins_anew() {
+        let mut pacer = Pacer::new(6);
+        start(&mut pacer, 1, schedule(1000), (1..=9).map(target).collect(), AT);
+        start(&mut pacer, 2, schedule(1000), (1..=9).map(target).collect(), AT);
+        let before = run(&mut pacer, AT, ms(1500), 1);
+        assert!(before.iter().any(|(_, key, _)| *key == 1));
+        pacer.stop(1);
+        pacer.stop(1);
+        assert!(!pacer.is_announcing(1));
+        let after = run(&mut pacer, AT + ms(1500), ms(20_000), 1);
+        assert!(!after.is_empty() && after.iter().all(|(_, key, _)| *key == 2));
+        let now = AT + ms(30_000);
+        start(&mut pacer, 2, schedule(1000), vec![target(5)], now);
+        let rounds: Vec<_> =
+            run(&mut pacer, now, ms(31_050), 1).into_iter().map(|(_, _, what)| what).collect();
+        assert_eq!(rounds, [Ok(0), Err(5), Ok(1), Ok(2)], "from the first on, and only the new neighbours");
+        // Neighbours that are added later are notified as well.
+        pacer.tell(2, vec![target(6), target(7)]);
+        let more: Vec<_> =
+            run(&mut pacer, now + ms(1050), ms(31_500), 1).into_iter().map(|(_, _, what)| what).collect();
+        assert_eq!(more, [Err(6), Err(7)]);
+        pacer.tell(9, vec![target(6)]);
+        pacer.stop(2);
+        assert_eq!(pacer.next(now + ms(100_000)), Next::Never);
+    }
+
+    #[test]
+    fn what_became_due_during_a_stop_is_left_out() {
+        let mut pacer = Pacer::new(1000);
+        start(&mut pacer, 1, schedule(60_000), vec![target(1)], AT);
+        assert_eq!(pacer.next(AT), Next::Send(1, AnnounceKind::All(0)));
+        pacer.sent(1, AnnounceKind::All(0), 1, AT);
+        // An address whose first announcement was not sent yet.
+        start(&mut pacer, 2, schedule(60_000), vec![target(1)], AT + ms(50));
+        let thawed = AT + ms(10_000);
+        pacer.skip(thawed);
+        assert_eq!(pacer.next(thawed), Next::At(thawed + ms(100)), "the second of the one that began late");
+        let sent = run(&mut pacer, thawed, ms(70_000), 1);
+        assert_eq!(sent, [(10_100, 2, Ok(1)), (11_000, 2, Ok(2)), (61_000, 1, Ok(3))]);
+    }
+
+    /// A thousand addresses for a day: no announcement is lost or doubled, and the rate is kept.
+    #[test]
+    fn refreshes_of_many_go_on() {
+        let mut pacer = Pacer::new(1000);
+        for key in 0..1000 {
+            start(&mut pacer, key, schedule(60_000), vec![], AT);
+        }
+        let sent = run(&mut pacer, AT, Duration::from_secs(3600), 2);
+        let mut by_key = BTreeMap::<u32, Vec<u32>>::new();
+        for (_, key, what) in &sent {
+            by_key.entry(*key).or_default().push(what.unwrap());
+        }
+        assert_eq!(by_key.len(), 1000);
+        for rounds in by_key.values() {
+            assert!(
+                rounds.iter().copied().eq(0..u32::try_from(rounds.len()).unwrap()),
+                "each once, in order"
+            );
+            assert!((61..=63).contains(&rounds.len()), "{}", rounds.len());
+        }
+    }
+}

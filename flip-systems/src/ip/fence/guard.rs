@@ -1,0 +1,293 @@
+//! The guard: a separate process that deletes the addresses whose lease has ended if this process was
+//! killed, was stopped or hangs.
+//!
+//! On kernels with nftables, the fence silences them in any case. There the guard acts only when this
+//! process is gone. It deletes the fence too, because an older release, started next, does not know
+//! it. If a later life of this process has built a fence of its own, nothing is deleted.
+//!
+//! ```text
+//!  this process ── deadline, requests in shared memory ──► guard: sleeps until the deadline
+//!        │ renews the lease: a later deadline                  │ it has passed: sends the requests
+//!        └ ends: no addresses                                  └ none is left, parent gone: ends
+//! ```
+//!
+//! The guard is forked and makes only system calls on memory that existed before. So the other
+//! threads of this process, and the locks that they held, do not matter. It has its own session. A
+//! supervisor that ends all processes of a service also ends the guard, and runs `flip release`
+//! afterwards (`ExecStopPost` of the shipped unit).
+
+use std::io;
+use std::ptr::null_mut;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use flip_core::Time;
+use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+
+/// Room for the requests of all addresses that a config may have, 64 bytes each. The kernel
+/// provides only what is written.
+const ROOM: usize = 2 * 1024 * 1024;
+
+/// The longest pause of the guard between two looks at the deadline, in nanoseconds.
+const TURN: u64 = 50_000_000;
+
+/// The memory that both processes share.
+#[repr(C)]
+struct Shared {
+    /// When to delete the addresses, in nanoseconds of CLOCK_BOOTTIME; zero for never.
+    deadline: AtomicU64,
+    /// How many bytes of the requests are valid; changed only while the deadline is zero.
+    length: AtomicU64,
+    requests: [u8; ROOM],
+}
+
+/// The guard of this process.
+pub(crate) struct Guard {
+    shared: *mut Shared,
+    process: libc::pid_t,
+    has_fence: bool,
+}
+
+// SAFETY: the memory is reached through atomics, or written while the guard does not read it.
+unsafe impl Send for Guard {}
+
+impl Guard {
+    /// Starts the guard. `fence` has the transactions of nftables that delete the fence of this
+    /// process and fail with any other one; it is empty if there is none.
+    ///
+    /// # Errors
+    /// Those of mmap(2), socket(2) and fork(2).
+    pub(crate) fn start(fence: &[Vec<u8>]) -> io::Result<Self> {
+        let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
+        // SAFETY: a new mapping of memory that nobody has; the kernel fills it with zeros, which is
+        // a valid `Shared`.
+        let shared = unsafe {
+            libc::mmap(null_mut(), size_of::<Shared>(), libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0)
+        };
+        if shared == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        let shared = shared.cast::<Shared>();
+        let protocol = NETLINK_ROUTE as libc::c_int;
+        // SAFETY: takes no pointer.
+        let socket = unsafe { libc::socket(libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol) };
+        // SAFETY: the child does nothing but what `watch` says.
+        let process = if socket < 0 { -1 } else { unsafe { libc::fork() } };
+        if process == 0 {
+            // SAFETY: this is the child, and both are its own.
+            unsafe { watch(shared, socket, fence) };
+        }
+        let error = io::Error::last_os_error();
+        if socket >= 0 {
+            // SAFETY: opened above, and nobody else has it.
+            unsafe { libc::close(socket) };
+        }
+        if process < 0 {
+            // SAFETY: mapped above, and nobody else has it.
+            unsafe { libc::munmap(shared.cast(), size_of::<Shared>()) };
+            return Err(error);
+        }
+        Ok(Self { shared, process, has_fence: !fence.is_empty() })
+    }
+
+    /// Returns whether it was started for a kernel with a fence.
+    pub(crate) const fn has_fence(&self) -> bool {
+        self.has_fence
+    }
+
+    /// Returns whether the guard is still running.
+    pub(crate) fn runs(&self) -> bool {
+        // SAFETY: a child of this process; no status is wanted.
+        unsafe { libc::waitpid(self.process, null_mut(), libc::WNOHANG) == 0 }
+    }
+
+    /// Schedules these requests for `deadline`, instead of the previous ones. Returns false if
+    /// there are too many; then as many as fit are scheduled, or none if there is a fence, which
+    /// silences them all.
+    pub(crate) fn set(&mut self, deadline: Time, requests: &[u8]) -> bool {
+        // SAFETY: mapped for as long as this lives.
+        let shared = unsafe { &*self.shared };
+        let length = requests.len().min(ROOM);
+        shared.deadline.store(0, Ordering::SeqCst);
+        // SAFETY: the guard reads this only after it has seen a deadline, and discards it if the
+        // deadline has changed meanwhile.
+        unsafe {
+            let to = (&raw mut (*self.shared).requests).cast::<u8>();
+            std::ptr::copy_nonoverlapping(requests.as_ptr(), to, length);
+        }
+        let is_whole = length == requests.len();
+        let none = length == 0 || self.has_fence && !is_whole;
+        shared.length.store(if none { 0 } else { length as u64 }, Ordering::SeqCst);
+        shared.deadline.store(if none { 0 } else { deadline.as_nanos() }, Ordering::SeqCst);
+        is_whole
+    }
+
+    /// Schedules the present requests for another deadline.
+    pub(crate) fn extend(&mut self, deadline: Time) {
+        // SAFETY: mapped for as long as this lives.
+        let shared = unsafe { &*self.shared };
+        if shared.length.load(Ordering::SeqCst) > 0 {
+            shared.deadline.store(deadline.as_nanos(), Ordering::SeqCst);
+        }
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        // SAFETY: a child of this process that nobody else waits for; the mapping is not used after
+        // this.
+        unsafe {
+            libc::kill(self.process, libc::SIGKILL);
+            libc::waitpid(self.process, null_mut(), 0);
+            libc::munmap(self.shared.cast(), size_of::<Shared>());
+        }
+    }
+}
+
+/// The guard's main loop. It makes only system calls, and never allocates or locks.
+///
+/// # Safety
+/// Only for a process that was forked a moment ago.
+unsafe fn watch(shared: *mut Shared, socket: libc::c_int, fence: &[Vec<u8>]) -> ! {
+    const KEPT: libc::c_int = 3;
+    // SAFETY: all arguments are numbers, or point to what lives here or in the shared memory.
+    unsafe {
+        let parent = libc::getppid();
+        libc::setsid();
+        libc::prctl(libc::PR_SET_NAME, c"flip-guard".as_ptr());
+        libc::dup2(socket, KEPT);
+        // None of the daemon's files may stay open here, least of all its ports.
+        if libc::syscall(libc::SYS_close_range, KEPT + 1, libc::c_uint::MAX, 0) != 0 {
+            (KEPT + 1..4096).for_each(|file| {
+                libc::close(file);
+            });
+        }
+        let nftables = match fence {
+            [] => -1,
+            _ => libc::socket(libc::AF_NETLINK, libc::SOCK_RAW, NETLINK_NETFILTER as libc::c_int),
+        };
+        loop {
+            let mut now: libc::timespec = std::mem::zeroed();
+            libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now);
+            let now = now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64;
+            // Asked first: a process that is gone renews nothing.
+            let is_alone = libc::getppid() != parent;
+            let deadline = (*shared).deadline.load(Ordering::SeqCst);
+            let is_due = deadline > 0 && deadline <= now;
+            if is_due
+                && (fence.is_empty() || is_alone && fence.iter().all(|table| is_deleted(nftables, table)))
+            {
+                let length = (*shared).length.load(Ordering::SeqCst) as usize;
+                let requests = (&raw const (*shared).requests).cast::<u8>();
+                if (*shared).deadline.load(Ordering::SeqCst) == deadline {
+                    send_all(KEPT, requests, length);
+                }
+            }
+            if is_alone && (deadline == 0 || is_due) {
+                libc::_exit(0);
+            }
+            let left = if deadline > now { deadline - now } else { TURN };
+            let pause = libc::timespec { tv_sec: 0, tv_nsec: left.min(TURN) as libc::c_long };
+            libc::nanosleep(&raw const pause, null_mut());
+        }
+    }
+}
+
+/// Sends a transaction of nftables, and returns whether the kernel has applied it.
+fn is_deleted(socket: libc::c_int, transaction: &[u8]) -> bool {
+    const HEADER: usize = 16;
+    let mut answer = [0_u8; 1024];
+    // SAFETY: both buffers live here. The kernel answers within the first call.
+    let got = unsafe {
+        libc::send(socket, transaction.as_ptr().cast(), transaction.len(), 0);
+        libc::recv(socket, answer.as_mut_ptr().cast(), answer.len(), libc::MSG_DONTWAIT)
+    };
+    // Errors come before the acknowledgement, which has the code zero.
+    got >= HEADER as isize + 4 && answer[HEADER..HEADER + 4] == [0; 4]
+}
+
+/// Sends requests, several in one datagram, as far as the kernel accepts them.
+///
+/// # Safety
+/// `requests` has `length` readable bytes.
+unsafe fn send_all(socket: libc::c_int, requests: *const u8, length: usize) {
+    const MOST: usize = 32 * 1024;
+    let mut at = 0;
+    while at < length {
+        let mut end = at;
+        while end < length {
+            // SAFETY: within the requests, each of which begins with its length.
+            let next = unsafe { requests.add(end).cast::<u32>().read_unaligned() } as usize;
+            let next = next.next_multiple_of(4);
+            if next < 16 || end + next > length || end + next - at > MOST {
+                break;
+            }
+            end += next;
+        }
+        if end == at {
+            return;
+        }
+        // SAFETY: as above.
+        unsafe { libc::send(socket, requests.add(at).cast(), end - at, 0) };
+        at = end;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+    use std::time::{Duration, Instant};
+
+    use ipnet::IpNet;
+    use netlink_packet_route::address::AddressMessage;
+
+    use super::*;
+    use crate::linux::clock;
+    use crate::linux::interfaces::address_of;
+    use crate::linux::netlink::{Netlink, deletions};
+
+    fn net(address: &str) -> Option<IpNet> {
+        address.parse().ok()
+    }
+
+    fn there() -> Vec<AddressMessage> {
+        Netlink::open().unwrap().addresses().unwrap()
+    }
+
+    fn is_there(address: &str) -> bool {
+        there().iter().any(|message| address_of(message) == net(address))
+    }
+
+    /// Runs in a network namespace of its own and needs root, like the other tests of that kind.
+    #[test]
+    fn it_deletes_addresses_at_the_deadline_and_not_before() {
+        if !rustix::process::geteuid().is_root() {
+            return eprintln!("SKIPPED: needs root (network namespaces)");
+        }
+        let test = std::thread::spawn(|| {
+            // SAFETY: unshare concerns the calling thread only, and takes no pointer.
+            assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0);
+            let addresses = ["192.0.2.7/32", "2001:db8::7/128"];
+            for address in addresses {
+                let added =
+                    Command::new("ip").args(["address", "add", address, "dev", "lo"]).status().unwrap();
+                assert!(added.success());
+            }
+            let requests =
+                deletions(there().into_iter().filter(|m| addresses.map(net).contains(&address_of(m))));
+            let mut guard = Guard::start(&[]).unwrap();
+            assert!(guard.set(clock::now() + Duration::from_millis(100), &requests));
+            // The lease is renewed in time.
+            let end = clock::now() + Duration::from_millis(700);
+            assert!(guard.set(end, &requests));
+            while clock::now() < end - Duration::from_millis(100) {
+                assert!(addresses.iter().all(|address| is_there(address)), "before the deadline");
+            }
+            let since = Instant::now();
+            while addresses.iter().any(|address| is_there(address)) {
+                assert!(since.elapsed() < Duration::from_secs(10), "the guard does not delete them");
+            }
+            assert!(guard.runs());
+        });
+        test.join().unwrap();
+    }
+}

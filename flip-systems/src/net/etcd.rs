@@ -1,0 +1,592 @@
+//! The pool of a system: a folder of etcd that lists addresses.
+//!
+//! etcd keeps the entries of its two APIs apart, so both are asked.
+//!
+//! | | version 3 | version 2, if the server has it |
+//! | --- | --- | --- |
+//! | an address | keys below `SERVICE/ips/ADDRESS` | the entry `SERVICE/ips/ADDRESS` |
+//! | its holder | `SERVICE/ips/ADDRESS/marked` | the same, which ends by itself |
+//! | a healthy server | | `SERVICE/nodes/SERVER`, which ends by itself |
+//!
+//! Newer servers have no version 2, and an API that is missing is not an empty list. So
+//! [`Etcd::align`] copies to version 3 what only version 2 lists, while both are there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use flip_core::config::Pool;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::net::http::{self, Answered, HttpRequest};
+use crate::net::one_line;
+
+/// How long a member may take for an answer. It hashes the password for each request of version 2,
+/// which takes a busy server long.
+const LIMIT: Duration = Duration::from_secs(3);
+/// How many bytes an answer may have.
+const LONGEST: usize = 16 << 20;
+/// The code of version 2 for an entry that is not there.
+const NOT_THERE: u64 = 100;
+/// The code of version 2 for an entry that is not a folder.
+const NO_FOLDER: u64 = 104;
+/// The value of an entry of version 3 that was copied from version 2.
+const COPY: &str = "from version 2";
+
+/// The content of a pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Listed {
+    /// The addresses, each with the name of its holder, if one has marked it.
+    pub addresses: BTreeMap<IpAddr, Option<String>>,
+    /// Entries that are no addresses.
+    pub strange: Vec<String>,
+    /// The state of the database.
+    pub at: Revision,
+    /// True if holders can mark their addresses: the server has version 2 of the API.
+    pub has_marks: bool,
+    /// The addresses that version 3 lists. True if the entry is a copy of one of version 2.
+    pub in_3: BTreeMap<IpAddr, bool>,
+    /// The addresses that version 2 lists.
+    pub in_2: BTreeSet<IpAddr>,
+    /// The folders of version 2 that exist only because a server marked an address whose entry had
+    /// just been removed, each with that server.
+    pub remains: BTreeMap<IpAddr, String>,
+}
+
+/// A state of a database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Revision {
+    /// The id of the cluster. A restored backup has a new one.
+    pub cluster: u64,
+    /// The number of its last change.
+    pub revision: u64,
+}
+
+impl Revision {
+    /// Returns whether this is the same database as before, with nothing lost since.
+    #[must_use]
+    pub const fn follows(self, before: Self) -> bool {
+        self.cluster == before.cluster && self.revision >= before.revision
+    }
+}
+
+/// A client of one pool. It asks the member that answered last, and the others if that one fails.
+#[derive(Debug)]
+pub struct Etcd {
+    pool: Arc<Pool>,
+    member: usize,
+    access: Option<Access>,
+}
+
+/// The proofs of the user's identity, for both versions of the API. Each version has users of its
+/// own.
+#[derive(Clone, Debug)]
+struct Access {
+    /// None if version 3 knows no users.
+    token: Option<String>,
+    basic: String,
+}
+
+/// An answer of version 3.
+#[derive(Debug, Deserialize)]
+struct Range {
+    header: Header,
+    #[serde(default)]
+    kvs: Vec<Entry>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Header {
+    cluster_id: String,
+    revision: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct Entry {
+    key: String,
+    #[serde(default)]
+    value: String,
+}
+
+/// The answer to a request with a condition.
+#[derive(Debug, Deserialize)]
+struct EtcdAnswer {
+    #[serde(default)]
+    succeeded: bool,
+    #[serde(default)]
+    responses: Vec<Response>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Response {
+    response_range: Option<FoundEntries>,
+}
+
+/// Entries without the state of the database.
+#[derive(Debug, Deserialize)]
+struct FoundEntries {
+    #[serde(default)]
+    kvs: Vec<Entry>,
+}
+
+impl Etcd {
+    /// Returns a client that has asked nothing yet.
+    #[must_use]
+    pub const fn new(pool: Arc<Pool>) -> Self {
+        Self { pool, member: 0, access: None }
+    }
+
+    /// Returns the content of the pool.
+    ///
+    /// # Errors
+    /// The reason of the last member, if none answers as expected.
+    pub async fn list(&mut self) -> Result<Listed, String> {
+        self.of_any(Self::list_of_member).await
+    }
+
+    /// Returns the value of an entry, and makes the entry with this value if there is none.
+    ///
+    /// # Errors
+    /// As [`Etcd::list`].
+    pub async fn get_or_create(&mut self, name: &str, value: &str) -> Result<String, String> {
+        let key = self.key(name);
+        let body = json!({
+            "compare": [{ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" }],
+            "success": [{ "request_put": { "key": key, "value": STANDARD.encode(value) } }],
+            "failure": [{ "request_range": { "key": key } }],
+        });
+        let body = body.to_string();
+        let done: EtcdAnswer = self.of_any(async |etcd| etcd.ask_3("/v3/kv/txn", &body).await).await?;
+        if done.succeeded {
+            return Ok(value.to_owned());
+        }
+        let entries = done.responses.into_iter().filter_map(|response| response.response_range);
+        let entry = entries.flat_map(|found| found.kvs).next().ok_or("etcd answered without the entry")?;
+        decode(&entry.value)
+    }
+
+    /// Makes an entry, or replaces its value.
+    ///
+    /// # Errors
+    /// As [`Etcd::list`].
+    pub async fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let body = json!({ "key": self.key(name), "value": STANDARD.encode(value) }).to_string();
+        self.of_any(async |etcd| etcd.ask_3::<Value>("/v3/kv/put", &body).await.map(drop)).await
+    }
+
+    /// Returns the entries of a folder, by their names in it.
+    ///
+    /// # Errors
+    /// As [`Etcd::list`].
+    pub async fn folder(&mut self, name: &str) -> Result<BTreeMap<String, String>, String> {
+        let folder = format!("{}{name}/", self.pool.service);
+        let range: Range = self.of_any(async |etcd| etcd.range(&folder).await).await?;
+        let entry = |entry: Entry| {
+            let key = decode(&entry.key)?;
+            Ok((key.strip_prefix(&folder).unwrap_or(&key).to_owned(), decode(&entry.value)?))
+        };
+        range.kvs.into_iter().map(entry).collect()
+    }
+
+    /// Returns the key of an entry as version 3 has it in JSON.
+    fn key(&self, name: &str) -> String {
+        STANDARD.encode(format!("{}{name}", self.pool.service))
+    }
+
+    /// Asks one member after the other, until one answers as expected.
+    async fn of_any<T>(&mut self, ask: impl AsyncFn(&Self) -> Result<T, String>) -> Result<T, String> {
+        let mut why = "it has no members".to_owned();
+        for _ in 0..self.pool.etcd.len() {
+            let ready = match &self.pool.login {
+                Some(_) if self.access.is_none() => {
+                    self.log_in().await.map(|access| self.access = Some(access))
+                }
+                _ => Ok(()),
+            };
+            let answer = match ready {
+                Ok(()) => ask(self).await,
+                Err(error) => Err(error),
+            };
+            match answer {
+                Ok(answer) => return Ok(answer),
+                Err(error) => why = error,
+            }
+            self.member = (self.member + 1) % self.pool.etcd.len();
+            self.access = None;
+        }
+        Err(why)
+    }
+
+    /// Asks for all entries whose keys begin with a folder, which ends with a slash.
+    async fn range(&self, folder: &str) -> Result<Range, String> {
+        // The first key after all that begin with the folder: `0` follows the slash.
+        let end = format!("{}0", folder.trim_end_matches('/'));
+        let body = json!({ "key": STANDARD.encode(folder), "range_end": STANDARD.encode(end) });
+        self.ask_3("/v3/kv/range", &body.to_string()).await
+    }
+
+    /// Sends a request of version 3.
+    async fn ask_3<T: serde::de::DeserializeOwned>(&self, path: &str, body: &str) -> Result<T, String> {
+        read(&self.ask("POST", path, body.to_owned()).await?)
+    }
+
+    async fn list_of_member(&self) -> Result<Listed, String> {
+        let folder = format!("{}ips/", self.pool.service);
+        let range = self.range(&folder).await?;
+        let number =
+            |text: &str| text.parse().map_err(|_| format!("etcd answered {text}, expected a number"));
+        let at = Revision {
+            cluster: number(&range.header.cluster_id)?,
+            revision: number(&range.header.revision)?,
+        };
+        let mut listed = Listed { at, ..Listed::default() };
+        for Entry { key, value } in range.kvs {
+            let (key, value) = (decode(&key)?, decode(&value)?);
+            let path = key.strip_prefix(&folder).unwrap_or_default();
+            let is_copy = value == COPY;
+            if let Some(address) = listed.add(path, Some(value)) {
+                listed.in_3.insert(address, is_copy);
+            }
+        }
+        let path = format!("/v2/keys{}ips?recursive=true&quorum=true", self.pool.service);
+        let answered = self.ask("GET", &path, String::new()).await?;
+        let answer: Option<Value> = serde_json::from_slice(&answered.body).ok();
+        let is_empty = answer.as_ref().is_some_and(|answer| answer["errorCode"] == NOT_THERE);
+        match (answered.status, answer) {
+            (200, Some(answer)) => listed.add_all(&answer["node"], &folder),
+            // The server has only version 3.
+            (404, None) => return Ok(listed),
+            (404, Some(_)) if is_empty => {}
+            _ => return Err(strange(&answered)),
+        }
+        listed.has_marks = true;
+        Ok(listed)
+    }
+
+    /// Makes the two versions list the same addresses, as far as an operator changed only one of
+    /// them since `before`. So no address is lost when etcd is started without version 2, and an
+    /// address that was removed from one version goes from the other too.
+    ///
+    /// # Errors
+    /// The reason, if an entry could not be copied or removed.
+    pub async fn align(&self, listed: &mut Listed, before: Option<&Listed>) -> Result<(), String> {
+        for (address, step) in listed.steps(before) {
+            let key = STANDARD.encode(format!("{}ips/{address}", self.pool.service));
+            let (compare, change) = match step {
+                SyncStep::Copy => (
+                    json!({ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" }),
+                    json!({ "request_put": { "key": key, "value": STANDARD.encode(COPY) } }),
+                ),
+                SyncStep::RemoveCopy => (
+                    json!({ "key": key, "target": "VALUE", "result": "EQUAL", "value": STANDARD.encode(COPY) }),
+                    json!({ "request_delete_range": { "key": key } }),
+                ),
+                SyncStep::RemoveOriginal => {
+                    self.remove_from_2(address).await?;
+                    continue;
+                }
+            };
+            let body = json!({ "compare": [compare], "success": [change] }).to_string();
+            let _: EtcdAnswer = self.ask_3("/v3/kv/txn", &body).await?;
+            if step == SyncStep::Copy {
+                // It may be removed before the next look.
+                listed.in_3.insert(address, true);
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_from_2(&self, address: IpAddr) -> Result<(), String> {
+        let path = format!("/v2/keys{}ips/{address}?recursive=true", self.pool.service);
+        let answered = self.ask("DELETE", &path, String::new()).await?;
+        if matches!(answered.status, 200 | 404) { Ok(()) } else { Err(strange(&answered)) }
+    }
+
+    /// Tells other programs that a server is healthy, and which addresses of the pool it holds.
+    /// That ends by itself after `seconds`. An address that another server has marked is left to it.
+    ///
+    /// # Errors
+    /// The reason, if an entry could not be made.
+    pub async fn mark(
+        &self,
+        server: &str,
+        held: &[IpAddr],
+        listed: &Listed,
+        seconds: u64,
+    ) -> Result<(), String> {
+        let node = format!("/v2/keys{}nodes/{server}", self.pool.service);
+        self.put(&node, &format!("value=healthy&ttl={seconds}")).await?;
+        self.mark_held(server, held, listed, seconds).await
+    }
+
+    /// Does the same for a server that is not healthy: tells only which addresses it holds.
+    ///
+    /// # Errors
+    /// As [`Etcd::mark`].
+    pub async fn mark_held(
+        &self,
+        server: &str,
+        held: &[IpAddr],
+        listed: &Listed,
+        seconds: u64,
+    ) -> Result<(), String> {
+        for (address, _) in listed.remains.iter().filter(|(_, by)| *by == server) {
+            self.remove_from_2(*address).await?;
+        }
+        for address in held {
+            let Some(condition) = listed.may_mark(*address, server) else { continue };
+            let path = format!("/v2/keys{}ips/{address}/marked?{condition}", self.pool.service);
+            self.put(&path, &format!("value={server}&ttl={seconds}")).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends an entry. It is not an error if its condition does not hold, or if its folder is an
+    /// entry without a place for marks.
+    async fn put(&self, path: &str, body: &str) -> Result<(), String> {
+        let answered = self.ask("PUT", path, body.to_owned()).await?;
+        let code = serde_json::from_slice::<Value>(&answered.body).map(|answer| answer["errorCode"].clone());
+        match answered.status {
+            200 | 201 | 404 | 412 => Ok(()),
+            _ if code.is_ok_and(|code| code == NO_FOLDER) => Ok(()),
+            _ => Err(strange(&answered)),
+        }
+    }
+
+    async fn log_in(&self) -> Result<Access, String> {
+        #[derive(Deserialize)]
+        struct Token {
+            token: String,
+        }
+        let Some([user, file]) = self.pool.login.clone() else { return Err("it has no user".to_owned()) };
+        let content = tokio::task::spawn_blocking(move || {
+            std::fs::read_to_string(&file)
+                .map_err(|error| format!("cannot read the password file {file}: {error}"))
+        });
+        let password = content.await.map_err(|error| error.to_string())??;
+        let password = password.trim_end_matches(['\r', '\n']);
+        let body = json!({ "name": user, "password": password });
+        let answered = self.ask("POST", "/v3/auth/authenticate", body.to_string()).await?;
+        // With this answer, version 3 says that it has no users. Version 2 may have some.
+        let token = if answered.status == 412 { None } else { Some(read::<Token>(&answered)?.token) };
+        Ok(Access { token, basic: format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))) })
+    }
+
+    async fn ask(&self, method: &str, path: &str, body: String) -> Result<Answered, String> {
+        let version_2 = path.starts_with("/v2/");
+        let kind = if version_2 { "application/x-www-form-urlencoded" } else { "application/json" };
+        let mut headers = vec![("Content-Type".to_owned(), kind.as_bytes().to_vec())];
+        let proof = self.access.as_ref().and_then(|access| match version_2 {
+            true => Some(&access.basic),
+            false => access.token.as_ref(),
+        });
+        headers.extend(proof.map(|proof| ("Authorization".to_owned(), proof.as_bytes().to_vec())));
+        http::ask(HttpRequest {
+            method: method.to_owned(),
+            url: format!("{}{path}", self.pool.etcd[self.member]),
+            headers,
+            body: body.into_bytes(),
+            timeout: LIMIT,
+            ca_file: self.pool.ca_file.clone(),
+            identity: self.pool.identity.clone(),
+            longest: LONGEST,
+        })
+        .await
+    }
+}
+
+/// A change that makes the two versions list the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SyncStep {
+    /// Copies an entry of version 2 to version 3.
+    Copy,
+    /// Removes such a copy, because somebody removed the entry of version 2.
+    RemoveCopy,
+    /// Removes an entry of version 2, because somebody removed that of version 3.
+    RemoveOriginal,
+}
+
+impl Listed {
+    /// Returns how to make the two versions list the same. Only what `before` lists can have been
+    /// removed since: everything else may come from a backup, or from a server that had lost a part
+    /// of its data.
+    fn steps(&self, before: Option<&Self>) -> Vec<(IpAddr, SyncStep)> {
+        if !self.has_marks {
+            return Vec::new();
+        }
+        let before = before.filter(|before| self.at.follows(before.at));
+        let was_in_3 = |address: &IpAddr| before.is_some_and(|before| before.in_3.contains_key(address));
+        let was_in_2 = |address: &IpAddr| before.is_some_and(|before| before.in_2.contains(address));
+        let only_in_2 = self.in_2.iter().filter(|address| !self.in_3.contains_key(*address));
+        let copies = self.in_3.iter().filter(|(_, is_copy)| **is_copy).map(|(address, _)| address);
+        let lost = copies.filter(|address| !self.in_2.contains(*address) && was_in_2(address));
+        only_in_2
+            .map(|address| {
+                (*address, if was_in_3(address) { SyncStep::RemoveOriginal } else { SyncStep::Copy })
+            })
+            .chain(lost.map(|address| (*address, SyncStep::RemoveCopy)))
+            .collect()
+    }
+
+    /// Adds an entry of the folder: `10.0.0.9`, or something below it. Returns its address.
+    fn add(&mut self, path: &str, value: Option<String>) -> Option<IpAddr> {
+        let (name, below) = path.split_once('/').unwrap_or((path, ""));
+        match name.parse::<IpAddr>() {
+            Ok(address) => {
+                let holder = self.addresses.entry(address).or_default();
+                if below == "marked" {
+                    *holder = value.filter(|value| !value.is_empty());
+                }
+                return Some(address);
+            }
+            Err(_) if name.is_empty() || self.strange.iter().any(|known| known == name) => {}
+            Err(_) => self.strange.push(name.to_owned()),
+        }
+        None
+    }
+
+    /// Returns the condition under which a server may mark an address. A mark makes the entry of
+    /// the address anew, so it must not be written where there is none.
+    fn may_mark(&self, address: IpAddr, server: &str) -> Option<String> {
+        if !self.in_2.contains(&address) {
+            return None;
+        }
+        match self.addresses.get(&address)? {
+            None => Some("prevExist=false".to_owned()),
+            Some(holder) => (holder == server).then(|| format!("prevValue={server}")),
+        }
+    }
+
+    /// Adds an entry of version 2, and all below it.
+    fn add_all(&mut self, node: &Value, folder: &str) {
+        let below = || node["nodes"].as_array().into_iter().flatten();
+        if let Some(path) = node["key"].as_str().and_then(|key| key.strip_prefix(folder)) {
+            // A folder that was made in the same step as the mark in it is not an entry of its own.
+            let made = &node["createdIndex"];
+            let mark = below().find(|mark| made.is_u64() && mark["createdIndex"] == *made);
+            if let (Some(by), Ok(address)) = (mark.and_then(|mark| mark["value"].as_str()), path.parse()) {
+                self.remains.insert(address, by.to_owned());
+                return;
+            }
+            let address = self.add(path, node["value"].as_str().map(str::to_owned));
+            self.in_2.extend(address);
+        }
+        below().for_each(|node| self.add_all(node, folder));
+    }
+}
+
+fn read<T: serde::de::DeserializeOwned>(answered: &Answered) -> Result<T, String> {
+    let answer = (answered.status == 200).then(|| serde_json::from_slice(&answered.body).ok());
+    answer.flatten().ok_or_else(|| strange(answered))
+}
+
+/// Returns a key or value of version 3 as text.
+fn decode(coded: &str) -> Result<String, String> {
+    let bytes = STANDARD.decode(coded).map_err(|_| "etcd answered a text that is not base64".to_owned())?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Describes an answer that nobody expects.
+fn strange(answered: &Answered) -> String {
+    let body = String::from_utf8_lossy(&answered.body);
+    let begin: String = body.trim().chars().take(100).collect();
+    let help = match (answered.status, serde_json::from_slice::<Value>(&answered.body)) {
+        // Without its gateway, etcd answers as if it had no such page.
+        (404, Err(_)) => {
+            "; it has no JSON gateway: set `enable-grpc-gateway: true` in its config file, and use etcd 3.4 or later"
+        }
+        _ => "",
+    };
+    format!("etcd answered {}: {}{help}", answered.status, one_line(&begin))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_of_both_versions_are_addresses_with_their_holders() {
+        let folder = "/yaim_service/ips/";
+        let mut listed = Listed { has_marks: true, ..Listed::default() };
+        for (path, value) in
+            [("10.0.0.1", ""), ("10.0.0.2/marked", "db1"), ("web", "x"), ("web/marked", "x"), ("", "")]
+        {
+            listed.add(path, Some(value.to_owned()));
+        }
+        let node = json!({"key": "/yaim_service/ips", "dir": true, "nodes": [
+            {"key": "/yaim_service/ips/10.0.0.3", "dir": true, "nodes": [
+                {"key": "/yaim_service/ips/10.0.0.3/marked", "value": "db2", "ttl": 5},
+            ]},
+            {"key": "/yaim_service/ips/fd00::4", "dir": true},
+        ]});
+        listed.add_all(&node, folder);
+        let found: Vec<_> = listed
+            .addresses
+            .iter()
+            .map(|(address, holder)| (address.to_string(), holder.as_deref().unwrap_or("-")))
+            .map(|(address, holder)| format!("{address} {holder}"))
+            .collect();
+        assert_eq!(found, ["10.0.0.1 -", "10.0.0.2 db1", "10.0.0.3 db2", "fd00::4 -"]);
+        assert_eq!(listed.strange, ["web"]);
+        let may_mark = |address: &str| listed.may_mark(address.parse().unwrap(), "db1");
+        assert_eq!(may_mark("10.0.0.1"), None, "version 2 does not list it, and the mark would stay there");
+        assert_eq!(may_mark("fd00::4").as_deref(), Some("prevExist=false"));
+        assert_eq!(may_mark("10.0.0.3"), None, "it is another's");
+        assert_eq!(may_mark("10.0.0.9"), None, "its entry was removed");
+        listed.in_2.insert("10.0.0.2".parse().unwrap());
+        assert_eq!(listed.may_mark("10.0.0.2".parse().unwrap(), "db1").as_deref(), Some("prevValue=db1"));
+    }
+
+    #[test]
+    fn a_folder_that_a_mark_made_is_not_an_entry() {
+        let folder = |made: u64, marked: u64| {
+            let mark = json!({"key": "/s/ips/10.0.0.9/marked", "value": "db1", "createdIndex": marked});
+            let node = json!({"key": "/s/ips/10.0.0.9", "dir": true, "createdIndex": made, "nodes": [mark]});
+            let mut listed = Listed::default();
+            listed.add_all(&node, "/s/ips/");
+            (listed.addresses.len(), listed.in_2.len(), listed.remains.len())
+        };
+        assert_eq!(folder(4, 5), (1, 1, 0));
+        assert_eq!(folder(5, 5), (0, 0, 1));
+    }
+
+    #[test]
+    fn what_one_version_lists_or_loses_counts_for_both() {
+        let address = "10.0.0.9".parse().unwrap();
+        // What each version lists: an entry of its own, a copy, or nothing.
+        let listed = |in_3: &str, in_2: &str, revision| Listed {
+            at: Revision { cluster: 1, revision },
+            has_marks: in_2 != "missing",
+            in_3: (in_3 != "-").then_some((address, in_3 == "copy")).into_iter().collect(),
+            in_2: (in_2 == "entry").then_some(address).into_iter().collect(),
+            ..Listed::default()
+        };
+        for (before, now, step) in [
+            (None, ("-", "entry", 5), Some(SyncStep::Copy)),
+            (None, ("copy", "entry", 5), None),
+            (None, ("copy", "missing", 5), None),
+            (Some(("copy", "entry")), ("copy", "-", 6), Some(SyncStep::RemoveCopy)),
+            (Some(("entry", "entry")), ("entry", "-", 6), None),
+            (Some(("copy", "entry")), ("-", "entry", 6), Some(SyncStep::RemoveOriginal)),
+            (Some(("entry", "entry")), ("-", "entry", 6), Some(SyncStep::RemoveOriginal)),
+            // An old backup, and a server that nobody has seen before.
+            (Some(("copy", "entry")), ("-", "entry", 1), Some(SyncStep::Copy)),
+            (None, ("copy", "-", 5), None),
+        ] {
+            let before = before.map(|(in_3, in_2)| listed(in_3, in_2, 5));
+            let steps = listed(now.0, now.1, now.2).steps(before.as_ref());
+            assert_eq!(steps, step.map(|step| (address, step)).into_iter().collect::<Vec<_>>(), "{now:?}");
+        }
+    }
+
+    #[test]
+    fn a_database_that_was_restored_does_not_follow() {
+        let at = |cluster, revision| Revision { cluster, revision };
+        assert!(at(1, 7).follows(at(1, 7)) && at(1, 8).follows(at(1, 7)));
+        assert!(!at(1, 6).follows(at(1, 7)) && !at(2, 8).follows(at(1, 7)));
+    }
+}

@@ -1,0 +1,50 @@
+//! Lookups of host names, as other programs of this host do them: by `/etc/hosts`, then by DNS.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+
+use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
+use tokio::sync::oneshot;
+
+use crate::linux::errno::plain;
+
+/// Returns all addresses of a host name.
+///
+/// The resolver may take minutes, and cannot be interrupted. So it gets a thread of its own, and no
+/// hook or check has to wait for one. That thread may outlive the caller.
+///
+/// # Errors
+/// One line for the operator: why there is no address.
+pub async fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
+    let (done, found) = oneshot::channel();
+    let of = name.to_owned();
+    let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
+        // The daemon may give up privileges meanwhile, and a thread keeps its own.
+        let none = CapabilitySet::empty();
+        let _ =
+            set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none });
+        // The caller may be gone.
+        let _ = done.send((of.as_str(), 0).to_socket_addrs().map(|all| all.map(|addr| addr.ip()).collect()));
+    });
+    let thread = thread.map_err(|error| format!("cannot start a thread: {}", plain(&error)))?;
+    let found: io::Result<Vec<IpAddr>> =
+        found.await.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()));
+    // It has nothing left to do. The caller may need to be the only thread.
+    let _ = thread.join();
+    found.map_err(|error| {
+        let text = plain(&error);
+        text.strip_prefix("failed to lookup address information: ").unwrap_or(&text).to_owned()
+    })
+}
+
+/// Returns all addresses of a host name or address, with a port.
+///
+/// # Errors
+/// As [`look_up`].
+pub async fn look_up_with_port(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+    let found = match host.parse() {
+        Ok(ip) => vec![ip],
+        Err(_) => look_up(host).await?,
+    };
+    Ok(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
+}

@@ -1,0 +1,26 @@
+//! Sockets and their protocols: UDP, TCP, TLS, HTTP, DNS and ICMP.
+
+#[cfg(feature = "http")]
+pub mod etcd;
+#[cfg(feature = "http")]
+pub(crate) mod http;
+pub mod join;
+pub mod lookup;
+pub mod stream;
+#[cfg(feature = "tls")]
+pub mod tls;
+pub mod udp;
+pub mod witness;
+
+/// The longest text from outside that an error quotes, in characters.
+const LONGEST: usize = 300;
+
+/// Turns a text from outside into one line for a log.
+pub(crate) fn one_line(text: &str) -> String {
+    let mut line: String =
+        text.trim().chars().map(|c| if c.is_control() { ' ' } else { c }).take(LONGEST).collect();
+    if text.trim().chars().nth(LONGEST).is_some() {
+        line.push('…');
+    }
+    line
+}

@@ -1,0 +1,421 @@
+//! The client side of TLS, for checks, scripts and the command line: rustls with ring. Certificates
+//! are verified unless the caller asks for no verification.
+
+mod certificate;
+
+use std::fmt;
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore,
+    SignatureScheme,
+};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use self::certificate::Certificate;
+use crate::linux::privileges::why_unreadable;
+
+/// The certificates to accept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trust<'a> {
+    /// Those that this host trusts.
+    Host,
+    /// Those of a PEM file, which is read each time, so that it may be replaced.
+    File(&'a str),
+    /// Any certificate.
+    Anyone,
+}
+
+/// Builds the client's TLS settings. This reads files, so do not call it on the thread of a loop.
+pub(crate) fn client(trust: Trust<'_>) -> Result<ClientConfig, String> {
+    let verifier: Arc<dyn ServerCertVerifier> = match trust {
+        Trust::Anyone => Arc::new(Anyone),
+        Trust::File(file) => {
+            read(file).map_err(|error| format!("cannot use the certificates of {file}: {error}"))?
+        }
+        Trust::Host => {
+            trusted().ok_or("this host trusts no certificates: install ca-certificates, or set `ca_file`")?
+        }
+    };
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = builder.map_err(|error| error.to_string())?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+}
+
+/// Adds the certificate and the key that a client shows to its servers, from PEM files. They are
+/// read each time, so that they may be replaced.
+pub(crate) fn with_identity(
+    mut client: ClientConfig,
+    certificate: &str,
+    key: &str,
+) -> Result<ClientConfig, String> {
+    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
+    let chain: Vec<_> =
+        chain.map_err(|error| format!("cannot use the certificate {certificate}: {}", of_file(&error)))?;
+    let wrong = |error: String| format!("cannot use the key {key}: {error}");
+    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(of_file(&error)))?;
+    let identity = CertifiedKey::from_der(chain, private, &provider()).map_err(|e| wrong(e.to_string()))?;
+    client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+    Ok(client)
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
+    Arc::clone(PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())))
+}
+
+/// Converts a name to the form that rustls uses.
+pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, String> {
+    ServerName::try_from(name.to_owned())
+        .map_err(|_| format!("\"{name}\" is not a name that a certificate can have"))
+}
+
+/// Runs TLS over a connection to a server of this name.
+pub(crate) async fn wrap<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    name: &str,
+    client: Arc<ClientConfig>,
+) -> Result<TlsStream<S>, String> {
+    let server = server_name(name)?;
+    let connected = TlsConnector::from(client).connect(server, stream).await;
+    connected.map_err(|error| format!("no TLS with {name}: {}", explain(&error)))
+}
+
+/// The place for trusted certificates: the key of a config or script, and the option of the command
+/// line.
+const INTO: &str = "into `ca_file` (or --ca)";
+/// The remedy for a certificate without a subjectAltName; [`INTO`] follows.
+const MAKE_ANEW: &str = "make it anew with one, or put the server's certificate itself";
+
+/// Explains why there is no TLS with a server, and what helps.
+#[must_use]
+pub fn explain(error: &io::Error) -> String {
+    let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
+        return error.to_string();
+    };
+    let remedy = match cause {
+        rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+            return format!(
+                "{cause}: the server has nothing in common with flip, which needs TLS 1.2 or later and a key of RSA, \
+                 P-256, P-384 or Ed25519 (others with TLS 1.3, where no certificate is verified)"
+            );
+        }
+        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            format!(
+                "no trusted authority signed it; put that authority's certificate, or the server's own, {INTO}"
+            )
+        }
+        rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+            expected,
+            presented,
+        }) => match presented.as_slice() {
+            [] => format!("it has no subjectAltName; {MAKE_ANEW} {INTO}"),
+            names => wrong_name(names.iter().map(|name| bare(name)), expected),
+        },
+        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(other))) => {
+            match other.downcast_ref::<Refused>() {
+                Some(Refused(remedy)) => remedy.clone(),
+                None => return cause.to_string(),
+            }
+        }
+        _ => return cause.to_string(),
+    };
+    format!("invalid peer certificate: {remedy}")
+}
+
+/// Extracts the name from the notation of rustls: `DnsName("db.test")`, `IpAddress(10.0.0.1)`.
+fn bare(name: &str) -> &str {
+    let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
+    inner.unwrap_or(name).trim_matches('"')
+}
+
+fn wrong_name<'a>(names: impl Iterator<Item = &'a str>, expected: &ServerName<'_>) -> String {
+    let names: Vec<_> = names.take(3).collect();
+    let (names, expected) = (names.join(", "), expected.to_str());
+    format!("it is for {names}, not for {expected}; ask by a name that it has (a check by `tls_name`)")
+}
+
+/// Returns a verifier with the certificates that this host trusts, which are read once; `None` if
+/// there are none.
+fn trusted() -> Option<Arc<dyn ServerCertVerifier>> {
+    static HOST: OnceLock<Arc<dyn ServerCertVerifier>> = OnceLock::new();
+    if let Some(verifier) = HOST.get() {
+        return Some(Arc::clone(verifier));
+    }
+    // Failures are not cached: certificates may be installed later.
+    let verifier = host_verifier().ok()?;
+    Some(Arc::clone(HOST.get_or_init(|| verifier)))
+}
+
+fn read(file: &str) -> Result<Arc<dyn ServerCertVerifier>, String> {
+    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
+    verifier(read.map_err(|error| of_file(&error))?)
+}
+
+/// Returns why a PEM file is of no use.
+fn of_file(error: &pem::Error) -> String {
+    match error {
+        pem::Error::Io(error) => why_unreadable(error),
+        other => other.to_string(),
+    }
+}
+
+/// Returns a verifier that accepts servers by the certificates that this host trusts.
+///
+/// # Errors
+/// When the host trusts none.
+pub fn host_verifier() -> Result<Arc<dyn ServerCertVerifier>, String> {
+    let mut roots = RootCertStore::empty();
+    let own = rustls_native_certs::load_native_certs().certs;
+    roots.add_parsable_certificates(own.iter().cloned());
+    Ok(Arc::new(Verifier::new(roots, own)?))
+}
+
+/// Returns a verifier that accepts servers by these certificates; each may be an authority's or a
+/// server's own.
+///
+/// # Errors
+/// When one is unusable, or the list is empty.
+pub fn verifier(trusted: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ServerCertVerifier>, String> {
+    let mut roots = RootCertStore::empty();
+    for certificate in &trusted {
+        roots.add(certificate.clone()).map_err(|error| error.to_string())?;
+    }
+    Ok(Arc::new(Verifier::new(roots, trusted)?))
+}
+
+/// Accepts certificates that an authority signed, as rustls does, and those that are trusted
+/// themselves, as OpenSSL does. The latter may belong to an authority, be of X.509 version 1, or
+/// have only a common name.
+#[derive(Debug)]
+struct Verifier {
+    authorities: Arc<WebPkiServerVerifier>,
+    trusted: Vec<CertificateDer<'static>>,
+}
+
+impl Verifier {
+    fn new(roots: RootCertStore, trusted: Vec<CertificateDer<'static>>) -> Result<Self, String> {
+        if roots.is_empty() {
+            return Err("there is none".to_owned());
+        }
+        let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
+        let authorities = authorities.map_err(|error| error.to_string())?;
+        Ok(Self { authorities, trusted })
+    }
+
+    /// Verifies a server whose own certificate is trusted: checks the dates and the name.
+    fn verify_trusted(
+        der: &CertificateDer<'_>,
+        read: &Certificate<'_>,
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        if !read.is_valid_at(now) {
+            return Err(refused("it is expired, or not valid yet"));
+        }
+        if read.has_alt_names {
+            return verify_server_name(&ParsedCertificate::try_from(der)?, name);
+        }
+        if read.is_for(&name.to_str()) {
+            return Ok(());
+        }
+        Err(refused(wrong_name(read.common_name.into_iter(), name)))
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let error = match self.authorities.verify_server_cert(
+            end_entity,
+            intermediates,
+            server_name,
+            ocsp_response,
+            now,
+        ) {
+            Ok(verified) => return Ok(verified),
+            Err(error) => error,
+        };
+        let Some(read) = Certificate::read(end_entity) else { return Err(error) };
+        let purpose = matches!(
+            error,
+            rustls::Error::InvalidCertificate(
+                CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
+            )
+        );
+        if self.trusted.contains(end_entity) && !purpose {
+            Self::verify_trusted(end_entity, &read, server_name, now)?;
+            return Ok(ServerCertVerified::assertion());
+        }
+        // These errors come from the library below rustls, without a readable message.
+        let rustls::Error::InvalidCertificate(CertificateError::Other(_)) = error else { return Err(error) };
+        Err(if read.old {
+            refused(format!("it is of X.509 version 1, without a subjectAltName; {MAKE_ANEW} {INTO}"))
+        } else if read.self_issued {
+            refused(format!("it signed itself, and is not trusted; put it {INTO}"))
+        } else {
+            error
+        })
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let Some(old) = Certificate::read(cert).filter(|read| read.old) else {
+            return self.authorities.verify_tls12_signature(message, cert, dss);
+        };
+        let (algorithm, key) = old.key_parts().ok_or(CertificateError::BadEncoding)?;
+        let known = provider().signature_verification_algorithms.mapping.iter();
+        let mut fitting = known.filter(|(scheme, _)| *scheme == dss.scheme).flat_map(|(_, verify)| *verify);
+        let signed = fitting.any(|verify| {
+            verify.public_key_alg_id().as_ref() == algorithm
+                && verify.verify_signature(key, message, dss.signature()).is_ok()
+        });
+        if signed {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        match Certificate::read(cert).filter(|read| read.old) {
+            None => self.authorities.verify_tls13_signature(message, cert, dss),
+            Some(old) => {
+                let known = provider().signature_verification_algorithms;
+                verify_tls13_signature_with_raw_key(message, &old.key(), dss, &known)
+            }
+        }
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.authorities.supported_verify_schemes()
+    }
+}
+
+/// The reason for refusing a certificate, and what helps.
+#[derive(Debug)]
+struct Refused(String);
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Refused {}
+
+fn refused(remedy: impl Into<String>) -> rustls::Error {
+    CertificateError::Other(OtherError(Arc::new(Refused(remedy.into())))).into()
+}
+
+/// Accepts any certificate. Signatures are not checked either: a man in the middle would sign with
+/// a key of its own, so they prove nothing, and rustls cannot verify some kinds of keys.
+#[derive(Debug)]
+struct Anyone;
+
+impl ServerCertVerifier for Anyone {
+    fn verify_server_cert(
+        &self,
+        _end_entity: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        let mut schemes = provider().signature_verification_algorithms.supported_schemes();
+        schemes.extend([SignatureScheme::ECDSA_NISTP521_SHA512, SignatureScheme::ED448]);
+        schemes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trusted_certificate_is_taken_in_its_time_and_for_its_names() {
+        let make = |alt_names: &[&str]| {
+            let names: Vec<_> = alt_names.iter().map(|&name| name.to_owned()).collect();
+            let mut params = rcgen::CertificateParams::new(names).unwrap();
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            params.distinguished_name.push(rcgen::DnType::CommonName, "db.test");
+            params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+            params.not_after = rcgen::date_time_ymd(2030, 1, 1);
+            let key = rcgen::KeyPair::generate().unwrap();
+            params.self_signed(&key).unwrap().der().clone()
+        };
+        // A common name counts only if there is no other name.
+        let (plain, other) = (make(&[]), make(&["other.test", "10.0.0.1"]));
+        let verifier = verifier(vec![plain.clone(), other.clone()]).unwrap();
+        let unknown = make(&[]);
+        // 2019, 2025 and 2031.
+        let (early, good, late) = (1_546_300_800, 1_735_689_600, 1_924_992_000);
+        for (certificate, name, seconds, refusal) in [
+            (&plain, "db.test", good, None),
+            (&plain, "db.test", early, Some("it is expired, or not valid yet")),
+            (&plain, "db.test", late, Some("it is expired, or not valid yet")),
+            (&plain, "other.test", good, Some("it is for db.test, not for other.test")),
+            (&other, "other.test", good, None),
+            (&other, "10.0.0.1", good, None),
+            (&other, "db.test", good, Some("it is for other.test, 10.0.0.1, not for db.test")),
+            (&unknown, "db.test", good, Some("it signed itself")),
+        ] {
+            let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
+            let name = server_name(name).unwrap();
+            let found = verifier.verify_server_cert(certificate, &[], &name, &[], now);
+            let found = found.err().map(|error| explain(&io::Error::other(error)));
+            match (&found, refusal) {
+                (None, None) => {}
+                (Some(found), Some(part)) if found.contains(part) => {}
+                _ => panic!("{name:?} at {seconds}: expected {refusal:?}, found {found:?}"),
+            }
+        }
+    }
+}

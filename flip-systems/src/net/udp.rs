@@ -1,0 +1,460 @@
+//! The datagram socket of a node.
+//!
+//! The socket reports not only datagrams but also ports on which nobody listens: the kernel of a
+//! host whose daemon died answers with ICMP "port unreachable", which is evidence within one round
+//! trip. Linux keeps such answers in the socket's error queue if IP_RECVERR is set (ip(7)).
+
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::io::Errno;
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use crate::linux::sys;
+
+/// A size for the receive buffer, in bytes. No datagram of flip is longer.
+pub const BUFFER: usize = 2048;
+
+/// The requested size of the kernel's buffers, in bytes: enough for a burst of the whole cluster
+/// while this process is briefly busy.
+const KERNEL_BUFFER: usize = 1024 * 1024;
+
+/// CS6, network control (RFC 4594 §3.2), in the upper six bits of the traffic class.
+const TRAFFIC_CLASS: u32 = 48 << 2;
+
+/// TC_PRIO_INTERACTIVE, the highest priority that needs no privilege (socket(7), SO_PRIORITY).
+const PRIORITY: u32 = 6;
+
+/// A datagram socket bound to this server's address.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use flip_systems::udp::{BUFFER, Received, UdpPort};
+///
+/// let port = UdpPort::bind("192.0.2.1:2200".parse()?)?;
+/// let mut buffer = [0; BUFFER];
+/// loop {
+///     port.readable().await?;
+///     while let Some(received) = port.try_recv(&mut buffer) {
+///         match received {
+///             Received::Datagram { from, len } => println!("{from}: {:?}", &buffer[..len]),
+///             Received::Unreachable { addr } => println!("nobody listens at {addr}"),
+///         }
+///     }
+/// }
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct UdpPort {
+    /// Registered for reading only: otherwise each datagram that has left would wake the process.
+    socket: AsyncFd<Socket>,
+    counters: Counters,
+}
+
+// It has no state that a panic could leave half changed, but `AsyncFd` does not say so.
+impl std::panic::UnwindSafe for UdpPort {}
+impl std::panic::RefUnwindSafe for UdpPort {}
+
+/// The result of [`UdpPort::try_recv`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Received {
+    /// A datagram; its bytes are at the start of the buffer.
+    Datagram {
+        /// The sender.
+        from: SocketAddr,
+        /// The number of bytes. A datagram longer than the buffer is truncated.
+        len: usize,
+    },
+    /// The host of `addr` itself reports that nobody listens there: ICMP type 3 code 3 or ICMPv6
+    /// type 1 code 4. Such reports from routers in between are ignored.
+    Unreachable {
+        /// The destination of the lost datagram.
+        addr: SocketAddr,
+    },
+}
+
+/// The counters of a socket since it was bound, in datagrams unless noted otherwise.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UdpCounters {
+    /// Passed to the kernel.
+    pub sent: u64,
+    /// Received.
+    pub received: u64,
+    /// Not sent because the kernel's buffer or queue is full (EAGAIN, ENOBUFS).
+    pub send_full: u64,
+    /// Not sent for lack of a route or a neighbour (ENETUNREACH, EHOSTUNREACH, ENETDOWN).
+    pub send_unreachable: u64,
+    /// Not sent because a packet filter forbids it (EPERM, EACCES).
+    pub send_denied: u64,
+    /// Not sent for another reason.
+    pub send_failed: u64,
+    /// Repeated sends, after the first attempt reported the error of an earlier datagram.
+    pub send_retried: u64,
+    /// ICMP errors reporting that nobody listens.
+    pub port_unreachable: u64,
+    /// Other entries of the error queue.
+    pub other_errors: u64,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    sent: AtomicU64,
+    received: AtomicU64,
+    send_full: AtomicU64,
+    send_unreachable: AtomicU64,
+    send_denied: AtomicU64,
+    send_failed: AtomicU64,
+    send_retried: AtomicU64,
+    port_unreachable: AtomicU64,
+    other_errors: AtomicU64,
+}
+
+fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Returns whether this host has an address on which it can listen. If the attempt fails for
+/// another reason, it counts as here.
+#[must_use]
+pub fn is_here(ip: IpAddr) -> bool {
+    let tried = std::net::UdpSocket::bind((ip, 0));
+    !tried.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable) && is_listed(ip)
+}
+
+/// Returns the first address of a server that this host has, or else its first one.
+pub(crate) fn first_here(server: &flip_core::config::Server) -> IpAddr {
+    let first = server.addr.ip();
+    if server.more.is_empty() { first } else { server.ips().find(|ip| is_here(*ip)).unwrap_or(first) }
+}
+
+/// Returns whether an address is on an interface. A bind alone does not tell: with
+/// `ip_nonlocal_bind`, which flip switches on itself, it succeeds for every address.
+#[cfg(feature = "ip")]
+fn is_listed(ip: IpAddr) -> bool {
+    ip.is_loopback()
+        || ip.is_unspecified()
+        || crate::linux::interfaces::addresses().map_or(true, |here| here.contains(&ip))
+}
+
+#[cfg(not(feature = "ip"))]
+const fn is_listed(_ip: IpAddr) -> bool {
+    true
+}
+
+/// The reason why a socket could not be bound.
+#[derive(Debug)]
+pub struct BindError {
+    /// The address.
+    pub addr: SocketAddr,
+    /// The kernel's error.
+    pub source: io::Error,
+}
+
+impl fmt::Display for BindError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot listen on UDP {}", self.addr)?;
+        match self.source.kind() {
+            io::ErrorKind::AddrInUse => f.write_str(": another process, perhaps another flip, does"),
+            // The address exists, but cannot be used.
+            io::ErrorKind::AddrNotAvailable if self.source.get_ref().is_some() => {
+                write!(f, ": {}", self.source)
+            }
+            io::ErrorKind::AddrNotAvailable => f.write_str(
+                ": no interface of this machine has this address; give it one, or correct the `ip` of this server in the config",
+            ),
+            io::ErrorKind::PermissionDenied if self.addr.port() < 1024 => f.write_str(
+                ": a port below 1024 needs CAP_NET_BIND_SERVICE: run flip as root, or give it the capability \
+                 (systemd: AmbientCapabilities=CAP_NET_BIND_SERVICE), or configure a higher port",
+            ),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl std::error::Error for BindError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        // An explanation by this program is already part of the text.
+        Some(&self.source).filter(|source| source.get_ref().is_none()).map(|source| source as _)
+    }
+}
+
+impl UdpPort {
+    /// Binds a socket. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// When the address is in use or does not belong to this machine, or the kernel has no
+    /// IP_RECVERR.
+    pub fn bind(addr: SocketAddr) -> Result<Self, BindError> {
+        let explain = |source: io::Error| match source.kind() {
+            #[cfg(feature = "ip")]
+            io::ErrorKind::AddrNotAvailable => crate::linux::host::unusable(addr.ip())
+                .map_or(source, |why| io::Error::new(io::ErrorKind::AddrNotAvailable, why)),
+            _ => source,
+        };
+        let socket = Self::open(addr).map_err(|source| BindError { addr, source: explain(source) })?;
+        Ok(Self { socket, counters: Counters::default() })
+    }
+
+    /// Binds a socket to an address that this machine may only get later.
+    ///
+    /// # Errors
+    /// As [`UdpPort::bind`].
+    pub(crate) fn bind_ahead(addr: SocketAddr) -> Result<Self, BindError> {
+        let socket = Self::open_at(addr, true).map_err(|source| BindError { addr, source })?;
+        Ok(Self { socket, counters: Counters::default() })
+    }
+
+    fn open(addr: SocketAddr) -> io::Result<AsyncFd<Socket>> {
+        Self::open_at(addr, false)
+    }
+
+    fn open_at(addr: SocketAddr, ahead: bool) -> io::Result<AsyncFd<Socket>> {
+        let socket =
+            Socket::new(Domain::for_address(addr), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
+        sys::enable_error_queue(socket.as_fd(), addr.is_ipv6())?;
+        // The remaining options are improvements only, so failures are ignored.
+        if rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, KERNEL_BUFFER).is_err() {
+            drop(socket.set_recv_buffer_size(KERNEL_BUFFER));
+        }
+        drop(socket.set_send_buffer_size(KERNEL_BUFFER));
+        if addr.is_ipv6() {
+            socket.set_only_v6(true)?;
+            drop(socket.set_tclass_v6(TRAFFIC_CLASS));
+        } else {
+            drop(socket.set_tos_v4(TRAFFIC_CLASS));
+        }
+        // Must follow the traffic class, which sets a priority too.
+        drop(socket.set_priority(PRIORITY));
+        if !ahead && !is_listed(addr.ip()) {
+            return Err(io::ErrorKind::AddrNotAvailable.into());
+        }
+        if ahead {
+            if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
+        }
+        socket.bind(&addr.into())?;
+        sys::watch(socket)
+    }
+
+    /// Returns the address to which the socket is bound.
+    ///
+    /// # Errors
+    /// Those of getsockname(2).
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.get_ref().local_addr()?.as_socket().ok_or_else(|| Errno::AFNOSUPPORT.into())
+    }
+
+    /// Waits until [`UdpPort::try_recv`] may return something. Cancel safe.
+    ///
+    /// # Errors
+    /// Only when the runtime shuts down.
+    pub async fn readable(&self) -> io::Result<()> {
+        self.socket.ready(Interest::READABLE | Interest::ERROR).await.map(drop)
+    }
+
+    /// Returns the next datagram or unreachable address; `None` if there are no more, after which
+    /// [`UdpPort::readable`] waits. Makes one system call per datagram.
+    pub fn try_recv(&self, buffer: &mut [u8]) -> Option<Received> {
+        // Errors come first: they are rare and urgent, and asking for them costs nothing while
+        // there are none.
+        while let Ok(error) =
+            self.socket.try_io(Interest::ERROR, |socket| sys::take_queued_error(socket.as_fd()))
+        {
+            if let Some(received) = self.unreachable(error) {
+                return Some(received);
+            }
+        }
+        // Each error reported here is in the error queue as well. The limit is for a kernel that
+        // would report one forever.
+        for _ in 0..4 {
+            match self.socket.try_io(Interest::READABLE, |socket| recv_from(socket, buffer)) {
+                Ok((len, from)) => {
+                    count(&self.counters.received);
+                    return Some(Received::Datagram { from, len });
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
+                Err(_) => {
+                    if let Ok(error) = sys::take_queued_error(self.socket.as_fd())
+                        && let Some(received) = self.unreachable(error)
+                    {
+                        return Some(received);
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    /// Waits for the next datagram or unreachable address. Cancel safe.
+    ///
+    /// # Errors
+    /// Only when the runtime shuts down.
+    pub async fn recv(&self, buffer: &mut [u8]) -> io::Result<Received> {
+        loop {
+            if let Some(received) = self.try_recv(buffer) {
+                return Ok(received);
+            }
+            self.readable().await?;
+        }
+    }
+
+    fn unreachable(&self, error: sys::QueuedError) -> Option<Received> {
+        let port_unreachable = matches!(
+            (error.origin, error.kind, error.code),
+            (libc::SO_EE_ORIGIN_ICMP, 3, 3) | (libc::SO_EE_ORIGIN_ICMP6, 1, 4)
+        );
+        match error.to {
+            Some(addr) if port_unreachable && error.offender == Some(addr.ip()) => {
+                count(&self.counters.port_unreachable);
+                Some(Received::Unreachable { addr })
+            }
+            Some(_) | None => {
+                count(&self.counters.other_errors);
+                None
+            }
+        }
+    }
+
+    /// Sends a datagram, without waiting and without failing. A datagram that can't be sent is
+    /// lost, as any may be, and counted.
+    pub fn send_to(&self, data: &[u8], to: SocketAddr) {
+        let socket = self.socket.get_ref();
+        let address = SockAddr::from(to);
+        let mut result = socket.send_to(data, &address);
+        if let Err(error) = &result
+            && !is_full(error)
+        {
+            // This may be the error of an earlier datagram, perhaps to another address (ip(7),
+            // IP_RECVERR). Reporting it has cleared it.
+            count(&self.counters.send_retried);
+            result = socket.send_to(data, &address);
+        }
+        count(match result {
+            Ok(_) => &self.counters.sent,
+            Err(error) if is_full(&error) => &self.counters.send_full,
+            Err(error) => match Errno::from_io_error(&error) {
+                Some(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::NETDOWN) => {
+                    &self.counters.send_unreachable
+                }
+                Some(Errno::PERM | Errno::ACCESS) => &self.counters.send_denied,
+                Some(_) | None => &self.counters.send_failed,
+            },
+        });
+    }
+
+    /// Returns the counters since the socket was bound.
+    #[must_use]
+    pub fn counters(&self) -> UdpCounters {
+        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let c = &self.counters;
+        UdpCounters {
+            sent: get(&c.sent),
+            received: get(&c.received),
+            send_full: get(&c.send_full),
+            send_unreachable: get(&c.send_unreachable),
+            send_denied: get(&c.send_denied),
+            send_failed: get(&c.send_failed),
+            send_retried: get(&c.send_retried),
+            port_unreachable: get(&c.port_unreachable),
+            other_errors: get(&c.other_errors),
+        }
+    }
+}
+
+fn recv_from(socket: &Socket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+    let (len, _, from) = rustix::net::recvfrom(socket, buffer, rustix::net::RecvFlags::empty())?;
+    Ok((len, from.ok_or(Errno::AFNOSUPPORT)?.try_into()?))
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::AGAIN | Errno::NOBUFS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    fn on_runtime(test: impl Future<Output = ()>) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(10), test).await.unwrap() });
+    }
+
+    fn v4() -> UdpPort {
+        UdpPort::bind("127.0.0.1:0".parse().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn datagrams_come_in_batches() {
+        on_runtime(async {
+            let (a, b) = (v4(), v4());
+            for i in 0..3u8 {
+                a.send_to(&[i; 5], b.local_addr().unwrap());
+            }
+            let mut buffer = [0; BUFFER];
+            for i in 0..3u8 {
+                let received = b.recv(&mut buffer).await.unwrap();
+                assert_eq!(received, Received::Datagram { from: a.local_addr().unwrap(), len: 5 });
+                assert_eq!(buffer[..5], [i; 5]);
+            }
+            assert_eq!(b.try_recv(&mut buffer), None);
+            assert_eq!((a.counters().sent, b.counters().received), (3, 3));
+        });
+    }
+
+    #[test]
+    fn nobody_listening_is_heard() {
+        for bind in ["127.0.0.1:0", "[::1]:0"] {
+            on_runtime(async {
+                let addr = bind.parse().unwrap();
+                let Ok(port) = UdpPort::bind(addr) else {
+                    return eprintln!("skipped: no {addr} here");
+                };
+                let other = UdpPort::bind(addr).unwrap();
+                let gone = UdpPort::bind(addr).unwrap().local_addr().unwrap();
+                let mut buffer = [0; BUFFER];
+                port.send_to(b"anybody?", gone);
+                assert_eq!(port.recv(&mut buffer).await.unwrap(), Received::Unreachable { addr: gone });
+
+                // The pending error of the first must not prevent the second from being sent.
+                port.send_to(b"anybody?", gone);
+                port.send_to(b"you?", other.local_addr().unwrap());
+                let received = other.recv(&mut buffer).await.unwrap();
+                assert_eq!(received, Received::Datagram { from: port.local_addr().unwrap(), len: 4 });
+                assert_eq!(port.recv(&mut buffer).await.unwrap(), Received::Unreachable { addr: gone });
+                let counters = port.counters();
+                assert_eq!((counters.sent, counters.send_retried, counters.port_unreachable), (3, 1, 2));
+
+                // A datagram behind an error is not lost either.
+                port.send_to(b"anybody?", gone);
+                other.send_to(b"me", port.local_addr().unwrap());
+                assert_eq!(port.recv(&mut buffer).await.unwrap(), Received::Unreachable { addr: gone });
+                let from = other.local_addr().unwrap();
+                assert_eq!(port.recv(&mut buffer).await.unwrap(), Received::Datagram { from, len: 2 });
+            });
+        }
+    }
+
+    #[test]
+    fn a_send_never_fails_the_caller() {
+        on_runtime(async {
+            let port = v4();
+            port.send_to(b"x", "[::1]:9".parse().unwrap());
+            port.send_to(&[0; 70_000], port.local_addr().unwrap());
+            assert_eq!((port.counters().sent, port.counters().send_failed), (0, 2));
+        });
+    }
+
+    #[test]
+    fn a_taken_address_is_named() {
+        on_runtime(async {
+            let port = v4();
+            let error = UdpPort::bind(port.local_addr().unwrap()).unwrap_err();
+            assert!(error.to_string().contains("another process"), "{error}");
+        });
+    }
+}

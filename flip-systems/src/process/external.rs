@@ -1,0 +1,238 @@
+//! Runs programs for checks, hooks and notices. A program succeeds if it exits with code 0.
+
+use std::future::Future;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use flip_core::CheckFault;
+use rustix::process::Pid;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::Command;
+
+use crate::linux::errno::plain;
+use crate::process::group::Group;
+use crate::process::{children, outputs, program, unkilled};
+
+/// How many bytes at the end of the output are searched for a reason.
+const OUTPUT: usize = 4096;
+/// How long to wait for output that is still in the pipe when the program has ended. Programs that
+/// it left in the background may keep the pipe open forever, and write on.
+const DRAIN: Duration = Duration::from_millis(100);
+
+/// The exit code of `env` and of shells for a program that is not there.
+const NOT_FOUND: i32 = 127;
+
+/// The variables that tell two runs of a program from each other.
+const WHICH: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
+
+/// The end of what a program has written to standard error.
+#[derive(Clone, Default)]
+struct Said(Arc<Mutex<Vec<u8>>>);
+
+impl Said {
+    fn add(&self, chunk: &[u8]) {
+        let mut output = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        output.extend_from_slice(chunk);
+        let surplus = output.len().saturating_sub(OUTPUT);
+        output.drain(..surplus);
+    }
+
+    fn last_line(&self) -> Option<String> {
+        let output = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let text = String::from_utf8_lossy(&output);
+        text.lines().map(str::trim).rfind(|line| !line.is_empty()).map(str::to_owned)
+    }
+}
+
+tokio::task_local! {
+    /// Where [`run`] puts the output, so that it outlives a program that is ended.
+    static SAID: Said;
+}
+
+/// Waits for a future that may run a program, but not longer than `limit`.
+///
+/// # Errors
+/// If the time is up, the program is ended. The error is `what`, with the last line that the
+/// program wrote to standard error.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    what: &str,
+    work: impl Future<Output = T>,
+) -> Result<T, String> {
+    let said = Said::default();
+    let done = tokio::time::timeout(limit, SAID.scope(said.clone(), work)).await;
+    done.map_err(|_elapsed| match said.last_line() {
+        Some(line) => format!("{what}: {line}"),
+        None => what.to_owned(),
+    })
+}
+
+/// Runs a program without a shell, in a process group of its own, with `input` on its standard
+/// input. Dropping the future kills the whole group. Returns the last line that the program wrote to
+/// standard error, if any.
+///
+/// # Errors
+/// One line for the operator, with that last line. [`CheckFault::NotAsked`] if the program does not
+/// start: its file is at fault, or this machine is too busy or has no room for another process.
+pub(crate) async fn run(
+    command: &str,
+    args: &[String],
+    environment: &[(&'static str, String)],
+    input: &str,
+) -> Result<Option<String>, CheckFault> {
+    let mut order = Command::new(command);
+    order
+        .args(args)
+        .envs(environment.iter().map(|(name, value)| (name, value)))
+        .current_dir("/")
+        .stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() })
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .process_group(0)
+        .kill_on_drop(true);
+    let what = name_of(command, args, environment);
+    if let Some(group) = unkilled::left_of(&what) {
+        return Err(still_runs(command, group).await);
+    }
+    let mut child = children::start(&mut order)
+        .map_err(|error| CheckFault::NotAsked(program::not_started(command, &error)))?;
+    let mut stdin = child.child().and_then(|child| child.stdin.take());
+    let mut stderr = child.child().and_then(|child| child.stderr.take());
+    let mut group = Group::of(&mut child).known_as(what);
+    let output = SAID.try_with(Said::clone).unwrap_or_default();
+    let read = async {
+        if let Some(pipe) = &mut stderr {
+            let mut chunk = [0; 1024];
+            // A read error is no reason to fail a check.
+            while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
+                output.add(&chunk[..length]);
+            }
+        }
+    };
+    let write = async {
+        if let Some(mut pipe) = stdin.take() {
+            // The program need not read it.
+            let _ = pipe.write_all(input.as_bytes()).await;
+        }
+    };
+    let mut reading = true;
+    let status = {
+        tokio::pin!(read, write);
+        let mut writing = true;
+        let status = loop {
+            tokio::select! {
+                status = child.wait() => break status,
+                () = &mut read, if reading => reading = false,
+                () = &mut write, if writing => writing = false,
+            }
+        };
+        group.reaped();
+        if reading {
+            reading = tokio::time::timeout(DRAIN, &mut read).await.is_err();
+        }
+        status
+    };
+    if reading {
+        outputs::keep_reading(stderr);
+    }
+    let status = status.map_err(|error| format!("cannot wait for {command}: {}", plain(&error)))?;
+    let said = output.last_line();
+    if status.success() {
+        return Ok(said);
+    }
+    // `#!/usr/bin/env sh` with a Windows line end starts, and does not find the interpreter.
+    if status.code() == Some(NOT_FOUND)
+        && let Some(why) = program::trouble(Path::new(command))
+    {
+        return Err(CheckFault::NotAsked(format!("cannot run {command}: {why}")));
+    }
+    let how = match (status.code(), status.signal()) {
+        (Some(code), _) => format!("ended with exit code {code}"),
+        (None, Some(signal)) => format!("was ended by signal {signal}"),
+        (None, None) => "ended".to_owned(),
+    };
+    Err(said.map_or_else(|| format!("{command} {how}"), |line| format!("{command} {how}: {line}")).into())
+}
+
+/// Returns a text that tells this run from those of other programs, and for other items.
+fn name_of(command: &str, args: &[String], environment: &[(&'static str, String)]) -> String {
+    let about: Vec<_> = environment.iter().filter(|(name, _)| WHICH.contains(name)).collect();
+    format!("{command} {args:?} {about:?}")
+}
+
+/// Returns why a program is not started while its last run, which was killed, has not ended.
+async fn still_runs(command: &str, group: Pid) -> CheckFault {
+    let at_disk = tokio::task::spawn_blocking(move || unkilled::waits_for_disk(group)).await;
+    if at_disk.unwrap_or(false) {
+        // Another run would hang as well.
+        return CheckFault::Failed(format!(
+            "cannot run {command}: its last run waits for a disk or a network file system that does not answer: \
+             mend that first"
+        ));
+    }
+    CheckFault::NotAsked(format!(
+        "cannot run {command}: this server is too busy, and its last run has not ended yet, although it was killed"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::CommandExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_busy_server_says_nothing_about_the_service() {
+        let command = "/bin/true";
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let run = || runtime.block_on(run(command, &[], &[], ""));
+        // It stands for a killed one that gets no processor time.
+        let mut last = std::process::Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
+        unkilled::note(name_of(command, &[], &[]), Pid::from_child(&last));
+        let Err(CheckFault::NotAsked(why)) = run() else { panic!("it is not started twice") };
+        assert!(why.contains("too busy"), "{why}");
+        last.kill().unwrap();
+        last.wait().unwrap();
+        assert_eq!(run(), Ok(None));
+    }
+
+    #[tokio::test]
+    async fn a_program_that_does_not_start_says_nothing_about_the_service() {
+        use std::os::unix::fs::PermissionsExt as _;
+
+        let dir = std::env::temp_dir().join(format!("flip-not-started-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        for (name, text, mode, expected) in [
+            ("windows", "#!/bin/sh\r\nexit 1\r\n", 0o755, "Windows line ends"),
+            ("windows-env", "#!/usr/bin/env sh\r\nexit 1\r\n", 0o755, "Windows line ends"),
+            ("interpreter", "#!/no/such/shell\nexit 1\n", 0o755, "/no/such/shell"),
+            ("mode", "#!/bin/sh\nexit 1\n", 0o644, "ermission"),
+            ("gone", "", 0, "No such file"),
+        ] {
+            let path = dir.join(name);
+            if !text.is_empty() {
+                std::fs::write(&path, text).unwrap();
+                std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+            }
+            let result = run(path.to_str().unwrap(), &[], &[], "").await;
+            let Err(CheckFault::NotAsked(why)) = result else { panic!("{name}: {result:?}") };
+            assert!(why.contains(expected), "{name}: {why}");
+        }
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_program_that_is_ended_leaves_its_last_line() {
+        for (script, expected) in [
+            ("echo first >&2; yes '' | head -c 9000 >&2; echo no queue >&2; sleep 60", "too slow: no queue"),
+            ("exec sleep 60", "too slow"),
+        ] {
+            let args = ["-c".to_owned(), script.to_owned()];
+            let error = within(Duration::from_millis(500), "too slow", run("/bin/sh", &args, &[], "")).await;
+            assert_eq!(error.unwrap_err(), expected);
+        }
+    }
+}

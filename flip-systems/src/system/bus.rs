@@ -1,0 +1,199 @@
+//! Messages between the systems of different servers, separate from the core's own protocol.
+//!
+//! A message is sent once, sealed like all traffic, to servers that are up. It may be lost or
+//! arrive out of order. So the bus is for data that helps if it arrives and that nobody misses
+//! otherwise: neighbours that another server has seen, or a request to look whether an address
+//! answers. Data that must not be lost belongs in the core.
+//!
+//! Servers are identified by numbers, initially their positions in the config with which the
+//! systems were opened. A server keeps its number when the config changes, and a new server gets
+//! the next free one: see [`Bus::number`].
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use flip_core::id::ItemRef;
+use flip_core::{Answered, limits};
+use tokio::sync::Notify;
+
+/// How many messages may wait for the loop. It takes them as fast as it can, so this only has to
+/// hold a burst.
+pub const WAITING: usize = 1024;
+
+/// The topics of messages. Numbers from 128 up are for the systems of programs that embed a node.
+pub mod topic {
+    /// Neighbours that a server's interfaces have seen.
+    pub const NEIGHBOURS: u8 = 1;
+    /// Asks the receiver to resolve addresses afresh.
+    pub const RESOLVE: u8 = 2;
+    /// The answer to `RESOLVE`: the hardware addresses that answered.
+    pub const RESOLVED: u8 = 3;
+    /// Hardware addresses of the sender's interfaces.
+    pub const MACS: u8 = 4;
+    /// The clients that are connected to an address (`ip::connections`).
+    pub const CONNECTIONS: u8 = 16;
+    /// Connections that stay with the former holder of an address (`ip::older`).
+    pub const OLDER: u8 = 17;
+}
+
+/// A message for systems of other servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Said {
+    /// Number of the receiving server; `None` for all.
+    pub to: Option<usize>,
+    /// One of the numbers in [`topic`], or one of the program's own.
+    pub topic: u8,
+    /// At most [`limits::ASIDE`] bytes.
+    pub data: Vec<u8>,
+}
+
+/// Takes the messages that systems send. Handed to [`Handler::open`](crate::system::Handler::open).
+#[derive(Debug, Default)]
+pub struct Bus {
+    waiting: Mutex<VecDeque<Said>>,
+    notify: Notify,
+    /// The numbers of the other servers that are up.
+    members: Mutex<Vec<usize>>,
+    /// Notified when the list of members changes.
+    moved: Notify,
+    confirmed: Mutex<VecDeque<Confirmed>>,
+    confirms: Notify,
+    /// The numbers of the servers, by position in the config. If empty, each position is the
+    /// number.
+    numbers: Mutex<Vec<usize>>,
+    /// The state that the ip systems on this bus share. Only they know its type.
+    pub(crate) ip_state: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
+    /// True if other connections stayed with former holders than the node knows of.
+    #[cfg(feature = "ip")]
+    pub(crate) older_changed: AtomicBool,
+    /// True if something ends their addresses exactly when a lease ends.
+    pub(crate) fenced: Arc<AtomicBool>,
+}
+
+/// The result of another server's look at an item that is here, for `Input::Confirmed`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Confirmed {
+    /// The item.
+    pub item: ItemRef,
+    /// Number of the server that looked.
+    pub by: usize,
+    /// The host that answered.
+    pub answered: Answered,
+}
+
+impl Bus {
+    /// Returns the number of the server at this position of the current config.
+    #[must_use]
+    pub fn number(&self, position: usize) -> usize {
+        let numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        numbers.get(position).copied().unwrap_or(position)
+    }
+
+    /// Returns the position of the server with this number; `None` if the config does not have it.
+    pub(crate) fn position(&self, number: usize) -> Option<usize> {
+        let numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        if numbers.is_empty() { Some(number) } else { numbers.iter().position(|known| *known == number) }
+    }
+
+    pub(crate) fn set_numbers(&self, numbers: Vec<usize>) {
+        *self.numbers.lock().unwrap_or_else(PoisonError::into_inner) = numbers;
+    }
+
+    /// Sends a message to the server with the number `to`, or to all that are up. Returns false,
+    /// and sends nothing, if the message is too long or too many are waiting.
+    pub fn say(&self, to: Option<usize>, topic: u8, data: Vec<u8>) -> bool {
+        if data.len() > limits::ASIDE {
+            return false;
+        }
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        if waiting.len() >= WAITING {
+            return false;
+        }
+        waiting.push_back(Said { to, topic, data });
+        drop(waiting);
+        self.notify.notify_one();
+        true
+    }
+
+    /// Returns the numbers of the other servers that are up as far as this one knows.
+    #[must_use]
+    pub fn members(&self) -> Vec<usize> {
+        self.members.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_members(&self, members: Vec<usize>) {
+        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
+        self.moved.notify_one();
+    }
+
+    /// Completes when the members that are up may have changed since the last call. Only one task
+    /// at a time may wait.
+    pub(crate) async fn members_changed(&self) {
+        self.moved.notified().await;
+    }
+
+    /// Reports to the core what another server saw of an item that is here. If too many reports
+    /// wait, the oldest are dropped.
+    pub fn confirm(&self, confirmed: Confirmed) {
+        let mut all = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() >= WAITING {
+            all.pop_front();
+        }
+        all.push_back(confirmed);
+        drop(all);
+        self.confirms.notify_one();
+    }
+
+    pub(crate) fn take_confirmed(&self) -> Option<Confirmed> {
+        self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+    }
+
+    pub(crate) fn take(&self) -> Option<Said> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+    }
+
+    pub(crate) async fn next_confirmed(&self) -> Confirmed {
+        loop {
+            if let Some(next) = self.take_confirmed() {
+                return next;
+            }
+            self.confirms.notified().await;
+        }
+    }
+
+    pub(crate) async fn next(&self) -> Said {
+        loop {
+            if let Some(said) = self.take() {
+                return said;
+            }
+            self.notify.notified().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_said_comes_in_order_and_has_limits() {
+        let bus = Bus::default();
+        assert!(!bus.say(None, 1, vec![0; limits::ASIDE + 1]));
+        for n in 0..WAITING {
+            assert!(bus.say(Some(n), 1, vec![0; limits::ASIDE]));
+        }
+        assert!(!bus.say(None, 1, Vec::new()), "no more than that");
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async {
+            for n in 0..WAITING {
+                assert_eq!(bus.next().await.to, Some(n));
+            }
+            // A waiting receiver is woken.
+            let (sent, said) = tokio::join!(async { bus.say(None, 7, vec![1]) }, bus.next());
+            assert!(sent);
+            assert_eq!(said, Said { to: None, topic: 7, data: vec![1] });
+        });
+    }
+}

@@ -29,69 +29,69 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::cli::{AskArgs, StateArgs};
+use crate::cli::{ClientArgs, StateArgs};
 use crate::paths;
-use crate::shared::api::{ErrorBody, ErrorDetail, FEDERATION, UNACKNOWLEDGED};
-use crate::shared::certificates::certificates;
+use crate::shared::api::{ErrorBody, ErrorDetail, FEDERATION_PREFIX, UNACKNOWLEDGED};
+use crate::shared::certificates::read_certificates;
 use crate::shared::outcome::Failure;
 
 /// How long a daemon may take to answer. The daemon itself waits for less time for its loop, so
 /// that its own error arrives before this limit.
-pub const LIMIT: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The exit code when a daemon refuses.
-pub const REFUSED: u8 = 1;
+pub const EXIT_REFUSED: u8 = 1;
 /// The exit code when there is no daemon.
-pub const NO_DAEMON: u8 = 2;
+pub const EXIT_NO_DAEMON: u8 = 2;
 /// The exit code when a command is in effect, but part of its outcome is still open.
-pub const OPEN: u8 = 3;
+pub const EXIT_PENDING: u8 = 3;
 /// The time between two questions for the status of a federation.
-const EACH: Duration = Duration::from_secs(1);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a connection may take.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why there is no usable answer.
 #[derive(Debug)]
-pub enum Error {
+pub enum ClientError {
     /// No daemon answers, or only one of another version.
     NoDaemon(anyhow::Error),
     /// The daemon refuses the request.
     Refused(ErrorDetail),
 }
 
-impl Error {
+impl ClientError {
     /// Returns the exit code and the message for the command line.
     fn into_parts(self) -> (u8, anyhow::Error) {
         match self {
-            Self::NoDaemon(error) => (NO_DAEMON, error),
+            Self::NoDaemon(error) => (EXIT_NO_DAEMON, error),
             Self::Refused(ErrorDetail { code, message, hint }) => {
-                let code = if code == UNACKNOWLEDGED { OPEN } else { REFUSED };
+                let code = if code == UNACKNOWLEDGED { EXIT_PENDING } else { EXIT_REFUSED };
                 (code, if hint.is_empty() { anyhow!(message) } else { anyhow!("{message}; {hint}") })
             }
         }
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
         let (code, error) = error.into_parts();
         Self { code, error }
     }
 }
 
 /// A client of one daemon. It opens a connection for each request.
-pub struct Client {
+pub struct ApiClient {
     runtime: Runtime,
-    target: Target,
+    target: ApiTarget,
     /// The beginning of all paths: not empty if the federation is asked.
-    base: &'static str,
+    path_prefix: &'static str,
 }
 
-enum Target {
+enum ApiTarget {
     Socket(PathBuf),
-    Url(Box<Url>),
+    Url(Box<TcpTarget>),
 }
 
-struct Url {
+struct TcpTarget {
     host: String,
     port: u16,
     /// The header `Host`.
@@ -100,7 +100,7 @@ struct Url {
     token: Option<HeaderValue>,
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for ApiTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Socket(path) => write!(f, "{}", path.display()),
@@ -109,39 +109,39 @@ impl fmt::Display for Target {
     }
 }
 
-impl Client {
+impl ApiClient {
     /// Returns a client for the daemon that the command line names.
-    pub fn of(args: &AskArgs) -> Result<Self, Error> {
+    pub fn from_args(args: &ClientArgs) -> Result<Self, ClientError> {
         let made = || {
             let target = match &args.api {
-                Some(url) => Target::Url(Box::new(Url::new(url, args)?)),
-                None => Target::Socket(paths::find_socket(&args.state, args.id.as_deref())?),
+                Some(url) => ApiTarget::Url(Box::new(TcpTarget::new(url, args)?)),
+                None => ApiTarget::Socket(paths::find_socket(&args.state, args.id.as_deref())?),
             };
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let base = if args.global { FEDERATION } else { "" };
-            Ok(Self { runtime, target, base })
+            let base = if args.global { FEDERATION_PREFIX } else { "" };
+            Ok(Self { runtime, target, path_prefix: base })
         };
-        made().map_err(Error::NoDaemon)
+        made().map_err(ClientError::NoDaemon)
     }
 
     /// Returns a client of the daemon with this state.
-    pub fn on(state: &StateArgs, server: Option<&str>) -> Result<Self, Error> {
+    pub fn from_state_dir(state: &StateArgs, server: Option<&str>) -> Result<Self, ClientError> {
         let made = || {
-            let target = Target::Socket(paths::find_socket(state, server)?);
+            let target = ApiTarget::Socket(paths::find_socket(state, server)?);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            Ok(Self { runtime, target, base: "" })
+            Ok(Self { runtime, target, path_prefix: "" })
         };
-        made().map_err(Error::NoDaemon)
+        made().map_err(ClientError::NoDaemon)
     }
 
     /// Returns the content of a path as text.
-    pub fn text(&self, path: &str) -> Result<String, Error> {
-        self.ask(Method::GET, path, None, LIMIT)
+    pub fn get_text(&self, path: &str) -> Result<String, ClientError> {
+        self.request_text(Method::GET, path, None, REQUEST_TIMEOUT)
     }
 
     /// Returns the content of a path.
-    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        parse(&self.text(path)?)
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        parse_response(&self.get_text(path)?)
     }
 
     /// Sends a command and returns the answer.
@@ -151,15 +151,15 @@ impl Client {
         path: &str,
         body: Option<&Value>,
         limit: Duration,
-    ) -> Result<T, Error> {
-        parse(&self.ask(method, path, body, limit)?)
+    ) -> Result<T, ClientError> {
+        parse_response(&self.request_text(method, path, body, limit)?)
     }
 
     /// Receives the current status, every later one, and an event of another kind with the reason
     /// if the stream ends. The channel closes when the daemon ends.
-    pub fn statuses(self) -> Result<Receiver<Event>, Error> {
-        if !self.base.is_empty() {
-            return self.statuses_by_turns();
+    pub fn watch_status(self) -> Result<Receiver<ServerSentEvent>, ClientError> {
+        if !self.path_prefix.is_empty() {
+            return self.poll_status();
         }
         let mut stream = self.stream("/v1/status/watch")?;
         let (events, inbox) = channel();
@@ -168,13 +168,13 @@ impl Client {
     }
 
     /// The same for a federation, which has no streams.
-    fn statuses_by_turns(self) -> Result<Receiver<Event>, Error> {
+    fn poll_status(self) -> Result<Receiver<ServerSentEvent>, ClientError> {
         let (events, inbox) = channel();
-        let mut data = self.text("/v1/status")?;
+        let mut data = self.get_text("/v1/status")?;
         std::thread::spawn(move || {
-            while events.send(Event { kind: String::new(), data }).is_ok() {
-                std::thread::sleep(EACH);
-                match self.text("/v1/status") {
+            while events.send(ServerSentEvent { kind: String::new(), data }).is_ok() {
+                std::thread::sleep(STATUS_POLL_INTERVAL);
+                match self.get_text("/v1/status") {
                     Ok(text) => data = text,
                     Err(_) => return,
                 }
@@ -184,62 +184,62 @@ impl Client {
     }
 
     /// Opens the stream of server-sent events at a path. It ends with the daemon.
-    pub fn stream(self, path: &str) -> Result<Stream, Error> {
+    pub fn stream(self, path: &str) -> Result<SseStream, ClientError> {
         let response = self.runtime.block_on(async {
-            let response = self.exchange(Method::GET, path, None);
-            within(LIMIT, response).await
+            let response = self.send_request(Method::GET, path, None);
+            with_timeout(REQUEST_TIMEOUT, response).await
         });
-        let response = response.map_err(|error| self.no_answer(error))?;
+        let response = response.map_err(|error| self.no_response_error(error))?;
         if !response.status().is_success() {
-            return Err(self.runtime.block_on(async { refused(response).await }));
+            return Err(self.runtime.block_on(async { error_from_response(response).await }));
         }
-        Ok(Stream {
+        Ok(SseStream {
             client: self,
             body: response.into_body(),
-            rest: Vec::new(),
+            buffer: Vec::new(),
             searched: 0,
             events: VecDeque::new(),
         })
     }
 
     /// Sends a request and returns the answer as text.
-    pub fn ask(
+    pub fn request_text(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
         limit: Duration,
-    ) -> Result<String, Error> {
-        let answer = self.runtime.block_on(within(limit, async {
-            let response = self.exchange(method, path, body).await?;
+    ) -> Result<String, ClientError> {
+        let answer = self.runtime.block_on(with_timeout(limit, async {
+            let response = self.send_request(method, path, body).await?;
             if !response.status().is_success() {
-                return Ok(Err(refused(response).await));
+                return Ok(Err(error_from_response(response).await));
             }
             let whole = response.into_body().collect().await.context("the answer was cut off")?.to_bytes();
             Ok(Ok(String::from_utf8(whole.to_vec()).context("the answer is not text")?))
         }));
-        answer.map_err(|error| self.no_answer(error))?
+        answer.map_err(|error| self.no_response_error(error))?
     }
 
-    fn no_answer(&self, error: anyhow::Error) -> Error {
-        Error::NoDaemon(match error.downcast::<NotThere>() {
-            Ok(NotThere(error)) => error,
+    fn no_response_error(&self, error: anyhow::Error) -> ClientError {
+        ClientError::NoDaemon(match error.downcast::<ConnectError>() {
+            Ok(ConnectError(error)) => error,
             Err(error) => error.context(format!("the daemon at {} does not answer", self.target)),
         })
     }
 
     /// Sends a request and waits for the head of the response.
-    async fn exchange(
+    async fn send_request(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Response<Incoming>> {
-        let mut sender = self.connect().await.map_err(NotThere)?;
-        let mut request = Request::builder().method(method).uri(format!("{}{path}", self.base));
+        let mut sender = self.connect().await.map_err(ConnectError)?;
+        let mut request = Request::builder().method(method).uri(format!("{}{path}", self.path_prefix));
         request = match &self.target {
-            Target::Socket(_) => request.header(HOST, "localhost"),
-            Target::Url(url) => {
+            ApiTarget::Socket(_) => request.header(HOST, "localhost"),
+            ApiTarget::Url(url) => {
                 let request = request.header(HOST, &url.authority);
                 url.token.iter().fold(request, |request, token| request.header(AUTHORIZATION, token))
             }
@@ -256,21 +256,21 @@ impl Client {
 
     async fn connect(&self) -> anyhow::Result<SendRequest<Full<Bytes>>> {
         match &self.target {
-            Target::Socket(path) => {
-                let stream = UnixStream::connect(path).await.with_context(|| no_socket(path))?;
-                speak(stream).await
+            ApiTarget::Socket(path) => {
+                let stream = UnixStream::connect(path).await.with_context(|| no_socket_message(path))?;
+                http_handshake(stream).await
             }
-            Target::Url(url) => {
+            ApiTarget::Url(url) => {
                 let connect = TcpStream::connect((url.host.as_str(), url.port));
-                let stream = within(CONNECT, async { Ok(connect.await?) }).await;
+                let stream = with_timeout(CONNECT_TIMEOUT, async { Ok(connect.await?) }).await;
                 let stream = stream.with_context(|| format!("no daemon at {}", self.target))?;
-                let Some(tls) = &url.tls else { return speak(stream).await };
+                let Some(tls) = &url.tls else { return http_handshake(stream).await };
                 let name = ServerName::try_from(url.host.clone())
                     .with_context(|| format!("{} is not a name that a certificate can have", url.host))?;
                 let shaken = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
                 let shaken = async { shaken.await.map_err(|error| anyhow!(tls::explain(&error))) };
-                let stream = within(CONNECT, shaken).await;
-                speak(stream.with_context(|| format!("no TLS with {}", self.target))?).await
+                let stream = with_timeout(CONNECT_TIMEOUT, shaken).await;
+                http_handshake(stream.with_context(|| format!("no TLS with {}", self.target))?).await
             }
         }
     }
@@ -278,17 +278,17 @@ impl Client {
 
 /// The connection could not be opened.
 #[derive(Debug)]
-struct NotThere(anyhow::Error);
+struct ConnectError(anyhow::Error);
 
-impl fmt::Display for NotThere {
+impl fmt::Display for ConnectError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl std::error::Error for NotThere {}
+impl std::error::Error for ConnectError {}
 
-fn no_socket(path: &Path) -> String {
+fn no_socket_message(path: &Path) -> String {
     let help = match path.try_exists() {
         Ok(true) => "the daemon that made it has ended, or you may not ask it",
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -299,7 +299,7 @@ fn no_socket(path: &Path) -> String {
     format!("no daemon at {} ({help})", path.display())
 }
 
-async fn speak<S>(stream: S) -> anyhow::Result<SendRequest<Full<Bytes>>>
+async fn http_handshake<S>(stream: S) -> anyhow::Result<SendRequest<Full<Bytes>>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -309,38 +309,43 @@ where
     Ok(sender)
 }
 
-async fn within<T>(limit: Duration, what: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+async fn with_timeout<T>(
+    limit: Duration,
+    what: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     timeout(limit, what).await.unwrap_or_else(|_| Err(anyhow!("nothing came within {limit:?}")))
 }
 
 /// Returns the daemon's reason for a refusal.
-async fn refused(response: Response<Incoming>) -> Error {
+async fn error_from_response(response: Response<Incoming>) -> ClientError {
     let status = response.status();
     let body = match response.into_body().collect().await {
         Ok(body) => body.to_bytes(),
-        Err(error) => return Error::NoDaemon(anyhow!(error).context("the answer was cut off")),
+        Err(error) => return ClientError::NoDaemon(anyhow!(error).context("the answer was cut off")),
     };
     match serde_json::from_slice::<ErrorBody>(&body) {
-        Ok(ErrorBody { error }) => Error::Refused(error),
+        Ok(ErrorBody { error }) => ClientError::Refused(error),
         // This answer is not from flip: another program listens there.
-        Err(_) => Error::NoDaemon(anyhow!("it answered {status}, so it is not flip")),
+        Err(_) => ClientError::NoDaemon(anyhow!("it answered {status}, so it is not flip")),
     }
 }
 
 /// Parses an answer of the daemon. An error means that it has another version.
-pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
-    serde_json::from_str(text).context("the daemon runs another version of flip").map_err(Error::NoDaemon)
+pub fn parse_response<T: DeserializeOwned>(text: &str) -> Result<T, ClientError> {
+    serde_json::from_str(text)
+        .context("the daemon runs another version of flip")
+        .map_err(ClientError::NoDaemon)
 }
 
 /// Encodes a name as part of a path.
-pub fn encoded(name: &str) -> String {
+pub fn percent_encode(name: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-~".contains(&byte);
     let byte = |byte: u8| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     name.bytes().map(byte).collect()
 }
 
-impl Url {
-    fn new(text: &str, args: &AskArgs) -> anyhow::Result<Self> {
+impl TcpTarget {
+    fn new(text: &str, args: &ClientArgs) -> anyhow::Result<Self> {
         const EXPECTED: &str = "expected an address such as https://flip.example.org:7600";
         let uri: Uri = text.parse().with_context(|| format!("--api {text}: {EXPECTED}"))?;
         let tls = match uri.scheme() {
@@ -355,7 +360,7 @@ impl Url {
         let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
         let token = args.token_file.as_deref().map(read_token).transpose()?;
         let tls = if tls {
-            Some(Arc::new(trust(args.ca.as_deref(), args.client_cert.as_deref())?))
+            Some(Arc::new(tls_client_config(args.ca.as_deref(), args.client_cert.as_deref())?))
         } else if let Some(file) = args.ca.as_ref().or(args.client_cert.as_ref()) {
             bail!("{} is for TLS, and --api {text} is plain HTTP", file.display());
         } else {
@@ -380,9 +385,9 @@ fn read_token(file: &Path) -> anyhow::Result<HeaderValue> {
     Ok(header)
 }
 
-fn trust(ca: Option<&Path>, own: Option<&Path>) -> anyhow::Result<ClientConfig> {
+fn tls_client_config(ca: Option<&Path>, own: Option<&Path>) -> anyhow::Result<ClientConfig> {
     let verifier = match ca {
-        Some(file) => tls::verifier(certificates(file)?)
+        Some(file) => tls::verifier(read_certificates(file)?)
             .map_err(|error| anyhow!("cannot use the certificates in {}: {error}", file.display()))?,
         None => tls::host_verifier().map_err(|_| {
             anyhow!("this host trusts no certificates: install ca-certificates, or name a file with --ca")
@@ -397,54 +402,54 @@ fn trust(ca: Option<&Path>, own: Option<&Path>) -> anyhow::Result<ClientConfig> 
     let key = PrivateKeyDer::from_pem_file(own)
         .map_err(|error| anyhow!("cannot use the private key in {}: {error}", own.display()))?;
     builder
-        .with_client_auth_cert(certificates(own)?, key)
+        .with_client_auth_cert(read_certificates(own)?, key)
         .with_context(|| format!("cannot use the certificate in {}", own.display()))
 }
 
 /// One event of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Event {
+pub struct ServerSentEvent {
     /// The kind of event; empty for the kind that the stream is about.
     pub kind: String,
     pub data: String,
 }
 
 /// A stream of events. Reading it blocks until the next event.
-pub struct Stream {
-    client: Client,
+pub struct SseStream {
+    client: ApiClient,
     body: Incoming,
     /// The bytes after the last complete event.
-    rest: Vec<u8>,
+    buffer: Vec<u8>,
     /// The number of bytes in `rest` that have been searched for the end of an event.
     searched: usize,
-    events: VecDeque<Event>,
+    events: VecDeque<ServerSentEvent>,
 }
 
-impl Iterator for Stream {
-    type Item = Event;
+impl Iterator for SseStream {
+    type Item = ServerSentEvent;
 
     /// Returns none when the daemon has ended.
-    fn next(&mut self) -> Option<Event> {
+    fn next(&mut self) -> Option<ServerSentEvent> {
         loop {
             if let Some(event) = self.events.pop_front() {
                 return Some(event);
             }
             let frame = self.client.runtime.block_on(self.body.frame())?.ok()?;
             let Ok(data) = frame.into_data() else { continue };
-            self.rest.extend_from_slice(&data);
-            while let Some(end) = self.rest[self.searched..].windows(2).position(|two| two == b"\n\n") {
-                let block: Vec<_> = self.rest.drain(..self.searched + end + 2).collect();
+            self.buffer.extend_from_slice(&data);
+            while let Some(end) = self.buffer[self.searched..].windows(2).position(|two| two == b"\n\n") {
+                let block: Vec<_> = self.buffer.drain(..self.searched + end + 2).collect();
                 self.searched = 0;
-                self.events.extend(event(&String::from_utf8_lossy(&block)));
+                self.events.extend(parse_event(&String::from_utf8_lossy(&block)));
             }
-            self.searched = self.rest.len().saturating_sub(1);
+            self.searched = self.buffer.len().saturating_sub(1);
         }
     }
 }
 
 /// Parses an event; returns none for a comment.
-fn event(block: &str) -> Option<Event> {
-    let mut event = Event::default();
+fn parse_event(block: &str) -> Option<ServerSentEvent> {
+    let mut event = ServerSentEvent::default();
     let mut lines = Vec::new();
     for line in block.lines() {
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
@@ -468,7 +473,7 @@ mod tests {
     #[derive(clap::Parser)]
     struct Line {
         #[command(flatten)]
-        ask: AskArgs,
+        ask: ClientArgs,
     }
 
     #[test]
@@ -501,23 +506,23 @@ mod tests {
         });
         let ask = |ca: &[&str]| {
             let line = Line::try_parse_from([&["flip", "--api", &url], ca].concat()).unwrap();
-            Client::of(&line.ask)?.text("/v1/status")
+            ApiClient::from_args(&line.ask)?.get_text("/v1/status")
         };
         assert_eq!(ask(&["--ca", file.to_str().unwrap()]).unwrap(), "{}");
         let other = dir.path().join("other.pem");
         let key = rcgen::KeyPair::generate().unwrap();
         std::fs::write(&other, params.self_signed(&key).unwrap().pem()).unwrap();
-        let Err(Error::NoDaemon(refused)) = ask(&["--ca", other.to_str().unwrap()]) else { panic!() };
+        let Err(ClientError::NoDaemon(refused)) = ask(&["--ca", other.to_str().unwrap()]) else { panic!() };
         assert!(format!("{refused:#}").contains("it signed itself"), "{refused:#}");
     }
 
     #[test]
     fn events_are_read_and_comments_are_not() {
-        let read = |kind: &str, data: &str| Some(Event { kind: kind.into(), data: data.into() });
-        assert_eq!(event("data: {}\n\n"), read("", "{}"));
-        assert_eq!(event("id: 7\nevent: lost\ndata: one\ndata:two\n\n"), read("lost", "one\ntwo"));
-        assert_eq!(event(": alive\n\n"), None);
-        assert_eq!(event("id: 7\n\n"), None);
+        let read = |kind: &str, data: &str| Some(ServerSentEvent { kind: kind.into(), data: data.into() });
+        assert_eq!(parse_event("data: {}\n\n"), read("", "{}"));
+        assert_eq!(parse_event("id: 7\nevent: lost\ndata: one\ndata:two\n\n"), read("lost", "one\ntwo"));
+        assert_eq!(parse_event(": alive\n\n"), None);
+        assert_eq!(parse_event("id: 7\n\n"), None);
     }
 
     #[test]
@@ -527,7 +532,7 @@ mod tests {
             ("10.0.0.1/24@eth0", "10.0.0.1%2F24%40eth0"),
             ("ü ?", "%C3%BC%20%3F"),
         ] {
-            assert_eq!(encoded(name), path);
+            assert_eq!(percent_encode(name), path);
         }
     }
 }

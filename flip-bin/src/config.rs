@@ -5,26 +5,29 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::path::Path;
 
-use flip_core::config::{self, Config, Interface, Problem, Severity, Source};
-use flip_core::host::Finding;
+use flip_core::config::{self, Config, ConfigProblem, ConfigSource, Interface, Severity};
+use flip_core::host::HostFinding;
 use flip_systems::Registry;
-use flip_systems::files::{self, Read, ReadError};
+use flip_systems::files::{self, ConfigBundle, ReadError};
 
 use crate::cli::ConfigArgs;
 use crate::import;
 
 /// The reason why there is no config: one text, ready to print.
-pub struct Refused(pub String);
+pub struct ConfigLoadError(pub String);
 
 /// Reads the config of a whole cluster.
-pub fn read(args: &ConfigArgs) -> Result<Read, Refused> {
-    whole(args, read_any(args)?)
+pub fn read_cluster_config(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
+    require_cluster_config(args, read_any(args)?)
 }
 
 /// Refuses the config of a server that joins a cluster.
-pub fn whole(args: &ConfigArgs, read: Read) -> Result<Read, Refused> {
+pub fn require_cluster_config(
+    args: &ConfigArgs,
+    read: ConfigBundle,
+) -> Result<ConfigBundle, ConfigLoadError> {
     if read.joining.is_some() {
-        return Err(Refused(format!(
+        return Err(ConfigLoadError(format!(
             "error: {} is the config of a server that joins a cluster (it has `bind` and no `servers`), expected one \
              that names the servers",
             args.config.display()
@@ -35,47 +38,48 @@ pub fn whole(args: &ConfigArgs, read: Read) -> Result<Read, Refused> {
 
 /// Reads the config that the command line names, also that of a server that joins, and checks that
 /// its interfaces exist.
-pub fn read_any(args: &ConfigArgs) -> Result<Read, Refused> {
+pub fn read_any(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
     let (id, registry) = (args.id.as_deref(), Registry::default());
-    with_interfaces(files::read_by(&args.config, id, &registry, false, import::text))
+    check_interfaces(files::read_with(&args.config, id, &registry, false, import::read_config_text))
 }
 
 /// Like [`read_any`], but also works on a host that is none of the servers. Its interfaces do not
 /// matter then.
-pub fn look(args: &ConfigArgs) -> Result<Read, Refused> {
-    look_as(args, &args.config)
+pub fn read_on_any_host(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
+    read_as_if_at(args, &args.config)
 }
 
-/// Like [`look`], for a file that will lie at `place`.
-pub fn look_as(args: &ConfigArgs, place: &Path) -> Result<Read, Refused> {
+/// Like [`read_on_any_host`], for a file that will lie at `place`.
+pub fn read_as_if_at(args: &ConfigArgs, place: &Path) -> Result<ConfigBundle, ConfigLoadError> {
     let (id, registry) = (args.id.as_deref(), Registry::default());
-    let mut read = with_interfaces(files::look_at_copy(&args.config, place, id, &registry, import::text))?;
+    let mut read =
+        check_interfaces(files::inspect_copy(&args.config, place, id, &registry, import::read_config_text))?;
     if !read.elsewhere {
         let file = read.files.file();
-        read.warnings.extend(troubles_of_host(&read.files.source(&file), &read.config));
+        read.warnings.extend(host_warnings(&read.files.source(&file), &read.config));
     }
     Ok(read)
 }
 
 /// Finds settings of this host that keep clients from reaching the items. A running daemon repeats
 /// this check.
-fn troubles_of_host(source: &Source, config: &Config) -> Vec<Problem> {
-    let problem = |found: Finding| {
+fn host_warnings(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
+    let problem = |found: HostFinding| {
         let item = found.item.map(|(system, item)| (config.systems[system].name.as_str(), item.to_string()));
         let path = match &item {
             Some((system, item)) => vec!["cluster", "system", system, "data", item],
             None => vec!["servers", &config.my().id, "ip"],
         };
-        Problem::at(source, Severity::Warning, &path, &found.text, Some(&found.help))
+        ConfigProblem::at(source, Severity::Warning, &path, &found.text, Some(&found.help))
     };
     flip_systems::host::findings(config).into_iter().map(problem).collect()
 }
 
-fn with_interfaces(read: Result<Read, ReadError>) -> Result<Read, Refused> {
+fn check_interfaces(read: Result<ConfigBundle, ReadError>) -> Result<ConfigBundle, ConfigLoadError> {
     let mut read = read.map_err(|error| {
-        Refused(match error {
+        ConfigLoadError(match error {
             ReadError::File(why) => format!("error: {why}"),
-            ReadError::Config(problems) => list(&problems),
+            ReadError::Config(problems) => format_problems(&problems),
         })
     })?;
     if !read.elsewhere {
@@ -85,7 +89,7 @@ fn with_interfaces(read: Result<Read, ReadError>) -> Result<Read, Refused> {
     Ok(read)
 }
 
-fn missing_interfaces(source: &Source, config: &Config) -> Vec<Problem> {
+fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
     let Ok(present) = flip_systems::interfaces() else { return Vec::new() };
     let names: Vec<_> = present.iter().map(|interface| interface.name.as_str()).collect();
     let host = flip_systems::host::read().unwrap_or_default();
@@ -93,7 +97,7 @@ fn missing_interfaces(source: &Source, config: &Config) -> Vec<Problem> {
     let missing = |path: &[&str], name: &str| {
         let message = format!("interface \"{name}\" is not on this host, so no address can be put on it");
         let help = format!("this host has: {}", names.join(", "));
-        Problem::at(source, Severity::Warning, path, &message, Some(&help))
+        ConfigProblem::at(source, Severity::Warning, path, &message, Some(&help))
     };
     for system in config.my().systems.iter().map(|at| &config.systems[*at]) {
         let setting = system.config.get("interface").and_then(|name| name.as_str());
@@ -104,7 +108,13 @@ fn missing_interfaces(source: &Source, config: &Config) -> Vec<Problem> {
                 let Interface::Name(name) = &part.interface else {
                     if unclear.is_none() {
                         let fit = flip_systems::with_network_of(&present, part.net.addr());
-                        unclear = unclear_auto(source, &fit, part.net.addr(), &system.name, &at.to_string());
+                        unclear = auto_interface_warning(
+                            source,
+                            &fit,
+                            part.net.addr(),
+                            &system.name,
+                            &at.to_string(),
+                        );
                     }
                     continue;
                 };
@@ -126,7 +136,13 @@ fn missing_interfaces(source: &Source, config: &Config) -> Vec<Problem> {
 
 /// Warns about an address whose interface is `auto`, unless exactly one interface of this host
 /// fits.
-fn unclear_auto(source: &Source, fit: &[&str], address: IpAddr, system: &str, at: &str) -> Option<Problem> {
+fn auto_interface_warning(
+    source: &ConfigSource,
+    fit: &[&str],
+    address: IpAddr,
+    system: &str,
+    at: &str,
+) -> Option<ConfigProblem> {
     let message = match fit {
         [_] => return None,
         [] => {
@@ -140,12 +156,12 @@ fn unclear_auto(source: &Source, fit: &[&str], address: IpAddr, system: &str, at
     };
     let path = ["cluster", "system", system, "data", at];
     let help = "name the interface, unless this changes before the item comes here";
-    Some(Problem::at(source, Severity::Warning, &path, &message, Some(help)))
+    Some(ConfigProblem::at(source, Severity::Warning, &path, &message, Some(help)))
 }
 
 /// Returns where the interface of a system is set for this server: in the server's config, the
 /// system's or the cluster's.
-fn interface_path<'a>(source: &Source, server: &'a str, system: &'a str) -> Vec<&'a str> {
+fn interface_path<'a>(source: &ConfigSource, server: &'a str, system: &'a str) -> Vec<&'a str> {
     let places = [
         vec!["servers", server, "config", "interface"],
         vec!["cluster", "system", system, "config", "interface"],
@@ -156,12 +172,12 @@ fn interface_path<'a>(source: &Source, server: &'a str, system: &'a str) -> Vec<
     found.unwrap_or_else(|| vec!["cluster"])
 }
 
-fn list(problems: &[Problem]) -> String {
+fn format_problems(problems: &[ConfigProblem]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n\n")
 }
 
 /// Prints problems to standard error, with an empty line between them.
-pub fn print(problems: &[Problem]) {
+pub fn print_problems(problems: &[ConfigProblem]) {
     // A closed standard error is no reason to fail.
-    let _ = writeln!(std::io::stderr(), "{}", list(problems));
+    let _ = writeln!(std::io::stderr(), "{}", format_problems(problems));
 }

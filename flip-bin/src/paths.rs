@@ -10,14 +10,14 @@ use anyhow::{Context, bail};
 use crate::cli::StateArgs;
 
 /// The state dir of root.
-pub const ROOT_STATE: &str = "/var/lib/flip";
+pub const ROOT_STATE_DIR: &str = "/var/lib/flip";
 
 /// The socket's name within a server's folder.
-pub const SOCKET: &str = "flip.sock";
+pub const SOCKET_NAME: &str = "flip.sock";
 
 /// The folder in the state dir with a socket for each daemon, by which every user of the host may
 /// look. No server's folder has such a name.
-const LOOK: &str = ".look";
+const READ_ONLY_SOCKET_DIR: &str = ".look";
 
 /// Returns the state dir: from the command line, from systemd (`StateDirectory=`), /var/lib/flip
 /// for root, else the user's.
@@ -34,7 +34,7 @@ pub fn state_dir(args: &StateArgs) -> anyhow::Result<PathBuf> {
         }
     }
     if rustix::process::geteuid().is_root() {
-        return Ok(ROOT_STATE.into());
+        return Ok(ROOT_STATE_DIR.into());
     }
     let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     match (absolute("XDG_STATE_HOME"), absolute("HOME")) {
@@ -50,13 +50,13 @@ pub fn server_dir(state_dir: &Path, id: &str) -> PathBuf {
 }
 
 /// Returns the socket by which every user of the host may look.
-pub fn look_socket(state_dir: &Path, id: &str) -> PathBuf {
-    state_dir.join(LOOK).join(file_name(id))
+pub fn read_only_socket_path(state_dir: &Path, id: &str) -> PathBuf {
+    state_dir.join(READ_ONLY_SOCKET_DIR).join(file_name(id))
 }
 
 /// Creates the folder of those sockets, for a daemon of this user and group.
-pub fn make_look_dir(state_dir: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
-    let dir = state_dir.join(LOOK);
+pub fn create_read_only_socket_dir(state_dir: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
+    let dir = state_dir.join(READ_ONLY_SOCKET_DIR);
     match std::fs::create_dir(&dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ => {}
@@ -92,29 +92,31 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
         return Ok(socket.clone());
     }
     let dir = state_dir(args)?;
-    let found = find_in(args, &dir, id);
+    let found = find_socket_in(args, &dir, id);
     if rustix::process::geteuid().is_root() || found.as_ref().is_ok_and(|path| path.exists()) {
         return found;
     }
-    let of_root = args.state_dir.is_none().then(|| PathBuf::from(ROOT_STATE));
+    let of_root = args.state_dir.is_none().then(|| PathBuf::from(ROOT_STATE_DIR));
     for dir in [Some(dir), of_root].into_iter().flatten() {
-        let mut sockets = match std::fs::read_dir(dir.join(LOOK)) {
+        let mut sockets = match std::fs::read_dir(dir.join(READ_ONLY_SOCKET_DIR)) {
             Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
             // This one may have a daemon of an earlier release, or be closed to this user.
-            Err(_) if dir == Path::new(ROOT_STATE) && dir.exists() => bail!("{}", not_allowed(&dir)),
+            Err(_) if dir == Path::new(ROOT_STATE_DIR) && dir.exists() => {
+                bail!("{}", not_allowed_message(&dir))
+            }
             Err(_) => Vec::new(),
         };
-        sockets.retain(|path| id.is_none_or(|id| *path == look_socket(&dir, id)));
+        sockets.retain(|path| id.is_none_or(|id| *path == read_only_socket_path(&dir, id)));
         sockets.retain(|path| UnixStream::connect(path).is_ok());
         if !sockets.is_empty() {
-            return only(sockets, &dir, |path| path.file_name());
+            return single_socket(sockets, &dir, |path| path.file_name());
         }
     }
     found
 }
 
 /// Returns the only socket of several daemons; `name` finds the folder or file with a server's id.
-fn only(
+fn single_socket(
     mut sockets: Vec<PathBuf>,
     dir: &Path,
     name: impl Fn(&Path) -> Option<&std::ffi::OsStr>,
@@ -129,15 +131,15 @@ fn only(
 }
 
 /// Finds the socket of a daemon with this state dir.
-fn find_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Result<PathBuf> {
+fn find_socket_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Result<PathBuf> {
     if let Some(id) = id {
-        return Ok(server_dir(dir, id).join(SOCKET));
+        return Ok(server_dir(dir, id).join(SOCKET_NAME));
     }
     let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => bail!("{}", not_allowed(dir)),
-        read => read.with_context(|| no_daemon(args, dir))?,
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => bail!("{}", not_allowed_message(dir)),
+        read => read.with_context(|| no_daemon_message(args, dir))?,
     };
-    let mut found: Vec<_> = entries.flatten().map(|entry| entry.path().join(SOCKET)).collect();
+    let mut found: Vec<_> = entries.flatten().map(|entry| entry.path().join(SOCKET_NAME)).collect();
     // Only the daemon's user may look into its folder.
     let denied =
         |path: &PathBuf| path.try_exists().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
@@ -148,23 +150,23 @@ fn find_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Result<Pat
         found.retain(|path| UnixStream::connect(path).is_ok());
     }
     match found.as_slice() {
-        [] if hidden => bail!("{}", not_allowed(dir)),
-        [] => bail!("{}", no_daemon(args, dir)),
-        _ => only(found, dir, |path| path.parent()?.file_name()),
+        [] if hidden => bail!("{}", not_allowed_message(dir)),
+        [] => bail!("{}", no_daemon_message(args, dir)),
+        _ => single_socket(found, dir, |path| path.parent()?.file_name()),
     }
 }
 
-fn not_allowed(dir: &Path) -> String {
+fn not_allowed_message(dir: &Path) -> String {
     format!(
         "this user may not ask the daemon with the state dir {}: run this as root, or as the daemon's user",
         dir.display()
     )
 }
 
-fn no_daemon(args: &StateArgs, dir: &Path) -> String {
+fn no_daemon_message(args: &StateArgs, dir: &Path) -> String {
     let is_root = rustix::process::geteuid().is_root();
     let of_root =
-        if args.state_dir.is_none() && !is_root { format!(" or {ROOT_STATE}") } else { String::new() };
+        if args.state_dir.is_none() && !is_root { format!(" or {ROOT_STATE_DIR}") } else { String::new() };
     format!(
         "no daemon runs with the state dir {}{of_root} (start one with `flip --config FILE`, or name its socket with \
          --socket)",

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use flip_core::status::{AnnouncedStatus, Status};
+use flip_core::status::{AnnouncementStatus, Status};
 use flip_systems::ip::announce;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Tap, Who, root_or_skip, vip, vip6};
@@ -46,7 +46,7 @@ fn tell(cluster: &Cluster, n: usize, args: &[&str]) -> Output {
     flip.args(args).args(["--id", &format!("h{n}"), "--state-dir"]).arg(state).output().unwrap()
 }
 
-fn announced(status: &Status, item: usize) -> AnnouncedStatus {
+fn announced(status: &Status, item: usize) -> AnnouncementStatus {
     status.items[item].announced.clone().unwrap_or_default()
 }
 
@@ -95,7 +95,8 @@ fn trust_the_cache(lab: &Lab) {
 /// alone.
 fn told_of(tap: &Tap, address: IpAddr) -> (usize, usize) {
     let frames = tap.take();
-    let of = frames.iter().filter(|(_, frame)| announce::told(frame).is_some_and(|(ip, _)| ip == address));
+    let of =
+        frames.iter().filter(|(_, frame)| announce::parse_claim(frame).is_some_and(|(ip, _)| ip == address));
     let (all, one): (Vec<_>, Vec<_>) = of.partition(|(_, frame)| frame[0] & 1 == 1);
     (all.len(), one.len())
 }
@@ -192,7 +193,8 @@ fn another_host_that_answers_is_seen_and_spoken_against() {
         // The holder announces the address again because of that, so there are more frames than in
         // one burst.
         let enough = |frames: &[(Instant, Vec<u8>)]| {
-            let of = frames.iter().filter(|(_, f)| announce::told(f).is_some_and(|(ip, _)| ip == address));
+            let of =
+                frames.iter().filter(|(_, f)| announce::parse_claim(f).is_some_and(|(ip, _)| ip == address));
             of.filter(|(_, f)| f[0] & 1 == 1).count() > 5
         };
         tap.take_until(LIMIT, enough).unwrap();
@@ -220,7 +222,8 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
     let tap = cluster.lab().tap(Who::Client).unwrap();
     let spoken = |address| {
         let enough = |frames: &[(Instant, Vec<u8>)]| {
-            let of = frames.iter().filter(|(_, f)| announce::told(f).is_some_and(|(ip, _)| ip == address));
+            let of =
+                frames.iter().filter(|(_, f)| announce::parse_claim(f).is_some_and(|(ip, _)| ip == address));
             of.count() >= 4
         };
         tap.take_until(LIMIT, enough).unwrap()
@@ -231,8 +234,8 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
     assert_eq!(String::from_utf8_lossy(&done.stdout).trim(), format!("{text} is announced again by h0"));
     let frames = spoken(vip(0));
     // Both forms of the announcement, byte by byte.
-    let mac = frames.iter().find_map(|(_, frame)| announce::told(frame)).unwrap().1;
-    for wanted in announce::frames(vip(0), mac, false) {
+    let mac = frames.iter().find_map(|(_, frame)| announce::parse_claim(frame)).unwrap().1;
+    for wanted in announce::announcement(vip(0), mac, false) {
         assert!(frames.iter().any(|(_, frame)| frame[..42] == wanted), "{wanted:02x?}");
     }
     // A server that does not hold the address names its holder.

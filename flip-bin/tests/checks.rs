@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
-use flip_core::link::LinkState;
+use flip_core::link::LinkCompatState;
 use flip_core::status::{CheckHealth, Status};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Process, Who, host_ip, root_or_skip, vip};
@@ -92,16 +92,16 @@ fn addresses_leave_a_server_whose_postgresql_or_pgbouncer_is_down() {
     let status = cluster.wait_for(0, LIMIT, |status| failing(status, 0, "h0")).unwrap();
     let check = &status.items[0].checks[0];
     assert_eq!(check.error.as_deref(), Some("cannot log in: Connection refused"));
-    assert_eq!(status.items[0].link, Some(LinkState::Failing));
+    assert_eq!(status.items[0].link, Some(LinkCompatState::Failing));
     // All others know why the item is not at home, and that nobody else could take it now.
     let exposed = "no other server could take 10.77.0.200 (h0: postgres 127.0.0.1:5432: cannot log in: Connection refused)";
-    cluster.wait_for(2, LIMIT, |status| status.troubles().any(|trouble| trouble == exposed)).unwrap();
+    cluster.wait_for(2, LIMIT, |status| status.problems().any(|trouble| trouble == exposed)).unwrap();
     let answer = postgres::ask(&lab, Who::Client, &vip(0).to_string(), PORT, "SELECT 1").unwrap();
     assert_eq!(answer, "1", "the other database answers");
 
     database.start().unwrap();
     held(&cluster, 0, &[0]);
-    cluster.wait_for(0, LIMIT, |status| status.items[0].link == Some(LinkState::Activated)).unwrap();
+    cluster.wait_for(0, LIMIT, |status| status.items[0].link == Some(LinkCompatState::Activated)).unwrap();
 
     drop(other_pooler);
     held(&cluster, 1, &[0]);

@@ -184,7 +184,7 @@ fn an_address_is_defended_against_a_foreign_host() {
     // All servers know of it until the other host has let go.
     let knows = |status: &Status, address: IpAddr| {
         let names = |trouble: String| trouble.starts_with(&address.to_string()) && trouble.contains(&mac);
-        status.troubles().any(names)
+        status.problems().any(names)
     };
     for host in HOSTS {
         let all = |status: &Status| addresses().iter().all(|address| knows(status, *address));
@@ -271,7 +271,7 @@ fn a_hardware_address_that_is_in_use_is_not_taken() {
     announce.args(["announce", "--id", &format!("h{holder}"), "--state-dir"]).arg(state);
     assert!(announce.output().unwrap().status.success());
     for host in HOSTS {
-        cluster.wait_for(host, LIMIT, |s| s.troubles().any(|trouble| trouble.contains(&said))).unwrap();
+        cluster.wait_for(host, LIMIT, |s| s.problems().any(|trouble| trouble.contains(&said))).unwrap();
     }
     assert_eq!(cluster.real_holders(vip(0)).unwrap().len(), 1, "it may have gone home meanwhile");
 }

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
-use flip_core::outages::{Outage, Report};
+use flip_core::outages::{Outage, OutageReport};
 use flip_core::status::{ItemStatus, MemberState, Status};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Who, root_or_skip, vip};
@@ -218,7 +218,7 @@ fn an_address_that_comes_with_a_restart_was_not_missed_before() {
         return;
     }
     let mut cluster = cluster(3, 1);
-    let report = |cluster: &Cluster| -> Report {
+    let report = |cluster: &Cluster| -> OutageReport {
         let mut command = cluster.lab().command(Who::Host(0), flip().to_str().unwrap()).unwrap();
         let output = command.args(["outages", "--json", "--socket"]).arg(cluster.socket(0)).output().unwrap();
         serde_json::from_slice(&output.stdout).unwrap()

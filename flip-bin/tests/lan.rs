@@ -102,7 +102,7 @@ fn a_server_in_another_network_does_not_take_the_address() {
         until_logged(&cluster, &[host], &["only other servers get answers on 198.51.100.0/24"], LIMIT);
     }
     let is_known = |status: &flip_core::status::Status| {
-        status.troubles().any(|trouble| trouble.contains("no other server could take 198.51.100.9"))
+        status.problems().any(|trouble| trouble.contains("no other server could take 198.51.100.9"))
     };
     cluster.wait_for(0, LIMIT, is_known).unwrap();
     wait_held_by(&cluster, &[0]);

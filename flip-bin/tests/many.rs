@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use flip_systems::ip::announce;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, root_or_skip};
@@ -32,7 +32,8 @@ fn a_thousand_addresses_under_leases_come_soon_and_none_fails() {
         return;
     }
     const COUNT: usize = 1000;
-    let spec = ClusterSpec { arbiters: 2, isolated: Some(Isolated::Drop), ..ClusterSpec::new(1, 0, "lan") };
+    let spec =
+        ClusterSpec { arbiters: 2, isolated: Some(IsolationPolicy::Drop), ..ClusterSpec::new(1, 0, "lan") };
     let begin = Instant::now();
     let cluster = start(spec, COUNT, &json!({}), flip()).unwrap();
     // This watches all the time, like an operator with `flip status --watch`.
@@ -77,7 +78,7 @@ fn a_member_that_comes_back_raises_no_storm() {
     cluster.wait_healthy(LIMIT).unwrap();
     let tap = cluster.lab().tap(Who::Client).unwrap();
     let is_vip = |frame: &[u8]| {
-        let told = announce::told(frame).map(|(ip, _)| ip);
+        let told = announce::parse_claim(frame).map(|(ip, _)| ip);
         told.filter(|ip| (0..COUNT).any(|k| *ip == IpAddr::from(address(k))))
     };
     // Both forms of each address twice, and then nothing for two seconds: the announcements of the

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use flip_core::outages::FullReport;
+use flip_core::outages::FullOutageReport;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::keepalived::{self, Keepalived, Spec};
 use flip_tests::lab::{root_or_skip, vip};
@@ -49,7 +49,7 @@ impl Client {
 /// Compares the report of the second server with what a client missed, and returns for how many
 /// milliseconds it knows nothing.
 fn compare(cluster: &Cluster, when: &str, missed: u64) -> u64 {
-    let full: FullReport = serde_json::from_str(&ask(cluster, 1, &["outages", "--json"])).unwrap();
+    let full: FullOutageReport = serde_json::from_str(&ask(cluster, 1, &["outages", "--json"])).unwrap();
     let nobody: u64 = full.report.outages.iter().map(|outage| outage.had.nobody_ms).sum();
     println!("{when}: the report says {nobody} ms, the client missed {missed} ms");
     assert!(nobody > 0 && nobody.abs_diff(missed) <= TOLERANCE, "{when}: {full:#?}");

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use flip_core::status::MemberState;
 use flip_systems::ip::announce;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
@@ -44,7 +44,7 @@ fn settings(hold: u64) -> Settings {
 }
 
 /// Runs every fault under one policy, several labs at a time.
-fn all(policy: Isolated, faults: &[Fault], settings: &Settings) -> Vec<(Fault, Run)> {
+fn all(policy: IsolationPolicy, faults: &[Fault], settings: &Settings) -> Vec<(Fault, Run)> {
     let cells: Vec<_> = faults.iter().map(|fault| (policy, *fault)).collect();
     let runs = run_all(&cells, settings, flip(), 4).unwrap();
     // If one run is out of bounds, the others may show why.
@@ -62,7 +62,7 @@ fn drop_never_has_two_holders() {
         return;
     }
     let settings = settings(6);
-    for (fault, run) in all(Isolated::Drop, &every_fault(), &settings) {
+    for (fault, run) in all(IsolationPolicy::Drop, &every_fault(), &settings) {
         assert_eq!(run.two, Duration::ZERO, "{fault:?}: {run:?}");
         // The address moves away and returns. Without renewals, its lifetime would end again and
         // again.
@@ -97,7 +97,7 @@ fn take_always_has_a_holder() {
     if !root_or_skip("take_always_has_a_holder") {
         return;
     }
-    for (fault, run) in all(Isolated::Take, &every_fault(), &settings(4)) {
+    for (fault, run) in all(IsolationPolicy::Take, &every_fault(), &settings(4)) {
         match fault {
             // The owner is gone, and the others have to detect that first.
             Fault::HostCut => {
@@ -123,7 +123,7 @@ fn keep_loses_nothing_and_its_orphans_expire() {
     }
     // Longer than the expiry of an orphan: an owner that is cut off is no orphan.
     let settings = settings(13);
-    for (fault, run) in all(Isolated::Keep, &every_fault(), &settings) {
+    for (fault, run) in all(IsolationPolicy::Keep, &every_fault(), &settings) {
         assert!(run.taken <= 2, "there and back: {fault:?}: {run:?}");
         match fault {
             Fault::Sigkill => {
@@ -256,7 +256,7 @@ fn two_servers_without_a_witness_both_hold_it_until_they_meet_again() {
     let winner = host_ip(Who::Host(*after.first().unwrap())).octets()[3];
     let announced = |(at, frame): &(Instant, Vec<u8>)| {
         let to_all = frame[0] & 1 == 1 && frame[11] == winner;
-        at > released && to_all && announce::told(frame).is_some_and(|(ip, _)| ip == vip(0))
+        at > released && to_all && announce::parse_claim(frame).is_some_and(|(ip, _)| ip == vip(0))
     };
     tap.take_until(LIMIT, |frames| frames.iter().any(announced)).unwrap();
     let winner = name(*after.first().unwrap());

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_systems::clock;
@@ -321,7 +321,7 @@ fn a_job_may_belong_to_an_address() {
     if !root_or_skip("a_job_may_belong_to_an_address") {
         return;
     }
-    let (lease, isolated) = (Some(Duration::from_secs(3)), Some(Isolated::Drop));
+    let (lease, isolated) = (Some(Duration::from_secs(3)), Some(IsolationPolicy::Drop));
     let spec = ClusterSpec { lease, isolated, ..ClusterSpec::new(3, 1, "fast") };
     let config = spec.config();
     let mut workers = Workers::with(Place::Host, spec, &config, &vip(0).to_string());

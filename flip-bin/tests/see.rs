@@ -11,7 +11,7 @@ use flip_core::event::ItemState;
 use flip_core::plan::Plan;
 use flip_core::record::Record;
 use flip_core::status::{ItemStatus, MemberState, MemberStatus, Status};
-use flip_core::why::{Because, What, Why};
+use flip_core::why::{ItemExplanation, MoveKind, PlacementReason};
 use flip_tests::local::{Local, name};
 use serde_json::{Map, Value};
 
@@ -89,11 +89,11 @@ fn the_plan_of_each_death_is_what_then_happens() {
             assert_eq!(held, load.after, "{}", load.server);
         }
         let moved = &plan.moves[0];
-        let why: Why = json(&local, asked, &["why", &moved.item.item]);
-        assert_eq!((why.because, &why.wanted), (Because::Fewest, &moved.to));
-        let died = why.moves.iter().any(|m| m.what == What::Died && m.server == name(dead));
+        let why: ItemExplanation = json(&local, asked, &["why", &moved.item.item]);
+        assert_eq!((why.because, &why.wanted), (PlacementReason::Fewest, &moved.to));
+        let died = why.moves.iter().any(|m| m.what == MoveKind::Died && m.server == name(dead));
         let came = why.moves.iter().any(|m| {
-            m.what == What::Came && m.server == moved.to[0] && m.trigger.as_deref() == Some("failover")
+            m.what == MoveKind::Came && m.server == moved.to[0] && m.trigger.as_deref() == Some("failover")
         });
         assert!(died && came, "{:?}", why.moves);
         local.start(dead).unwrap();

@@ -5,13 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use crate::aliases::io::*;
 pub use crate::base::event::HookAction;
 use crate::base::event::{Event, Reason};
 use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::catalog::{Edit, Known};
+use crate::catalog::{Edit, ResolvedScript};
 use crate::config::{ClusterKey, Config};
-use crate::wire::stored::{StoredKeys, StoredMarks};
+use crate::wire::stored::{StoredFlags, StoredKeys};
 
 /// An input that the driver passes to [`Node::handle`](crate::node::Node::handle).
 #[derive(Debug)]
@@ -164,7 +165,7 @@ pub enum Input<'a> {
         /// Position of the server that checked.
         by: usize,
         /// The host that answered.
-        answered: Answered,
+        answered: AddressResponder,
     },
     /// The result of an [`Output::Look`].
     Looked {
@@ -181,7 +182,7 @@ pub enum Input<'a> {
         to: Option<usize>,
         /// The subject of the message. `flip_systems::topic` lists the numbers in use.
         topic: u8,
-        /// The message, of at most [`limits::ASIDE`](crate::base::limits::ASIDE) bytes. A longer one is
+        /// The message, of at most [`limits::MAX_USER_MESSAGE_LEN`](crate::base::limits::MAX_USER_MESSAGE_LEN) bytes. A longer one is
         /// not sent.
         data: Vec<u8>,
     },
@@ -365,7 +366,7 @@ pub enum Command {
         /// Its text.
         text: String,
         /// The scripts that were found under the names in the file.
-        scripts: Vec<Known>,
+        scripts: Vec<ResolvedScript>,
     },
     /// Runs a command for which the operator answers in the place of servers that are silent. It is
     /// not refused because they neither agree nor say what they know.
@@ -374,9 +375,9 @@ pub enum Command {
 
 impl Command {
     /// Returns the command itself, and whether the operator answers for silent servers.
-    pub(crate) fn with_force(&self) -> (&Self, bool) {
+    pub(crate) fn split_force(&self) -> (&Self, bool) {
         match self {
-            Self::ByForce(command) => (command.with_force().0, true),
+            Self::ByForce(command) => (command.split_force().0, true),
             Self::Edit { force, .. } => (self, *force),
             _ => (self, false),
         }
@@ -404,10 +405,10 @@ impl fmt::Display for Command {
             Self::KeyUse { id } => write!(f, "use key {id:02x}"),
             Self::KeyRemove { id } => write!(f, "remove key {id:02x}"),
             Self::Edit { edits, .. } => {
-                for (at, edit) in edits.iter().take(SHOWN).enumerate() {
+                for (at, edit) in edits.iter().take(MAX_LOGGED_EDITS).enumerate() {
                     write!(f, "{}{edit}", if at > 0 { "; " } else { "" })?;
                 }
-                match edits.len().saturating_sub(SHOWN) {
+                match edits.len().saturating_sub(MAX_LOGGED_EDITS) {
                     0 => Ok(()),
                     more => write!(f, "; and {more} more"),
                 }
@@ -419,7 +420,7 @@ impl fmt::Display for Command {
 }
 
 /// Number of edits of one command that the log names.
-const SHOWN: usize = 5;
+const MAX_LOGGED_EDITS: usize = 5;
 
 /// A host on the network that answers for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -432,7 +433,7 @@ pub struct Neighbour {
 
 /// The host that answers for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Answered {
+pub enum AddressResponder {
     /// This node and no other host.
     Here,
     /// The host with this hardware address, alone or beside this node.
@@ -488,9 +489,9 @@ pub enum Output {
     /// Store these keys durably, before any later output. The next start gets them.
     StoreKeys(StoredKeys),
     /// Store these flags durably, soon. The next start passes them to
-    /// [`Node::set_marks`](crate::node::Node::set_marks), because it is possible that no other server
+    /// [`Node::set_flags`](crate::node::Node::set_flags), because it is possible that no other server
     /// remembers them.
-    StoreMarks(StoredMarks),
+    StoreMarks(StoredFlags),
     /// Write this part of the catalog to the disk, and answer with [`Input::Stored`]. The next
     /// start gets all that was written. There is one write at a time.
     StoreCatalog {
@@ -589,7 +590,7 @@ impl Lifetime {
     pub fn deadline(self) -> Option<Time> {
         let lasts = match self.seconds {
             0 => Duration::ZERO,
-            seconds => Duration::from_secs(seconds.into()) + crate::base::limits::KERNEL_LATENESS,
+            seconds => Duration::from_secs(seconds.into()) + crate::base::limits::MAX_KERNEL_EXPIRY_DELAY,
         };
         self.latest.map(|latest| latest + lasts)
     }
@@ -634,7 +635,7 @@ pub struct RefreshCall {
 
 /// Open connections of an item that has moved, on a server that still serves them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OlderConnections {
+pub struct DrainingConnections {
     /// The item.
     pub item: ItemRef,
     /// Position of the server.

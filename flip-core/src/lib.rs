@@ -102,10 +102,13 @@ pub mod wire;
 #[cfg(test)]
 mod testing;
 
-pub use aliases::*;
+pub use aliases::root::*;
 pub use base::time::Time;
+pub use base::{event, id, time};
 pub use io::{
-    Answered, Change, CheckFault, Command, HookAction, HookCall, Input, Lifetime, Neighbour,
-    OlderConnections, Output, PostCall, RefreshCall,
+    AddressResponder, Change, CheckFault, Command, DrainingConnections, HookAction, HookCall, Input,
+    Lifetime, Neighbour, Output, PostCall, RefreshCall,
 };
 pub use node::{Node, Start};
+pub use placement::plan;
+pub use report::{hint, record, status, why};

@@ -150,16 +150,18 @@ pub mod system;
 
 pub use aliases::root::*;
 pub use check::{Checks, Scripts};
+pub use flip::files;
 pub use flip::registry::Registry;
 pub use flip::systems::Systems;
-pub use flip::{Flip, Handle, Happened};
+pub use flip::{Flip, Handle, NodeEvent};
 pub use linux::entropy::entropy;
 #[cfg(feature = "ip")]
 pub use linux::interfaces::{InterfaceInfo, interfaces, with_network_of};
 pub use linux::sys::return_memory;
-pub use net::udp::{BindError, Received, UdpCounters, UdpPort};
+pub use net::udp::{BindError, UdpCounters, UdpEvent, UdpPort};
 pub use net::witness::Witness;
-pub use system::bus::{Bus, Confirmed, Said, topic};
+pub use system::bus::{Bus, BusMessage, TakeoverCheckResult, topic};
 pub use system::memory::Memory;
 pub use system::post::Post;
-pub use system::{Drift, Leftover, OpenError, System, Word};
+pub use system::{Drift, Leftover, OpenError, System, SystemReport};
+pub use system::{bus, memory, post, tasks};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use flip_systems::interfaces::Mac;
 use flip_systems::ip::announce;
-use flip_systems::{Said, Systems, interfaces, topic};
+use flip_systems::{BusMessage, Systems, interfaces, topic};
 use net::*;
 use serde_json::{Value, json};
 use tokio::time::{Instant as TokioInstant, timeout, timeout_at};
@@ -72,7 +72,7 @@ fn is_to_one(frame: &[u8]) -> bool {
 
 /// Returns whether a frame claims an address: ARP from it, or an advertisement of it.
 fn speaks_for(frame: &[u8], address: IpAddr) -> bool {
-    announce::told(frame).is_some_and(|(ip, _)| ip == address)
+    announce::parse_claim(frame).is_some_and(|(ip, _)| ip == address)
 }
 
 #[test]
@@ -95,7 +95,9 @@ fn neighbours_in_its_subnet_are_told_each() {
             alive(&systems, item).await.unwrap();
         }
         let me = my_mac();
-        let tell = |vip: &str, to: &str, last| announce::directed(addr(vip), me, false, addr(to), mac(last));
+        let tell = |vip: &str, to: &str, last| {
+            announce::unicast_announcement(addr(vip), me, false, addr(to), mac(last))
+        };
         let mut wanted = tell(V4, "10.9.0.99", 0x99);
         assert_eq!(wanted.len(), 2, "as a request and as a reply");
         wanted.extend(tell(V6, "2001:db8:9::97", 0x97));
@@ -135,10 +137,10 @@ fn the_hosts_of_a_network_are_asked_and_so_told() {
         let systems = systems(&[V4], json!({"notify": ["10.9.0.96/30", "10.7.0.0/24", "arp-cache"]}));
         alive(&systems, 0).await.unwrap();
         let me = my_mac();
-        let mut wanted = announce::directed(addr(V4), me, false, addr("10.9.0.97"), mac(0x97));
+        let mut wanted = announce::unicast_announcement(addr(V4), me, false, addr("10.9.0.97"), mac(0x97));
         for host in [96, 98, 99] {
             let host = addr(&format!("10.9.0.{host}"));
-            wanted.push(announce::question(host, addr(V4), me).unwrap());
+            wanted.push(announce::resolve_request(host, addr(V4), me).unwrap());
         }
         let others = seen(&mut wire, &wanted).await;
         let outside = others.iter().filter(|frame| frame.get(38..41) == Some(&[10, 7, 0])).count();
@@ -260,9 +262,9 @@ fn neighbours_that_another_server_knows_are_told() {
         neighbour("10.8.0.98", 0x98);
         // Another server reports its neighbours soon after its start, and then every second.
         let other = systems(&[V4], json!({"arp_cache": 1}));
-        let said = timeout(LONG, other.said()).await.unwrap();
-        let Said { to: None, topic: topic::NEIGHBOURS, data } = said else { panic!("{said:?}") };
-        timeout(LONG, other.said()).await.expect("again");
+        let said = timeout(LONG, other.next_message()).await.unwrap();
+        let BusMessage { to: None, topic: topic::NEIGHBOURS, data } = said else { panic!("{said:?}") };
+        timeout(LONG, other.next_message()).await.expect("again");
         drop(other);
 
         ip("neigh flush all");
@@ -271,7 +273,7 @@ fn neighbours_that_another_server_knows_are_told() {
         systems.heard(1, topic::NEIGHBOURS, b"\xffanother version");
         systems.heard(1, topic::NEIGHBOURS, &data);
         alive(&systems, 0).await.unwrap();
-        let wanted = announce::directed(addr(V4), my_mac(), false, addr("10.9.0.99"), mac(0x99));
+        let wanted = announce::unicast_announcement(addr(V4), my_mac(), false, addr("10.9.0.99"), mac(0x99));
         seen(&mut wire, &wanted).await;
     });
 }
@@ -282,6 +284,6 @@ fn servers_that_want_no_shared_cache_say_nothing() {
         ip("addr add 10.9.0.1/24 dev v0");
         neighbour("10.9.0.99", 0x99);
         let systems = systems(&[V4], json!({"arp_cache": 0}));
-        timeout(Duration::from_secs(3), systems.said()).await.expect_err("a word");
+        timeout(Duration::from_secs(3), systems.next_message()).await.expect_err("a word");
     });
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flip_core::config::checks::{Endpoint, Http, Tls};
+use flip_core::config::checks::{CheckEndpoint, CheckTls, HttpCheck};
 use flip_core::config::{Check, CheckKind, Config, Server, System};
 use flip_core::id::{CheckRef, ShortId};
 use flip_core::io::CheckCall;
@@ -63,8 +63,8 @@ async fn run_patiently(kind: CheckKind) -> Result<(), String> {
     Checks::new(config(kind), None).unwrap().run(call).await
 }
 
-fn local(port: u16) -> Endpoint {
-    Endpoint { host: "127.0.0.1".into(), port }
+fn local(port: u16) -> CheckEndpoint {
+    CheckEndpoint { host: "127.0.0.1".into(), port }
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn tcp_is_well_where_somebody_listens() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         assert_eq!(run(CheckKind::Tcp(local(port))).await, Ok(()));
-        assert_eq!(run(CheckKind::Tcp(Endpoint { host: "localhost".into(), port })).await, Ok(()));
+        assert_eq!(run(CheckKind::Tcp(CheckEndpoint { host: "localhost".into(), port })).await, Ok(()));
         drop(listener);
         let expected = format!("cannot connect to 127.0.0.1:{port}: Connection refused");
         assert_eq!(run(CheckKind::Tcp(local(port))).await, Err(expected));
@@ -128,8 +128,8 @@ async fn http_server(tls: Option<Arc<rustls::ServerConfig>>) -> u16 {
     port
 }
 
-fn http(port: u16, path: &str) -> Http {
-    Http {
+fn http(port: u16, path: &str) -> HttpCheck {
+    HttpCheck {
         to: local(port),
         tls: None,
         path: path.into(),
@@ -141,7 +141,7 @@ fn http(port: u16, path: &str) -> Http {
     }
 }
 
-async fn asked(http: Http) -> Result<(), String> {
+async fn asked(http: HttpCheck) -> Result<(), String> {
     run(CheckKind::Http(Box::new(http))).await
 }
 
@@ -151,17 +151,24 @@ fn http_is_well_when_the_answer_is_what_was_expected() {
         let port = http_server(None).await;
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(asked(http(port, "/health")).await, Ok(()));
-        assert_eq!(asked(Http { body_equals: some("all is well"), ..http(port, "/health") }).await, Ok(()));
-        assert_eq!(asked(Http { body_contains: some("is w"), ..http(port, "/health") }).await, Ok(()));
-        assert_eq!(asked(Http { method: "HEAD".into(), ..http(port, "/health") }).await, Ok(()));
-        assert_eq!(asked(Http { status: vec![(404, 404), (500, 599)], ..http(port, "/sick") }).await, Ok(()));
+        assert_eq!(
+            asked(HttpCheck { body_equals: some("all is well"), ..http(port, "/health") }).await,
+            Ok(())
+        );
+        assert_eq!(asked(HttpCheck { body_contains: some("is w"), ..http(port, "/health") }).await, Ok(()));
+        assert_eq!(asked(HttpCheck { method: "HEAD".into(), ..http(port, "/health") }).await, Ok(()));
+        assert_eq!(
+            asked(HttpCheck { status: vec![(404, 404), (500, 599)], ..http(port, "/sick") }).await,
+            Ok(())
+        );
         let said = format!("OPTIONS 127.0.0.1:{port} yes");
         let headers = vec![("X-Flip".to_owned(), "yes".to_owned())];
-        let say = Http { method: "OPTIONS".into(), headers, body_equals: Some(said), ..http(port, "/say") };
+        let say =
+            HttpCheck { method: "OPTIONS".into(), headers, body_equals: Some(said), ..http(port, "/say") };
         assert_eq!(asked(say).await, Ok(()));
 
         for method in ["POST", "PUT", "PATCH"] {
-            let empty = Http { method: method.into(), body_equals: some("0"), ..http(port, "/strict") };
+            let empty = HttpCheck { method: method.into(), body_equals: some("0"), ..http(port, "/strict") };
             assert_eq!(asked(empty).await, Ok(()), "{method}");
         }
 
@@ -169,19 +176,19 @@ fn http_is_well_when_the_answer_is_what_was_expected() {
         assert_eq!(asked(http(port, "/strict")).await, refused("answered 411, expected 200 to 299"));
         assert_eq!(asked(http(port, "/sick")).await, refused("answered 503, expected 200 to 299"));
         assert_eq!(
-            asked(Http { status: vec![(200, 200), (204, 210)], ..http(port, "/moved") }).await,
+            asked(HttpCheck { status: vec![(200, 200), (204, 210)], ..http(port, "/moved") }).await,
             refused("answered 302, expected 200 or 204 to 210"),
             "no redirect is followed"
         );
         assert_eq!(
-            asked(Http { body_equals: some("all is"), ..http(port, "/health") }).await,
+            asked(HttpCheck { body_equals: some("all is"), ..http(port, "/health") }).await,
             refused("the body is not what was expected; it begins with \"all is well\"")
         );
         assert_eq!(
-            asked(Http { body_contains: some("x"), status: vec![(404, 404)], ..http(port, "/a") }).await,
+            asked(HttpCheck { body_contains: some("x"), status: vec![(404, 404)], ..http(port, "/a") }).await,
             refused("the body does not contain \"x\"; it begins with \"nothing at /a\"")
         );
-        let long = asked(Http { body_contains: some("y"), ..http(port, "/long") }).await;
+        let long = asked(HttpCheck { body_contains: some("y"), ..http(port, "/long") }).await;
         assert!(long.unwrap_err().starts_with("cannot read the body (at most 1048576 bytes)"));
         assert_eq!(asked(http(port, "/long")).await, Ok(()), "what nobody asks for is not read");
         let began = Instant::now();
@@ -215,9 +222,12 @@ fn tls_is_verified_unless_the_config_says_otherwise() {
         let wrong_file = Some(wrong.write(&dir.path().join("wrong.pem")));
         let port = http_server(Some(right.server(&["check.test"]))).await;
         let ask = |name: Option<&str>, ca_file: Option<String>, verify| {
-            let tls = Tls { name: name.map(str::to_owned), ca_file, verify };
-            let tls =
-                Http { tls: Some(tls), body_equals: Some("all is well".into()), ..http(port, "/health") };
+            let tls = CheckTls { name: name.map(str::to_owned), ca_file, verify };
+            let tls = HttpCheck {
+                tls: Some(tls),
+                body_equals: Some("all is well".into()),
+                ..http(port, "/health")
+            };
             run_patiently(CheckKind::Http(Box::new(tls)))
         };
         assert_eq!(ask(Some("check.test"), right_file.clone(), true).await, Ok(()));
@@ -238,8 +248,8 @@ fn tls_is_verified_unless_the_config_says_otherwise() {
         let none = ask(Some("check.test"), Some(empty.to_str().unwrap().into()), true).await;
         assert!(none.unwrap_err().ends_with("there is none"));
         let plain = http_server(None).await;
-        let tls = Some(Tls { name: None, ca_file: None, verify: false });
-        let error = asked(Http { tls, ..http(plain, "/health") }).await.unwrap_err();
+        let tls = Some(CheckTls { name: None, ca_file: None, verify: false });
+        let error = asked(HttpCheck { tls, ..http(plain, "/health") }).await.unwrap_err();
         assert!(error.starts_with("no TLS with 127.0.0.1"), "{error}");
     });
 }

@@ -7,7 +7,7 @@ mod net;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use flip_core::config::{Config, IpItem, Scope};
+use flip_core::config::{Config, IpItem, Ipv4Scope};
 use flip_systems::Systems;
 use net::hosts::*;
 use net::*;
@@ -212,7 +212,7 @@ fn a_virtual_address_is_never_the_source_of_a_connection() {
         // A route without a next hop uses the first address of the link. That is the host's own
         // again soon after it was added anew.
         let mut config = groups("v0", &[&[V4]]);
-        for scope in [Scope::Global, Scope::Host] {
+        for scope in [Ipv4Scope::Global, Ipv4Scope::Host] {
             ips(&mut config).for_each(|ip| ip.parts[0].scope = scope);
             a.run(|| {
                 ip("addr flush dev v0");
@@ -241,8 +241,10 @@ fn written(data: &str) -> Config {
         "m": {{"ip": "10.9.0.2"}}, "o": {{"ip": "2001:db8:9::2"}}}}, "cluster": {{"system":
         {{"ip": {{"config": {{"interface": "v0", "probe": 0}}, "data": [{data}]}}}}}}}}"#
     );
-    let source = flip_core::config::Source { file: "cluster.json", text: &text };
-    flip_core::config::load(&source, &flip_core::config::Overrides::default()).expect("a good config").config
+    let source = flip_core::config::ConfigSource { file: "cluster.json", text: &text };
+    flip_core::config::load(&source, &flip_core::config::ConfigOverrides::default())
+        .expect("a good config")
+        .config
 }
 
 /// Returns a config in which the address has its own routing table, so that answers leave over the

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use flip_core::config::Config;
 use flip_core::event::Reason;
 use flip_core::{HookAction, HookCall};
-use flip_systems::{Leftover, Systems, Witness, Word, interfaces};
+use flip_systems::{Leftover, SystemReport, Systems, Witness, interfaces};
 use net::*;
 use rustix::thread::CapabilitySet;
 use serde_json::Value;
@@ -83,18 +83,21 @@ fn what_the_host_has_by_itself_is_left_alone() {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
         assert_eq!((systems.leftovers(), here(&systems).await), (&[][..], vec![false, false]));
         for (at, found) in [format!("{V4}/24 on v0"), format!("{V6}/128 on v0")].into_iter().enumerate() {
-            assert_eq!(systems.word().await, (item(at), Word::HostHas(Some(found))));
+            assert_eq!(systems.next_report().await, (item(at), SystemReport::HostHas(Some(found))));
             let error = alive(&systems, at).await.unwrap_err();
             assert!(error.contains("outside of flip"), "{error}");
             down(&systems, at).await.unwrap();
         }
         assert_eq!((bound("v0", V4).len(), bound("v0", V6).len()), (1, 1));
         ip(&format!("addr del {V4}/24 dev v0"));
-        assert_eq!(systems.word().await, (item(0), Word::HostHas(None)));
+        assert_eq!(systems.next_report().await, (item(0), SystemReport::HostHas(None)));
         alive(&systems, 0).await.unwrap();
         // The host's owner adds it in addition to ours.
         ip(&format!("addr add {V4}/24 dev v0"));
-        assert_eq!(systems.word().await, (item(0), Word::HostHas(Some(format!("{V4}/24 on v0")))));
+        assert_eq!(
+            systems.next_report().await,
+            (item(0), SystemReport::HostHas(Some(format!("{V4}/24 on v0"))))
+        );
         alive(&systems, 0).await.unwrap();
         assert_eq!(bound("v0", V4).len(), 2, "flip's own gets another lifetime");
         down(&systems, 0).await.unwrap();
@@ -217,7 +220,10 @@ fn changes_by_others_are_reported_and_own_ones_are_not() {
         ip(&format!("addr del {V6}/128 dev v0"));
         assert_eq!(systems.drift().await, (item(1), false));
         ip("addr add 10.9.0.6/32 dev v0");
-        assert_eq!(systems.word().await, (item(2), Word::HostHas(Some("10.9.0.6/32 on v0".to_owned()))));
+        assert_eq!(
+            systems.next_report().await,
+            (item(2), SystemReport::HostHas(Some("10.9.0.6/32 on v0".to_owned())))
+        );
         systems.run(call(0, HookAction::Announce)).await.unwrap_err();
 
         alive(&systems, 0).await.unwrap();

@@ -6,7 +6,7 @@ mod net;
 use std::time::{Duration, Instant};
 
 use flip_core::{HookAction, HookCall, Lifetime, RefreshCall, Time};
-use flip_systems::{Systems, Word, clock};
+use flip_systems::{SystemReport, Systems, clock};
 use net::*;
 use tokio::time::{sleep, timeout};
 
@@ -245,7 +245,7 @@ fn what_somebody_else_put_there_is_not_refreshed() {
             ip(&format!("addr add {address}/{length} dev v0"));
         }
         for _ in BOTH {
-            assert!(matches!(systems.word().await, (_, Word::HostHas(Some(_)))));
+            assert!(matches!(systems.next_report().await, (_, SystemReport::HostHas(Some(_)))));
         }
         assert_eq!(refresh(&systems, &[0, 1], lasting(60)), [0, 1]);
         for address in BOTH {

@@ -7,25 +7,25 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use flip_core::id::ItemRef;
-use flip_systems::{Systems, Word};
+use flip_systems::{SystemReport, Systems};
 use net::{V4, V6, Wire, alive, bound, cable, config, down, here, in_namespace, ip, item};
 use tokio::time::timeout;
 
-fn trouble(text: &str) -> Word {
-    Word::Usable(Some(text.to_owned()))
+fn trouble(text: &str) -> SystemReport {
+    SystemReport::Usable(Some(text.to_owned()))
 }
 
-const WELL: Word = Word::Usable(None);
+const WELL: SystemReport = SystemReport::Usable(None);
 
 /// Returns the next reports about both items, which must be equal.
-async fn both(systems: &Systems) -> Word {
-    let words: [(ItemRef, Word); 2] = [systems.word().await, systems.word().await];
+async fn both(systems: &Systems) -> SystemReport {
+    let words: [(ItemRef, SystemReport); 2] = [systems.next_report().await, systems.next_report().await];
     assert_eq!((words[0].0, words[1].0, &words[0].1), (item(0), item(1), &words[1].1));
     words[0].1.clone()
 }
 
 async fn silent(systems: &Systems) {
-    let word = timeout(Duration::from_millis(100), systems.word()).await;
+    let word = timeout(Duration::from_millis(100), systems.next_report()).await;
     word.expect_err("nothing changed");
 }
 
@@ -33,7 +33,7 @@ async fn silent(systems: &Systems) {
 fn a_link_that_goes_is_told_of_once_for_each_item() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
-        assert_eq!(systems.word_now(), None, "nothing is wrong");
+        assert_eq!(systems.try_next_report(), None, "nothing is wrong");
         alive(&systems, 0).await.unwrap();
         silent(&systems).await;
         ip("link set v1 down");
@@ -100,9 +100,9 @@ fn what_is_wrong_at_the_start_is_told_before_anything_else() {
     in_namespace(|| async {
         ip("link set v1 down");
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
-        assert_eq!(systems.word_now(), Some((item(0), trouble("v0 has no carrier"))));
-        assert_eq!(systems.word_now(), Some((item(1), trouble("v0 has no carrier"))));
-        assert_eq!(systems.word_now(), None);
+        assert_eq!(systems.try_next_report(), Some((item(0), trouble("v0 has no carrier"))));
+        assert_eq!(systems.try_next_report(), Some((item(1), trouble("v0 has no carrier"))));
+        assert_eq!(systems.try_next_report(), None);
     });
 }
 

@@ -10,8 +10,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::status::Status;
-use flip_systems::lua::host::{Answer, Line};
-use flip_systems::lua::{Call, Engine, Hook, Host, Log, Plugins, Said, Script, Scripts, Setup};
+use flip_systems::lua::host::{HostFuture, ScriptLogLine};
+use flip_systems::lua::{
+    Engine, EngineSetup, Host, Log, Plugins, Script, ScriptCall, ScriptHook, ScriptOutcome, Scripts,
+};
 use net::ip;
 use serde_json::json;
 
@@ -80,7 +82,7 @@ fn examples() -> Vec<Example> {
 struct Lines(Mutex<Vec<String>>);
 
 impl Log for Lines {
-    fn line(&self, line: &Line<'_>) {
+    fn line(&self, line: &ScriptLogLine<'_>) {
         self.0.lock().unwrap().push(line.text.to_owned());
     }
 }
@@ -90,7 +92,7 @@ impl Log for Lines {
 struct Cluster(Mutex<BTreeMap<String, String>>);
 
 impl Host for Cluster {
-    fn status(&self) -> Answer<Arc<Status>> {
+    fn status(&self) -> HostFuture<Arc<Status>> {
         let member = |id: &str, state: &str, is_self: bool| {
             let facts = if is_self { self.0.lock().unwrap().clone() } else { BTreeMap::new() };
             json!({"id": id, "address": "10.0.0.1:2200", "state": state, "is_self": is_self, "arbiter": false,
@@ -107,7 +109,7 @@ impl Host for Cluster {
         Box::pin(std::future::ready(status))
     }
 
-    fn set_fact(&self, key: String, value: Option<String>) -> Answer<()> {
+    fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {
         let mut facts = self.0.lock().unwrap();
         match value {
             Some(value) => facts.insert(key, value),
@@ -116,7 +118,7 @@ impl Host for Cluster {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn set_active(&self, _: bool, _: String) -> Answer<()> {
+    fn set_active(&self, _: bool, _: String) -> HostFuture<()> {
         Box::pin(std::future::ready(Ok(())))
     }
 }
@@ -154,11 +156,11 @@ fn run(examples: &[Example]) {
         scripts.add(Script::compile(&example.line.to_string(), "doc.lua", code.as_bytes()).unwrap());
     }
     let lines = Arc::new(Lines::default());
-    let engine = Engine::new(Setup {
+    let engine = Engine::new(EngineSetup {
         scripts,
         log: Arc::clone(&lines) as Arc<dyn Log>,
         host: Arc::new(Cluster::default()),
-        ..Setup::new("web1")
+        ..EngineSetup::new("web1")
     })
     .unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -173,9 +175,12 @@ fn run(examples: &[Example]) {
         }
         let script = engine.script(&name).unwrap();
         let config = Arc::new(json!({"port": 80}).as_object().unwrap().clone());
-        let report = runtime
-            .block_on(engine.call(Call { config, ..Call::new(&script, Hook::Alive, "jobs", "reports") }));
-        assert_eq!(report.result, Ok(Said::Yes), "the example on line {}", example.line);
+        let report =
+            runtime.block_on(engine.call(ScriptCall {
+                config,
+                ..ScriptCall::new(&script, ScriptHook::Alive, "jobs", "reports")
+            }));
+        assert_eq!(report.result, Ok(ScriptOutcome::Yes), "the example on line {}", example.line);
         if let Some(output) = &example.output {
             assert_eq!(lines.0.lock().unwrap().join("\n"), *output, "the example on line {}", example.line);
         }

@@ -3,17 +3,20 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flip_systems::lua::host::{Level, Line};
-use flip_systems::lua::{Call, Engine, Hook, Limits, Log, Report, Said, Script, Scripts, Setup};
+use flip_systems::lua::host::{ScriptLogLevel, ScriptLogLine};
+use flip_systems::lua::{
+    CallReport, Engine, EngineSetup, Log, Script, ScriptCall, ScriptHook, ScriptLimits, ScriptOutcome,
+    Scripts,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 #[derive(Default)]
-struct Lines(Mutex<Vec<(Level, String)>>);
+struct Lines(Mutex<Vec<(ScriptLogLevel, String)>>);
 
 impl Log for Lines {
-    fn line(&self, line: &Line<'_>) {
+    fn line(&self, line: &ScriptLogLine<'_>) {
         self.0
             .lock()
             .unwrap()
@@ -35,25 +38,25 @@ impl Bench {
         }
         let lines = Arc::new(Lines::default());
         let log: Arc<dyn Log> = Arc::clone(&lines) as Arc<dyn Log>;
-        let engine = Engine::new(Setup { scripts: all, log, ..Setup::new("web1") }).unwrap();
+        let engine = Engine::new(EngineSetup { scripts: all, log, ..EngineSetup::new("web1") }).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         Self { engine, runtime, lines }
     }
 
-    fn run(&self, name: &str, hook: Hook, item: &Value, config: &Value) -> Report {
+    fn run(&self, name: &str, hook: ScriptHook, item: &Value, config: &Value) -> CallReport {
         let own = item.as_object().cloned();
         let name_of = |own: &serde_json::Map<String, Value>| own["name"].as_str().unwrap().to_owned();
         let item = own.as_ref().map_or_else(|| item.as_str().unwrap().to_owned(), name_of);
         let script = self.engine.script(name).unwrap();
-        self.runtime.block_on(self.engine.call(Call {
+        self.runtime.block_on(self.engine.call(ScriptCall {
             own,
             config: Arc::new(config.as_object().unwrap().clone()),
             reason: "failback".to_owned(),
-            ..Call::new(&script, hook, "jobs", &item)
+            ..ScriptCall::new(&script, hook, "jobs", &item)
         }))
     }
 
-    fn result(&self, name: &str, hook: Hook) -> Result<Said, String> {
+    fn result(&self, name: &str, hook: ScriptHook) -> Result<ScriptOutcome, String> {
         self.run(name, hook, &json!("x"), &json!({})).result
     }
 }
@@ -102,7 +105,11 @@ fn items_of_any_shape_get_to_their_hook() {
     let mut rng = StdRng::seed_from_u64(1);
     for round in 0..2_000 {
         let item = json!({"name": "x", "value": any(&mut rng, 1 + round % 5)});
-        assert_eq!(bench.run("echo", Hook::Alive, &item, &json!({})).result, Ok(Said::Yes), "{item}");
+        assert_eq!(
+            bench.run("echo", ScriptHook::Alive, &item, &json!({})).result,
+            Ok(ScriptOutcome::Yes),
+            "{item}"
+        );
         let (_, line) = bench.lines.0.lock().unwrap().pop().unwrap();
         let (_, text) = line.split_once("x: ").unwrap();
         let said: Value = serde_json::from_str(text).unwrap();
@@ -120,14 +127,17 @@ fn both_forms_run() {
             "local item, config = ... if item ~= 'x' or type(config) ~= 'table' then error('no') end",
         ),
     ]);
-    assert_eq!(bench.result("both", Hook::Alive), Ok(Said::Yes));
-    assert_eq!(bench.result("both", Hook::Down), Ok(Said::No("scripts/both.lua: no".to_owned())));
-    assert_eq!(bench.result("both", Hook::Announce), Ok(Said::Absent));
-    assert_eq!(bench.result("both", Hook::Observe), Ok(Said::Absent));
-    let error = bench.result("both", Hook::Check).unwrap_err();
+    assert_eq!(bench.result("both", ScriptHook::Alive), Ok(ScriptOutcome::Yes));
+    assert_eq!(
+        bench.result("both", ScriptHook::Down),
+        Ok(ScriptOutcome::No("scripts/both.lua: no".to_owned()))
+    );
+    assert_eq!(bench.result("both", ScriptHook::Announce), Ok(ScriptOutcome::Absent));
+    assert_eq!(bench.result("both", ScriptHook::Observe), Ok(ScriptOutcome::Absent));
+    let error = bench.result("both", ScriptHook::Check).unwrap_err();
     assert_eq!(error, "scripts/both.lua: the script has no function `check`");
-    assert_eq!(bench.result("body", Hook::Alive), Ok(Said::Yes));
-    assert_eq!(bench.result("varargs", Hook::Down), Ok(Said::Yes));
+    assert_eq!(bench.result("body", ScriptHook::Alive), Ok(ScriptOutcome::Yes));
+    assert_eq!(bench.result("varargs", ScriptHook::Down), Ok(ScriptOutcome::Yes));
 }
 
 #[test]
@@ -139,14 +149,18 @@ fn a_script_knows_what_it_is_called_for() {
     end }";
     let bench = Bench::new(&[("asks", text)]);
     let config = json!({"port": 1, "dir": "/d", "deep": {"list": [1, 2.5]}, "empty": []});
-    let report =
-        bench.run("asks", Hook::Down, &json!({"name": "db", "port": 5432, "isolated": "keep"}), &config);
-    assert_eq!(report.result, Ok(Said::Yes));
+    let report = bench.run(
+        "asks",
+        ScriptHook::Down,
+        &json!({"name": "db", "port": 5432, "isolated": "keep"}),
+        &config,
+    );
+    assert_eq!(report.result, Ok(ScriptOutcome::Yes));
     let lines = bench.lines.0.lock().unwrap().clone();
     let expected = [
-        (Level::Info, "scripts/asks.lua jobs db: db 5432"),
-        (Level::Info, "scripts/asks.lua jobs db: db 5432 5432 /d 2.5 []"),
-        (Level::Warn, "scripts/asks.lua jobs db: web1 jobs failback down"),
+        (ScriptLogLevel::Info, "scripts/asks.lua jobs db: db 5432"),
+        (ScriptLogLevel::Info, "scripts/asks.lua jobs db: db 5432 5432 /d 2.5 []"),
+        (ScriptLogLevel::Warn, "scripts/asks.lua jobs db: web1 jobs failback down"),
     ];
     assert_eq!(lines, expected.map(|(level, text)| (level, text.to_owned())));
 }
@@ -185,7 +199,7 @@ fn errors_name_file_and_line() {
     ];
     let bench = Bench::new(&cases.map(|(name, text, _)| (name, text)));
     for (name, _, expected) in cases {
-        let (Ok(Said::No(text)) | Err(text)) = bench.result(name, Hook::Alive) else {
+        let (Ok(ScriptOutcome::No(text)) | Err(text)) = bench.result(name, ScriptHook::Alive) else {
             panic!("{name} ended well")
         };
         if name == "table" {
@@ -203,7 +217,7 @@ fn each_call_has_a_state_of_its_own() {
         "n = (n or 0) + 1 shared = shared or {} table.insert(shared, n) return n == 1 and #shared == 1",
     )]);
     for _ in 0..5 {
-        assert_eq!(bench.result("counts", Hook::Alive), Ok(Said::Yes));
+        assert_eq!(bench.result("counts", ScriptHook::Alive), Ok(ScriptOutcome::Yes));
     }
 }
 
@@ -213,10 +227,10 @@ fn many_calls_at_once_wait_beside_each_other() {
     let start = std::time::Instant::now();
     let script = bench.engine.script("waits").unwrap();
     let calls: Vec<_> =
-        (0..50).map(|_| bench.engine.call(Call::new(&script, Hook::Alive, "s", "x"))).collect();
+        (0..50).map(|_| bench.engine.call(ScriptCall::new(&script, ScriptHook::Alive, "s", "x"))).collect();
     bench.runtime.block_on(async {
         for call in calls {
-            assert_eq!(call.await.result, Ok(Said::Yes));
+            assert_eq!(call.await.result, Ok(ScriptOutcome::Yes));
         }
     });
     assert!(
@@ -232,7 +246,7 @@ fn a_log_has_its_limits() {
         "talks",
         "flip.log.debug(('x'):rep(5000)) for i = 1, 2000 do flip.log.info('a\\nb') end",
     )]);
-    assert_eq!(bench.result("talks", Hook::Alive), Ok(Said::Yes));
+    assert_eq!(bench.result("talks", ScriptHook::Alive), Ok(ScriptOutcome::Yes));
     let lines = bench.lines.0.lock().unwrap();
     assert_eq!(lines.len(), 1001);
     assert!(lines[0].1.ends_with("… (2952 bytes more)"), "{}", lines[0].1);
@@ -245,8 +259,8 @@ fn a_script_that_computes_before_it_waits_is_woken() {
     // Now and then, its turn ends between the poll of the awaited future and its own yield.
     let text = "for i = 1, 60 do local t = os.clock() + 0.0009 + i % 10 / 20000 while os.clock() < t do end flip.sleep(1) end";
     let bench = Bench::new(&[("works", text)]);
-    let report = bench.run("works", Hook::Alive, &json!("x"), &json!({}));
-    assert_eq!(report.result, Ok(Said::Yes), "within its 20 s");
+    let report = bench.run("works", ScriptHook::Alive, &json!("x"), &json!({}));
+    assert_eq!(report.result, Ok(ScriptOutcome::Yes), "within its 20 s");
 }
 
 #[test]
@@ -259,14 +273,14 @@ fn unsafe_lua_opens_the_library_and_keeps_the_limits() {
     {
         scripts.add(Script::compile(name, &format!("{name}.lua"), text.as_bytes()).unwrap());
     }
-    let limits = Limits { unsafe_lua: true, steps: 100_000, ..Limits::default() };
-    let engine = Engine::new(Setup { scripts, limits, ..Setup::new("web1") }).unwrap();
+    let limits = ScriptLimits { unsafe_lua: true, steps: 100_000, ..ScriptLimits::default() };
+    let engine = Engine::new(EngineSetup { scripts, limits, ..EngineSetup::new("web1") }).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let run = |name: &str| {
         let script = engine.script(name).unwrap();
-        runtime.block_on(engine.call(Call::new(&script, Hook::Alive, "s", "x")))
+        runtime.block_on(engine.call(ScriptCall::new(&script, ScriptHook::Alive, "s", "x")))
     };
-    assert_eq!(run("opened").result, Ok(Said::Yes));
+    assert_eq!(run("opened").result, Ok(ScriptOutcome::Yes));
     let error = run("spins").result.unwrap_err();
     assert!(error.contains("made more than 100000 steps"), "{error}");
 }

@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use flip_systems::lua::{Call, Engine, Hook, Limits, Report, Said, Script, Scripts, Setup};
+use flip_systems::lua::{
+    CallReport, Engine, EngineSetup, Script, ScriptCall, ScriptHook, ScriptLimits, ScriptOutcome, Scripts,
+};
 
 const MEMORY: usize = 32 << 20;
 const TIMEOUT: Duration = Duration::from_millis(200);
@@ -158,25 +160,25 @@ const SCRIPTS: &[(&str, End, &str)] = &[
     ),
 ];
 
-fn engine(limits: Limits) -> Engine {
+fn engine(limits: ScriptLimits) -> Engine {
     let mut scripts = Scripts::default();
     for (name, _, text) in SCRIPTS {
         scripts.add(Script::compile(name, "bad.lua", text.as_bytes()).expect(name));
     }
-    Engine::new(Setup { scripts, limits, ..Setup::new("a") }).expect("threads")
+    Engine::new(EngineSetup { scripts, limits, ..EngineSetup::new("a") }).expect("threads")
 }
 
-fn call(engine: &Engine, name: &str) -> Call {
+fn call(engine: &Engine, name: &str) -> ScriptCall {
     let script = engine.script(name).expect("a script of the list");
     let needs_deadline =
         |(known, end, _): &(&str, End, &str)| *known == name && matches!(end, End::Time | End::Either);
     let timeout = if SCRIPTS.iter().any(needs_deadline) { TIMEOUT } else { AMPLE };
-    Call { timeout, ..Call::new(&script, Hook::Alive, "s", "x") }
+    ScriptCall { timeout, ..ScriptCall::new(&script, ScriptHook::Alive, "s", "x") }
 }
 
-fn check(name: &str, end: End, report: &Report) -> Result<(), String> {
-    let Report { result, overrun, memory, .. } = report;
-    let (Ok(Said::No(text)) | Err(text)) = result else { return Err(format!("{name}: ended well")) };
+fn check(name: &str, end: End, report: &CallReport) -> Result<(), String> {
+    let CallReport { result, overrun, memory, .. } = report;
+    let (Ok(ScriptOutcome::No(text)) | Err(text)) = result else { return Err(format!("{name}: ended well")) };
     let in_time = text.contains("took longer than 200ms and was stopped");
     let in_memory = text.contains("memory");
     let as_expected = match end {
@@ -204,7 +206,7 @@ const TRIES: usize = 4;
 #[test]
 fn hostile_scripts_are_stopped_and_none_escapes() {
     assert!(SCRIPTS.len() >= 25);
-    let engine = engine(Limits { memory: MEMORY, ..Limits::default() });
+    let engine = engine(ScriptLimits { memory: MEMORY, ..ScriptLimits::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut wrong = Vec::new();
     for (name, end, _) in SCRIPTS {
@@ -223,9 +225,10 @@ fn hostile_scripts_are_stopped_and_none_escapes() {
 
 #[test]
 fn steps_are_counted() {
-    let engine = engine(Limits { steps: 10_000, ..Limits::default() });
+    let engine = engine(ScriptLimits { steps: 10_000, ..ScriptLimits::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let report = runtime.block_on(engine.call(Call { timeout: AMPLE, ..call(&engine, "endless loop") }));
+    let report =
+        runtime.block_on(engine.call(ScriptCall { timeout: AMPLE, ..call(&engine, "endless loop") }));
     let error = report.result.unwrap_err();
     assert_eq!(error, "bad.lua:1: made more than 10000 steps (`lua_steps`) and was stopped");
 }
@@ -241,7 +244,7 @@ fn a_dropped_call_ends_with_its_processes() {
     );
     let mut scripts = Scripts::default();
     scripts.add(Script::compile("starts", "starts.lua", text.as_bytes()).unwrap());
-    let engine = Engine::new(Setup { scripts, ..Setup::new("a") }).unwrap();
+    let engine = Engine::new(EngineSetup { scripts, ..EngineSetup::new("a") }).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut it = call(&engine, "starts");
     it.timeout = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use flip_systems::lua::{Call, Engine, Hook, Said, Script, Scripts, Setup};
+use flip_systems::lua::{Engine, EngineSetup, Script, ScriptCall, ScriptHook, ScriptOutcome, Scripts};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ fn serve(config: Arc<ServerConfig>) -> u16 {
     port
 }
 
-fn ask(url: &str, ca_file: Option<&str>) -> Result<Said, String> {
+fn ask(url: &str, ca_file: Option<&str>) -> Result<ScriptOutcome, String> {
     let text = "return { alive = function(item, config)
         local answer = flip.http({url = config.url, ca_file = config.ca_file})
         return answer.status == 200 and answer.body == 'GET /health?deep=1 HTTP/1.1', answer.body
@@ -49,15 +49,16 @@ fn ask(url: &str, ca_file: Option<&str>) -> Result<Said, String> {
     run(text, &json!({"url": url, "ca_file": ca_file}))
 }
 
-fn run(text: &str, config: &Value) -> Result<Said, String> {
+fn run(text: &str, config: &Value) -> Result<ScriptOutcome, String> {
     let mut scripts = Scripts::default();
     scripts.add(Script::compile("ask", "ask.lua", text.as_bytes()).unwrap());
-    let engine = Engine::new(Setup { scripts, ..Setup::new("web1") }).unwrap();
+    let engine = Engine::new(EngineSetup { scripts, ..EngineSetup::new("web1") }).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut config = config.as_object().unwrap().clone();
     config.retain(|_, value| !value.is_null());
     let script = engine.script("ask").unwrap();
-    let call = Call { config: Arc::new(config), ..Call::new(&script, Hook::Alive, "s", "x") };
+    let call =
+        ScriptCall { config: Arc::new(config), ..ScriptCall::new(&script, ScriptHook::Alive, "s", "x") };
     runtime.block_on(engine.call(call)).result
 }
 
@@ -70,7 +71,7 @@ fn https_is_verified_against_the_file_or_the_host() {
     let port = serve(right.server(&["localhost", "127.0.0.1"]));
     for host in ["localhost", "127.0.0.1"] {
         let url = format!("https://{host}:{port}/health?deep=1");
-        assert_eq!(ask(&url, Some(&right_file)), Ok(Said::Yes), "{url}");
+        assert_eq!(ask(&url, Some(&right_file)), Ok(ScriptOutcome::Yes), "{url}");
         let refused = ask(&url, Some(&wrong_file)).unwrap_err();
         assert!(refused.starts_with("ask.lua:2: http: https://"), "{refused}");
         assert!(refused.contains(&format!("no TLS with {host}: invalid peer certificate")), "{refused}");
@@ -102,6 +103,6 @@ fn a_post_without_a_body_has_a_length() {
         String::from_utf8(request).unwrap()
     });
     let script = "return flip.http({ method = 'POST', url = ({...})[2].url }).status == 204";
-    assert_eq!(run(script, &json!({"url": url})), Ok(Said::Yes));
+    assert_eq!(run(script, &json!({"url": url})), Ok(ScriptOutcome::Yes));
     assert!(server.join().unwrap().contains("\r\ncontent-length: 0\r\n"));
 }

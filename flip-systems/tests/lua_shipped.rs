@@ -13,9 +13,11 @@ use std::time::Duration;
 
 use cloud::{Robot, RobotState, Route53};
 use flip_core::status::Status;
-use flip_systems::lua::host::{Answer, Nobody};
+use flip_systems::lua::host::{HostFuture, NullHost};
 use flip_systems::lua::script::{self, Form};
-use flip_systems::lua::{Call, Engine, Hook, Host, Report, Said, Scripts, Setup};
+use flip_systems::lua::{
+    CallReport, Engine, EngineSetup, Host, ScriptCall, ScriptHook, ScriptOutcome, Scripts,
+};
 use net::ip;
 use serde_json::{Value, json};
 
@@ -24,7 +26,7 @@ fn dir() -> PathBuf {
 }
 
 fn engine() -> Engine {
-    engine_of(Arc::new(Nobody))
+    engine_of(Arc::new(NullHost))
 }
 
 fn engine_of(host: Arc<dyn Host>) -> Engine {
@@ -39,7 +41,7 @@ fn engine_of(host: Arc<dyn Host>) -> Engine {
         }
     }
     assert_eq!(scripts.len(), 6);
-    Engine::new(Setup { scripts, host, ..Setup::new("web1") }).unwrap()
+    Engine::new(EngineSetup { scripts, host, ..EngineSetup::new("web1") }).unwrap()
 }
 
 /// A cluster of one server, which remembers its facts.
@@ -47,7 +49,7 @@ fn engine_of(host: Arc<dyn Host>) -> Engine {
 struct Facts(Mutex<BTreeMap<String, String>>);
 
 impl Host for Facts {
-    fn status(&self) -> Answer<Arc<Status>> {
+    fn status(&self) -> HostFuture<Arc<Status>> {
         let facts = self.0.lock().unwrap().clone();
         let status = json!({"node": "web1", "generation": 1, "view": "", "quorum": 1, "live": 1, "has_quorum": true,
             "members": [{"id": "web1", "address": "10.0.0.1:2200", "state": "up", "is_self": true, "arbiter": false,
@@ -58,7 +60,7 @@ impl Host for Facts {
         Box::pin(std::future::ready(status))
     }
 
-    fn set_fact(&self, key: String, value: Option<String>) -> Answer<()> {
+    fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {
         let mut facts = self.0.lock().unwrap();
         match value {
             Some(value) => facts.insert(key, value),
@@ -67,23 +69,23 @@ impl Host for Facts {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn set_active(&self, _: bool, _: String) -> Answer<()> {
+    fn set_active(&self, _: bool, _: String) -> HostFuture<()> {
         Box::pin(std::future::ready(Ok(())))
     }
 }
 
-fn call(engine: &Engine, name: &str, hook: Hook, item: &str, config: &Value) -> Call {
-    Call {
+fn call(engine: &Engine, name: &str, hook: ScriptHook, item: &str, config: &Value) -> ScriptCall {
+    ScriptCall {
         config: Arc::new(config.as_object().unwrap().clone()),
         reason: "member_down".to_owned(),
-        ..Call::new(&engine.script(name).unwrap(), hook, "s", item)
+        ..ScriptCall::new(&engine.script(name).unwrap(), hook, "s", item)
     }
 }
 
 /// Runs calls concurrently, and returns their results in order.
 fn together(
-    calls: impl IntoIterator<Item = impl Future<Output = Report> + Send + 'static>,
-) -> Vec<Result<Said, String>> {
+    calls: impl IntoIterator<Item = impl Future<Output = CallReport> + Send + 'static>,
+) -> Vec<Result<ScriptOutcome, String>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let calls: Vec<_> = calls.into_iter().map(tokio::spawn).collect();
@@ -95,7 +97,13 @@ fn together(
     })
 }
 
-fn run(engine: &Engine, name: &str, hook: Hook, item: &str, config: &Value) -> Result<Said, String> {
+fn run(
+    engine: &Engine,
+    name: &str,
+    hook: ScriptHook,
+    item: &str,
+    config: &Value,
+) -> Result<ScriptOutcome, String> {
     together([engine.call(call(engine, name, hook, item, config))]).remove(0)
 }
 
@@ -166,7 +174,10 @@ fn route53_writes_the_record_and_signs_it() {
     let engine = engine();
     let config = json!({"endpoint": url, "zone": "Z123", "address": "192.0.2.7", "access_key": "AKID", "secret_key": "se<cret"});
     answers.send((200, "<ok/>")).unwrap();
-    assert_eq!(run(&engine, "route53", Hook::Alive, "www.example.com", &config), Ok(Said::Yes));
+    assert_eq!(
+        run(&engine, "route53", ScriptHook::Alive, "www.example.com", &config),
+        Ok(ScriptOutcome::Yes)
+    );
     let request = requests.recv().unwrap();
     assert!(request.starts_with("POST /2013-04-01/hostedzone/Z123/rrset HTTP/1.1\r\n"), "{request}");
     for part in [
@@ -182,19 +193,20 @@ fn route53_writes_the_record_and_signs_it() {
     assert_eq!(signature, aws_signature(&request, "se<cret"));
 
     answers.send((403, "<e><Message>The security token is invalid</Message></e>")).unwrap();
-    let refused = run(&engine, "route53", Hook::Alive, "www.example.com", &config);
+    let refused = run(&engine, "route53", ScriptHook::Alive, "www.example.com", &config);
     let path = dir().join("route53.lua").display().to_string();
     assert_eq!(
         refused,
-        Ok(Said::No(format!("{path}: Route 53 answered 403: The security token is invalid")))
+        Ok(ScriptOutcome::No(format!("{path}: Route 53 answered 403: The security token is invalid")))
     );
     assert_eq!(
-        run(&engine, "route53", Hook::Down, "www.example.com", &config),
-        Ok(Said::Yes),
+        run(&engine, "route53", ScriptHook::Down, "www.example.com", &config),
+        Ok(ScriptOutcome::Yes),
         "nothing is asked"
     );
 
-    let error = run(&engine, "route53", Hook::Alive, "x", &json!({"address": "192.0.2.7"})).unwrap_err();
+    let error =
+        run(&engine, "route53", ScriptHook::Alive, "x", &json!({"address": "192.0.2.7"})).unwrap_err();
     assert!(error.contains("is missing in the settings"), "{error}");
 }
 
@@ -207,11 +219,11 @@ fn route53_is_asked_again_when_it_says_later() {
     let config = json!({"endpoint": service.url, "zone": "/hostedzone/Z1", "address": "192.0.2.7", "access_key": "A", "secret_key": "s"});
     let names: Vec<_> = (0..NAMES).map(|n| format!("n{n}.example.com")).collect();
     let calls = names.iter().map(|name| {
-        let call = call(&engine, "route53", Hook::Alive, name, &config);
-        engine.call(Call { timeout: Duration::from_secs(60), ..call })
+        let call = call(&engine, "route53", ScriptHook::Alive, name, &config);
+        engine.call(ScriptCall { timeout: Duration::from_secs(60), ..call })
     });
     for ended in together(calls) {
-        assert_eq!(ended, Ok(Said::Yes));
+        assert_eq!(ended, Ok(ScriptOutcome::Yes));
     }
     let state = service.state.lock().unwrap();
     assert!(state.refused_as_busy > 0 && state.throttled > 0, "it was never asked again: {state:?}");
@@ -229,18 +241,20 @@ fn route53_is_asked_again_when_it_says_later() {
     // This service is always busy: the hook reports that before its timeout.
     let service = Route53::new(1, 0, Duration::ZERO);
     let config = json!({"endpoint": service.url, "zone": "Z1", "address": "192.0.2.7", "access_key": "A", "secret_key": "s"});
-    assert_eq!(run(&engine, "route53", Hook::Alive, "x", &config), Ok(Said::Yes));
-    let late =
-        Call { timeout: Duration::from_secs(2), ..call(&engine, "route53", Hook::Alive, "x", &config) };
-    let Ok(Said::No(why)) = &together([engine.call(late)])[0] else { panic!() };
+    assert_eq!(run(&engine, "route53", ScriptHook::Alive, "x", &config), Ok(ScriptOutcome::Yes));
+    let late = ScriptCall {
+        timeout: Duration::from_secs(2),
+        ..call(&engine, "route53", ScriptHook::Alive, "x", &config)
+    };
+    let Ok(ScriptOutcome::No(why)) = &together([engine.call(late)])[0] else { panic!() };
     assert!(why.contains("Route 53 answered 400: Rate exceeded"), "{why}");
     assert!(service.state.lock().unwrap().throttled > 1);
 }
 
 /// Runs a hook with the timeout that docs/scripts.md recommends for its system.
-fn switch(engine: &Engine, config: &Value) -> Result<Said, String> {
-    let call = call(engine, "hetzner_failover", Hook::Alive, "203.0.113.9", config);
-    together([engine.call(Call { timeout: Duration::from_secs(240), ..call })]).remove(0)
+fn switch(engine: &Engine, config: &Value) -> Result<ScriptOutcome, String> {
+    let call = call(engine, "hetzner_failover", ScriptHook::Alive, "203.0.113.9", config);
+    together([engine.call(ScriptCall { timeout: Duration::from_secs(240), ..call })]).remove(0)
 }
 
 #[test]
@@ -249,16 +263,16 @@ fn hetzner_routes_the_address() {
     let engine = engine();
     let config = json!({"endpoint": url, "server_ip": "192.0.2.1", "user": "#ws+1", "password": "päss"});
     answers.send((200, "{}")).unwrap();
-    assert_eq!(switch(&engine, &config), Ok(Said::Yes));
+    assert_eq!(switch(&engine, &config), Ok(ScriptOutcome::Yes));
     let request = requests.recv().unwrap();
     assert!(request.starts_with("POST /failover/203.0.113.9 HTTP/1.1\r\n"), "{request}");
     assert!(request.ends_with("\r\n\r\nactive_server_ip=192.0.2.1"), "{request}");
     // `printf '#ws+1:päss' | base64`
     assert_eq!(header(&request, "authorization"), "Basic I3dzKzE6cMOkc3M=");
     answers.send((409, r#"{"error":{"code":"FAILOVER_ALREADY_ROUTED"}}"#)).unwrap();
-    assert_eq!(switch(&engine, &config), Ok(Said::Yes));
+    assert_eq!(switch(&engine, &config), Ok(ScriptOutcome::Yes));
     answers.send((500, r#"{"error":{"code":"FAILOVER_FAILED"}}"#)).unwrap();
-    let Ok(Said::No(why)) = switch(&engine, &config) else { panic!() };
+    let Ok(ScriptOutcome::No(why)) = switch(&engine, &config) else { panic!() };
     assert!(why.contains("Hetzner answered 500") && why.contains("FAILOVER_FAILED"), "{why}");
 }
 
@@ -268,7 +282,7 @@ fn hetzner_may_take_longer_than_other_requests() {
     let robot = Robot::new(RobotState { switch: Duration::from_millis(10_500), ..RobotState::default() });
     let config =
         json!({"endpoint": robot.url, "server_ip": "192.0.2.1", "user": "user", "password": "right"});
-    assert_eq!(switch(&engine(), &config), Ok(Said::Yes));
+    assert_eq!(switch(&engine(), &config), Ok(ScriptOutcome::Yes));
     assert_eq!(robot.switches(), ("192.0.2.1".to_owned(), 1));
 }
 
@@ -277,11 +291,11 @@ fn hetzner_is_asked_again_after_another_switch() {
     let robot = Robot::new(RobotState { foreign: 3, ..RobotState::default() });
     let config = json!({"endpoint": robot.url, "server_ip": "192.0.2.1", "user": "user", "password": "right", "pause": 20});
     let engine = engine();
-    assert_eq!(switch(&engine, &config), Ok(Said::Yes));
+    assert_eq!(switch(&engine, &config), Ok(ScriptOutcome::Yes));
     assert_eq!(robot.switches(), ("192.0.2.1".to_owned(), 1));
     // A system whose timeout is too short for a switch never begins one.
-    let short = run(&engine, "hetzner_failover", Hook::Alive, "203.0.113.9", &config);
-    let Ok(Said::No(why)) = short else { panic!("{short:?}") };
+    let short = run(&engine, "hetzner_failover", ScriptHook::Alive, "203.0.113.9", &config);
+    let Ok(ScriptOutcome::No(why)) = short else { panic!("{short:?}") };
     assert!(why.contains(r#"hooks of this system have 10 s: set its "timeout" to 240000"#), "{why}");
 }
 
@@ -292,11 +306,15 @@ fn hetzner_is_not_asked_again_with_a_wrong_password() {
     let config = |password| json!({"endpoint": robot.url, "server_ip": "192.0.2.1", "user": "user", "password": password});
     // More often than flip tries before the item moves to another server.
     for _ in 0..5 {
-        let Ok(Said::No(why)) = switch(&engine, &config("wrong")) else { panic!() };
+        let Ok(ScriptOutcome::No(why)) = switch(&engine, &config("wrong")) else { panic!() };
         assert!(why.contains("Hetzner refuses user user with this password"), "{why}");
     }
     assert_eq!(robot.state().wrong_logins, 1);
-    assert_eq!(switch(&engine, &config("right")), Ok(Said::Yes), "another password is tried at once");
+    assert_eq!(
+        switch(&engine, &config("right")),
+        Ok(ScriptOutcome::Yes),
+        "another password is tried at once"
+    );
 }
 
 #[test]
@@ -312,14 +330,20 @@ fn exec_gives_item_and_config_as_the_original_did() {
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let engine = engine();
     let config = json!({"alive_command": program.to_str().unwrap(), "n": 5});
-    assert_eq!(run(&engine, "exec", Hook::Alive, "good", &config), Ok(Said::Yes));
+    assert_eq!(run(&engine, "exec", ScriptHook::Alive, "good", &config), Ok(ScriptOutcome::Yes));
     let told = std::fs::read_to_string(&out).unwrap();
     let parts: Vec<_> = told.split('|').collect();
     assert_eq!((parts[0], parts[2]), ("good", "member_down"));
     assert_eq!(serde_json::from_str::<Value>(parts[1]).unwrap(), config);
-    let Ok(Said::No(why)) = run(&engine, "exec", Hook::Alive, "bad", &config) else { panic!() };
+    let Ok(ScriptOutcome::No(why)) = run(&engine, "exec", ScriptHook::Alive, "bad", &config) else {
+        panic!()
+    };
     assert!(why.contains("ended with 3: not good"), "{why}");
-    assert_eq!(run(&engine, "exec", Hook::Down, "good", &config), Ok(Said::Yes), "no command for it");
+    assert_eq!(
+        run(&engine, "exec", ScriptHook::Down, "good", &config),
+        Ok(ScriptOutcome::Yes),
+        "no command for it"
+    );
 }
 
 #[test]
@@ -328,18 +352,24 @@ fn cron_leader_makes_and_removes_its_mark() {
     let engine = engine();
     let config = json!({"directory": dir.path().to_str().unwrap()});
     let mark = |name: &str| Path::new(dir.path()).join(name).exists();
-    assert!(matches!(run(&engine, "cron_leader", Hook::Observe, "reports", &config), Ok(Said::No(_))));
+    assert!(matches!(
+        run(&engine, "cron_leader", ScriptHook::Observe, "reports", &config),
+        Ok(ScriptOutcome::No(_))
+    ));
     for _ in 0..2 {
-        assert_eq!(run(&engine, "cron_leader", Hook::Alive, "reports", &config), Ok(Said::Yes));
+        assert_eq!(
+            run(&engine, "cron_leader", ScriptHook::Alive, "reports", &config),
+            Ok(ScriptOutcome::Yes)
+        );
         assert!(mark("reports"));
     }
-    assert_eq!(run(&engine, "cron_leader", Hook::Observe, "reports", &config), Ok(Said::Yes));
+    assert_eq!(run(&engine, "cron_leader", ScriptHook::Observe, "reports", &config), Ok(ScriptOutcome::Yes));
     for _ in 0..2 {
-        assert_eq!(run(&engine, "cron_leader", Hook::Down, "reports", &config), Ok(Said::Yes));
+        assert_eq!(run(&engine, "cron_leader", ScriptHook::Down, "reports", &config), Ok(ScriptOutcome::Yes));
         assert!(!mark("reports"));
     }
     for bad in ["../x", "/etc/x", ".x"] {
-        let error = run(&engine, "cron_leader", Hook::Alive, bad, &config).unwrap_err();
+        let error = run(&engine, "cron_leader", ScriptHook::Alive, bad, &config).unwrap_err();
         assert!(error.contains("is the name of a file"), "{error}");
     }
 }
@@ -353,14 +383,15 @@ fn addresses_by_script_are_those_of_the_native_handler() {
         let engine = engine();
         let config = json!({"interface": "v0"});
         for (written, address) in [("10.9.0.5/24", "10.9.0.5/32"), ("2001:db8::5", "2001:db8::5")] {
-            assert_eq!(run(&engine, "ip_up", Hook::Alive, written, &config), Ok(Said::Yes));
-            assert_eq!(run(&engine, "ip_up", Hook::Announce, written, &config), Ok(Said::Yes));
+            assert_eq!(run(&engine, "ip_up", ScriptHook::Alive, written, &config), Ok(ScriptOutcome::Yes));
+            assert_eq!(run(&engine, "ip_up", ScriptHook::Announce, written, &config), Ok(ScriptOutcome::Yes));
             let shown = ip("-d addr show dev v0");
             assert!(shown.contains(address), "{shown}");
-            assert_eq!(run(&engine, "ip_down", Hook::Down, written, &config), Ok(Said::Yes));
+            assert_eq!(run(&engine, "ip_down", ScriptHook::Down, written, &config), Ok(ScriptOutcome::Yes));
             assert!(!ip("addr show dev v0").contains(address));
         }
-        let error = run(&engine, "ip_up", Hook::Alive, "10.9.0.5", &json!({"interface": "no0"})).unwrap_err();
+        let error =
+            run(&engine, "ip_up", ScriptHook::Alive, "10.9.0.5", &json!({"interface": "no0"})).unwrap_err();
         assert!(error.contains("no0"), "{error}");
     });
 }

@@ -29,7 +29,7 @@ fn on_runtime(test: impl Future<Output = ()>) {
     runtime.block_on(async { timeout(LONG, test).await.expect("in time") });
 }
 
-async fn until(events: &mut tokio::sync::broadcast::Receiver<flip_systems::Happened>, state: ItemState) {
+async fn until(events: &mut tokio::sync::broadcast::Receiver<flip_systems::NodeEvent>, state: ItemState) {
     while !matches!(events.recv().await.unwrap().event, Event::Item { to, .. } if to == state) {}
 }
 

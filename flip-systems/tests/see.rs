@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use flip_core::config::{Overrides, Source};
+use flip_core::config::{ConfigOverrides, ConfigSource};
 use flip_core::plan::WhatIf;
 use flip_core::record::Record;
 use flip_lab::local::free_port;
-use flip_systems::flip::{Reader, Refusal, Told};
+use flip_systems::flip::{CommandError, HistoryEntry, HistoryReader};
 use flip_systems::{Flip, Handle, Memory, Registry};
 use tokio::time::timeout;
 
@@ -35,8 +35,8 @@ async fn three() -> Vec<Handle> {
     for id in ["a", "b", "c"] {
         let mut registry = Registry::default();
         registry.register(Memory::default());
-        let overrides = Overrides { id: Some(id), ..Overrides::default() };
-        let source = Source { file: "test", text: &text };
+        let overrides = ConfigOverrides { id: Some(id), ..ConfigOverrides::default() };
+        let source = ConfigSource { file: "test", text: &text };
         nodes.push(Flip::from_text(&source, &overrides, registry).unwrap().0.spawn().await.unwrap());
     }
     for node in &nodes {
@@ -52,15 +52,15 @@ async fn three() -> Vec<Handle> {
     nodes
 }
 
-async fn next(events: &mut Reader) -> Record {
+async fn next(events: &mut HistoryReader) -> Record {
     match events.next().await {
-        Some(Told::Record(record)) => (*record).clone(),
+        Some(HistoryEntry::Record(record)) => (*record).clone(),
         other => panic!("no record but {other:?}"),
     }
 }
 
 /// Waits for an event.
-async fn until(events: &mut Reader, wanted: impl Fn(&Record) -> bool) -> Record {
+async fn until(events: &mut HistoryReader, wanted: impl Fn(&Record) -> bool) -> Record {
     loop {
         let record = next(events).await;
         if wanted(&record) {
@@ -179,7 +179,7 @@ fn a_death_shows_in_history_why_plan_and_metrics() {
         assert_eq!((plan.moves[0].item.item.as_str(), &plan.moves[0].from[..]), ("y", &["b".to_owned()][..]));
         let heir = plan.moves[0].to[0].clone();
         let refused = nodes[0].plan(vec![WhatIf::Drain("z".into())]).await.unwrap_err();
-        assert!(matches!(&refused, Refusal::Refused(why) if why.contains("a, b, c")), "{refused:?}");
+        assert!(matches!(&refused, CommandError::Refused(why) if why.contains("a, b, c")), "{refused:?}");
 
         let seen = nodes[0].newest();
         let mut after = nodes[0].history(seen + 1);
@@ -224,12 +224,12 @@ fn a_death_shows_in_history_why_plan_and_metrics() {
         heir.ended().await;
         let mut seq = 0;
         while let Some(told) = all.next().await {
-            let Told::Record(record) = told else { panic!("{told:?}") };
+            let HistoryEntry::Record(record) = told else { panic!("{told:?}") };
             assert_eq!(record.seq, seq + 1);
             seq = record.seq;
         }
         assert_eq!((seq, heir.metrics().await), (heir.newest(), None));
-        assert!(matches!(heir.why("y").await, Err(Refusal::Ended)));
+        assert!(matches!(heir.why("y").await, Err(CommandError::Ended)));
     });
 }
 

@@ -9,13 +9,13 @@ mod lua;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use flip_core::catalog::{self, Local};
-use flip_core::config::{self, Config, Overrides, Source};
+use flip_core::catalog::{self, LocalSettings};
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource};
 use flip_core::join::Joiner;
-use flip_core::stored::{self, StoredKeys, StoredMarks};
+use flip_core::stored::{self, StoredFlags, StoredKeys};
 use flip_core::wire::message::{self, Hello, Message, Ping};
-use flip_core::wire::ring::Ring;
-use flip_core::wire::seal::{HEADER, OVERHEAD, Seals, WIRE};
+use flip_core::wire::ring::KeyRing;
+use flip_core::wire::seal::{HEADER_LEN, OVERHEAD, PacketSealer, WIRE_VERSION};
 use flip_core::wire::{codec, join};
 use flip_core::{Input, Node, Output, Start, Time, limits};
 
@@ -47,8 +47,8 @@ const CLUSTER: &str = r#"{
 }"#;
 
 fn load(text: &str, id: &str) -> Option<Config> {
-    let overrides = Overrides { id: Some(id), ..Overrides::default() };
-    config::load(&Source { file: "fuzz", text }, &overrides).ok().map(|loaded| loaded.config)
+    let overrides = ConfigOverrides { id: Some(id), ..ConfigOverrides::default() };
+    config::load(&ConfigSource { file: "fuzz", text }, &overrides).ok().map(|loaded| loaded.config)
 }
 
 /// Returns the configs of servers a and b.
@@ -76,7 +76,7 @@ fn feed(node: &mut Node, input: Input<'_>, now: Time) -> Done {
         assert!(done.outputs < 1_000, "one input, {} outputs", done.outputs);
         match output {
             Output::Datagram { to, data } => {
-                assert!(data.len() <= limits::DATAGRAM, "a datagram of {} bytes", data.len());
+                assert!(data.len() <= limits::MAX_DATAGRAM_LEN, "a datagram of {} bytes", data.len());
                 done.datagrams.push((to, data));
             }
             Output::StreamReply { data, .. } => done.reply = Some(data),
@@ -96,18 +96,18 @@ fn fresh() -> Node {
 }
 
 /// Returns a node b that knows the session of a, the seals of that a, and the time.
-fn acquainted() -> (Node, Seals, Time) {
+fn acquainted() -> (Node, PacketSealer, Time) {
     let [a, _] = configs();
-    let mut seals = Seals::new(Arc::clone(a), Ring::new(a.key.clone()), 0x5E55_1011);
+    let mut seals = PacketSealer::new(Arc::clone(a), KeyRing::new(a.key.clone()), 0x5E55_1011);
     let mut node = fresh();
     let greeted = feed(&mut node, Input::Timeout, START);
     let (_, data) = greeted.datagrams.iter().find(|(to, _)| *to == a.my().addr).expect("a greeting");
-    let header = seals.header(data, OVERHEAD, limits::DATAGRAM).expect("of this cluster");
+    let header = seals.header(data, OVERHEAD, limits::MAX_DATAGRAM_LEN).expect("of this cluster");
     let mut body = Vec::new();
     seals.open(&header, data, &mut body).expect("opens");
     let hello = message::hello(&body).expect("begins with a hello");
     body.clear();
-    Message::Hello(Hello { challenge: [0; 8], proof: hello.challenge, wire: WIRE }).encode(&mut body);
+    Message::Hello(Hello { challenge: [0; 8], proof: hello.challenge, wire: WIRE_VERSION }).encode(&mut body);
     Message::Ping(Ping { nonce: 1, generation: 3, facts: 0, config: 0 }).encode(&mut body);
     let data = seal(&mut seals, &body);
     feed(&mut node, Input::Datagram { from: a.my().addr, data: &data }, START);
@@ -116,9 +116,9 @@ fn acquainted() -> (Node, Seals, Time) {
 }
 
 /// Seals a body for b.
-fn seal(seals: &mut Seals, body: &[u8]) -> Vec<u8> {
+fn seal(seals: &mut PacketSealer, body: &[u8]) -> Vec<u8> {
     let (key, to) = (seals.ring().active(), configs()[1].my().addr);
-    seals.seal(to, WIRE, key, body, 1)
+    seals.seal(to, WIRE_VERSION, key, body, 1)
 }
 
 /// Lets a node run for a while after an input.
@@ -138,9 +138,9 @@ pub fn packet(data: &[u8]) {
     let Some((&how, data)) = data.split_first() else { return };
     let [a, _] = configs();
     let mut data = data.to_vec();
-    if how & 0x80 != 0 && data.len() >= HEADER {
-        let mut seals = Seals::new(Arc::clone(a), Ring::new(a.key.clone()), 1);
-        data[..HEADER].copy_from_slice(&seal(&mut seals, b"")[..HEADER]);
+    if how & 0x80 != 0 && data.len() >= HEADER_LEN {
+        let mut seals = PacketSealer::new(Arc::clone(a), KeyRing::new(a.key.clone()), 1);
+        data[..HEADER_LEN].copy_from_slice(&seal(&mut seals, b"")[..HEADER_LEN]);
     }
     let from = if how & 1 == 0 { a.my().addr } else { SocketAddr::from(([198, 51, 100, 1], 9)) };
     let mut node = fresh();
@@ -162,7 +162,7 @@ pub fn body(data: &[u8]) {
         }
         assert_eq!(message::decode_all(&again).as_ref(), Ok(&messages));
     }
-    if data.len() + OVERHEAD > limits::DATAGRAM {
+    if data.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN {
         return;
     }
     let (mut node, mut seals, now) = acquainted();
@@ -194,12 +194,12 @@ pub fn frame(data: &[u8]) {
     ask(&mut node, &sealed, now);
     let sealed = seal(&mut seals, data);
     feed(&mut node, Input::StreamReply { data: &sealed }, now);
-    if let Ok(question) = codec::decode::<join::Question>(data) {
+    if let Ok(question) = codec::decode::<join::JoinRequestFrame>(data) {
         join(&mut node, question, now);
     }
-    if let Ok(answer) = codec::decode::<join::Answer>(data) {
+    if let Ok(answer) = codec::decode::<join::JoinResponseFrame>(data) {
         let Config { key, cluster_id, .. } = &*configs()[0];
-        let sealed = join::seal(key, cluster_id, join::Way::Answer, &answer, [1; 24]);
+        let sealed = join::seal(key, cluster_id, join::JoinDirection::Answer, &answer, [1; 24]);
         let _ = Joiner::new(&configs()[0], &serde_json::Map::new(), answer.attempt).answer(&sealed);
     }
     live_on(&mut node, now);
@@ -207,14 +207,15 @@ pub fn frame(data: &[u8]) {
 
 /// Asks as a server that joins, with the challenge that the node expects: without it the node looks
 /// at nothing.
-fn join(node: &mut Node, mut question: join::Question, now: Time) {
+fn join(node: &mut Node, mut question: join::JoinRequestFrame, now: Time) {
     let Config { key, cluster_id, .. } = &*configs()[0];
     for _ in 0..2 {
-        let sealed = join::seal(key, cluster_id, join::Way::Question, &question, [1; 24]);
+        let sealed = join::seal(key, cluster_id, join::JoinDirection::Question, &question, [1; 24]);
         let Some(reply) = ask(node, &sealed, now) else { return };
-        let opened = join::open::<join::Answer>([key], cluster_id, join::Way::Answer, &reply);
+        let opened =
+            join::open::<join::JoinResponseFrame>([key], cluster_id, join::JoinDirection::Answer, &reply);
         match opened.expect("sealed for who asks").1.said {
-            join::Said::Challenge(challenge) => question.challenge = challenge,
+            join::JoinResponse::Challenge(challenge) => question.challenge = challenge,
             _ => return,
         }
     }
@@ -224,10 +225,10 @@ fn join(node: &mut Node, mut question: join::Question, now: Time) {
 /// A config file.
 pub fn config(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let source = Source { file: "fuzz", text };
+    let source = ConfigSource { file: "fuzz", text };
     let _ = config::key_file_path(&source);
-    let overrides = Overrides { host_name: Some("a.example"), ..Overrides::default() };
-    if let Ok(joining) = config::load_joining(&source, &overrides) {
+    let overrides = ConfigOverrides { host_name: Some("a.example"), ..ConfigOverrides::default() };
+    if let Ok(joining) = config::load_join_config(&source, &overrides) {
         assert!(joining.config.my().addr.port() != 0);
     }
     match config::load(&source, &overrides) {
@@ -247,25 +248,26 @@ pub fn state_file(data: &[u8]) {
         assert_eq!(stored::generation(format!("{generation}\n").as_bytes()), Ok(generation));
     }
     stored_file(data);
-    stored_file(&catalog::disk::holding(data));
+    stored_file(&catalog::disk::file_with_raw_frame(data));
     if let Ok(text) = std::str::from_utf8(data) {
-        stored_file(&stored::with_sum(text.to_owned()));
+        stored_file(&stored::with_checksum(text.to_owned()));
     }
 }
 
 fn stored_file(data: &[u8]) {
     if let Ok((catalog, torn)) = catalog::disk::read(data) {
-        let again = catalog::disk::read(&catalog::disk::whole(&catalog)).expect("what was written is read");
-        assert!(!again.1 && again.0.brief() == catalog.brief());
+        let again =
+            catalog::disk::read(&catalog::disk::encode_file(&catalog)).expect("what was written is read");
+        assert!(!again.1 && again.0.digest() == catalog.digest());
         assert!(!torn || !data.is_empty());
         let key = configs()[1].key.clone();
-        let _ = catalog::config(&catalog, &Local::alone("b", key));
+        let _ = catalog::config(&catalog, &LocalSettings::alone("b", key));
     }
     if let Ok(keys) = StoredKeys::from_bytes(data) {
         assert_eq!(StoredKeys::from_bytes(&keys.to_bytes()), Ok(keys));
     }
-    if let Ok(marks) = StoredMarks::from_bytes(data) {
-        assert_eq!(StoredMarks::from_bytes(&marks.to_bytes()), Ok(marks));
+    if let Ok(marks) = StoredFlags::from_bytes(data) {
+        assert_eq!(StoredFlags::from_bytes(&marks.to_bytes()), Ok(marks));
     }
 }
 

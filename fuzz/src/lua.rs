@@ -6,7 +6,7 @@ use serde_json::Value as Json;
 
 #[path = "../../flip-systems/src/lua/json.rs"]
 mod json;
-#[expect(dead_code, reason = "those of values are used here")]
+#[allow(dead_code, unused_imports, reason = "only the limits of values are used here")]
 #[path = "../../flip-systems/src/lua/limits.rs"]
 mod limits;
 

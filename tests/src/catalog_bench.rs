@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use flip_core::config::{self, Config, Item, Overrides, Source};
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, Item};
 use flip_core::id::ShortId;
 use flip_core::placement::place;
 use flip_core::status::Status;
@@ -94,7 +94,7 @@ fn placed(items: usize, servers: usize) -> anyhow::Result<Config> {
         "cluster": { "system": { "job": system } },
     });
     let text = text.to_string();
-    let loaded = config::load(&Source { file: "bench", text: &text }, &Overrides::default());
+    let loaded = config::load(&ConfigSource { file: "bench", text: &text }, &ConfigOverrides::default());
     let mut config = match loaded {
         Ok(loaded) => loaded.config,
         Err(problems) => bail!("{problems:?}"),

@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use flip_core::config::{self, Overrides, Source};
+use flip_core::config::{self, ConfigOverrides, ConfigSource};
 use flip_core::event::ItemState;
 use flip_core::status::{HolderStatus, ItemStatus, MemberState, Status};
-use flip_core::wire::ring::Ring;
-use flip_core::wire::seal::{Seals, WIRE};
+use flip_core::wire::ring::KeyRing;
+use flip_core::wire::seal::{PacketSealer, WIRE_VERSION};
 use serde_json::{Map, json};
 
 use crate::local::{Local, name};
@@ -184,14 +184,14 @@ fn refused(local: &Local) -> anyhow::Result<u64> {
 /// after the start.
 fn packets(local: &Local) -> anyhow::Result<Vec<Vec<u8>>> {
     let text = std::fs::read_to_string(local.config())?;
-    let overrides = Overrides { id: Some("a"), ..Overrides::default() };
-    let Ok(loaded) = config::load(&Source { file: "cluster.json", text: &text }, &overrides) else {
+    let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+    let Ok(loaded) = config::load(&ConfigSource { file: "cluster.json", text: &text }, &overrides) else {
         bail!("the config of the cluster is refused");
     };
     let config = Arc::new(loaded.config);
-    let mut seals = Seals::new(Arc::clone(&config), Ring::new(config.key.clone()), 0xF100D);
+    let mut seals = PacketSealer::new(Arc::clone(&config), KeyRing::new(config.key.clone()), 0xF100D);
     let key = seals.ring().active();
-    let real = seals.seal(config.servers[VICTIM].addr, WIRE, key, &[0; 60], 1);
+    let real = seals.seal(config.servers[VICTIM].addr, WIRE_VERSION, key, &[0; 60], 1);
     let mut noise = real.clone();
     noise[4] ^= 0xFF;
     let mut stranger = real.clone();
@@ -200,9 +200,9 @@ fn packets(local: &Local) -> anyhow::Result<Vec<Vec<u8>>> {
 }
 
 fn real_of(config: &Arc<config::Config>, len: usize) -> Vec<u8> {
-    let mut seals = Seals::new(Arc::clone(config), Ring::new(config.key.clone()), 0xF100D);
+    let mut seals = PacketSealer::new(Arc::clone(config), KeyRing::new(config.key.clone()), 0xF100D);
     let key = seals.ring().active();
-    seals.seal(config.servers[VICTIM].addr, WIRE, key, &vec![0; len], 1)
+    seals.seal(config.servers[VICTIM].addr, WIRE_VERSION, key, &vec![0; len], 1)
 }
 
 /// Datagrams of one kind from one address, many of them in one system call.

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use flip_core::config::{Config, Overrides, Script, ScriptFound, Source, load};
+use flip_core::config::{Config, ConfigOverrides, ConfigSource, NamedScript, ScriptFileStatus, load};
 use flip_core::event::{Event, ItemState};
 use flip_core::{Input, Node, Output, Start, Time};
 use flip_lab::local::free_port;
 use flip_systems::flip::{Flip, Program};
-use flip_systems::lua::{Call, Engine, Hook, Report, Scripts, Setup};
+use flip_systems::lua::{CallReport, Engine, EngineSetup, ScriptCall, ScriptHook, Scripts};
 use flip_systems::{Registry, Systems, clock, lua};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -79,7 +79,7 @@ fn engine() -> anyhow::Result<Arc<Engine>> {
     let mut scripts = Scripts::default();
     scripts.add(script("noop", NOOP)?);
     scripts.add(script("spin", "while true do end")?);
-    Ok(Arc::new(Engine::new(Setup { scripts, account: false, ..Setup::new("a") })?))
+    Ok(Arc::new(Engine::new(EngineSetup { scripts, account: false, ..EngineSetup::new("a") })?))
 }
 
 fn config(alive: &str) -> anyhow::Result<Arc<Config>> {
@@ -93,9 +93,9 @@ fn config(alive: &str) -> anyhow::Result<Arc<Config>> {
     });
     let text = config.to_string();
     let functions = ["alive".to_owned(), "down".to_owned()];
-    let scripts = [Script { name: "noop", found: ScriptFound::Functions(&functions) }];
-    let overrides = Overrides { id: Some("a"), scripts: &scripts, ..Overrides::default() };
-    let loaded = load(&Source { file: "bench.json", text: &text }, &overrides);
+    let scripts = [NamedScript { name: "noop", found: ScriptFileStatus::Functions(&functions) }];
+    let overrides = ConfigOverrides { id: Some("a"), scripts: &scripts, ..ConfigOverrides::default() };
+    let loaded = load(&ConfigSource { file: "bench.json", text: &text }, &overrides);
     loaded.map(|loaded| Arc::new(loaded.config)).map_err(|problems| {
         anyhow::anyhow!("{}", problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
     })
@@ -272,9 +272,9 @@ fn memory() -> anyhow::Result<(f64, f64)> {
     Ok((loaded, report.memory as f64))
 }
 
-fn call(engine: &Engine, name: &str, timeout: Duration) -> anyhow::Result<Call> {
+fn call(engine: &Engine, name: &str, timeout: Duration) -> anyhow::Result<ScriptCall> {
     let script = engine.script(name).context("no script")?;
-    Ok(Call { timeout, ..Call::new(&script, Hook::Alive, "s", "x") })
+    Ok(ScriptCall { timeout, ..ScriptCall::new(&script, ScriptHook::Alive, "s", "x") })
 }
 
 /// Returns how late ticks on a thread of their own are, in nanoseconds and sorted, while `spinning`
@@ -288,7 +288,7 @@ fn lateness(spinning: usize, span: Duration) -> anyhow::Result<Vec<u128>> {
         spinners.push(std::thread::spawn(move || -> anyhow::Result<()> {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             while !over.load(Ordering::Relaxed) {
-                let report: Report =
+                let report: CallReport =
                     runtime.block_on(engine.call(call(&engine, "spin", Duration::from_secs(1))?));
                 anyhow::ensure!(report.result.is_err(), "a spinning script ended well");
             }

@@ -16,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Context;
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 
 use crate::cluster::ClusterSpec;
 pub use cell::{Run, run};
@@ -109,7 +109,7 @@ impl Default for Settings {
             hosts: 5,
             profile: "balanced".to_owned(),
             lease: flip_core::config::Profile::Balanced.timing(5).lease(),
-            orphan: flip_core::config::ORPHAN,
+            orphan: flip_core::config::DEFAULT_ORPHAN_TTL,
             hold: seconds(10),
             loss: seconds(60),
             limit: seconds(90),
@@ -118,8 +118,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    fn spec(&self, policy: Isolated) -> ClusterSpec {
-        let dropped = policy == Isolated::Drop;
+    fn spec(&self, policy: IsolationPolicy) -> ClusterSpec {
+        let dropped = policy == IsolationPolicy::Drop;
         ClusterSpec {
             isolated: Some(policy),
             lease: dropped.then_some(self.lease),
@@ -130,10 +130,10 @@ impl Settings {
 
     /// Returns how long this fault lasts under this policy: it includes the expiry of an orphan.
     #[must_use]
-    pub fn lasts(&self, policy: Isolated, fault: Fault) -> Duration {
+    pub fn lasts(&self, policy: IsolationPolicy, fault: Fault) -> Duration {
         match fault {
             Fault::Loss => self.loss,
-            Fault::Sigkill if policy != Isolated::Drop => {
+            Fault::Sigkill if policy != IsolationPolicy::Drop => {
                 self.hold.max(self.orphan + LATENESS + Duration::from_secs(2))
             }
             Fault::HostCut
@@ -163,7 +163,7 @@ impl Settings {
 /// # Errors
 /// The first error of a run.
 pub fn run_all(
-    cells: &[(Isolated, Fault)],
+    cells: &[(IsolationPolicy, Fault)],
     settings: &Settings,
     flip: &Path,
     at_once: usize,
@@ -203,7 +203,7 @@ pub struct Options {
     /// The number of runs of a cell at the same time, each in a lab of its own.
     pub at_once: usize,
     /// The policies.
-    pub policies: Vec<Isolated>,
+    pub policies: Vec<IsolationPolicy>,
     /// The faults.
     pub faults: Vec<Fault>,
     /// Prints JSON instead of Markdown.
@@ -237,7 +237,7 @@ pub fn bench(options: &Options, flip: &Path) -> anyhow::Result<()> {
     if options.json {
         println!("{:#}", table::json(options, &rows));
     }
-    let dropped = rows.iter().filter(|row| row.policy == Isolated::Drop);
+    let dropped = rows.iter().filter(|row| row.policy == IsolationPolicy::Drop);
     for row in dropped {
         let two = row.runs.iter().map(|run| run.two).max().unwrap_or_default();
         anyhow::ensure!(

@@ -13,8 +13,8 @@ use flip_core::id::ShortId;
 use flip_core::{Input, Node, Output, Start, Time};
 use flip_lab::local::free_port;
 use flip_systems::clock;
-use flip_systems::stream::{self, Frame};
-use flip_systems::udp::{BUFFER, Received, UdpPort};
+use flip_systems::stream::{self, StreamEvent};
+use flip_systems::udp::{RECV_BUFFER_SIZE, UdpEvent, UdpPort};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -122,7 +122,7 @@ struct Driver {
     node: Node,
     port: UdpPort,
     seen: Rc<Seen>,
-    frames: (mpsc::Sender<Frame>, mpsc::Receiver<Frame>),
+    frames: (mpsc::Sender<StreamEvent>, mpsc::Receiver<StreamEvent>),
     replies: Vec<Option<oneshot::Sender<Vec<u8>>>>,
 }
 
@@ -148,13 +148,13 @@ impl Driver {
                     Some(Order::Freeze) | None => std::future::pending().await,
                 },
                 Some(frame) = self.frames.1.recv() => match frame {
-                    Frame::Request { data, reply } => {
+                    StreamEvent::Request { data, reply } => {
                         self.replies.push(Some(reply));
                         let conn = self.replies.len() as u64 - 1;
                         self.feed(Input::StreamRequest { conn, data: &data });
                     }
-                    Frame::Reply(data) => self.feed(Input::StreamReply { data: &data }),
-                    Frame::Failed { to, fault } => self.feed(Input::StreamFailed { to, fault }),
+                    StreamEvent::Reply(data) => self.feed(Input::StreamReply { data: &data }),
+                    StreamEvent::Failed { to, fault } => self.feed(Input::StreamFailed { to, fault }),
                 },
                 () = tokio::time::sleep(pause) => {}
             }
@@ -163,13 +163,13 @@ impl Driver {
 
     /// Reads the datagrams in the socket, up to a limit.
     fn receive(&mut self) {
-        let mut buffer = [0; BUFFER];
+        let mut buffer = [0; RECV_BUFFER_SIZE];
         for _ in 0..256 {
             match self.port.try_recv(&mut buffer) {
-                Some(Received::Datagram { from, len }) => {
+                Some(UdpEvent::Datagram { from, len }) => {
                     self.feed(Input::Datagram { from, data: &buffer[..len] });
                 }
-                Some(Received::Unreachable { addr }) => self.feed(Input::Unreachable { addr }),
+                Some(UdpEvent::Unreachable { addr }) => self.feed(Input::Unreachable { addr }),
                 None => break,
             }
         }
@@ -192,7 +192,8 @@ impl Driver {
             }
             Output::Event(event) => match event {
                 Event::MemberUp { .. } => {
-                    let up = self.node.view().iter().filter(|r| r.life == flip_core::view::Life::Up).count();
+                    let up =
+                        self.node.view().iter().filter(|r| r.life == flip_core::view::Liveness::Up).count();
                     self.seen.up.set(up);
                     if up == self.node.config().servers.len() && self.seen.complete.get().is_none() {
                         self.seen.complete.set(Some(now));

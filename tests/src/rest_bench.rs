@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use serde_json::json;
 
 use crate::cluster::ClusterSpec;
@@ -33,7 +33,7 @@ pub struct Options {
     /// The profile of flip.
     pub profile: String,
     /// The policies of flip's addresses.
-    pub policies: Vec<Isolated>,
+    pub policies: Vec<IsolationPolicy>,
     /// keepalived's `advert_int`.
     pub advert: Duration,
 }

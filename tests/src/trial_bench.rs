@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use flip_core::outages::{Report, Times};
+use flip_core::outages::{OutageDurations, OutageReport};
 use serde_json::json;
 
 use crate::busy::BusyLoops;
@@ -206,7 +206,7 @@ impl Subject {
 
     /// Goes through all failures. Returns for each what a client missed of both addresses and, in a
     /// trial, what `flip outages` says of it.
-    fn suffer(&mut self, flip: &Path) -> anyhow::Result<Vec<(Duration, [Times; 2])>> {
+    fn suffer(&mut self, flip: &Path) -> anyhow::Result<Vec<(Duration, [OutageDurations; 2])>> {
         let mut missed = Vec::new();
         for (fault, _, lasts) in FAULTS {
             let probes = (0..VIPS).map(|k| Probe::start(self.lab(), vip(k), EACH));
@@ -223,7 +223,7 @@ impl Subject {
             }
             self.wait_home().with_context(|| format!("after {fault:?}"))?;
             let report = self.report(flip, begun.elapsed())?;
-            let mut times = [Times::default(); 2];
+            let mut times = [OutageDurations::default(); 2];
             for outage in &report.outages {
                 for (all, one) in times.iter_mut().zip([outage.had, outage.flip.unwrap_or_default()]) {
                     all.nobody_ms += one.nobody_ms;
@@ -236,7 +236,7 @@ impl Subject {
     }
 
     /// Returns the report of `flip outages` about the last seconds.
-    fn report(&self, flip: &Path, span: Duration) -> anyhow::Result<Report> {
+    fn report(&self, flip: &Path, span: Duration) -> anyhow::Result<OutageReport> {
         let mut command = Command::new(flip);
         command.args(["outages", "--json", "--since", &format!("{}s", span.as_secs() + 1), "--socket"]);
         let out = command.arg(self.cluster.socket(2)).output()?;
@@ -254,7 +254,7 @@ impl Subject {
 }
 
 /// Returns the seconds without an answer, and those on two servers if there are any.
-fn cell(times: Times) -> String {
+fn cell(times: OutageDurations) -> String {
     let seconds = |ms: u64| format!("{:.1}", ms as f64 / 1000.0);
     match times.two_ms {
         0 => seconds(times.nobody_ms),
@@ -291,7 +291,7 @@ pub fn run(options: &Options, flip: &Path) -> anyhow::Result<()> {
                 missed.as_secs_f64(),
                 cell(*had),
                 cell(*foretold),
-                cell(Times { nobody_ms: measured.as_millis() as u64, ..*ours })
+                cell(OutageDurations { nobody_ms: measured.as_millis() as u64, ..*ours })
             );
         }
         println!("\nPackets a second at one server: {without:.1} before the trial, {with:.1} in it.\n");

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, ClusterSpec, name};
@@ -125,7 +125,8 @@ pub(crate) fn cluster(spec: ClusterSpec, count: usize, flip: &Path) -> anyhow::R
 /// Returns the processor time of a daemon with `count` addresses under leases, in milliseconds per
 /// second.
 fn renewals(count: usize, span: Duration, profile: &str, flip: &Path) -> anyhow::Result<f64> {
-    let spec = ClusterSpec { arbiters: 2, isolated: Some(Isolated::Drop), ..ClusterSpec::new(1, 0, profile) };
+    let spec =
+        ClusterSpec { arbiters: 2, isolated: Some(IsolationPolicy::Drop), ..ClusterSpec::new(1, 0, profile) };
     let cluster = cluster(spec, count, flip)?;
     // By then the announcements of the start are over.
     thread::sleep(Duration::from_secs(8));

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use flip_core::config::reference::{Place, places};
-use flip_core::config::{self, Overrides, Profile, Source};
+use flip_core::config::reference::{ConfigSection, sections};
+use flip_core::config::{self, ConfigOverrides, ConfigSource, Profile};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const CONFIGURATION: &str = "docs/configuration.md";
@@ -22,7 +22,7 @@ fn the_configuration_is_as_the_code_has_it() {
     let path = Path::new(ROOT).join(CONFIGURATION);
     let is = fs::read_to_string(&path).expect("a page");
     let (should, names) = made_anew(&is);
-    let all: BTreeSet<_> = places().iter().map(|place| place.name).chain(["profiles"]).collect();
+    let all: BTreeSet<_> = sections().iter().map(|place| place.name).chain(["profiles"]).collect();
     assert_eq!(names.iter().map(String::as_str).collect::<BTreeSet<_>>(), all, "parts of {CONFIGURATION}");
     assert_eq!(names.len(), all.len(), "{CONFIGURATION} has a part twice");
     if env::var_os(WRITE).is_some() {
@@ -59,12 +59,12 @@ fn made(name: &str) -> String {
     if name == "profiles" {
         return profiles();
     }
-    let place = places().into_iter().find(|place| place.name == name);
+    let place = sections().into_iter().find(|place| place.name == name);
     table(&place.unwrap_or_else(|| panic!("the reference has no {name}")))
 }
 
 /// Returns the table of the keys at a place. Each key has its example on a line of its own.
-fn table(place: &Place) -> String {
+fn table(place: &ConfigSection) -> String {
     let mut table = String::new();
     if !place.text.is_empty() {
         table = format!("{}\n\n", place.text);
@@ -114,12 +114,12 @@ fn the_examples_of_the_configuration_load() {
     let whole: Vec<_> = blocks.map(|(text, _)| text).filter(|text| text.starts_with('{')).collect();
     assert!(whole.len() > 1, "a config, and that of a server that joins");
     for text in whole {
-        let source = Source { file: CONFIGURATION, text };
-        let joins = config::is_joining(text);
+        let source = ConfigSource { file: CONFIGURATION, text };
+        let joins = config::is_join_config(text);
         let id = (!joins).then_some("web1");
-        let overrides = Overrides { id, key_file: Some(&[b'0'; 64]), ..Overrides::default() };
+        let overrides = ConfigOverrides { id, key_file: Some(&[b'0'; 64]), ..ConfigOverrides::default() };
         let warnings = if joins {
-            config::load_joining(&source, &overrides).map(|joining| joining.warnings)
+            config::load_join_config(&source, &overrides).map(|joining| joining.warnings)
         } else {
             config::load(&source, &overrides).map(|loaded| loaded.warnings)
         };

@@ -33,12 +33,12 @@ const FOLDERS: [Folder; 8] = [
     Folder {
         package: "flip-core",
         path: &["report"],
-        layers: &["link", "status", "why", "outages tally trial", "hint record shell", "health"],
+        layers: &["link_compat", "status", "why", "counters outages trial", "hint record shell", "health"],
     },
     Folder {
         package: "flip-core",
         path: &["node"],
-        layers: &["channel", "membership", "gossip", "leases", "items", "cluster", "explain", "parts"],
+        layers: &["channel", "membership", "gossip", "leases", "items", "replica", "explain", "parts"],
     },
     Folder {
         package: "flip-systems",
@@ -55,7 +55,7 @@ const FOLDERS: [Folder; 8] = [
         path: &["commands"],
         layers: &[
             "export hook release run simulate status",
-            "check dc demo pending see",
+            "check dc demo inspect pending",
             "operate top",
             "edit key",
             "freeze trial",
@@ -63,8 +63,7 @@ const FOLDERS: [Folder; 8] = [
     },
 ];
 /// Modules that stand above all layers of their folder, or that only tests compile.
-const UNLAYERED: [&str; 10] =
-    ["lib", "main", "mod", "aliases", "golden", "inspect", "testing", "tests", "typed", "wire_tests"];
+const UNLAYERED: [&str; 6] = ["lib", "main", "mod", "aliases", "inspect", "testing"];
 
 #[test]
 fn modules_import_only_lower_layers() {
@@ -152,7 +151,7 @@ fn stem(path: &Path) -> &str {
 fn sources(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for path in entries(dir) {
-        if stem(&path).ends_with("tests") || ["golden", "typed"].contains(&stem(&path)) {
+        if stem(&path).ends_with("tests") || stem(&path) == "golden" {
             continue;
         }
         if path.is_dir() {

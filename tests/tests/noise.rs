@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Instant;
 
-use flip_core::config::{self, Overrides, Source};
+use flip_core::config::{self, ConfigOverrides, ConfigSource};
 use flip_core::{Input, Node, Start, Time};
 
 thread_local! {
@@ -39,8 +39,9 @@ const CLUSTER: &str = r#"{
 
 #[test]
 fn noise_allocates_nothing() {
-    let overrides = Overrides { id: Some("a"), ..Overrides::default() };
-    let loaded = config::load(&Source { file: "cluster", text: CLUSTER }, &overrides).expect("a good config");
+    let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+    let loaded =
+        config::load(&ConfigSource { file: "cluster", text: CLUSTER }, &overrides).expect("a good config");
     let now = Time::from_millis(1_000);
     let start = Start { generation: 1, seed: [1; 32], keys: None };
     let mut node = Node::new(Arc::new(loaded.config), start, now);

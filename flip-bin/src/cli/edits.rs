@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use super::AskArgs;
-use super::values::{Address, Length, Setting, item_value};
+use super::ClientArgs;
+use super::values::{DurationArg, HostPortArg, KeyValueArg, parse_item_value};
 
 #[derive(Debug, Subcommand)]
 pub enum ItemCommand {
@@ -24,7 +24,7 @@ pub struct ItemAddArgs {
     pub system: Option<String>,
     /// The item, as in `data` of a config: text such as 10.0.0.9/24@eth0, or JSON that begins with
     /// { or [.
-    #[arg(value_name = "VALUE", value_parser = item_value, required = true)]
+    #[arg(value_name = "VALUE", value_parser = parse_item_value, required = true)]
     pub value: Value,
     #[command(flatten)]
     pub edit: EditArgs,
@@ -41,7 +41,7 @@ pub struct ItemSetArgs {
     /// New settings, such as isolated=drop or checks='[…]'. The value is JSON or plain text; null
     /// removes the key.
     #[arg(value_name = "KEY=VALUE", required = true)]
-    pub settings: Vec<Setting>,
+    pub settings: Vec<KeyValueArg>,
     #[command(flatten)]
     pub edit: EditArgs,
 }
@@ -97,7 +97,7 @@ pub struct ServerAddArgs {
     /// HOST or HOST:PORT, such as 10.0.0.4, web4.example.net or 10.0.0.4:2201. An IPv6 address with
     /// a port stands in brackets.
     #[arg(value_name = "ADDRESS")]
-    pub address: Address,
+    pub address: HostPortArg,
     /// The systems whose items it may hold. Without any, it only votes.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub systems: Vec<String>,
@@ -106,7 +106,7 @@ pub struct ServerAddArgs {
     pub priority: Option<u64>,
     /// Other keys of its entry in `servers`, such as config='{"interface":"eth1"}'.
     #[arg(long = "set", value_name = "KEY=VALUE")]
-    pub settings: Vec<Setting>,
+    pub settings: Vec<KeyValueArg>,
     #[command(flatten)]
     pub edit: EditArgs,
 }
@@ -133,7 +133,7 @@ pub struct SystemAddArgs {
     /// Other keys of its entry in `cluster.system`, such as type=replicate, isolated=drop or
     /// config='{"interface":"eth1"}'.
     #[arg(value_name = "KEY=VALUE")]
-    pub settings: Vec<Setting>,
+    pub settings: Vec<KeyValueArg>,
     #[command(flatten)]
     pub edit: EditArgs,
 }
@@ -146,7 +146,7 @@ pub struct SetArgs {
     /// New settings, such as priority=2 or systems='["ip"]'. The value is JSON or plain text; null
     /// removes the key. In an object, only the named keys change.
     #[arg(value_name = "KEY=VALUE", required = true)]
-    pub settings: Vec<Setting>,
+    pub settings: Vec<KeyValueArg>,
     #[command(flatten)]
     pub edit: EditArgs,
 }
@@ -187,20 +187,20 @@ pub struct EditArgs {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 /// The word of an operator for servers that are silent.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct Force {
+pub struct ForceArgs {
     /// Does it although servers are silent that would have to agree. Use it only if they are down.
     #[arg(long)]
     pub force: bool,
 }
 
-impl Force {
+impl ForceArgs {
     /// Returns the path of a request with the query that says it.
-    pub fn path(self, path: &str) -> String {
+    pub fn append_query(self, path: &str) -> String {
         if self.force { format!("{path}?force=true") } else { path.to_owned() }
     }
 }
@@ -211,9 +211,9 @@ pub struct ReloadArgs {
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
-    pub force: Force,
+    pub force: ForceArgs,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -224,7 +224,7 @@ pub struct FreezeArgs {
     pub checks: bool,
     /// Ends the freeze after this time, such as 30m, 1h or 2d.
     #[arg(long = "for", value_name = "TIME")]
-    pub length: Option<Length>,
+    pub length: Option<DurationArg>,
     #[command(flatten)]
     pub edit: EditArgs,
 }

@@ -5,7 +5,7 @@ use clap::{Command, CommandFactory};
 use crate::cli::Cli;
 
 /// All visible commands, grouped by task.
-const GROUPS: [(&str, &[&str]); 5] = [
+const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
     ("Look", &["status", "top", "items", "members", "why", "plan", "holds", "events", "outages", "metrics"]),
     ("Use", &["run"]),
     ("Change", &["item", "server", "system", "move", "drain", "undrain", "freeze", "unfreeze", "dc"]),
@@ -18,7 +18,7 @@ pub fn command() -> Command {
     let command = Cli::command();
     let width = command.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
     let mut page = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (title, names) in GROUPS {
+    for (title, names) in COMMAND_GROUPS {
         page.push_str(&format!("\n{title}:\n"));
         for command in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
@@ -40,7 +40,7 @@ mod tests {
         let command = command();
         let shown = command.get_subcommands().filter(|command| !command.is_hide_set());
         let mut shown: Vec<_> = shown.map(Command::get_name).filter(|name| *name != "help").collect();
-        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+        let mut grouped: Vec<_> = COMMAND_GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
         shown.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, shown);

@@ -5,24 +5,24 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{Arg, Command, CommandFactory};
-use flip_core::config::reference::{DefaultValue, Key, Place, places};
+use flip_core::config::reference::{ConfigSection, DefaultValue, Key, sections};
 
 use crate::cli::Cli;
 use crate::shared::outcome::Outcome;
 
-const COMMANDS: &str = ".SH COMMANDS\n";
+const COMMANDS_HEADING: &str = ".SH COMMANDS\n";
 /// The section about the config, up to its keys.
-const CONFIG: &str = include_str!("../../man/flip.8.config");
+const CONFIG_INTRO: &str = include_str!("../../man/flip.8.config");
 /// The sections after the config.
-const TAIL: &str = include_str!("../../man/flip.8.tail");
+const TRAILING_SECTIONS: &str = include_str!("../../man/flip.8.tail");
 
 /// Prints the page.
 pub fn run() -> Outcome {
-    std::io::stdout().write_all(&page()?)?;
+    std::io::stdout().write_all(&render_page()?)?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn page() -> std::io::Result<Vec<u8>> {
+fn render_page() -> std::io::Result<Vec<u8>> {
     let mut page = Vec::new();
     let man = clap_mangen::Man::new(Cli::command()).section("8");
     man.render_title(&mut page)?;
@@ -30,67 +30,71 @@ fn page() -> std::io::Result<Vec<u8>> {
     man.render_synopsis_section(&mut page)?;
     man.render_description_section(&mut page)?;
     man.render_options_section(&mut page)?;
-    let commands: String = Cli::command().get_subcommands().map(|one| command("", one)).collect();
-    let config: String = places().iter().map(place).collect();
-    for part in [COMMANDS, &commands, CONFIG, &config, TAIL] {
+    let commands: String = Cli::command().get_subcommands().map(|one| render_command("", one)).collect();
+    let config: String = sections().iter().map(render_config_section).collect();
+    for part in [COMMANDS_HEADING, &commands, CONFIG_INTRO, &config, TRAILING_SECTIONS] {
         page.extend_from_slice(part.as_bytes());
     }
     Ok(page)
 }
 
 /// The section about a command and those under it.
-fn command(parent: &str, command: &Command) -> String {
+fn render_command(parent: &str, command: &Command) -> String {
     if command.is_hide_set() {
         return String::new();
     }
     let name = format!("{parent}{}", command.get_name());
     let about = command.get_long_about().or(command.get_about()).map(ToString::to_string);
-    let text = literal(&about.unwrap_or_default());
-    let usage = literal(&command.clone().bin_name(format!("flip {name}")).render_usage().to_string());
-    let options: String = command.get_opts().map(option).collect();
+    let text = escape_roff(&about.unwrap_or_default());
+    let usage = escape_roff(&command.clone().bin_name(format!("flip {name}")).render_usage().to_string());
+    let options: String = command.get_opts().map(render_option).collect();
     let under: String =
-        command.get_subcommands().map(|under| self::command(&format!("{name} "), under)).collect();
+        command.get_subcommands().map(|under| render_command(&format!("{name} "), under)).collect();
     format!(".SS {name}\n{text}\n.PP\n{usage}\n{options}{under}")
 }
 
-fn option(arg: &Arg) -> String {
+fn render_option(arg: &Arg) -> String {
     let short = arg.get_short().map(|short| format!("\\-{short}, ")).unwrap_or_default();
     let value = arg.get_value_names().filter(|_| arg.get_action().takes_values());
     let value =
         value.and_then(|names| names.first()).map(|name| format!(" \\fI{name}\\fR")).unwrap_or_default();
-    let help = literal(&arg.get_help().map(ToString::to_string).unwrap_or_default());
+    let help = escape_roff(&arg.get_help().map(ToString::to_string).unwrap_or_default());
     format!(".TP\n\\fB{short}\\-\\-{}\\fR{value}\n{help}\n", arg.get_long().unwrap_or_default())
 }
 
 /// The section about the keys at one place of the config.
-fn place(place: &Place) -> String {
-    let keys: String = place.keys.iter().map(key).collect();
-    let text = if place.text.is_empty() { String::new() } else { format!("{}\n", markdown(&place.text)) };
-    format!(".SS {}\n{text}{keys}", literal(place.title))
+fn render_config_section(place: &ConfigSection) -> String {
+    let keys: String = place.keys.iter().map(render_key).collect();
+    let text =
+        if place.text.is_empty() { String::new() } else { format!("{}\n", markdown_to_roff(&place.text)) };
+    format!(".SS {}\n{text}{keys}", escape_roff(place.title))
 }
 
-fn key(key: &Key) -> String {
+fn render_key(key: &Key) -> String {
     let default = match &key.default {
         DefaultValue::Required => "required".to_owned(),
         default => format!("default: {default}"),
     };
     let values = key.values.to_string();
     // An alternative spelling of a key has neither values nor a default.
-    let values =
-        if values.is_empty() { values } else { markdown(&format!("{values}; {default}")) + "\n.br\n" };
+    let values = if values.is_empty() {
+        values
+    } else {
+        markdown_to_roff(&format!("{values}; {default}")) + "\n.br\n"
+    };
     let has_form = key.example.contains(['[', '{']);
-    let example = if has_form { format!(".br\n{}\n", literal(key.example)) } else { String::new() };
-    format!(".TP\n\\fB{}\\fR\n{values}{}\n{example}", key.name, markdown(&key.text))
+    let example = if has_form { format!(".br\n{}\n", escape_roff(key.example)) } else { String::new() };
+    format!(".TP\n\\fB{}\\fR\n{values}{}\n{example}", key.name, markdown_to_roff(&key.text))
 }
 
 /// Translates the Markdown that describes keys to roff: `code` becomes bold, and a link its text.
-fn markdown(text: &str) -> String {
+fn markdown_to_roff(text: &str) -> String {
     let mut roff = String::new();
     for (n, part) in text.split('`').enumerate() {
         if n % 2 == 1 {
-            roff += &format!("\\fB{}\\fR", literal(part));
+            roff += &format!("\\fB{}\\fR", escape_roff(part));
         } else {
-            roff += &literal(&without_links(part));
+            roff += &escape_roff(&without_links(part));
         }
     }
     roff
@@ -99,7 +103,7 @@ fn markdown(text: &str) -> String {
 fn without_links(text: &str) -> String {
     let mut plain = String::new();
     let mut rest = text;
-    while let Some((before, label, after)) = link(rest) {
+    while let Some((before, label, after)) = split_at_link(rest) {
         plain += before;
         plain += label;
         rest = after;
@@ -108,7 +112,7 @@ fn without_links(text: &str) -> String {
 }
 
 /// Splits a text at its first link: returns the text before it, its label, and the text after it.
-fn link(text: &str) -> Option<(&str, &str, &str)> {
+fn split_at_link(text: &str) -> Option<(&str, &str, &str)> {
     let (before, rest) = text.split_once('[')?;
     let (label, rest) = rest.split_once("](")?;
     let (_, after) = rest.split_once(')')?;
@@ -116,7 +120,7 @@ fn link(text: &str) -> Option<(&str, &str, &str)> {
 }
 
 /// Escapes text for roff: backslashes, dashes, and dots or quotes at the start of a line.
-fn literal(text: &str) -> String {
+fn escape_roff(text: &str) -> String {
     let escaped = text.replace('\\', "\\e").replace('-', "\\-");
     let line =
         |line: &str| if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line.to_owned() };
@@ -127,7 +131,7 @@ fn literal(text: &str) -> String {
 mod tests {
     use std::process::{Command, Stdio};
 
-    use flip_core::config::{Overrides, Source, load};
+    use flip_core::config::{ConfigOverrides, ConfigSource, load};
 
     use super::*;
 
@@ -138,16 +142,17 @@ mod tests {
             ("It [votes](failover.md#voters), or not.", "It votes, or not."),
             ("`[\"x\"]` is [a list](b.md) of [one](c.md).", "\\fB[\"x\"]\\fR is a list of one."),
         ] {
-            assert_eq!(markdown(text), roff);
+            assert_eq!(markdown_to_roff(text), roff);
         }
     }
 
     #[test]
     fn its_config_can_be_used() {
-        let (_, rest) = CONFIG.split_once(".nf\n").expect("an example");
+        let (_, rest) = CONFIG_INTRO.split_once(".nf\n").expect("an example");
         let (text, _) = rest.split_once("\n.fi").expect("its end");
-        let overrides = Overrides { id: Some("web1"), key_file: Some(&[b'0'; 64]), ..Overrides::default() };
-        let loaded = load(&Source { file: "flip.8.config", text }, &overrides).expect("no errors");
+        let overrides =
+            ConfigOverrides { id: Some("web1"), key_file: Some(&[b'0'; 64]), ..ConfigOverrides::default() };
+        let loaded = load(&ConfigSource { file: "flip.8.config", text }, &overrides).expect("no errors");
         assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
     }
 
@@ -160,7 +165,7 @@ mod tests {
             eprintln!("SKIPPED groff_has_nothing_to_say_about_it: needs groff");
             return;
         };
-        let page = page().expect("a page");
+        let page = render_page().expect("a page");
         assert!(!String::from_utf8_lossy(&page).contains("]("), "a link is left");
         groff.stdin.take().expect("a pipe").write_all(&page).expect("it reads all");
         let said = groff.wait_with_output().expect("it ends");

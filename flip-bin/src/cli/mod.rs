@@ -2,27 +2,28 @@
 
 mod edits;
 pub(crate) mod help;
-pub(crate) mod man;
 #[cfg(test)]
-pub(crate) mod typed;
+pub(crate) mod hint_command_tests;
+pub(crate) mod man;
 mod values;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use flip_core::config::Peer;
+use flip_core::config::SeedAddress;
 
 use crate::shared::keys::KeyId;
 
 pub use edits::{
-    EditArgs, Force, FreezeArgs, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, MoveArgs, ReloadArgs,
-    RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs, SystemCommand,
+    EditArgs, ForceArgs, FreezeArgs, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, MoveArgs,
+    ReloadArgs, RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs,
+    SystemCommand,
 };
-pub use values::{Added, Address, Length, Setting, Site, Tool};
+pub use values::{DurationArg, HostPortArg, ImportSource, KeyValueArg, NewItemArg, SiteArg};
 
 /// The config file, unless the command line names another one.
-pub const CONFIG: &str = "/etc/flip/cluster.json";
+pub const DEFAULT_CONFIG_PATH: &str = "/etc/flip/cluster.json";
 
 /// Keeps virtual IP addresses reachable when servers fail.
 ///
@@ -34,9 +35,9 @@ pub const CONFIG: &str = "/etc/flip/cluster.json";
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Cli {
     #[command(subcommand)]
-    pub command: Option<Command>,
+    pub command: Option<CliCommand>,
     /// The cluster's config, the same file on every server.
-    #[arg(short, long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     pub config: PathBuf,
     #[command(flatten)]
     pub daemon: DaemonArgs,
@@ -54,12 +55,12 @@ pub struct DaemonArgs {
     pub log: LogFormat,
     /// Overrides `log_level` of the config.
     #[arg(long, value_name = "LEVEL")]
-    pub log_level: Option<Level>,
+    pub log_level: Option<LogLevelArg>,
     /// Joins a running cluster through this member; the default port is 2200. May be given several
     /// times. The config then has `id`, `key` or `key_file`, and `bind`; it may name the members in
     /// `join` instead. A server that has joined before just starts.
     #[arg(long, value_name = "HOST[:PORT]")]
-    pub join: Vec<Peer>,
+    pub join: Vec<SeedAddress>,
     /// Gives up joining after this many seconds, and ends with code 1. Otherwise the daemon goes on
     /// asking.
     #[arg(long, value_name = "SECONDS")]
@@ -73,7 +74,7 @@ pub struct DaemonArgs {
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
     /// The cluster's config, the same file on every server.
-    #[arg(short, long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     pub config: PathBuf,
     /// Id of this server in the config. Default: the config's `id`, else the host name.
     #[arg(long, value_name = "ID")]
@@ -93,7 +94,7 @@ pub struct StateArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum CliCommand {
     /// Checks a config for errors and likely mistakes.
     ///
     /// If the daemon of this server runs, it also says what `flip reload` would change with this
@@ -114,11 +115,11 @@ pub enum Command {
     /// Lists the servers of the cluster with their state.
     ///
     /// Exit code: 0 done, 2 no daemon.
-    Members(SeeArgs),
+    Members(InspectArgs),
     /// Lists the items with their servers and state.
     ///
     /// Exit code: 0 done, 2 no daemon.
-    Items(SeeArgs),
+    Items(InspectArgs),
     /// Lists the latest events; --follow also shows new ones.
     ///
     /// Events are numbered from the start of the daemon, which keeps the last 4096. It says how
@@ -158,7 +159,7 @@ pub enum Command {
     /// Prints the metrics of the daemon on this host for Prometheus.
     ///
     /// Exit code: 0 done, 2 no daemon.
-    Metrics(AskArgs),
+    Metrics(ClientArgs),
     /// Shows the cluster live on the terminal, with keys to move items and to drain servers.
     ///
     /// `?` lists the keys. Exit code: 0 ended by q, 1 no terminal, 2 no daemon.
@@ -326,7 +327,7 @@ pub struct ImportArgs {
     pub files: Vec<PathBuf>,
     /// The tool that the files belong to. Default: flip finds out.
     #[arg(long, value_name = "TOOL")]
-    pub from: Option<Tool>,
+    pub from: Option<ImportSource>,
     /// Lets the other tool keep the addresses until `flip trial end`. flip only says what it would
     /// do.
     #[arg(long)]
@@ -391,16 +392,16 @@ pub struct CheckArgs {
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// The config file of this server, for the keys that concern it alone, such as `key_file`.
-    #[arg(short, long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     pub config: PathBuf,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
     /// Prints JSON, one line each time.
     #[arg(long)]
     pub json: bool,
@@ -414,30 +415,30 @@ pub struct StatusArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct SeeArgs {
+pub struct InspectArgs {
     /// Prints JSON.
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
 pub struct TopArgs {
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
 pub struct OutagesArgs {
     /// Begins this long ago, such as 30m, 1h or 2d. Default: with the oldest record.
     #[arg(long, value_name = "TIME")]
-    pub since: Option<Length>,
+    pub since: Option<DurationArg>,
     /// Prints JSON.
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -452,7 +453,7 @@ pub struct EventsArgs {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -464,7 +465,7 @@ pub struct WhyArgs {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -483,12 +484,12 @@ pub struct PlanArgs {
     pub undrain: Vec<String>,
     /// Assumes that this item is added to the end of its system's list.
     #[arg(long, value_name = "SYSTEM/ITEM")]
-    pub add: Vec<Added>,
+    pub add: Vec<NewItemArg>,
     /// Prints JSON.
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -497,7 +498,7 @@ pub struct EvictArgs {
     #[arg(value_name = "SERVER")]
     pub server: String,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -516,9 +517,9 @@ pub enum DcCommand {
 pub struct DcAddArgs {
     /// Its name and its address, as `federation` in its own config has them.
     #[arg(value_name = "NAME,IP,PORT")]
-    pub site: Site,
+    pub site: SiteArg,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -527,7 +528,7 @@ pub struct DcRemoveArgs {
     #[arg(value_name = "NAME")]
     pub name: String,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -536,12 +537,12 @@ pub struct DcListArgs {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 /// The daemon that is asked.
 #[derive(Debug, Args)]
-pub struct AskArgs {
+pub struct ClientArgs {
     /// Asks the federation instead of this cluster: its servers are sites, and its items are global.
     #[arg(long)]
     pub global: bool,
@@ -567,7 +568,7 @@ pub struct AskArgs {
 #[derive(Debug, Args)]
 pub struct AnnounceArgs {
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
     /// The item, as in `data` of the config.
     #[arg(value_name = "ITEM")]
     pub item: Option<String>,
@@ -593,14 +594,14 @@ pub struct HookRunArgs {
     pub system: String,
     /// The hook.
     #[arg(value_name = "HOOK")]
-    pub hook: HookAction,
+    pub hook: HookArg,
     /// The item, as in `data` of the config.
     #[arg(value_name = "ITEM")]
     pub item: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum HookAction {
+pub enum HookArg {
     /// Brings the item up.
     Alive,
     /// Takes the item down.
@@ -615,7 +616,7 @@ pub struct HoldsArgs {
     #[arg(value_name = "ITEM")]
     pub item: String,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -665,7 +666,7 @@ pub struct TrialArgs {
     #[arg(value_name = "SYSTEM")]
     pub system: Option<String>,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -677,16 +678,16 @@ pub enum KeyCommand {
     ///
     /// `flip key add generate > FILE` makes a new key and writes it to FILE, for `key_file` in the
     /// config.
-    Add(AddArgs),
+    Add(KeyAddArgs),
     /// Lists the keys, the one in use, and the servers that know each key.
-    List(ListArgs),
+    List(KeyListArgs),
     /// Makes all servers use this key.
     ///
     /// Then put it into the config of every server: one that starts without its state dir knows no
     /// other key.
-    Use(IdArgs),
+    Use(KeyIdArgs),
     /// Removes a key that is not in use. Servers still accept it for ten seconds.
-    Remove(IdArgs),
+    Remove(KeyIdArgs),
 }
 
 /// Where the key to add comes from.
@@ -701,7 +702,7 @@ pub enum KeySource {
 #[derive(Debug, Args)]
 #[group(skip)]
 #[command(group = clap::ArgGroup::new("which").required(true).args(["file", "generate"]))]
-pub struct AddArgs {
+pub struct KeyAddArgs {
     /// The file with the key, 64 hexadecimal digits; `-` for standard input.
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
@@ -709,29 +710,29 @@ pub struct AddArgs {
     #[arg(value_name = "generate|config")]
     pub generate: Option<KeySource>,
     #[command(flatten)]
-    pub force: Force,
+    pub force: ForceArgs,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
-pub struct ListArgs {
+pub struct KeyListArgs {
     /// Prints JSON.
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
-pub struct IdArgs {
+pub struct KeyIdArgs {
     /// The key's id, as `flip key list` shows it.
     #[arg(value_name = "KEY")]
     pub key: KeyId,
     #[command(flatten)]
-    pub force: Force,
+    pub force: ForceArgs,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -740,7 +741,7 @@ pub struct ServerArgs {
     #[arg(value_name = "SERVER")]
     pub server: Option<String>,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -753,7 +754,7 @@ pub struct DrainArgs {
     /// Also waits until open connections have ended that stay with the server (`finish`), but no
     /// longer than this: `90s`, `10m`, `2h`. Then it resets the rest.
     #[arg(long, value_name = "LENGTH", conflicts_with = "no_wait")]
-    pub wait: Option<Length>,
+    pub wait: Option<DurationArg>,
 }
 
 #[derive(Debug, Args)]
@@ -762,7 +763,7 @@ pub struct ItemArgs {
     #[arg(value_name = "ITEM")]
     pub item: String,
     #[command(flatten)]
-    pub daemon: AskArgs,
+    pub daemon: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -781,7 +782,7 @@ pub enum LogFormat {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Level {
+pub enum LogLevelArg {
     Debug,
     Info,
     Warning,
@@ -789,14 +790,14 @@ pub enum Level {
     Fatal,
 }
 
-impl From<Level> for flip_core::config::LogLevel {
-    fn from(level: Level) -> Self {
+impl From<LogLevelArg> for flip_core::config::LogLevel {
+    fn from(level: LogLevelArg) -> Self {
         match level {
-            Level::Debug => Self::Debug,
-            Level::Info => Self::Info,
-            Level::Warning => Self::Warning,
-            Level::Error => Self::Error,
-            Level::Fatal => Self::Fatal,
+            LogLevelArg::Debug => Self::Debug,
+            LogLevelArg::Info => Self::Info,
+            LogLevelArg::Warning => Self::Warning,
+            LogLevelArg::Error => Self::Error,
+            LogLevelArg::Fatal => Self::Fatal,
         }
     }
 }
@@ -817,7 +818,7 @@ mod tests {
         let names = |words: &[&str]| {
             let cli = Cli::try_parse_from([&["flip", "item", "remove"], words].concat()).expect("words");
             match cli.command {
-                Some(Command::Item { command: ItemCommand::Remove(args) }) => (args.system, args.item),
+                Some(CliCommand::Item { command: ItemCommand::Remove(args) }) => (args.system, args.item),
                 other => panic!("{other:?}"),
             }
         };

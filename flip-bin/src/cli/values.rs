@@ -10,15 +10,15 @@ use serde_json::Value;
 
 /// A length of time on the command line: `90s`, `30m`, `1h`, `2d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Length(pub Duration);
+pub struct DurationArg(pub Duration);
 
-impl Length {
+impl DurationArg {
     pub const fn millis(self) -> u64 {
         self.0.as_millis() as u64
     }
 }
 
-impl FromStr for Length {
+impl FromStr for DurationArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -33,17 +33,17 @@ impl FromStr for Length {
 }
 
 /// The port of a site, unless another one is given.
-const PORT: u16 = 9610;
+const DEFAULT_SITE_PORT: u16 = 9610;
 
 /// A site on the command line: `dc-1,192.168.0.99,9610`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Site {
+pub struct SiteArg {
     pub name: String,
     pub ip: IpAddr,
     pub port: u16,
 }
 
-impl FromStr for Site {
+impl FromStr for SiteArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -51,7 +51,7 @@ impl FromStr for Site {
         let site = (|| {
             let name = parts.next().filter(|name| !name.is_empty())?.to_owned();
             let ip = parts.next()?.trim_matches(['[', ']']).parse().ok()?;
-            let port = parts.next().map_or(Some(PORT), |port| port.parse().ok())?;
+            let port = parts.next().map_or(Some(DEFAULT_SITE_PORT), |port| port.parse().ok())?;
             parts.next().is_none().then_some(Self { name, ip, port })
         })();
         site.ok_or_else(|| "expected NAME,IP,PORT, as in dc-1,192.168.0.99,9610".to_owned())
@@ -60,7 +60,7 @@ impl FromStr for Site {
 
 /// A tool whose configuration can be imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Tool {
+pub enum ImportSource {
     /// keepalived.conf.
     Keepalived,
     /// vippy.conf.
@@ -73,7 +73,7 @@ pub enum Tool {
     Link,
 }
 
-impl fmt::Display for Tool {
+impl fmt::Display for ImportSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Keepalived => "keepalived",
@@ -87,9 +87,9 @@ impl fmt::Display for Tool {
 
 /// A system and one of its items.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Added(pub String, pub String);
+pub struct NewItemArg(pub String, pub String);
 
-impl FromStr for Added {
+impl FromStr for NewItemArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -104,9 +104,9 @@ impl FromStr for Added {
 
 /// A key of an entry and its value.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Setting(pub String, pub Value);
+pub struct KeyValueArg(pub String, pub Value);
 
-impl FromStr for Setting {
+impl FromStr for KeyValueArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -122,9 +122,9 @@ impl FromStr for Setting {
 
 /// The address or host name of a server, and its port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address(pub String, pub Option<u16>);
+pub struct HostPortArg(pub String, pub Option<u16>);
 
-impl FromStr for Address {
+impl FromStr for HostPortArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -144,7 +144,7 @@ impl FromStr for Address {
 }
 
 /// Parses an item from the command line.
-pub(super) fn item_value(text: &str) -> Result<Value, String> {
+pub(super) fn parse_item_value(text: &str) -> Result<Value, String> {
     if !text.starts_with(['{', '[']) {
         return Ok(text.into());
     }
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn values_are_json_where_they_are_and_else_a_text() {
         let setting =
-            |text: &str| text.parse::<Setting>().map(|Setting(key, value)| (key, value.to_string()));
+            |text: &str| text.parse::<KeyValueArg>().map(|KeyValueArg(key, value)| (key, value.to_string()));
         for (text, key, value) in [
             ("priority=2", "priority", "2"),
             ("isolated=drop", "isolated", "\"drop\""),
@@ -171,26 +171,26 @@ mod tests {
             assert_eq!(setting(text), Ok((key.to_owned(), value.to_owned())), "{text}");
         }
         assert!(setting("isolated").is_err() && setting("=drop").is_err());
-        assert_eq!(item_value("10.0.0.9/24@eth0"), Ok("10.0.0.9/24@eth0".into()));
-        assert_eq!(item_value("true"), Ok("true".into()), "a name like any other");
-        assert_eq!(item_value("[\"a\"]"), Ok(serde_json::json!(["a"])));
-        assert!(item_value("{name").is_err_and(|why| why.contains("expected JSON")));
+        assert_eq!(parse_item_value("10.0.0.9/24@eth0"), Ok("10.0.0.9/24@eth0".into()));
+        assert_eq!(parse_item_value("true"), Ok("true".into()), "a name like any other");
+        assert_eq!(parse_item_value("[\"a\"]"), Ok(serde_json::json!(["a"])));
+        assert!(parse_item_value("{name").is_err_and(|why| why.contains("expected JSON")));
         for (text, address) in [
-            ("10.0.0.4", Address("10.0.0.4".to_owned(), None)),
-            ("10.0.0.4:2201", Address("10.0.0.4".to_owned(), Some(2201))),
-            ("fd00::4", Address("fd00::4".to_owned(), None)),
-            ("[fd00::4]:2201", Address("fd00::4".to_owned(), Some(2201))),
-            ("web4.example.net", Address("web4.example.net".to_owned(), None)),
-            ("web4:2201", Address("web4".to_owned(), Some(2201))),
+            ("10.0.0.4", HostPortArg("10.0.0.4".to_owned(), None)),
+            ("10.0.0.4:2201", HostPortArg("10.0.0.4".to_owned(), Some(2201))),
+            ("fd00::4", HostPortArg("fd00::4".to_owned(), None)),
+            ("[fd00::4]:2201", HostPortArg("fd00::4".to_owned(), Some(2201))),
+            ("web4.example.net", HostPortArg("web4.example.net".to_owned(), None)),
+            ("web4:2201", HostPortArg("web4".to_owned(), Some(2201))),
         ] {
             assert_eq!(text.parse(), Ok(address), "{text}");
         }
-        assert!("web,4:2201".parse::<Address>().is_err() && "10.0.0.4:x".parse::<Address>().is_err());
+        assert!("web,4:2201".parse::<HostPortArg>().is_err() && "10.0.0.4:x".parse::<HostPortArg>().is_err());
     }
 
     #[test]
     fn a_length_has_a_unit() {
-        let seconds = |text: &str| text.parse().map(|Length(length)| length.as_secs());
+        let seconds = |text: &str| text.parse().map(|DurationArg(length)| length.as_secs());
         assert_eq!(
             [seconds("90s"), seconds("30m"), seconds("1h"), seconds("2d")],
             [90, 1800, 3600, 172_800].map(Ok)
@@ -202,11 +202,12 @@ mod tests {
 
     #[test]
     fn a_site_is_a_name_an_address_and_a_port() {
-        let site = |name: &str, ip: &str, port| Ok(Site { name: name.into(), ip: ip.parse().unwrap(), port });
+        let site =
+            |name: &str, ip: &str, port| Ok(SiteArg { name: name.into(), ip: ip.parse().unwrap(), port });
         assert_eq!("dc-1,192.168.0.99,9610".parse(), site("dc-1", "192.168.0.99", 9610));
-        assert_eq!("dc-1, fd00::9".parse(), site("dc-1", "fd00::9", PORT));
+        assert_eq!("dc-1, fd00::9".parse(), site("dc-1", "fd00::9", DEFAULT_SITE_PORT));
         for wrong in ["", "dc-1", "dc-1,9610", ",10.0.0.1,1", "dc-1,10.0.0.1,x", "dc-1,10.0.0.1,1,2"] {
-            assert!(wrong.parse::<Site>().is_err_and(|why| why.contains("NAME,IP,PORT")), "{wrong}");
+            assert!(wrong.parse::<SiteArg>().is_err_and(|why| why.contains("NAME,IP,PORT")), "{wrong}");
         }
     }
 }

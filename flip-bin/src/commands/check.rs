@@ -7,9 +7,11 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
 
-use flip_core::config::{Admin, CheckKind, Config, Executable, IpPart, Isolated, Problem, Severity};
-use flip_core::placement::crowded;
-use flip_systems::files::{Read, host_name};
+use flip_core::config::{
+    AdminConfig, CheckKind, Config, ConfigProblem, Executable, IpItemAddress, IsolationPolicy, Severity,
+};
+use flip_core::placement::overloaded_server;
+use flip_systems::files::{ConfigBundle, host_name};
 use flip_systems::ip::{self, HostItem};
 use flip_systems::lua::Scripts;
 use flip_systems::{privileges, tls};
@@ -17,21 +19,21 @@ use rustls::pki_types::{ServerName, UnixTime};
 
 use crate::cli::CheckArgs;
 use crate::commands::export;
-use crate::config::{self, Refused};
-use crate::daemon::api::Access;
-use crate::shared::certificates::certificates;
+use crate::config::{self, ConfigLoadError};
+use crate::daemon::api::AccessControl;
+use crate::shared::certificates::read_certificates;
 use crate::shared::lint;
 use crate::shared::outcome::Outcome;
-use crate::shared::programs::{is_program, programs};
+use crate::shared::programs::{check_executable, programs};
 
 pub fn run(args: &CheckArgs) -> Outcome {
     let place = args.place.as_ref().unwrap_or(&args.config.config);
-    match config::look_as(&args.config, place) {
-        Err(Refused(text)) => {
+    match config::read_as_if_at(&args.config, place) {
+        Err(ConfigLoadError(text)) => {
             writeln!(std::io::stderr(), "{text}")?;
             Ok(ExitCode::from(2))
         }
-        Ok(Read {
+        Ok(ConfigBundle {
             mut config,
             mut warnings,
             scripts,
@@ -44,25 +46,27 @@ pub fn run(args: &CheckArgs) -> Outcome {
         }) => {
             let beside = place.parent().unwrap_or(Path::new(""));
             let file = files.file();
-            let (places, troubles) = names::look_up(&mut config, &members, elsewhere)?;
-            let lacks = if elsewhere { Vec::new() } else { lacks(&config, &scripts, beside) };
-            for Lack { severity, path, message, help } in lacks {
+            let (places, troubles) = names::resolve_hosts(&mut config, &members, elsewhere)?;
+            let lacks = if elsewhere { Vec::new() } else { host_problems(&config, &scripts, beside) };
+            for HostProblem { severity, key_path: path, message, help } in lacks {
                 let path: Vec<_> = path.iter().map(String::as_str).collect();
-                warnings.push(Problem::at(&files.source(&file), severity, &path, &message, Some(help)));
+                warnings.push(ConfigProblem::at(&files.source(&file), severity, &path, &message, Some(help)));
             }
-            warnings.extend(troubles.into_iter().map(|names::NameTrouble { path, message, help }| {
-                let path: Vec<_> = path.iter().map(String::as_str).collect();
-                Problem::at(&files.source(&file), Severity::Warning, &path, &message, Some(&help))
-            }));
+            warnings.extend(troubles.into_iter().map(
+                |names::HostNameProblem { key_path: path, message, help }| {
+                    let path: Vec<_> = path.iter().map(String::as_str).collect();
+                    ConfigProblem::at(&files.source(&file), Severity::Warning, &path, &message, Some(&help))
+                },
+            ));
             if !warnings.is_empty() {
-                config::print(&warnings);
+                config::print_problems(&warnings);
             }
             if warnings.iter().any(|problem| problem.severity == Severity::Error) {
                 return Ok(ExitCode::from(2));
             }
             if joining.is_some() {
                 let (id, addr, file) = (&config.my().id, config.my().addr, args.config.config.display());
-                let state = fine(&warnings);
+                let state = warnings_summary(&warnings);
                 writeln!(
                     std::io::stdout(),
                     "{file}: {state} as {id}, which joins a cluster and listens at {addr}"
@@ -75,14 +79,14 @@ pub fn run(args: &CheckArgs) -> Outcome {
             writeln!(
                 std::io::stdout(),
                 "{file}: {}{}: {}, {}, quorum {}, {}, {}{}",
-                fine(&warnings),
+                warnings_summary(&warnings),
                 if elsewhere { String::new() } else { format!(" as {}", config.my().id) },
-                count(config.servers.len(), "server"),
-                count(config.voters.len(), "voter"),
+                pluralize(config.servers.len(), "server"),
+                pluralize(config.voters.len(), "voter"),
                 config.quorum,
-                count(config.systems.len(), "system"),
-                count(items, "item"),
-                if named == 0 { String::new() } else { format!(", {}", count(named, "script")) },
+                pluralize(config.systems.len(), "system"),
+                pluralize(items, "item"),
+                if named == 0 { String::new() } else { format!(", {}", pluralize(named, "script")) },
             )?;
             for place in places {
                 writeln!(std::io::stdout(), "{place}")?;
@@ -90,7 +94,7 @@ pub fn run(args: &CheckArgs) -> Outcome {
             if config.servers.len() > 1 {
                 writeln!(std::io::stdout(), "{}", config.trade())?;
             }
-            if let Some(server) = crowded(&config) {
+            if let Some(server) = overloaded_server(&config) {
                 let id = &config.servers[server].id;
                 let hint = "as each system begins there; `\"spread_systems\": true` spreads them";
                 writeln!(std::io::stdout(), "{id} gets more items than other servers, {hint}")?;
@@ -100,7 +104,8 @@ pub fn run(args: &CheckArgs) -> Outcome {
                             checked; to start a server here, name it with --id";
                 writeln!(std::io::stdout(), "{hint}")?;
             }
-            if !elsewhere && let Some(effect) = export::effect(&written, &args.state, &config.my().id) {
+            if !elsewhere && let Some(effect) = export::reload_effect(&written, &args.state, &config.my().id)
+            {
                 writeln!(std::io::stdout(), "`flip reload` {effect}")?;
             }
             Ok(ExitCode::from(u8::from(args.strict && !warnings.is_empty())))
@@ -109,24 +114,24 @@ pub fn run(args: &CheckArgs) -> Outcome {
 }
 
 /// Something that the config names and this host does not have, or does not show to this user.
-struct Lack {
+struct HostProblem {
     severity: Severity,
     /// The key that names it.
-    path: Vec<String>,
+    key_path: Vec<String>,
     message: String,
     help: &'static str,
 }
 
-impl Lack {
+impl HostProblem {
     const fn warning(path: Vec<String>, message: String, help: &'static str) -> Self {
-        Self { severity: Severity::Warning, path, message, help }
+        Self { severity: Severity::Warning, key_path: path, message, help }
     }
 }
 
-fn lacks(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<Lack> {
+fn host_problems(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<HostProblem> {
     let mut lacks = Vec::new();
     let own = (config.my().id.as_str(), config.my().addr.ip());
-    if let Some(Err(error)) = config.admin.as_ref().map(|admin| Access::read(admin, beside)) {
+    if let Some(Err(error)) = config.admin.as_ref().map(|admin| AccessControl::read(admin, beside)) {
         let (severity, help) = match error.chain().any(|cause| cause.is::<io::Error>()) {
             true => {
                 let help =
@@ -135,35 +140,40 @@ fn lacks(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<Lack> {
             }
             false => (Severity::Error, "the daemon does not start until that is corrected"),
         };
-        lacks.push(Lack { severity, path: vec!["admin".into()], message: format!("{error:#}"), help });
+        lacks.push(HostProblem {
+            severity,
+            key_path: vec!["admin".into()],
+            message: format!("{error:#}"),
+            help,
+        });
     }
-    if let Some(why) = config.admin.as_ref().and_then(|admin| refused_certificate(admin, beside, own)) {
+    if let Some(why) = config.admin.as_ref().and_then(|admin| certificate_problem(admin, beside, own)) {
         let help = "clients fail with this error: make a certificate with the right subjectAltName, for \
                     instance with the commands in docs/checks.md";
-        lacks.push(Lack::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
+        lacks.push(HostProblem::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
     }
-    if let Some(Err(error)) = config.privileges.user.as_deref().map(privileges::look_up) {
+    if let Some(Err(error)) = config.privileges.user.as_deref().map(privileges::find_user) {
         let help = "the daemon does not start without it";
-        lacks.push(Lack::warning(vec!["user".into()], error.to_string(), help));
+        lacks.push(HostProblem::warning(vec!["user".into()], error.to_string(), help));
     }
-    host_items(config, &mut lacks);
-    networks_on_lo(config, &mut lacks);
+    check_host_items(config, &mut lacks);
+    check_prefixes_on_lo(config, &mut lacks);
     for system in &config.systems {
         for (key, name) in [("alive", &system.alive), ("down", &system.down)] {
-            if let Some(message) = scripts.get(name).and_then(|script| script.trouble()) {
+            if let Some(message) = scripts.get(name).and_then(|script| script.problem()) {
                 let path = ["cluster", "system", &system.name, key].map(str::to_owned).to_vec();
-                lacks.push(Lack::warning(path, message, "until then the item fails here"));
+                lacks.push(HostProblem::warning(path, message, "until then the item fails here"));
             }
         }
         for (key, program, then) in programs(system) {
             let path = || ["cluster", "system", &system.name, key].map(str::to_owned).to_vec();
-            if let Err(why) = is_program(Path::new(&program.path)) {
+            if let Err(why) = check_executable(Path::new(&program.path)) {
                 let message = format!("{} {why}", program.path);
-                lacks.push(Lack::warning(path(), message, then));
+                lacks.push(HostProblem::warning(path(), message, then));
                 continue;
             }
-            let vain = lint::vain(program, false).into_iter();
-            lacks.extend(vain.map(|vain| Lack::warning(path(), vain.message, vain.help)));
+            let vain = lint::check_program(program, false).into_iter();
+            lacks.extend(vain.map(|vain| HostProblem::warning(path(), vain.message, vain.help)));
         }
         let own = system.checks.iter().enumerate();
         let own = own.map(|(n, check)| (vec!["checks".into(), n.to_string()], check));
@@ -178,13 +188,13 @@ fn lacks(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<Lack> {
             let above = ["cluster", "system", &system.name].map(str::to_owned);
             let path = [&above[..], &place, &["command".to_owned()]].concat();
             let program = Executable { path: command.clone(), args: args.clone() };
-            if let Err(why) = is_program(Path::new(command)) {
+            if let Err(why) = check_executable(Path::new(command)) {
                 let message = format!("{command}, which a check runs, {why}");
-                lacks.push(Lack::warning(path, message, "until it can be run here, the check fails"));
+                lacks.push(HostProblem::warning(path, message, "until it can be run here, the check fails"));
                 continue;
             }
-            let vain = lint::vain(&program, true).into_iter();
-            lacks.extend(vain.map(|vain| Lack::warning(path.clone(), vain.message, vain.help)));
+            let vain = lint::check_program(&program, true).into_iter();
+            lacks.extend(vain.map(|vain| HostProblem::warning(path.clone(), vain.message, vain.help)));
         }
     }
     lacks
@@ -193,8 +203,12 @@ fn lacks(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<Lack> {
 /// Returns why a client would refuse the certificate of the API, even if it trusts that certificate
 /// or the authority that signed it. None if the certificate is good for one of the names that
 /// clients may use. Files that cannot be read are reported elsewhere.
-fn refused_certificate(admin: &Admin, beside: &Path, (id, own_address): (&str, IpAddr)) -> Option<String> {
-    let certificates = certificates(&beside.join(&admin.tls.as_ref()?.cert)).ok()?;
+fn certificate_problem(
+    admin: &AdminConfig,
+    beside: &Path,
+    (id, own_address): (&str, IpAddr),
+) -> Option<String> {
+    let certificates = read_certificates(&beside.join(&admin.tls.as_ref()?.cert)).ok()?;
     let own = certificates.first()?;
     let verifier = tls::verifier(vec![own.clone()]).ok()?;
     let address = if admin.listen.ip().is_unspecified() { own_address } else { admin.listen.ip() };
@@ -212,7 +226,7 @@ fn refused_certificate(admin: &Admin, beside: &Path, (id, own_address): (&str, I
 
 /// Finds items whose addresses are set up on this host outside of flip, and a kernel that cannot
 /// remove the addresses of expired leases in time.
-fn host_items(config: &Config, lacks: &mut Vec<Lack>) {
+fn check_host_items(config: &Config, lacks: &mut Vec<HostProblem>) {
     // Without the kernel's list there is nothing to compare.
     for HostItem { system, item, found } in ip::host_items(config).unwrap_or_default() {
         let spec = &config.systems[system];
@@ -227,11 +241,11 @@ fn host_items(config: &Config, lacks: &mut Vec<Lack>) {
         let help = "flip leaves it alone, and no server takes the item while it is there. If another tool \
                     manages it, see docs/coming-from.md; if not, take it out of the host's network \
                     configuration, or the item out of this file";
-        lacks.push(Lack::warning(path, message, help));
+        lacks.push(HostProblem::warning(path, message, help));
     }
     let mut systems = config.my().systems.iter().map(|system| &config.systems[*system]);
     let leased = systems.find(|system| {
-        system.items.iter().any(|item| item.policy.isolated == Isolated::Drop && item.ip.is_some())
+        system.items.iter().any(|item| item.policy.isolated == IsolationPolicy::Drop && item.ip.is_some())
     });
     if let Some(system) = leased
         && rustix::process::geteuid().is_root()
@@ -241,16 +255,17 @@ fn host_items(config: &Config, lacks: &mut Vec<Lack>) {
         let message = format!("no fence for its addresses that are \"drop\": {why}");
         let help = "correct that. Until then this server uses leases of 4 s or more, and if its daemon is \
                     killed, the kernel may remove the addresses seconds to minutes late: during that time, two servers may have the same address";
-        lacks.push(Lack::warning(path, message, help));
+        lacks.push(HostProblem::warning(path, message, help));
     }
 }
 
 /// Finds addresses on `lo` that have a network: it would lead this server to itself.
-fn networks_on_lo(config: &Config, lacks: &mut Vec<Lack>) {
+fn check_prefixes_on_lo(config: &Config, lacks: &mut Vec<HostProblem>) {
     for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
         for (at, item) in system.items.iter().enumerate().filter(|(_, item)| !item.has_neighbours()) {
-            let has_route =
-                |part: &&IpPart| part.net.prefix_len() < part.net.max_prefix_len() && !part.noprefixroute;
+            let has_route = |part: &&IpItemAddress| {
+                part.net.prefix_len() < part.net.max_prefix_len() && !part.noprefixroute
+            };
             let Some(part) = item.ip.iter().flat_map(|ip| &ip.parts).find(has_route) else { continue };
             let path =
                 ["cluster", "system", &system.name, "data", &at.to_string()].map(str::to_owned).to_vec();
@@ -259,16 +274,16 @@ fn networks_on_lo(config: &Config, lacks: &mut Vec<Lack>) {
                 part.net,
                 part.net.trunc()
             );
-            lacks.push(Lack::warning(path, message, "remove the prefix"));
+            lacks.push(HostProblem::warning(path, message, "remove the prefix"));
         }
     }
 }
 
-fn fine(warnings: &[Problem]) -> String {
-    if warnings.is_empty() { "fine".to_owned() } else { count(warnings.len(), "warning") }
+fn warnings_summary(warnings: &[ConfigProblem]) -> String {
+    if warnings.is_empty() { "fine".to_owned() } else { pluralize(warnings.len(), "warning") }
 }
 
-fn count(number: usize, what: &str) -> String {
+fn pluralize(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
 
@@ -292,8 +307,9 @@ mod tests {
             let tls = AdminTls { cert: "cert.pem".into(), key: "key.pem".into(), client_ca: None };
             let hosts = vec!["flip.example.org".to_owned()];
             let listen = ([10, 0, 0, 1], 7600).into();
-            let admin = Admin { listen, token_file: None, read_token_file: None, tls: Some(tls), hosts };
-            refused_certificate(&admin, dir.path(), ("web1", [10, 0, 0, 2].into()))
+            let admin =
+                AdminConfig { listen, token_file: None, read_token_file: None, tls: Some(tls), hosts };
+            certificate_problem(&admin, dir.path(), ("web1", [10, 0, 0, 2].into()))
         };
         assert_eq!(admin(&["flip.example.org"], 2999), None);
         assert_eq!(admin(&["10.0.0.1"], 2999), None);

@@ -4,64 +4,64 @@ use std::io::{self, IsTerminal as _, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use flip_core::federation::ADDITION_MS;
-use flip_core::status::Sites;
+use flip_core::federation::ADDITION_TIMEOUT_MS;
+use flip_core::status::FederationStatus;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cli::{DcCommand, DcListArgs, Site};
-use crate::client::{Client, encoded};
-use crate::commands::status::{YELLOW, painted};
-use crate::shared::api::{Done, NewSite};
+use crate::cli::{DcCommand, DcListArgs, SiteArg};
+use crate::client::{ApiClient, percent_encode};
+use crate::commands::status::{YELLOW, colourize};
+use crate::shared::api::{CommandResponse, NewSite};
 use crate::shared::outcome::Outcome;
 
 /// How long a change of the sites may take.
-const LIMIT: Duration = Duration::from_millis(ADDITION_MS + 20_000);
+const SITE_CHANGE_TIMEOUT: Duration = Duration::from_millis(ADDITION_TIMEOUT_MS + 20_000);
 
 pub fn run(command: DcCommand) -> Outcome {
     match command {
         DcCommand::Add(args) => {
-            let Site { name, ip, port } = args.site;
+            let SiteArg { name, ip, port } = args.site;
             let site = NewSite { name, ip: ip.to_string(), port };
-            change(&Client::of(&args.daemon)?, Method::POST, "/v1/sites", Some(&json!(site)))
+            send_change(&ApiClient::from_args(&args.daemon)?, Method::POST, "/v1/sites", Some(&json!(site)))
         }
         DcCommand::Remove(args) => {
-            let path = format!("/v1/sites/{}", encoded(&args.name));
-            change(&Client::of(&args.daemon)?, Method::DELETE, &path, None)
+            let path = format!("/v1/sites/{}", percent_encode(&args.name));
+            send_change(&ApiClient::from_args(&args.daemon)?, Method::DELETE, &path, None)
         }
         DcCommand::List(args) => show(&args, false),
         DcCommand::Status(args) => show(&args, true),
     }
 }
 
-fn change(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Outcome {
-    let Done { done } = client.send(method, path, body, LIMIT)?;
+fn send_change(client: &ApiClient, method: Method, path: &str, body: Option<&Value>) -> Outcome {
+    let CommandResponse { done } = client.send(method, path, body, SITE_CHANGE_TIMEOUT)?;
     writeln!(io::stdout(), "{done}")?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn show(args: &DcListArgs, whole: bool) -> Outcome {
-    let client = Client::of(&args.daemon)?;
-    let text = client.text("/v1/sites")?;
+    let client = ApiClient::from_args(&args.daemon)?;
+    let text = client.get_text("/v1/sites")?;
     if args.json {
         writeln!(io::stdout(), "{}", text.trim_end())?;
         return Ok(ExitCode::SUCCESS);
     }
-    let sites: Sites = serde_json::from_str(&text)?;
+    let sites: FederationStatus = serde_json::from_str(&text)?;
     let colour = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     write!(io::stdout(), "{}", render(&sites, whole, colour))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Formats the sites as a table; with `whole` also what each of them holds.
-fn render(sites: &Sites, whole: bool, colour: bool) -> String {
+fn render(sites: &FederationStatus, whole: bool, colour: bool) -> String {
     let mut out = String::new();
     if whole {
         out.push_str(&format!("site {} is {}; {} speaks for it\n\n", sites.site, sites.state, sites.voice));
     }
-    crate::commands::status::sites(&mut out, sites, whole, colour);
+    crate::commands::status::write_sites(&mut out, sites, whole, colour);
     for hint in sites.hints.iter().filter(|_| whole) {
-        out.push_str(&format!("\n{}", painted(hint, Some(YELLOW), colour)));
+        out.push_str(&format!("\n{}", colourize(hint, Some(YELLOW), colour)));
     }
     if whole && !sites.hints.is_empty() {
         out.push('\n');
@@ -84,7 +84,7 @@ mod tests {
             since_ms: 5,
             items: items.iter().map(ToString::to_string).collect(),
         };
-        let sites = Sites {
+        let sites = FederationStatus {
             site: "a".into(),
             state: "member".into(),
             voice: "web1".into(),

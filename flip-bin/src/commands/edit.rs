@@ -10,50 +10,50 @@ use anyhow::anyhow;
 use flip_core::catalog::{Edit, HOME, Listing};
 use flip_core::event::ItemState;
 use flip_core::status::Status;
-use flip_core::why::Why;
+use flip_core::why::ItemExplanation;
 use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use crate::cli::{
-    Address, EditArgs, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, MoveArgs, RemoveArgs,
-    ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, Setting, SystemAddArgs, SystemCommand,
+    EditArgs, HostPortArg, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, KeyValueArg, MoveArgs,
+    RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs, SystemCommand,
 };
-use crate::client::{Client, Error, OPEN, REFUSED, encoded, parse};
-use crate::commands::operate::PATIENCE;
-use crate::commands::pending::Pending;
-use crate::shared::api::{Done, ErrorBody, UNACKNOWLEDGED};
-use crate::shared::left::holds;
+use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED, parse_response, percent_encode};
+use crate::commands::operate::PROGRESS_DELAY;
+use crate::commands::pending::WaitProgress;
+use crate::shared::api::{CommandResponse, ErrorBody, UNACKNOWLEDGED};
 use crate::shared::outcome::Outcome;
+use crate::shared::remaining::holds;
 
 /// How much longer than its own timeout an edit may take. The daemon waits for less time for its
 /// loop.
-const MORE: Duration = Duration::from_secs(10);
+const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// How long the item may be placed elsewhere before the command says so.
-const SETTLED: Duration = Duration::from_secs(3);
+const PLACEMENT_SETTLE_DELAY: Duration = Duration::from_secs(3);
 
 pub fn item(command: ItemCommand) -> Outcome {
     let (edit, args) = item_edit(command);
-    let client = Client::of(&args.daemon)?;
+    let client = ApiClient::from_args(&args.daemon)?;
     let edit = match edit {
         Edit::SetItem { system, value, new } if system.is_empty() => {
             Edit::SetItem { system: only_system(&client)?, value, new }
         }
         other => other,
     };
-    match with_names(edit, |text| named(&client, text)) {
-        Ok(edit) => finish(&client, &args, &edit),
-        Err(error) => refused(&args, error),
+    match with_resolved_item(edit, |text| resolve_item(&client, text)) {
+        Ok(edit) => submit_edit(&client, &args, &edit),
+        Err(error) => report_refusal(&args, error),
     }
 }
 
 pub fn server(command: ServerCommand) -> Outcome {
     let (edits, args) = server_edits(command);
-    finish_all(&Client::of(&args.daemon)?, &args, &edits)
+    submit_edits(&ApiClient::from_args(&args.daemon)?, &args, &edits)
 }
 
 pub fn system(command: SystemCommand) -> Outcome {
     let (edit, args) = system_edit(command);
-    finish(&Client::of(&args.daemon)?, &args, &edit)
+    submit_edit(&ApiClient::from_args(&args.daemon)?, &args, &edit)
 }
 
 /// Returns the edit that a command line asks for. Its item has the name that was typed, and no
@@ -64,7 +64,7 @@ pub fn item_edit(command: ItemCommand) -> (Edit, EditArgs) {
             (Edit::SetItem { system: system.unwrap_or_default(), value, new: true }, edit)
         }
         ItemCommand::Set(ItemSetArgs { system, item, settings, edit }) => {
-            (Edit::ChangeItem { system, item, change: map(settings) }, edit)
+            (Edit::ChangeItem { system, item, change: settings_to_change(settings) }, edit)
         }
         ItemCommand::Remove(ItemRemoveArgs { system, item, edit }) => {
             (Edit::RemoveItem { system: system.unwrap_or_default(), item }, edit)
@@ -76,7 +76,7 @@ pub fn item_edit(command: ItemCommand) -> (Edit, EditArgs) {
 pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
     match command {
         ServerCommand::Add(args) => {
-            let ServerAddArgs { server, address: Address(ip, port), systems, priority, settings, edit } =
+            let ServerAddArgs { server, address: HostPortArg(ip, port), systems, priority, settings, edit } =
                 args;
             let mut value = Map::from_iter([("ip".to_owned(), Value::from(ip))]);
             value.extend(port.map(|port| ("port".to_owned(), port.into())));
@@ -84,11 +84,11 @@ pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
                 value.insert("systems".to_owned(), systems.into());
             }
             value.extend(priority.map(|priority| ("priority".to_owned(), priority.into())));
-            value.extend(map(settings));
+            value.extend(settings_to_change(settings));
             (vec![Edit::SetServer { id: server, value, new: true }], edit)
         }
         ServerCommand::Set(SetArgs { name, settings, edit }) => {
-            (vec![Edit::ChangeServer { id: name, change: map(settings) }], edit)
+            (vec![Edit::ChangeServer { id: name, change: settings_to_change(settings) }], edit)
         }
         ServerCommand::Remove(ServerRemoveArgs { ids, edit }) => {
             (ids.into_iter().map(|id| Edit::RemoveServer { id }).collect(), edit)
@@ -101,34 +101,34 @@ pub fn system_edit(command: SystemCommand) -> (Edit, EditArgs) {
     match command {
         SystemCommand::Add(SystemAddArgs { name, handler, settings, edit }) => {
             let mut value = handler.as_deref().map(handlers).unwrap_or_default();
-            value.extend(map(settings));
+            value.extend(settings_to_change(settings));
             (Edit::SetSystem { name, value, new: true }, edit)
         }
         SystemCommand::Set(SetArgs { name, settings, edit }) => {
-            (Edit::ChangeSystem { name, change: map(settings) }, edit)
+            (Edit::ChangeSystem { name, change: settings_to_change(settings) }, edit)
         }
         SystemCommand::Remove(RemoveArgs { name, edit }) => (Edit::RemoveSystem { name }, edit),
     }
 }
 
 pub fn move_item(args: &MoveArgs) -> Outcome {
-    let client = Client::of(&args.edit.daemon)?;
-    let why: Why = match client.get(&format!("/v1/why/{}", encoded(&args.item))) {
+    let client = ApiClient::from_args(&args.edit.daemon)?;
+    let why: ItemExplanation = match client.get(&format!("/v1/why/{}", percent_encode(&args.item))) {
         Ok(why) => why,
-        Err(error) => return refused(&args.edit, error),
+        Err(error) => return report_refusal(&args.edit, error),
     };
     let (system, item) = (why.system.clone(), why.item.clone());
     let to = args.server.clone();
     let edit = Edit::MoveItem { system: system.clone(), item: item.clone(), to };
-    let code = match send(&client, &args.edit, &[edit]) {
+    let code = match send_edits(&client, &args.edit, &[edit]) {
         Ok(()) => ExitCode::SUCCESS,
         // The new home is in effect, so the command can still wait for the item.
-        Err(Error::Refused(detail)) if detail.code == UNACKNOWLEDGED => {
-            refused(&args.edit, Error::Refused(detail))?
+        Err(ClientError::Refused(detail)) if detail.code == UNACKNOWLEDGED => {
+            report_refusal(&args.edit, ClientError::Refused(detail))?
         }
-        Err(error) => return refused(&args.edit, error),
+        Err(error) => return report_refusal(&args.edit, error),
     };
-    if let Some(text) = at_home(&why).filter(|_| args.server == HOME) {
+    if let Some(text) = already_home_message(&why).filter(|_| args.server == HOME) {
         writeln!(io::stderr(), "{text}")?;
     }
     if args.no_wait {
@@ -136,10 +136,10 @@ pub fn move_item(args: &MoveArgs) -> Outcome {
     }
     let to = if args.server == HOME { home_of(&client, &system, &item)? } else { args.server.clone() };
     // The stream of statuses uses up the first client.
-    let asks = Client::of(&args.edit.daemon)?;
-    match wait(client, &asks, &system, &item, &to)? {
+    let asks = ApiClient::from_args(&args.edit.daemon)?;
+    match wait_for_move(client, &asks, &system, &item, &to)? {
         true => Ok(code),
-        false => Ok(ExitCode::from(OPEN)),
+        false => Ok(ExitCode::from(EXIT_PENDING)),
     }
 }
 
@@ -153,9 +153,9 @@ fn handlers(word: &str) -> Map<String, Value> {
 
 /// Turns settings into a change of an entry: `config.interface=eth1` has the same effect as
 /// `config={"interface": "eth1"}`.
-fn map(settings: Vec<Setting>) -> Map<String, Value> {
+fn settings_to_change(settings: Vec<KeyValueArg>) -> Map<String, Value> {
     let mut change = Map::new();
-    for Setting(key, value) in settings {
+    for KeyValueArg(key, value) in settings {
         match key.strip_prefix("config.") {
             Some(name) if !name.is_empty() => {
                 let config = change.entry("config").or_insert_with(|| Value::Object(Map::new()));
@@ -172,7 +172,7 @@ fn map(settings: Vec<Setting>) -> Map<String, Value> {
 }
 
 /// Says where an item is at home, and how it gets to another server; none if it is elsewhere.
-fn at_home(why: &Why) -> Option<String> {
+fn already_home_message(why: &ItemExplanation) -> Option<String> {
     let home = &why.home.as_ref()?.server;
     if !why.holders.iter().all(|holder| holder.server == *home) || why.holders.is_empty() {
         return None;
@@ -184,13 +184,14 @@ fn at_home(why: &Why) -> Option<String> {
 }
 
 /// Returns the id of the server that is an item's home.
-fn home_of(client: &Client, system: &str, item: &str) -> Result<String, Error> {
-    let why: Why = client.get(&format!("/v1/why/{}", encoded(&format!("{system}/{item}"))))?;
+fn home_of(client: &ApiClient, system: &str, item: &str) -> Result<String, ClientError> {
+    let why: ItemExplanation =
+        client.get(&format!("/v1/why/{}", percent_encode(&format!("{system}/{item}"))))?;
     Ok(why.home.map(|home| home.server).unwrap_or_default())
 }
 
 /// Returns the name of the only system.
-fn only_system(client: &Client) -> Result<String, crate::shared::outcome::Failure> {
+fn only_system(client: &ApiClient) -> Result<String, crate::shared::outcome::Failure> {
     let list: Listing = client.get("/v1/catalog")?;
     let names: Vec<_> = list.systems.into_iter().map(|system| system.name).collect();
     match &names[..] {
@@ -207,20 +208,23 @@ fn only_system(client: &Client) -> Result<String, crate::shared::outcome::Failur
 }
 
 /// Returns the system and the name of the item that `text` means.
-fn named(client: &Client, text: &str) -> Result<(String, String), Error> {
-    let why: Why = client.get(&format!("/v1/why/{}", encoded(text)))?;
+fn resolve_item(client: &ApiClient, text: &str) -> Result<(String, String), ClientError> {
+    let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(text)))?;
     Ok((why.system, why.item))
 }
 
 /// Replaces the item that was typed by its system and its name, which `find` returns.
-fn with_names(edit: Edit, find: impl Fn(&str) -> Result<(String, String), Error>) -> Result<Edit, Error> {
+fn with_resolved_item(
+    edit: Edit,
+    find: impl Fn(&str) -> Result<(String, String), ClientError>,
+) -> Result<Edit, ClientError> {
     let found = |system: String, item: String| {
         if system.is_empty() {
             return find(&item);
         }
         match find(&format!("{system}/{item}")) {
             // The daemon refuses the edit, and its error suggests the right name.
-            Err(Error::Refused(_)) => Ok((system, item)),
+            Err(ClientError::Refused(_)) => Ok((system, item)),
             found => found,
         }
     };
@@ -238,24 +242,25 @@ fn with_names(edit: Edit, find: impl Fn(&str) -> Result<(String, String), Error>
 }
 
 /// Makes one edit and prints the result.
-pub fn finish(client: &Client, args: &EditArgs, edit: &Edit) -> Outcome {
-    finish_all(client, args, std::slice::from_ref(edit))
+pub fn submit_edit(client: &ApiClient, args: &EditArgs, edit: &Edit) -> Outcome {
+    submit_edits(client, args, std::slice::from_ref(edit))
 }
 
-fn finish_all(client: &Client, args: &EditArgs, edits: &[Edit]) -> Outcome {
-    match send(client, args, edits) {
+fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outcome {
+    match send_edits(client, args, edits) {
         Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(error) => refused(args, error),
+        Err(error) => report_refusal(args, error),
     }
 }
 
 /// Sends edits, which take effect together or not at all, and prints which disks have them.
-fn send(client: &Client, args: &EditArgs, edits: &[Edit]) -> Result<(), Error> {
+fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(), ClientError> {
     let timeout = Duration::from_secs(args.timeout);
     let body = json!({
         "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout * 1000,
     });
-    let said: Done = client.send(Method::POST, "/v1/edit", Some(&body), timeout + MORE)?;
+    let said: CommandResponse =
+        client.send(Method::POST, "/v1/edit", Some(&body), timeout + EDIT_TIMEOUT_MARGIN)?;
     let line = if args.json { json!(said).to_string() } else { said.done };
     // A closed standard output is no reason to fail.
     let _ = writeln!(io::stdout(), "{line}");
@@ -264,22 +269,24 @@ fn send(client: &Client, args: &EditArgs, edits: &[Edit]) -> Result<(), Error> {
 
 /// Makes edits, which take effect together or not at all, without a word to the operator. Returns
 /// when a majority of the voters has saved them.
-pub fn post(client: &Client, edits: &[Edit], timeout: Duration) -> Result<(), Error> {
+pub fn send_edits_quietly(client: &ApiClient, edits: &[Edit], timeout: Duration) -> Result<(), ClientError> {
     let body = json!({ "edits": edits, "timeout_ms": timeout.as_millis() as u64 });
-    client.send::<Done>(Method::POST, "/v1/edit", Some(&body), timeout + MORE).map(drop)
+    client
+        .send::<CommandResponse>(Method::POST, "/v1/edit", Some(&body), timeout + EDIT_TIMEOUT_MARGIN)
+        .map(drop)
 }
 
 /// Prints the refusal of the daemon, as JSON if that was asked for.
-fn refused(args: &EditArgs, error: Error) -> Outcome {
+fn report_refusal(args: &EditArgs, error: ClientError) -> Outcome {
     match error {
-        Error::Refused(error) if args.json => {
-            let code = if error.code == UNACKNOWLEDGED { OPEN } else { REFUSED };
+        ClientError::Refused(error) if args.json => {
+            let code = if error.code == UNACKNOWLEDGED { EXIT_PENDING } else { EXIT_REFUSED };
             writeln!(io::stdout(), "{}", serde_json::to_string(&ErrorBody { error })?)?;
             Ok(ExitCode::from(code))
         }
-        Error::Refused(error) if error.code == UNACKNOWLEDGED => {
+        ClientError::Refused(error) if error.code == UNACKNOWLEDGED => {
             writeln!(io::stderr(), "{}; {}", error.message, error.hint)?;
-            Ok(ExitCode::from(OPEN))
+            Ok(ExitCode::from(EXIT_PENDING))
         }
         error => Err(error.into()),
     }
@@ -287,59 +294,59 @@ fn refused(args: &EditArgs, error: Error) -> Outcome {
 
 /// The progress of an item on its way to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Way {
-    There,
+enum MoveProgress {
+    Arrived,
     /// It will come. Until then these servers hold it.
-    Under(Vec<String>),
+    InProgress(Vec<String>),
     /// It is placed on these servers instead.
-    Elsewhere(Vec<String>),
+    PlacedElsewhere(Vec<String>),
     /// A server does not answer, and placement waits for the verdict.
-    Open,
-    Gone,
+    AwaitingVerdict,
+    Removed,
 }
 
-impl Way {
+impl MoveProgress {
     fn of(status: &Status, system: &str, item: &str, to: &str) -> Self {
         let Some(item) = status.items.iter().find(|found| found.system == system && found.item == item)
         else {
-            return Self::Gone;
+            return Self::Removed;
         };
         let holders: Vec<_> = item.holders.iter().filter(|holder| holds(holder.state)).collect();
         if let [one] = holders[..]
             && one.server == to
             && one.state == ItemState::Active
         {
-            return Self::There;
+            return Self::Arrived;
         }
         if item.wanted.iter().any(|wanted| wanted == to) {
-            return Self::Under(holders.iter().map(|holder| holder.server.clone()).collect());
+            return Self::InProgress(holders.iter().map(|holder| holder.server.clone()).collect());
         }
         if status.members.iter().any(|member| member.case.is_some()) {
-            return Self::Open;
+            return Self::AwaitingVerdict;
         }
-        Self::Elsewhere(item.wanted.clone())
+        Self::PlacedElsewhere(item.wanted.clone())
     }
 }
 
 /// Waits until an item is active on a server and nowhere else. Returns false if that server may not
 /// have it now.
-fn wait(
-    client: Client,
-    asks: &Client,
+fn wait_for_move(
+    client: ApiClient,
+    asks: &ApiClient,
     system: &str,
     item: &str,
     to: &str,
 ) -> Result<bool, crate::shared::outcome::Failure> {
     let began = Instant::now();
-    let inbox = client.statuses()?;
+    let inbox = client.watch_status()?;
     let (mut way, mut since, mut told) = (None, began, None);
-    let mut pending = Pending::new();
+    let mut pending = WaitProgress::new();
     loop {
-        match inbox.recv_timeout(PATIENCE) {
+        match inbox.recv_timeout(PROGRESS_DELAY) {
             // This event has the reason why the stream ends. It is the last one.
             Ok(event) if !event.kind.is_empty() => {}
             Ok(event) => {
-                let now = Way::of(&parse(&event.data)?, system, item, to);
+                let now = MoveProgress::of(&parse_response(&event.data)?, system, item, to);
                 if way.as_ref() != Some(&now) {
                     (way, since) = (Some(now), Instant::now());
                 }
@@ -347,22 +354,22 @@ fn wait(
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
                 let why = anyhow!("the daemon ended before {item} was on {to}");
-                return Err(Error::NoDaemon(why).into());
+                return Err(ClientError::NoDaemon(why).into());
             }
         }
-        let late = began.elapsed() >= PATIENCE;
+        let late = began.elapsed() >= PROGRESS_DELAY;
         match &way {
-            Some(Way::There) => {
+            Some(MoveProgress::Arrived) => {
                 if told.is_some() {
                     writeln!(io::stderr(), "{item} is on {to} after {:.1?}", began.elapsed())?;
                 }
                 return Ok(true);
             }
-            Some(Way::Gone) => {
+            Some(MoveProgress::Removed) => {
                 writeln!(io::stderr(), "{item} was removed meanwhile")?;
                 return Ok(false);
             }
-            Some(Way::Elsewhere(wanted)) if since.elapsed() >= SETTLED => {
+            Some(MoveProgress::PlacedElsewhere(wanted)) if since.elapsed() >= PLACEMENT_SETTLE_DELAY => {
                 let place = if wanted.is_empty() { "no server".to_owned() } else { wanted.join(", ") };
                 writeln!(
                     io::stderr(),
@@ -373,20 +380,24 @@ fn wait(
             }
             Some(now) if late && told.as_ref() != Some(now) => {
                 match now {
-                    Way::Under(holders) if holders.is_empty() => {
+                    MoveProgress::InProgress(holders) if holders.is_empty() => {
                         writeln!(io::stderr(), "{item} is on no server, and moves to {to}")?;
                     }
-                    Way::Under(holders) => {
+                    MoveProgress::InProgress(holders) => {
                         writeln!(io::stderr(), "{item} is on {}, and moves to {to}", holders.join(", "))?;
                     }
-                    Way::Open => {
+                    MoveProgress::AwaitingVerdict => {
                         writeln!(io::stderr(), "{item} waits until it is clear whether a server is down")?;
                     }
-                    Way::There | Way::Gone | Way::Elsewhere(_) => continue,
+                    MoveProgress::Arrived | MoveProgress::Removed | MoveProgress::PlacedElsewhere(_) => {
+                        continue;
+                    }
                 }
                 told = Some(now.clone());
             }
-            Some(Way::Under(_) | Way::Open) => pending.tell(asks, &[format!("{system}/{item}")])?,
+            Some(MoveProgress::InProgress(_) | MoveProgress::AwaitingVerdict) => {
+                pending.report(asks, &[format!("{system}/{item}")])?
+            }
             _ => {}
         }
     }
@@ -399,7 +410,8 @@ mod tests {
     #[test]
     fn settings_of_config_may_be_named_one_by_one() {
         let settings = ["isolated=drop", "config.interface=eth1", "config.secret_key=null"];
-        let change = map(settings.iter().map(|text| text.parse().expect("a setting")).collect());
+        let change =
+            settings_to_change(settings.iter().map(|text| text.parse().expect("a setting")).collect());
         let wanted =
             serde_json::json!({ "isolated": "drop", "config": { "interface": "eth1", "secret_key": null } });
         assert_eq!(Value::Object(change), wanted);

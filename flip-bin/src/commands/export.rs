@@ -3,17 +3,17 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use flip_core::catalog::{File, LOCAL_KEYS, Listing};
-use flip_core::config::{self, Source};
+use flip_core::catalog::{FileLayer, LOCAL_KEYS, Listing};
+use flip_core::config::{self, ConfigSource};
 
 use crate::cli::{ExportArgs, StateArgs};
-use crate::client::Client;
+use crate::client::ApiClient;
 use crate::shared::outcome::Outcome;
 
-const CATALOG: &str = "/v1/catalog";
+const CATALOG_PATH: &str = "/v1/catalog";
 
 pub fn run(args: &ExportArgs) -> Outcome {
-    let list: Listing = Client::of(&args.daemon)?.get(CATALOG)?;
+    let list: Listing = ApiClient::from_args(&args.daemon)?.get(CATALOG_PATH)?;
     let text = std::fs::read_to_string(&args.config);
     let mut own = text.as_deref().ok().and_then(config::to_json).unwrap_or_default();
     let own = own.as_object_mut().map(std::mem::take).unwrap_or_default();
@@ -27,7 +27,7 @@ pub fn run(args: &ExportArgs) -> Outcome {
     }
     // JSON can always be written.
     let text = format!("{:#}", list.to_file(own));
-    let secrets = config::secret_paths(&Source { file: "", text: &text });
+    let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });
     if let Some(first) = secrets.first() {
         writeln!(
             io::stderr(),
@@ -42,7 +42,7 @@ pub fn run(args: &ExportArgs) -> Outcome {
 
 /// Returns what `flip reload` would do with a file, if the daemon of this server runs and tells
 /// this user.
-pub fn effect(file: &File, state: &StateArgs, server: &str) -> Option<String> {
-    let list: Listing = Client::on(state, Some(server)).ok()?.get(CATALOG).ok()?;
+pub fn reload_effect(file: &FileLayer, state: &StateArgs, server: &str) -> Option<String> {
+    let list: Listing = ApiClient::from_state_dir(state, Some(server)).ok()?.get(CATALOG_PATH).ok()?;
     Some(list.compare(file).to_string())
 }

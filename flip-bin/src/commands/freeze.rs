@@ -3,33 +3,34 @@
 use std::time::Duration;
 
 use flip_core::catalog::Edit;
-use flip_core::config::Frozen;
+use flip_core::config::ClusterFreeze;
 use flip_systems::clock;
 
-use crate::cli::{EditArgs, FreezeArgs, Length};
-use crate::client::Client;
-use crate::commands::edit::finish;
+use crate::cli::{DurationArg, EditArgs, FreezeArgs};
+use crate::client::ApiClient;
+use crate::commands::edit::submit_edit;
 use crate::shared::outcome::Outcome;
 
 /// How long the health checks pause if nobody says it. Somebody may forget them, and then a service
 /// that dies is not replaced.
-const PAUSE: Duration = Duration::from_secs(4 * 3600);
+const DEFAULT_CHECK_PAUSE_PERIOD: Duration = Duration::from_secs(4 * 3600);
 
 pub fn freeze(args: &FreezeArgs) -> Outcome {
     let since_ms = clock::wall_millis();
-    let length = args.length.map(|Length(length)| length).or(args.checks.then_some(PAUSE));
+    let length =
+        args.length.map(|DurationArg(length)| length).or(args.checks.then_some(DEFAULT_CHECK_PAUSE_PERIOD));
     let until_ms = length.map(|length| since_ms + length.as_millis() as u64);
-    let frozen = Frozen { by: who(), since_ms, until_ms };
+    let frozen = ClusterFreeze { by: operator_name(), since_ms, until_ms };
     let edit = if args.checks { Edit::FreezeChecks(frozen) } else { Edit::Freeze(frozen) };
-    finish(&Client::of(&args.edit.daemon)?, &args.edit, &edit)
+    submit_edit(&ApiClient::from_args(&args.edit.daemon)?, &args.edit, &edit)
 }
 
 pub fn unfreeze(args: &EditArgs) -> Outcome {
-    finish(&Client::of(&args.daemon)?, args, &Edit::Unfreeze { since_ms: None })
+    submit_edit(&ApiClient::from_args(&args.daemon)?, args, &Edit::Unfreeze { since_ms: None })
 }
 
 /// Returns the name of the person at the keyboard, and of the host.
-fn who() -> String {
+fn operator_name() -> String {
     let name = ["SUDO_USER", "USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
     let host = rustix::system::uname();
     let host = host.nodename().to_string_lossy();

@@ -13,26 +13,28 @@ use flip_core::id::{CheckRef, ItemRef};
 use flip_core::io::CheckCall;
 use flip_core::status::Status;
 use flip_core::{HookCall, Lifetime, Node, Start};
-use flip_systems::files::Read;
-use flip_systems::lua::host::{Answer, Line};
-use flip_systems::lua::{Engine, Hook, Host, Log, LuaChecks, LuaSystem, Report, Said, Setup};
+use flip_systems::files::ConfigBundle;
+use flip_systems::lua::host::{HostFuture, ScriptLogLine};
+use flip_systems::lua::{
+    CallReport, Engine, EngineSetup, Host, Log, LuaChecks, LuaSystem, ScriptHook, ScriptOutcome,
+};
 use flip_systems::system::Context;
 use flip_systems::{Checks, OpenError, Systems, clock};
 
-use crate::cli::{HookAction, HookRunArgs};
-use crate::config::{self, Refused};
+use crate::cli::{HookArg, HookRunArgs};
+use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::Outcome;
 
 /// The hook could not run at all.
-const NOT_RUN: u8 = 2;
+const EXIT_NOT_RUN: u8 = 2;
 
 pub fn run(args: &HookRunArgs) -> Outcome {
-    let Read { config, warnings, scripts, .. } = match config::read(&args.config) {
+    let ConfigBundle { config, warnings, scripts, .. } = match config::read_cluster_config(&args.config) {
         Ok(read) => read,
-        Err(Refused(text)) => return not_run(&text),
+        Err(ConfigLoadError(text)) => return not_run(&text),
     };
     if !warnings.is_empty() {
-        config::print(&warnings);
+        config::print_problems(&warnings);
     }
     let config = Arc::new(config);
     let Some(system) = config.systems.iter().find(|system| system.name == args.system) else {
@@ -42,23 +44,23 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     let Some(item) = system.items.iter().position(|item| item.is_called(&args.item)) else {
         return not_run(&format!("error: system {} has no item {}", args.system, args.item));
     };
-    let host = Arc::new(Alone { config: Arc::clone(&config), facts: Mutex::default() });
-    let setup = Setup { host, log: Arc::new(Printed), ..Setup::of(&config, scripts) };
+    let host = Arc::new(StandaloneHost { config: Arc::clone(&config), facts: Mutex::default() });
+    let setup = EngineSetup { host, log: Arc::new(StdoutLog), ..EngineSetup::of(&config, scripts) };
     let engine = Arc::new(Engine::new(setup)?);
     let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
     let Ok(scripted) = LuaSystem::new(Arc::clone(&engine), system, timeout) else {
         let position = config.systems.iter().position(|system| system.name == args.system).unwrap_or(0);
         let at = ItemRef { system: position, item };
         return match args.hook {
-            HookAction::Alive => native(args, &config, at, Hook::Alive, timeout),
-            HookAction::Down => native(args, &config, at, Hook::Down, timeout),
-            HookAction::Check => checks(args, &config, at, engine),
+            HookArg::Alive => run_native_hook(args, &config, at, ScriptHook::Alive, timeout),
+            HookArg::Down => run_native_hook(args, &config, at, ScriptHook::Down, timeout),
+            HookArg::Check => run_checks(args, &config, at, engine),
         };
     };
     let hook = match args.hook {
-        HookAction::Alive => Hook::Alive,
-        HookAction::Down => Hook::Down,
-        HookAction::Check => Hook::Check,
+        HookArg::Alive => ScriptHook::Alive,
+        HookArg::Down => ScriptHook::Down,
+        HookArg::Check => ScriptHook::Check,
     };
     let context = Context { reason: Reason::Home, timeout, lifetime: Lifetime::ENDLESS };
     let Some(call) = scripted.call(hook, item, &context) else {
@@ -68,7 +70,7 @@ pub fn run(args: &HookRunArgs) -> Outcome {
         return not_run(&format!("error: {} has no function `{}`", call.script.file, hook.name()));
     }
     let Some(report) = unless_interrupted(engine.call(call))? else { return not_run("interrupted") };
-    say(args, hook, &report)
+    print_report(args, hook, &report)
 }
 
 /// Runs `work` on a runtime of its own. Returns none if the user interrupts it, which also ends the
@@ -84,14 +86,21 @@ fn unless_interrupted<T>(work: impl Future<Output = T>) -> std::io::Result<Optio
 }
 
 /// Runs a native hook, which really acts on this host.
-fn native(args: &HookRunArgs, config: &Config, at: ItemRef, hook: Hook, timeout: Duration) -> Outcome {
+fn run_native_hook(
+    args: &HookRunArgs,
+    config: &Config,
+    at: ItemRef,
+    hook: ScriptHook,
+    timeout: Duration,
+) -> Outcome {
     let mut alone = config.clone();
     let me = alone.me;
     alone.servers[me].systems = vec![at.system];
     // This command does not touch other things that an earlier life or a running daemon has here.
     alone.systems[at.system].hooks.remove_on_start = false;
     alone.systems[at.system].hooks.post = None;
-    let action = if hook == Hook::Alive { flip_core::HookAction::Alive } else { flip_core::HookAction::Down };
+    let action =
+        if hook == ScriptHook::Alive { flip_core::HookAction::Alive } else { flip_core::HookAction::Down };
     let lifetime = Lifetime::ENDLESS;
     let call = HookCall { id: 0, item: at, action, reason: Reason::Home, timeout, lifetime };
     let run = unless_interrupted(async {
@@ -102,17 +111,17 @@ fn native(args: &HookRunArgs, config: &Config, at: ItemRef, hook: Hook, timeout:
     })?;
     let what = format!("{} {} {}", args.system, hook.name(), args.item);
     if config.systems[at.system].hooks.programs.is_some() {
-        note_rights()?;
+        print_privileges_note()?;
     }
     match run {
         None => not_run("interrupted"),
         Some(Err(error)) => not_run(&format!("error: {:#}", anyhow::Error::new(error))),
-        Some(Ok((result, took))) => ended(&what, result, &format!("in {}", millis(took))),
+        Some(Ok((result, took))) => print_result(&what, result, &format!("in {}", format_millis(took))),
     }
 }
 
 /// Runs the checks of the config that an item depends on, one after the other.
-fn checks(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
+fn run_checks(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
     let scripts = Arc::new(LuaChecks::new(engine, Arc::clone(config)));
     let checks = Checks::new(Arc::clone(config), Some(scripts)).map_err(|why| anyhow::anyhow!(why))?;
     let system = &config.systems[at.system];
@@ -139,22 +148,22 @@ fn checks(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<Eng
         if result.is_err() {
             code = ExitCode::from(1);
         }
-        ended(&what, result, &format!("in {}", millis(start.elapsed())))?;
+        print_result(&what, result, &format!("in {}", format_millis(start.elapsed())))?;
     }
     if runs_programs {
-        note_rights()?;
+        print_privileges_note()?;
     }
     Ok(code)
 }
 
 /// Says what a program that works by hand may lack in the daemon.
-fn note_rights() -> std::io::Result<()> {
+fn print_privileges_note() -> std::io::Result<()> {
     let note = "note: programs had the rights of this shell. In the daemon they have those of its systemd unit, which \
                 allows less: see \"The unit\" in docs/install.md";
     writeln!(std::io::stderr(), "{note}")
 }
 
-fn ended(what: &str, result: Result<(), String>, took: &str) -> Outcome {
+fn print_result(what: &str, result: Result<(), String>, took: &str) -> Outcome {
     match result {
         Ok(()) => {
             writeln!(std::io::stdout(), "{what}: ok {took}")?;
@@ -167,36 +176,36 @@ fn ended(what: &str, result: Result<(), String>, took: &str) -> Outcome {
     }
 }
 
-fn say(args: &HookRunArgs, hook: Hook, report: &Report) -> Outcome {
+fn print_report(args: &HookRunArgs, hook: ScriptHook, report: &CallReport) -> Outcome {
     let took = format!(
         "in {} ({} of the processor, {} KiB, {} steps)",
-        millis(report.wall),
-        millis(report.cpu),
+        format_millis(report.wall),
+        format_millis(report.cpu),
         report.memory / 1024,
         report.steps
     );
     let what = format!("{} {} {}", args.system, hook.name(), args.item);
     let result = match &report.result {
-        Ok(Said::Yes | Said::Absent) => Ok(()),
-        Ok(Said::No(why)) | Err(why) => Err(why.clone()),
+        Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => Ok(()),
+        Ok(ScriptOutcome::No(why)) | Err(why) => Err(why.clone()),
     };
-    ended(&what, result, &took)
+    print_result(&what, result, &took)
 }
 
-fn millis(duration: Duration) -> String {
+fn format_millis(duration: Duration) -> String {
     format!("{:.1} ms", duration.as_secs_f64() * 1000.0)
 }
 
 fn not_run(why: &str) -> Outcome {
     writeln!(std::io::stderr(), "{why}")?;
-    Ok(ExitCode::from(NOT_RUN))
+    Ok(ExitCode::from(EXIT_NOT_RUN))
 }
 
 /// Prints the log of the script to standard output.
-struct Printed;
+struct StdoutLog;
 
-impl Log for Printed {
-    fn line(&self, line: &Line<'_>) {
+impl Log for StdoutLog {
+    fn line(&self, line: &ScriptLogLine<'_>) {
         let level = format!("{:?}", line.level).to_lowercase();
         // A closed standard output is no reason to fail.
         let _ = writeln!(std::io::stdout(), "{level:5} {}", line.text);
@@ -204,13 +213,13 @@ impl Log for Printed {
 }
 
 /// A node that no other server answers: of the servers in the config, it knows only itself.
-struct Alone {
+struct StandaloneHost {
     config: Arc<Config>,
     facts: Mutex<BTreeMap<String, String>>,
 }
 
-impl Host for Alone {
-    fn status(&self) -> Answer<Arc<Status>> {
+impl Host for StandaloneHost {
+    fn status(&self) -> HostFuture<Arc<Status>> {
         let now = clock::now();
         let start = Start { generation: 1, seed: [0; 32], keys: None };
         let mut status = Node::new(Arc::clone(&self.config), start, now).status(now);
@@ -219,7 +228,7 @@ impl Host for Alone {
         Box::pin(std::future::ready(Ok(Arc::new(status))))
     }
 
-    fn set_fact(&self, key: String, value: Option<String>) -> Answer<()> {
+    fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {
         let shown = value.as_deref().unwrap_or("nil");
         let _ = writeln!(std::io::stdout(), "fact  {key} = {shown}");
         let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -230,7 +239,7 @@ impl Host for Alone {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn set_active(&self, active: bool, reason: String) -> Answer<()> {
+    fn set_active(&self, active: bool, reason: String) -> HostFuture<()> {
         let _ = writeln!(std::io::stdout(), "active {active}: {reason}");
         Box::pin(std::future::ready(Ok(())))
     }

@@ -11,11 +11,11 @@ use hyper::Method;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::cli::{AddArgs, IdArgs, KeyCommand, KeySource, KeygenArgs, ListArgs};
-use crate::client::{Client, LIMIT};
-use crate::commands::operate::wish;
-use crate::shared::api::Done;
-use crate::shared::keys::{OF_CONFIG, random, read};
+use crate::cli::{KeyAddArgs, KeyCommand, KeyIdArgs, KeyListArgs, KeySource, KeygenArgs};
+use crate::client::{ApiClient, REQUEST_TIMEOUT};
+use crate::commands::operate::send_command;
+use crate::shared::api::CommandResponse;
+use crate::shared::keys::{KEY_FROM_CONFIG, random, read};
 use crate::shared::outcome::Outcome;
 
 pub fn run(command: KeyCommand) -> Outcome {
@@ -23,13 +23,13 @@ pub fn run(command: KeyCommand) -> Outcome {
         KeyCommand::New(args) => generate(&args),
         KeyCommand::Add(args) => add(args),
         KeyCommand::List(args) => list(&args),
-        KeyCommand::Use(IdArgs { key, force, daemon }) => {
-            let path = force.path(&format!("/v1/keys/{}/use", String::from(key)));
-            wish(&Client::of(&daemon)?, Method::POST, &path, None)
+        KeyCommand::Use(KeyIdArgs { key, force, daemon }) => {
+            let path = force.append_query(&format!("/v1/keys/{}/use", String::from(key)));
+            send_command(&ApiClient::from_args(&daemon)?, Method::POST, &path, None)
         }
-        KeyCommand::Remove(IdArgs { key, force, daemon }) => {
-            let path = force.path(&format!("/v1/keys/{}", String::from(key)));
-            wish(&Client::of(&daemon)?, Method::DELETE, &path, None)
+        KeyCommand::Remove(KeyIdArgs { key, force, daemon }) => {
+            let path = force.append_query(&format!("/v1/keys/{}", String::from(key)));
+            send_command(&ApiClient::from_args(&daemon)?, Method::DELETE, &path, None)
         }
     }
 }
@@ -58,20 +58,20 @@ pub fn generate(args: &KeygenArgs) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn add(args: AddArgs) -> Outcome {
-    let path = args.force.path("/v1/keys");
+fn add(args: KeyAddArgs) -> Outcome {
+    let path = args.force.append_query("/v1/keys");
     let known = match (&args.file, args.generate) {
         (Some(file), _) => Some(String::from(read(file)?)),
-        (None, Some(KeySource::Config)) => Some(OF_CONFIG.to_owned()),
+        (None, Some(KeySource::Config)) => Some(KEY_FROM_CONFIG.to_owned()),
         (None, Some(KeySource::Generate) | None) => None,
     };
-    let client = Client::of(&args.daemon)?;
+    let client = ApiClient::from_args(&args.daemon)?;
     if let Some(key) = known {
-        return wish(&client, Method::POST, &path, Some(&json!({ "key": key })));
+        return send_command(&client, Method::POST, &path, Some(&json!({ "key": key })));
     }
     let key = random()?;
     let body = json!({ "key": String::from(key.clone()) });
-    let Done { done } = client.send(Method::POST, &path, Some(&body), LIMIT)?;
+    let CommandResponse { done } = client.send(Method::POST, &path, Some(&body), REQUEST_TIMEOUT)?;
     writeln!(io::stderr(), "{done}")?;
     // The operator has to put the key into the config, or a server that starts without its state
     // dir can never join again. It is printed alone, so that the output is a key file.
@@ -79,8 +79,8 @@ fn add(args: AddArgs) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn list(args: &ListArgs) -> Outcome {
-    let status: Status = Client::of(&args.daemon)?.get("/v1/status")?;
+fn list(args: &KeyListArgs) -> Outcome {
+    let status: Status = ApiClient::from_args(&args.daemon)?.get("/v1/status")?;
     let mut out = io::stdout().lock();
     if args.json {
         writeln!(out, "{}", serde_json::to_string(&status.keys)?)?;

@@ -5,49 +5,49 @@ use std::io::{self, Write};
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
-use flip_core::why::{Wait, Why};
+use flip_core::why::{ItemExplanation, WaitReason};
 
-use crate::client::{Client, Error, encoded};
+use crate::client::{ApiClient, ClientError, percent_encode};
 use crate::shared::explain;
 use crate::shared::outcome::Failure;
 
 /// Most moves take less time than this.
-const USUAL: Duration = Duration::from_secs(3);
+const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The pause between two questions.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of items that are explained. The others usually wait for the same.
-const SHOWN: usize = 3;
+const MAX_EXPLAINED_ITEMS: usize = 3;
 
 /// The reasons that the operator was told.
-pub struct Pending {
-    next: Instant,
-    told: BTreeMap<String, Vec<Discriminant<Wait>>>,
+pub struct WaitProgress {
+    next_poll_at: Instant,
+    reported: BTreeMap<String, Vec<Discriminant<WaitReason>>>,
 }
 
-impl Pending {
+impl WaitProgress {
     /// Begins when the command begins to wait.
     pub fn new() -> Self {
-        Self { next: Instant::now() + USUAL, told: BTreeMap::new() }
+        Self { next_poll_at: Instant::now() + REPORT_DELAY, reported: BTreeMap::new() }
     }
 
     /// Prints what `flip why` calls pending about these items, if it is time and something new.
-    pub fn tell(&mut self, asks: &Client, items: &[String]) -> Result<(), Failure> {
-        if Instant::now() < self.next {
+    pub fn report(&mut self, asks: &ApiClient, items: &[String]) -> Result<(), Failure> {
+        if Instant::now() < self.next_poll_at {
             return Ok(());
         }
-        self.next = Instant::now() + PAUSE;
-        for item in items.iter().take(SHOWN) {
-            let why: Why = match asks.get(&format!("/v1/why/{}", encoded(item))) {
+        self.next_poll_at = Instant::now() + POLL_INTERVAL;
+        for item in items.iter().take(MAX_EXPLAINED_ITEMS) {
+            let why: ItemExplanation = match asks.get(&format!("/v1/why/{}", percent_encode(item))) {
                 Ok(why) => why,
                 // It has just been removed.
-                Err(Error::Refused(_)) => continue,
+                Err(ClientError::Refused(_)) => continue,
                 Err(error) => return Err(error.into()),
             };
             // Their times and numbers change all the while.
             let kinds: Vec<_> = why.waits.iter().map(discriminant).collect();
-            if !kinds.is_empty() && self.told.get(item) != Some(&kinds) {
-                writeln!(io::stderr(), "{} waits: {}", why.item, explain::pending(&why).join("; "))?;
-                self.told.insert(item.clone(), kinds);
+            if !kinds.is_empty() && self.reported.get(item) != Some(&kinds) {
+                writeln!(io::stderr(), "{} waits: {}", why.item, explain::describe_waits(&why).join("; "))?;
+                self.reported.insert(item.clone(), kinds);
             }
         }
         Ok(())

@@ -9,24 +9,24 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use flip_core::catalog::{self, disk};
-use flip_core::config::{OnExit, Release, System};
-use flip_systems::files::Read;
+use flip_core::config::{OnExit, ReleaseMechanism, System};
+use flip_systems::files::ConfigBundle;
 use flip_systems::ip;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::cli::{ConfigArgs, ReleaseArgs};
-use crate::config::{self, Refused};
+use crate::config::{self, ConfigLoadError};
 use crate::paths;
-use crate::shared::journal::{self, Priority};
+use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::outcome::{Failure, Outcome};
 
 /// The exit code if something could not be removed.
-const LEFT: u8 = 1;
+const EXIT_INCOMPLETE: u8 = 1;
 /// The exit code if a daemon runs.
-const RUNS: u8 = 3;
+const EXIT_DAEMON_RUNNING: u8 = 3;
 
 /// A daemon that ran for less time has crashed at its start.
-const LONG: Duration = Duration::from_secs(10);
+const STARTUP_CRASH_WINDOW: Duration = Duration::from_secs(10);
 
 pub fn run(args: &ReleaseArgs) -> Outcome {
     let state_dir = paths::state_dir(&args.state)?;
@@ -36,7 +36,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
         match config::read_any(&ConfigArgs { config: file.clone(), id: args.id.clone() }) {
             Ok(read) => {
                 let dir = paths::server_dir(&state_dir, &read.config.my().id);
-                if args.unless_restarted && keeps_all(&read, &dir) {
+                if args.unless_restarted && keeps_addresses_on_exit(&read, &dir) {
                     writeln!(io::stdout(), "the addresses stay, as `on_exit` says")?;
                     return Ok(ExitCode::SUCCESS);
                 }
@@ -46,18 +46,18 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             // The daemon is dead, and its addresses may be on another host as well. So removing
             // them cannot wait until the config is corrected. No daemon runs with such a config
             // either.
-            Err(Refused(_)) => {
+            Err(ConfigLoadError(_)) => {
                 let file = file.display();
                 let text = format!(
                     "warning: cannot use {file} (see `flip check`): removing the addresses of every flip \
                      daemon"
                 );
-                journal::say(Priority::Warning, &text);
+                journal::log(SyslogPriority::Warning, &text);
             }
         }
     }
-    let dirs = dirs.unwrap_or_else(|| every_server(&state_dir));
-    if args.unless_restarted && has_crashed() && dirs.iter().any(|dir| ran_long(dir)) {
+    let dirs = dirs.unwrap_or_else(|| all_server_dirs(&state_dir));
+    if args.unless_restarted && has_crashed() && dirs.iter().any(|dir| survived_startup(dir)) {
         writeln!(io::stdout(), "systemd starts the daemon again, so its addresses stay")?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -67,8 +67,8 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
         for dir in &dirs {
             locks.extend(lock(dir)?);
         }
-        if let Some(socket) = args.state.socket.as_deref().filter(|socket| answers(socket)) {
-            return Err(runs(&format!("a daemon answers at {}", socket.display())));
+        if let Some(socket) = args.state.socket.as_deref().filter(|socket| is_listening(socket)) {
+            return Err(daemon_running_error(&format!("a daemon answers at {}", socket.display())));
         }
     }
     // After a stop in order, open connections may go on here until they end, or until the next
@@ -82,7 +82,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             None => writeln!(out, "removed {}", removed.what)?,
             Some(error) => {
                 left += 1;
-                writeln!(io::stderr(), "error: cannot remove {}: {}", removed.what, explain(error))?;
+                writeln!(io::stderr(), "error: cannot remove {}: {}", removed.what, describe_error(error))?;
             }
         }
     }
@@ -90,18 +90,20 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
         writeln!(out, "this host has no addresses of flip")?;
     }
     drop(locks);
-    Ok(ExitCode::from(if left > 0 { LEFT } else { 0 }))
+    Ok(ExitCode::from(if left > 0 { EXIT_INCOMPLETE } else { 0 }))
 }
 
 /// Returns whether a daemon leaves all addresses up at its end. Changes by commands are not in the
 /// config file, but in the catalog beside its state.
-fn keeps_all(read: &Read, dir: &Path) -> bool {
+fn keeps_addresses_on_exit(read: &ConfigBundle, dir: &Path) -> bool {
     let stored = std::fs::read(dir.join("catalog")).ok().and_then(|bytes| disk::read(&bytes).ok());
-    let begun = stored.and_then(|(stored, _)| catalog::begin(&read.file, &read.local, Some(stored)).ok());
+    let begun =
+        stored.and_then(|(stored, _)| catalog::load_at_start(&read.file, &read.local, Some(stored)).ok());
     let config = begun.as_ref().map_or(&read.config, |begun| &begun.config);
     let mut systems = config.my().systems.iter().filter_map(|at| config.systems.get(*at));
-    let keeps = |system: &System| system.release != Release::Kernel || system.hooks.on_exit == OnExit::Keep;
-    systems.clone().any(|system| system.release == Release::Kernel) && systems.all(keeps)
+    let keeps =
+        |system: &System| system.release != ReleaseMechanism::Kernel || system.hooks.on_exit == OnExit::Keep;
+    systems.clone().any(|system| system.release == ReleaseMechanism::Kernel) && systems.all(keeps)
 }
 
 /// Returns whether the daemon crashed in a way after which systemd starts it again
@@ -114,25 +116,25 @@ fn has_crashed() -> bool {
 
 /// Returns whether the last daemon of this folder ran for a while. If so, the next one will
 /// probably not crash at its start either.
-fn ran_long(dir: &Path) -> bool {
+fn survived_startup(dir: &Path) -> bool {
     let started = dir.join("generation").metadata().and_then(|file| file.modified());
-    started.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > LONG))
+    started.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > STARTUP_CRASH_WINDOW))
 }
 
-fn explain(error: &io::Error) -> String {
+fn describe_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::PermissionDenied => "CAP_NET_ADMIN is missing: run this as root".to_owned(),
         _ => error.to_string(),
     }
 }
 
-fn runs(what: &str) -> Failure {
+fn daemon_running_error(what: &str) -> Failure {
     let help = "stop the daemon, which releases all items, or use --force";
-    Failure { code: RUNS, error: anyhow!("{what}: {help}") }
+    Failure { code: EXIT_DAEMON_RUNNING, error: anyhow!("{what}: {help}") }
 }
 
 /// Returns the folders of all servers whose daemons ever used this state dir.
-fn every_server(state_dir: &Path) -> Vec<PathBuf> {
+fn all_server_dirs(state_dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(state_dir).into_iter().flatten().flatten();
     let mut dirs: Vec<_> =
         entries.map(|entry| entry.path()).filter(|dir| dir.join("lock").exists()).collect();
@@ -154,12 +156,16 @@ fn lock(dir: &Path) -> Result<Option<File>, Failure> {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let pid = std::fs::read_to_string(&path).unwrap_or_default();
-            Err(runs(&format!("a daemon (process {}) runs with the state dir {}", pid.trim(), dir.display())))
+            Err(daemon_running_error(&format!(
+                "a daemon (process {}) runs with the state dir {}",
+                pid.trim(),
+                dir.display()
+            )))
         }
         Err(error) => Err(anyhow!(error).context(format!("cannot lock {}", path.display())).into()),
     }
 }
 
-fn answers(socket: &Path) -> bool {
+fn is_listening(socket: &Path) -> bool {
     UnixStream::connect(socket).is_ok()
 }

@@ -7,13 +7,13 @@ use std::time::Duration;
 use flip_systems::Handle;
 
 /// The kernel does not report changes of an interface's settings.
-const AGAIN: Duration = Duration::from_secs(30);
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The problems that were found last.
 #[derive(Clone, Default)]
-pub struct FoundProblems(Arc<Mutex<Vec<String>>>);
+pub struct HostMonitor(Arc<Mutex<Vec<String>>>);
 
-impl FoundProblems {
+impl HostMonitor {
     /// Returns the problems, each with its remedy.
     pub fn hints(&self) -> Vec<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -39,7 +39,7 @@ impl FoundProblems {
                     .filter(|text| !now.contains(text))
                     .for_each(|text| tracing::info!("over: {text}"));
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(HOST_CHECK_INTERVAL).await;
         }
     }
 }

@@ -6,9 +6,9 @@ use std::fmt;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::config::{LogLevel, Problem};
+use flip_core::config::{ConfigProblem, LogLevel};
 use flip_core::event::Refusal;
-use flip_core::record::{Level, Record};
+use flip_core::record::{EventLevel, Record};
 use tracing::{Event, Subscriber, debug, error, info, warn};
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -18,9 +18,9 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use super::log_limit::LogLimit;
+use super::log_limit::LogRateLimiter;
 use crate::cli::LogFormat;
-use crate::shared::journal::{self, Priority};
+use crate::shared::journal::{self, SyslogPriority};
 
 /// Writes one line at a level. It is a macro because `tracing` needs the level and the names of
 /// fields at compile time. Fields that the record does not have are left out.
@@ -37,7 +37,7 @@ macro_rules! write_line {
             cause = $record.cause.as_deref(),
             generation = $record.generation,
             old_generation = $record.old_generation,
-            voters = joined(&$record.voters),
+            voters = comma_separated(&$record.voters),
             ballots = $record.ballots,
             quorum = $record.quorum,
             after_ms = $record.after_ms,
@@ -54,8 +54,8 @@ macro_rules! write_line {
             times = $record.times,
             on = $record.on,
             version = $record.version,
-            ended = joined(&$record.ended),
-            keys = joined(&$record.keys),
+            ended = comma_separated(&$record.ended),
+            keys = comma_separated(&$record.keys),
             left_out = $left_out,
             kind = $record.kind.as_ref(),
             "{}",
@@ -65,14 +65,14 @@ macro_rules! write_line {
 }
 
 /// How many lines wait for a slow reader. The queue has its full size from the start.
-const LINES: usize = 10_000;
+const MAX_BUFFERED_LINES: usize = 10_000;
 
 /// Starts the log, which ends when the guard is dropped. A thread of its own writes the lines, so
 /// that a stalled reader of standard error cannot hold up the loop; lines are dropped then.
 pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
     let (writer, guard) = NonBlockingBuilder::default()
         .lossy(true)
-        .buffered_lines_limit(LINES)
+        .buffered_lines_limit(MAX_BUFFERED_LINES)
         .thread_name("flip-log")
         .finish(std::io::stderr());
     let level = match level {
@@ -97,7 +97,7 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
         LogFormat::Text if journal::is_journal() => {
             let format =
                 tracing_subscriber::fmt::format().without_time().with_level(false).with_target(false);
-            registry.with(layer.with_ansi(false).event_format(ForJournal(format))).try_init()
+            registry.with(layer.with_ansi(false).event_format(JournalFormat(format))).try_init()
         }
         LogFormat::Text => registry.with(layer).try_init(),
         LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
@@ -106,9 +106,9 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
 }
 
 /// Formats lines for the journal.
-struct ForJournal(Format<Full, ()>);
+struct JournalFormat(Format<Full, ()>);
 
-impl<S, N> FormatEvent<S, N> for ForJournal
+impl<S, N> FormatEvent<S, N> for JournalFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -120,10 +120,10 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let priority = match *event.metadata().level() {
-            tracing::Level::ERROR => Priority::Error,
-            tracing::Level::WARN => Priority::Warning,
-            tracing::Level::INFO => Priority::Info,
-            tracing::Level::DEBUG | tracing::Level::TRACE => Priority::Debug,
+            tracing::Level::ERROR => SyslogPriority::Error,
+            tracing::Level::WARN => SyslogPriority::Warning,
+            tracing::Level::INFO => SyslogPriority::Info,
+            tracing::Level::DEBUG | tracing::Level::TRACE => SyslogPriority::Debug,
         };
         write!(writer, "<{}>", priority as u8)?;
         self.0.format_event(context, writer, event)
@@ -131,95 +131,111 @@ where
 }
 
 /// Writes a problem of the config as `flip check` finds it, but as one line.
-pub fn warning(problem: &Problem) {
-    let Problem { file, line, column, path, message, help, .. } = problem;
+pub fn warning(problem: &ConfigProblem) {
+    let ConfigProblem { file, line, column, path, message, help, .. } = problem;
     warn!(file, line, column, key = path, help, "{message}");
 }
 
 /// So many removals in a row are not by accident.
-const FIGHT: u64 = 5;
+const REPEATED_REMOVAL_THRESHOLD: u64 = 5;
 /// Names programs that remove foreign addresses, and the setting that prevents it
 /// (systemd.network(5)).
-const WHO_FIGHTS: &str = "another program removes it again and again, and flip puts it back each time. \
+const REPEATED_REMOVAL_HINT: &str = "another program removes it again and again, and flip puts it back each time. \
     Usually that is the manager of the interface: for systemd-networkd set KeepConfiguration=yes in the \
     interface's .network file. NetworkManager removes it once when it activates a connection: that is normal";
 
 /// How long a line that would repeat is held back after it was written.
-const QUIET: Duration = Duration::from_secs(60);
+const REPEAT_SUPPRESSION_WINDOW: Duration = Duration::from_secs(60);
 
 /// Writes records. Records that may come many times a second are written only once in a while, with
 /// the number of those left out: a flood of datagrams must not fill the disk.
 #[derive(Debug, Default)]
-pub struct Log {
+pub struct EventLogger {
     /// When each kind was written last, and how many were left out since.
-    repeats: BTreeMap<Repeat, (Time, u64)>,
+    repeats: BTreeMap<RateLimitKey, (Time, u64)>,
     /// Limits for items that are announced again, and for those that others confirm. Both happen to
     /// all items at once, for instance when a member comes up.
-    announced: LogLimit,
-    confirmed: LogLimit,
+    announced_limit: LogRateLimiter,
+    confirmed_limit: LogRateLimiter,
 }
 
 /// The kinds of records that are written only once in a while.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Repeat {
+enum RateLimitKey {
     Stalled,
     /// Datagrams that were refused for this reason.
     Refused(Cow<'static, str>),
     /// Another program removes this item of this system again and again.
-    Fight(Option<String>, Option<String>),
+    RepeatedRemoval(Option<String>, Option<String>),
 }
 
-impl Log {
-    /// Returns when [`Log::write_left_out`] has something to write.
-    pub fn due_at(&self) -> Option<Time> {
-        [self.announced.due(), self.confirmed.due()].into_iter().flatten().min()
+impl EventLogger {
+    /// Returns when [`EventLogger::report_suppressed`] has something to write.
+    pub fn next_deadline(&self) -> Option<Time> {
+        [self.announced_limit.next_deadline(), self.confirmed_limit.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Writes how many items had no line of their own.
-    pub fn write_left_out(&mut self, now: Time) {
-        if let Some(items) = self.announced.take_left_out(now) {
+    pub fn report_suppressed(&mut self, now: Time) {
+        if let Some(items) = self.announced_limit.take_suppressed(now) {
             info!(items, "announced again: more items than those above");
         }
-        if let Some(items) = self.confirmed.take_left_out(now) {
+        if let Some(items) = self.confirmed_limit.take_suppressed(now) {
             info!(items, "announced, and confirmed: more items than those above");
         }
     }
 
     /// Writes a record, unless there are too many of its kind.
     pub fn record(&mut self, record: &Record, now: Time) {
-        self.write_left_out(now);
+        self.report_suppressed(now);
         match record.kind.as_ref() {
-            "reannounced" if !self.announced.allows(now) => write(record, Level::Debug, &record.text, None),
-            "confirmed" if !self.confirmed.allows(now) => write(record, Level::Debug, &record.text, None),
+            "reannounced" if !self.announced_limit.try_acquire(now) => {
+                write_record(record, EventLevel::Debug, &record.text, None)
+            }
+            "confirmed" if !self.confirmed_limit.try_acquire(now) => {
+                write_record(record, EventLevel::Debug, &record.text, None)
+            }
             "stalled" => {
-                if let Some(left_out) = self.due(Repeat::Stalled, now) {
-                    write(record, record.level, &record.text, Some(left_out));
+                if let Some(left_out) = self.check_rate_limit(RateLimitKey::Stalled, now) {
+                    write_record(record, record.level, &record.text, Some(left_out));
                 }
             }
             "refused" => {
-                write(record, record.level, &record.text, None);
+                write_record(record, record.level, &record.text, None);
                 let why = record.reason.clone().unwrap_or_default();
-                if let Some(hint) = hint(&why)
-                    && let Some(left_out) = self.due(Repeat::Refused(why), now)
+                if let Some(hint) = refusal_hint(&why)
+                    && let Some(left_out) = self.check_rate_limit(RateLimitKey::Refused(why), now)
                 {
-                    write(record, Level::Warning, &format!("{}: {hint}", record.text), Some(left_out));
+                    write_record(
+                        record,
+                        EventLevel::Warning,
+                        &format!("{}: {hint}", record.text),
+                        Some(left_out),
+                    );
                 }
             }
-            "drift" if record.on == Some(false) && record.times.is_some_and(|times| times >= FIGHT) => {
-                if let Some(left_out) =
-                    self.due(Repeat::Fight(record.system.clone(), record.item.clone()), now)
-                {
-                    write(record, record.level, WHO_FIGHTS, Some(left_out));
+            "drift"
+                if record.on == Some(false)
+                    && record.times.is_some_and(|times| times >= REPEATED_REMOVAL_THRESHOLD) =>
+            {
+                if let Some(left_out) = self.check_rate_limit(
+                    RateLimitKey::RepeatedRemoval(record.system.clone(), record.item.clone()),
+                    now,
+                ) {
+                    write_record(record, record.level, REPEATED_REMOVAL_HINT, Some(left_out));
                 }
             }
-            _ => write(record, record.level, &record.text, None),
+            _ => write_record(record, record.level, &record.text, None),
         }
     }
 
     /// Returns how many records were left out before this one; none if this one is left out too.
-    fn due(&mut self, what: Repeat, now: Time) -> Option<u64> {
+    fn check_rate_limit(&mut self, what: RateLimitKey, now: Time) -> Option<u64> {
         match self.repeats.get_mut(&what) {
-            Some((written, left_out)) if now.since(*written) < QUIET => {
+            Some((written, left_out)) if now.since(*written) < REPEAT_SUPPRESSION_WINDOW => {
                 *left_out += 1;
                 None
             }
@@ -236,7 +252,7 @@ impl Log {
 }
 
 /// Returns advice for the operator if a refusal means more than chance or an attack.
-fn hint(why: &str) -> Option<&'static str> {
+fn refusal_hint(why: &str) -> Option<&'static str> {
     if why == Refusal::Cluster.name() {
         Some(
             "another key or another cluster_id; compare \"key\", \"key_file\" and \"cluster_id\" of both configs",
@@ -251,16 +267,16 @@ fn hint(why: &str) -> Option<&'static str> {
 }
 
 /// Writes one line with all fields of the record.
-fn write(record: &Record, level: Level, text: &str, left_out: Option<u64>) {
+fn write_record(record: &Record, level: EventLevel, text: &str, left_out: Option<u64>) {
     match level {
-        Level::Debug => write_line!(debug, record, text, left_out),
-        Level::Info => write_line!(info, record, text, left_out),
-        Level::Warning => write_line!(warn, record, text, left_out),
-        Level::Error => write_line!(error, record, text, left_out),
+        EventLevel::Debug => write_line!(debug, record, text, left_out),
+        EventLevel::Info => write_line!(info, record, text, left_out),
+        EventLevel::Warning => write_line!(warn, record, text, left_out),
+        EventLevel::Error => write_line!(error, record, text, left_out),
     }
 }
 
-fn joined(list: &[String]) -> Option<String> {
+fn comma_separated(list: &[String]) -> Option<String> {
     (!list.is_empty()).then(|| list.join(","))
 }
 
@@ -270,12 +286,16 @@ mod tests {
 
     #[test]
     fn what_repeats_is_told_once_in_a_while() {
-        let mut log = Log::default();
+        let mut log = EventLogger::default();
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let table = [(0, Some(0)), (1, None), (59, None), (60, Some(2)), (119, None), (500, Some(1))];
         for (seconds, left_out) in table {
-            assert_eq!(log.due(Repeat::Refused("cluster".into()), at(seconds)), left_out, "{seconds}");
+            assert_eq!(
+                log.check_rate_limit(RateLimitKey::Refused("cluster".into()), at(seconds)),
+                left_out,
+                "{seconds}"
+            );
         }
-        assert_eq!(log.due(Repeat::Stalled, at(500)), Some(0), "each for itself");
+        assert_eq!(log.check_rate_limit(RateLimitKey::Stalled, at(500)), Some(0), "each for itself");
     }
 }

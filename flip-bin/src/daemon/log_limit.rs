@@ -5,45 +5,45 @@ use std::time::Duration;
 
 use flip_core::Time;
 
-/// The time in which [`PER_WINDOW`] lines of one kind are written.
-const WINDOW: Duration = Duration::from_secs(1);
-/// The number of lines of one kind that are written within [`WINDOW`].
-const PER_WINDOW: u32 = 8;
+/// The time in which [`MAX_LINES_PER_WINDOW`] lines of one kind are written.
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
+/// The number of lines of one kind that are written within [`RATE_LIMIT_WINDOW`].
+const MAX_LINES_PER_WINDOW: u32 = 8;
 
 /// Limits the log lines of one kind.
 #[derive(Debug, Default)]
-pub struct LogLimit {
+pub struct LogRateLimiter {
     /// The start of the current window.
-    since: Option<Time>,
+    window_start: Option<Time>,
     written: u32,
-    left_out: u64,
+    suppressed: u64,
 }
 
-impl LogLimit {
-    /// Counts one more line, and returns whether it is written. Call [`Self::take_left_out`] first,
+impl LogRateLimiter {
+    /// Counts one more line, and returns whether it is written. Call [`Self::take_suppressed`] first,
     /// or the count of the last window goes into the next one.
-    pub fn allows(&mut self, now: Time) -> bool {
-        if self.since.is_none_or(|since| now.since(since) >= WINDOW) {
-            (self.since, self.written) = (Some(now), 0);
+    pub fn try_acquire(&mut self, now: Time) -> bool {
+        if self.window_start.is_none_or(|since| now.since(since) >= RATE_LIMIT_WINDOW) {
+            (self.window_start, self.written) = (Some(now), 0);
         }
-        let own = self.written < PER_WINDOW;
+        let own = self.written < MAX_LINES_PER_WINDOW;
         if own {
             self.written += 1;
         } else {
-            self.left_out += 1;
+            self.suppressed += 1;
         }
         own
     }
 
     /// Returns how many lines were left out, once their window is over.
-    pub fn take_left_out(&mut self, now: Time) -> Option<u64> {
-        let over = self.due().is_some_and(|due| due <= now);
-        over.then(|| std::mem::take(&mut self.left_out))
+    pub fn take_suppressed(&mut self, now: Time) -> Option<u64> {
+        let over = self.next_deadline().is_some_and(|due| due <= now);
+        over.then(|| std::mem::take(&mut self.suppressed))
     }
 
-    /// Returns when [`Self::take_left_out`] has a number.
-    pub fn due(&self) -> Option<Time> {
-        self.since.filter(|_| self.left_out > 0).map(|since| since + WINDOW)
+    /// Returns when [`Self::take_suppressed`] has a number.
+    pub fn next_deadline(&self) -> Option<Time> {
+        self.window_start.filter(|_| self.suppressed > 0).map(|since| since + RATE_LIMIT_WINDOW)
     }
 }
 
@@ -54,14 +54,14 @@ mod tests {
     #[test]
     fn few_are_written_and_many_are_counted() {
         let at = |millis: u64| Time::from_millis(5000 + millis);
-        let mut limit = LogLimit::default();
-        assert_eq!((limit.take_left_out(at(0)), limit.due()), (None, None));
-        assert!((0..8).all(|n| limit.allows(at(n))));
-        assert_eq!(limit.due(), None, "all were written");
-        assert_eq!((8..256).filter(|n| limit.allows(at(*n))).count(), 0);
-        assert_eq!((limit.due(), limit.take_left_out(at(999))), (Some(at(1000)), None));
-        assert_eq!(limit.take_left_out(at(1000)), Some(248));
-        assert_eq!((limit.take_left_out(at(1001)), limit.due()), (None, None), "told once");
-        assert!(limit.allows(at(1002)), "another moment");
+        let mut limit = LogRateLimiter::default();
+        assert_eq!((limit.take_suppressed(at(0)), limit.next_deadline()), (None, None));
+        assert!((0..8).all(|n| limit.try_acquire(at(n))));
+        assert_eq!(limit.next_deadline(), None, "all were written");
+        assert_eq!((8..256).filter(|n| limit.try_acquire(at(*n))).count(), 0);
+        assert_eq!((limit.next_deadline(), limit.take_suppressed(at(999))), (Some(at(1000)), None));
+        assert_eq!(limit.take_suppressed(at(1000)), Some(248));
+        assert_eq!((limit.take_suppressed(at(1001)), limit.next_deadline()), (None, None), "told once");
+        assert!(limit.try_acquire(at(1002)), "another moment");
     }
 }

@@ -9,28 +9,28 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use flip_core::catalog::{Begun, Local};
-use flip_core::config::{AUTO, Config, HostAnswers, HostName, is_reached};
-use flip_systems::lookup::look_up;
-use flip_systems::udp::is_here;
+use flip_core::catalog::{LocalSettings, StartupState};
+use flip_core::config::{AUTO, Config, HostName, ResolvedHosts, is_routable};
+use flip_systems::lookup::resolve_host;
+use flip_systems::udp::is_local_address;
 use tokio::time::{sleep, timeout};
 
-use super::outside;
-use crate::import::{only_address, source_address};
+use super::startup_wait;
+use crate::import::{sole_local_address, source_address};
 
 /// How long a start may wait for one lookup.
-const LIMIT: Duration = Duration::from_secs(3);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same if the address that this server had last is still here, and does without an answer.
-const KNOWN_LIMIT: Duration = Duration::from_secs(1);
+const CACHED_RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Finds the address at which this server has to listen, if its config has a host name for it.
 /// `before` are addresses that it had earlier. Returns false if the daemon was asked to end while
 /// it waited for an address.
-pub fn find(
-    begun: &mut Begun,
-    local: &Local,
+pub fn resolve_listen_address(
+    begun: &mut StartupState,
+    local: &LocalSettings,
     before: [Option<SocketAddr>; 2],
     socket: &Path,
 ) -> anyhow::Result<bool> {
@@ -38,19 +38,20 @@ pub fn find(
     let Some(host) = config.my().host.clone() else { return Ok(true) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let at_once = runtime.block_on(own_address(&host, config, before));
-    let wait = async |lack: &outside::WaitsFor| loop {
-        lack.tell(&format!(
+    let wait = async |lack: &startup_wait::WaitReporter| loop {
+        lack.report(&format!(
             "server {} waits for its address: {} leads to none of this host, which has several or none; correct the \
              name in DNS or in /etc/hosts, or write the address instead",
             config.my().id,
             host.name
         ));
-        sleep(PAUSE).await;
+        sleep(RESOLVE_RETRY_INTERVAL).await;
         if let Some(here) = own_address(&host, config, before).await {
             break here;
         }
     };
-    let Some(here) = at_once.map_or_else(|| outside::wait(config, socket, wait), |here| Ok(Some(here)))?
+    let Some(here) = at_once
+        .map_or_else(|| startup_wait::serve_while_waiting(config, socket, wait), |here| Ok(Some(here)))?
     else {
         return Ok(false);
     };
@@ -60,22 +61,23 @@ pub fn find(
 
 /// Returns the address at which the others reach this host.
 async fn own_address(host: &HostName, config: &Config, before: [Option<SocketAddr>; 2]) -> Option<IpAddr> {
-    let before = before.iter().flatten().map(SocketAddr::ip).find(|ip| is_reached(ip) && is_here(*ip));
-    let limit = if before.is_some() { KNOWN_LIMIT } else { LIMIT };
-    let found = timeout(limit, look_up(&host.name)).await;
+    let before =
+        before.iter().flatten().map(SocketAddr::ip).find(|ip| is_routable(ip) && is_local_address(*ip));
+    let limit = if before.is_some() { CACHED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT };
+    let found = timeout(limit, resolve_host(&host.name)).await;
     let found = found.unwrap_or_else(|_| Err("the resolver does not answer".to_owned()));
     if let Ok(found) = &found {
         let mut own = config.clone();
-        let mut answers = HostAnswers::default();
-        answers.set(&host.name, found.iter().copied().filter(|ip| is_here(*ip)).collect());
+        let mut answers = ResolvedHosts::default();
+        answers.set(&host.name, found.iter().copied().filter(|ip| is_local_address(*ip)).collect());
         answers.apply(&mut own);
-        if own.my().is_found() {
+        if own.my().is_resolved() {
             return Some(own.my().addr.ip());
         }
     }
     let here = match before {
         Some(here) => here,
-        None => by_others(host, config).await.or_else(|| only_address(AUTO))?,
+        None => source_address_to_peers(host, config).await.or_else(|| sole_local_address(AUTO))?,
     };
     let why = match &found {
         Ok(found) => {
@@ -94,14 +96,14 @@ async fn own_address(host: &HostName, config: &Config, before: [Option<SocketAdd
 }
 
 /// Returns the address from which this host reaches another server.
-async fn by_others(own: &HostName, config: &Config) -> Option<IpAddr> {
+async fn source_address_to_peers(own: &HostName, config: &Config) -> Option<IpAddr> {
     let others = || config.servers.iter().filter(|server| server.host.as_ref() != Some(own));
-    let mut all: Vec<_> = others().filter(|other| other.is_found()).map(|other| other.addr.ip()).collect();
+    let mut all: Vec<_> = others().filter(|other| other.is_resolved()).map(|other| other.addr.ip()).collect();
     if all.is_empty() {
         let names = others().filter_map(|other| other.host.as_ref());
-        let _ = timeout(LIMIT, async {
+        let _ = timeout(RESOLVE_TIMEOUT, async {
             for host in names {
-                all.extend(look_up(&host.name).await.unwrap_or_default());
+                all.extend(resolve_host(&host.name).await.unwrap_or_default());
                 if !all.is_empty() {
                     break;
                 }
@@ -109,5 +111,5 @@ async fn by_others(own: &HostName, config: &Config) -> Option<IpAddr> {
         })
         .await;
     }
-    all.into_iter().filter(is_reached).filter_map(source_address).find(is_reached)
+    all.into_iter().filter(is_routable).filter_map(source_address).find(is_routable)
 }

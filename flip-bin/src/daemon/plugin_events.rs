@@ -3,14 +3,14 @@
 use flip_core::HookAction;
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::record::Record;
-use flip_systems::lua::plugin::{self, Phase};
+use flip_systems::lua::plugin::{self, HookPhase};
 use flip_systems::lua::reason;
 
 /// Returns the event as plugins get it, with the names of its record; none if plugins do not get
 /// such events.
-pub fn plugin_event(event: &Event, record: &Record) -> Option<plugin::Event> {
+pub fn plugin_event(event: &Event, record: &Record) -> Option<plugin::PluginEvent> {
     let item_event = |up, phase, why: Reason, error| {
-        Some(plugin::Event::Item {
+        Some(plugin::PluginEvent::Item {
             up,
             phase,
             system: record.system.clone()?,
@@ -21,17 +21,17 @@ pub fn plugin_event(event: &Event, record: &Record) -> Option<plugin::Event> {
     };
     match event {
         Event::Item { from, to, reason, .. } => match (from, to) {
-            (_, ItemState::Acquiring) => item_event(true, Phase::Will, *reason, None),
-            (_, ItemState::Releasing) => item_event(false, Phase::Will, *reason, None),
-            (ItemState::Acquiring, ItemState::Active) => item_event(true, Phase::Did, *reason, None),
-            (ItemState::Releasing, ItemState::Standby) => item_event(false, Phase::Did, *reason, None),
+            (_, ItemState::Acquiring) => item_event(true, HookPhase::Will, *reason, None),
+            (_, ItemState::Releasing) => item_event(false, HookPhase::Will, *reason, None),
+            (ItemState::Acquiring, ItemState::Active) => item_event(true, HookPhase::Did, *reason, None),
+            (ItemState::Releasing, ItemState::Standby) => item_event(false, HookPhase::Did, *reason, None),
             _ => None,
         },
         Event::HookFailed { action, error, .. } => {
-            item_event(*action != HookAction::Down, Phase::Did, Reason::HookFailed, Some(error.clone()))
+            item_event(*action != HookAction::Down, HookPhase::Did, Reason::HookFailed, Some(error.clone()))
         }
         Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. } => {
-            Some(plugin::Event::View)
+            Some(plugin::PluginEvent::View)
         }
         _ => None,
     }

@@ -7,57 +7,60 @@ use std::path::Path;
 
 use anyhow::Context;
 use flip_core::config::Config;
-use flip_core::config::privileges::Plan;
+use flip_core::config::privileges::PrivilegePlan;
 use flip_core::status::PrivilegeStatus;
-use flip_systems::privileges::{self, Held, Identity};
+use flip_systems::privileges::{self, Identity, ProcessPrivileges};
 use rustix::process::geteuid;
 
 use crate::paths;
 
 /// The privileges that the daemon kept, and why.
-pub struct Kept {
+pub struct RetainedPrivileges {
     pub status: PrivilegeStatus,
     /// The privileges that the daemon needed at its start. None if it was not root and gave up
     /// nothing.
-    plan: Option<Plan>,
+    plan: Option<PrivilegePlan>,
 }
 
-impl Kept {
+impl RetainedPrivileges {
     /// Returns the privileges that the daemon needed at its start, if it gave up the others.
-    pub fn plan(&self) -> Option<Plan> {
+    pub fn plan(&self) -> Option<PrivilegePlan> {
         self.plan.clone()
     }
 
     /// Returns a hint if `config` needs privileges that the daemon gave up.
-    pub fn misses(&self, config: &Config) -> Option<String> {
+    pub fn missing_for(&self, config: &Config) -> Option<String> {
         self.plan.as_ref()?.misses(&config.privilege_plan())
     }
 }
 
 /// Gives up the privileges that `config` does not need. `dirs` are the state dir and this server's
 /// folder in it: the daemon must still be able to use them as its new user.
-pub fn give_up(config: &Config, dirs: [&Path; 2]) -> anyhow::Result<Kept> {
+pub fn drop_privileges(config: &Config, dirs: [&Path; 2]) -> anyhow::Result<RetainedPrivileges> {
     let plan = config.privilege_plan();
     let was_root = geteuid().is_root();
-    let identity = prepare(&plan, dirs)?;
-    privileges::give_up(&plan, identity.as_ref())?;
-    Ok(Kept { status: status(&plan, privileges::held()?), plan: was_root.then_some(plan) })
+    let identity = prepare_state_dirs(&plan, dirs)?;
+    privileges::drop_privileges(&plan, identity.as_ref())?;
+    Ok(RetainedPrivileges {
+        status: status(&plan, privileges::current_privileges()?),
+        plan: was_root.then_some(plan),
+    })
 }
 
 /// Creates the folders so that the daemon's new user can use them.
-pub fn prepare(plan: &Plan, dirs: [&Path; 2]) -> anyhow::Result<Option<Identity>> {
-    let identity = plan.user.as_deref().map(privileges::look_up).transpose()?;
+pub fn prepare_state_dirs(plan: &PrivilegePlan, dirs: [&Path; 2]) -> anyhow::Result<Option<Identity>> {
+    let identity = plan.user.as_deref().map(privileges::find_user).transpose()?;
     if geteuid().is_root() {
         // Other users may pass through the folder, but not list it.
-        make(dirs[0], 0o711)?;
+        create_dir(dirs[0], 0o711)?;
         if plan.keep.is_some() {
-            hand_over(dirs, identity.as_ref())?;
+            chown_server_dir(dirs, identity.as_ref())?;
         }
     }
     Ok(identity)
 }
 
-fn make(path: &Path, mode: u32) -> anyhow::Result<()> {
+fn create_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
     let made = DirBuilder::new().recursive(true).mode(mode).create(path);
     made.with_context(|| {
         format!("cannot make the state dir {}; choose another folder with --state-dir", path.display())
@@ -65,7 +68,7 @@ fn make(path: &Path, mode: u32) -> anyhow::Result<()> {
 }
 
 /// Returns the privileges of the daemon as `flip status` shows them.
-fn status(plan: &Plan, held: Held) -> PrivilegeStatus {
+fn status(plan: &PrivilegePlan, held: ProcessPrivileges) -> PrivilegeStatus {
     let why = || match &plan.programs {
         Some(programs) => format!("{programs}; `user` or \"privileges\": \"least\" would limit it"),
         None => "the config says \"privileges\": \"keep\"".to_owned(),
@@ -94,11 +97,11 @@ pub fn log(status: &PrivilegeStatus) {
 
 /// Gives the server's folder to the daemon's new user. Without CAP_DAC_OVERRIDE, not even root can
 /// use files of others.
-fn hand_over([state_dir, dir]: [&Path; 2], identity: Option<&Identity>) -> anyhow::Result<()> {
-    make(dir, 0o700)?;
+fn chown_server_dir([state_dir, dir]: [&Path; 2], identity: Option<&Identity>) -> anyhow::Result<()> {
+    create_dir(dir, 0o700)?;
     let (uid, gid) = identity.map_or((0, 0), |identity| (identity.uid, identity.gid));
     // The socket in it reports the error.
-    let _ = paths::make_look_dir(state_dir, (uid, gid));
+    let _ = paths::create_read_only_socket_dir(state_dir, (uid, gid));
     let give = |path: &Path| -> io::Result<()> {
         if path.symlink_metadata()?.uid() != uid {
             lchown(path, Some(uid), Some(gid))?;
@@ -116,13 +119,13 @@ fn hand_over([state_dir, dir]: [&Path; 2], identity: Option<&Identity>) -> anyho
     let name = identity.map_or("root", |identity| &identity.name);
     all().with_context(|| format!("cannot give the state dir {} to user {name}", dir.display()))?;
     if let Some(identity) = identity {
-        check_way(dir, identity)?;
+        check_dir_reachable(dir, identity)?;
     }
     Ok(())
 }
 
 /// Returns an error if `identity` cannot reach its folder.
-fn check_way(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
+fn check_dir_reachable(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     for above in dir.ancestors().skip(1) {
         let metadata = above.metadata().with_context(|| format!("cannot look at {}", above.display()))?;

@@ -5,92 +5,96 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use flip_core::Command;
-use flip_core::catalog::{File, FileChange, Known};
+use flip_core::catalog::{FileChange, FileLayer, ResolvedScript};
 use flip_systems::Handle;
-use flip_systems::files::{Again, Files};
-use flip_systems::flip::Refusal;
+use flip_systems::files::{ConfigFiles, ConfigReload};
+use flip_systems::flip::CommandError;
 use flip_systems::lua::{Engine, Plugins, Scripts};
 
-use super::api::Access;
+use super::api::AccessControl;
 
 /// The id of the config's key at the last reload; none before the first one.
-pub type FileKey = Arc<Mutex<Option<String>>>;
+pub type ConfigKeyId = Arc<Mutex<Option<String>>>;
 
 /// The parts of the daemon that a reload needs.
-pub struct Reload {
-    files: Files,
+pub struct ConfigReloader {
+    files: ConfigFiles,
     engine: Arc<Engine>,
     plugins: Option<Arc<Mutex<Plugins>>>,
-    access: Option<Arc<Access>>,
+    access: Option<Arc<AccessControl>>,
     node: Handle,
-    file_key: FileKey,
+    config_key_id: ConfigKeyId,
     /// Only one reload runs at a time.
-    turn: tokio::sync::Mutex<Applied>,
+    applied: tokio::sync::Mutex<AppliedFiles>,
 }
 
 /// The content of the files that the node works with.
-struct Applied {
+struct AppliedFiles {
     text: String,
-    known: Vec<Known>,
+    known_scripts: Vec<ResolvedScript>,
     scripts: Scripts,
 }
 
-impl Reload {
+impl ConfigReloader {
     pub fn new(
-        (files, known): (Files, Vec<Known>),
+        (files, known): (ConfigFiles, Vec<ResolvedScript>),
         engine: Arc<Engine>,
         plugins: Option<Arc<Mutex<Plugins>>>,
-        access: Option<Arc<Access>>,
+        access: Option<Arc<AccessControl>>,
         node: Handle,
-        file_key: FileKey,
+        file_key: ConfigKeyId,
     ) -> Self {
         let scripts = engine.scripts();
-        let turn = tokio::sync::Mutex::new(Applied { text: files.text().to_owned(), known, scripts });
-        Self { files, engine, plugins, access, node, file_key, turn }
+        let turn = tokio::sync::Mutex::new(AppliedFiles {
+            text: files.text().to_owned(),
+            known_scripts: known,
+            scripts,
+        });
+        Self { files, engine, plugins, access, node, config_key_id: file_key, applied: turn }
     }
 
     /// Reads the files and reports the result: to the caller, to the log, and as an event. With
     /// `force`, the operator answers for the servers that are silent.
-    pub async fn run(&self, force: bool) -> Result<String, Refusal> {
-        let mut applied = self.turn.lock().await;
-        let result = self.all(&mut applied, force).await;
+    pub async fn run(&self, force: bool) -> Result<String, CommandError> {
+        let mut applied = self.applied.lock().await;
+        let result = self.check_and_apply(&mut applied, force).await;
         self.node.reloaded(result).await
     }
 
-    /// Reads the files and returns what [`Reload::run`] would do with the config, and changes
+    /// Reads the files and returns what [`ConfigReloader::run`] would do with the config, and changes
     /// nothing.
-    pub async fn preview(&self) -> Result<String, Refusal> {
+    pub async fn preview(&self) -> Result<String, CommandError> {
         let files = self.files.clone();
         let read = tokio::task::spawn_blocking(move || files.again()).await;
-        let Ok(read) = read else { return Err(Refusal::Ended) };
-        let again = read.map_err(|problems| Refusal::Refused(problems.join("; ")))?;
+        let Ok(read) = read else { return Err(CommandError::Ended) };
+        let again = read.map_err(|problems| CommandError::Refused(problems.join("; ")))?;
         Ok(format!("flip reload {}", self.compare(again.file).await?))
     }
 
     /// Returns what the file changes in the running cluster.
-    async fn compare(&self, file: File) -> Result<FileChange, Refusal> {
+    async fn compare(&self, file: FileLayer) -> Result<FileChange, CommandError> {
         let catalog = self.node.catalog().await?;
         // A large config would hold up the loop.
         let compared = tokio::task::spawn_blocking(move || catalog.list().compare(&file));
-        compared.await.map_err(|_| Refusal::Ended)
+        compared.await.map_err(|_| CommandError::Ended)
     }
 
     /// Reads and checks everything before it changes anything.
-    async fn all(&self, applied: &mut Applied, force: bool) -> Result<String, String> {
+    async fn check_and_apply(&self, applied: &mut AppliedFiles, force: bool) -> Result<String, String> {
         let refused = |why: &str| format!("nothing was changed: {why}");
         let files = self.files.clone();
         // Reading and compiling would hold up the loop.
         let read = tokio::task::spawn_blocking(move || files.again());
         let read = read.await.map_err(|error| format!("a fault in flip: {error}"))?;
-        let Again { text, file, scripts, known, other_key, key_id } =
+        let ConfigReload { text, file, scripts, known, other_key, key_id } =
             read.map_err(|problems| refused(&problems.join("; ")))?;
-        self.access().await.map_err(|why| refused(&why))?;
-        let restarted = self.plugins(&scripts).await.map_err(|why| refused(&why))?;
+        self.reload_access().await.map_err(|why| refused(&why))?;
+        let restarted = self.reload_plugins(&scripts).await.map_err(|why| refused(&why))?;
         let before = self.engine.scripts();
         // Scripts that were deleted may still have to take down their items.
         self.engine.replace(scripts.clone().or(&applied.scripts));
-        let what = what_changed(&applied.scripts, &scripts, &restarted);
-        let done = if (&text, &known) == (&applied.text, &applied.known) {
+        let what = describe_script_changes(&applied.scripts, &scripts, &restarted);
+        let done = if (&text, &known) == (&applied.text, &applied.known_scripts) {
             "the config did not change".to_owned()
         } else {
             let change = self.compare(file).await.map_err(|why| refused(&why.to_string()))?;
@@ -100,7 +104,7 @@ impl Reload {
                 Ok(done) => done + &change.after(),
                 Err(why) => {
                     self.engine.replace(before);
-                    if let Err(why) = self.plugins(&applied.scripts).await {
+                    if let Err(why) = self.reload_plugins(&applied.scripts).await {
                         tracing::error!("not all previous plugins run again: {why}");
                     }
                     let why = why.to_string();
@@ -108,7 +112,7 @@ impl Reload {
                 }
             }
         };
-        *applied = Applied { text, known, scripts };
+        *applied = AppliedFiles { text, known_scripts: known, scripts };
         let key = key_id.map(|id| format!("{id:02x}"));
         let is_known = match &key {
             Some(id) if other_key => {
@@ -117,7 +121,7 @@ impl Reload {
             Some(_) | None => true,
         };
         if key.is_some() {
-            *self.file_key.lock().unwrap_or_else(PoisonError::into_inner) = key;
+            *self.config_key_id.lock().unwrap_or_else(PoisonError::into_inner) = key;
         }
         let later = if is_known {
             ""
@@ -129,14 +133,14 @@ impl Reload {
     }
 
     /// Restarts the plugins whose scripts have changed, and returns their names.
-    async fn plugins(&self, scripts: &Scripts) -> Result<Vec<String>, String> {
+    async fn reload_plugins(&self, scripts: &Scripts) -> Result<Vec<String>, String> {
         match &self.plugins {
             Some(plugins) => Plugins::reload(plugins, &self.engine, scripts).await,
             None => Ok(Vec::new()),
         }
     }
 
-    async fn access(&self) -> Result<(), String> {
+    async fn reload_access(&self) -> Result<(), String> {
         let Some(access) = self.access.clone() else { return Ok(()) };
         let read = tokio::task::spawn_blocking(move || access.reload()).await;
         read.map_err(|error| format!("a fault in flip: {error}"))?.map_err(|error| format!("{error:#}"))
@@ -144,7 +148,7 @@ impl Reload {
 }
 
 /// Describes the changes of the scripts to the operator.
-fn what_changed(before: &Scripts, after: &Scripts, restarted: &[String]) -> String {
+fn describe_script_changes(before: &Scripts, after: &Scripts, restarted: &[String]) -> String {
     let changed = after.changed_in(before);
     let gone: Vec<_> =
         before.changed_in(after).into_iter().filter(|name| after.get(name).is_none()).collect();

@@ -16,9 +16,9 @@
 
 mod catalog;
 mod commands;
+mod flags;
 mod keys;
 mod lease;
-mod marks;
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -26,22 +26,22 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-pub use catalog::Writer;
+pub use catalog::StateWriter;
 use flip_core::Start;
 use flip_systems::clock;
 use rustix::fs::{FlockOperation, flock};
 
 /// The file with the generation, and its copy.
-const FILES: [&str; 2] = ["generation", "generation.copy"];
+const GENERATION_FILES: [&str; 2] = ["generation", "generation.copy"];
 
 /// The folder of one server, locked as long as this lives.
-pub struct State {
+pub struct StateDir {
     dir: PathBuf,
     /// The locks of the folder and of a file in it. A full disk may have no room for the file.
     _locks: (File, Option<File>),
 }
 
-impl State {
+impl StateDir {
     /// Creates the folder if it is missing, readable by its owner only, and locks it.
     pub fn open(dir: &Path) -> anyhow::Result<Self> {
         let help = "; choose another folder with --state-dir";
@@ -56,7 +56,7 @@ impl State {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
         let mut file = match file {
-            Err(error) if is_full(&error) => None,
+            Err(error) if is_disk_unwritable(&error) => None,
             file => {
                 Some(file.with_context(|| format!("cannot write to the state dir {}{help}", dir.display()))?)
             }
@@ -92,9 +92,9 @@ impl State {
         self.next_generation_at(clock::wall_millis())
     }
 
-    /// Like [`State::next_generation`], at the time `wall` in milliseconds.
+    /// Like [`StateDir::next_generation`], at the time `wall` in milliseconds.
     fn next_generation_at(&self, wall: u64) -> anyhow::Result<u64> {
-        let stored = FILES.map(|name| self.stored(name));
+        let stored = GENERATION_FILES.map(|name| self.read_generation(name));
         let mut last = None;
         for stored in stored {
             last = last.max(stored?);
@@ -103,22 +103,22 @@ impl State {
     }
 
     /// Replaces the stored generation durably.
-    pub fn store(&self, generation: u64) -> anyhow::Result<()> {
-        self.replace(generation).with_context(|| {
-            let [file, copy] = FILES;
+    pub fn store_generation(&self, generation: u64) -> anyhow::Result<()> {
+        self.write_generation_files(generation).with_context(|| {
+            let [file, copy] = GENERATION_FILES;
             format!("cannot store the generation in {file} and {copy} in {}", self.dir.display())
         })
     }
 
-    fn replace(&self, generation: u64) -> io::Result<()> {
+    fn write_generation_files(&self, generation: u64) -> io::Result<()> {
         let new = |name: &str| self.dir.join(format!("{name}.new"));
-        for name in FILES {
+        for name in GENERATION_FILES {
             let mut file =
                 OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(new(name))?;
             writeln!(file, "{generation}")?;
             file.sync_all()?;
         }
-        for name in FILES {
+        for name in GENERATION_FILES {
             std::fs::rename(new(name), self.dir.join(name))?;
         }
         File::open(&self.dir)?.sync_all()
@@ -139,11 +139,11 @@ impl State {
 
     /// Replaces a file of this folder as a whole, and durably. Only its owner may read it.
     pub fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        write(&self.dir, name, bytes)
+        write_atomically(&self.dir, name, bytes)
     }
 
     /// Returns the number that an earlier life stored. A damaged file is renamed.
-    fn stored(&self, name: &str) -> anyhow::Result<Option<u64>> {
+    fn read_generation(&self, name: &str) -> anyhow::Result<Option<u64>> {
         let path = self.dir.join(name);
         let Some(bytes) = self.read(name, 64)? else { return Ok(None) };
         let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse::<u64>().ok());
@@ -151,7 +151,7 @@ impl State {
         if let Some(number) = number.filter(|number| *number > 0 && *number < u64::MAX / 2) {
             return Ok(Some(number));
         }
-        let aside = self.set_aside(name);
+        let aside = self.quarantine(name);
         tracing::warn!(
             file = %path.display(), set_aside = %aside.display(),
             "a stored generation is damaged; going on with its copy and the clock"
@@ -161,7 +161,7 @@ impl State {
 
     /// Renames a damaged file, so that the operator can look at it. If the disk does not allow
     /// that, the file keeps its name until it is written again.
-    fn set_aside(&self, name: &str) -> PathBuf {
+    fn quarantine(&self, name: &str) -> PathBuf {
         let aside = |n: usize| self.dir.join(format!("{name}.damaged.{n}"));
         let free = (1..1000).map(aside).find(|path| !path.exists()).unwrap_or_else(|| aside(1000));
         let path = self.dir.join(name);
@@ -171,12 +171,12 @@ impl State {
 
 /// Returns whether the disk takes nothing: it is full, as is the quota of the user, or it can only be
 /// read since it had an error.
-pub fn is_full(error: &io::Error) -> bool {
+pub fn is_disk_unwritable(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
 }
 
-fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+fn write_atomically(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     file.write_all(bytes)?;
@@ -190,20 +190,20 @@ mod tests {
     use super::*;
 
     /// Stores and returns the next generation, as a daemon does at its start.
-    fn begin(state: &State, wall: u64) -> u64 {
+    fn begin(state: &StateDir, wall: u64) -> u64 {
         let next = state.next_generation_at(wall).unwrap();
-        state.store(next).unwrap();
+        state.store_generation(next).unwrap();
         next
     }
 
     #[test]
     fn generations_grow_whatever_the_clock_says() {
         let dir = tempfile::tempdir().unwrap();
-        let state = State::open(dir.path()).unwrap();
+        let state = StateDir::open(dir.path()).unwrap();
         let first = begin(&state, clock::wall_millis());
         assert!(first > 1_600_000_000);
         assert!(state.next_generation().unwrap() > first);
-        state.store(first + 1_000_000_000).unwrap();
+        state.store_generation(first + 1_000_000_000).unwrap();
         assert_eq!(state.next_generation().unwrap(), first + 1_000_000_001);
     }
 
@@ -212,10 +212,10 @@ mod tests {
         /// The time on a machine without a battery for its clock.
         const EPOCH: u64 = 3;
         let dir = tempfile::tempdir().unwrap();
-        let state = State::open(dir.path()).unwrap();
+        let state = StateDir::open(dir.path()).unwrap();
         let mut last = begin(&state, 1_800_000_000);
         for damage in ["", "1", "18446744073709551615", "garbage", "\u{0}\u{0}\u{0}"] {
-            for name in FILES {
+            for name in GENERATION_FILES {
                 std::fs::write(dir.path().join(name), damage).unwrap();
                 let next = begin(&state, EPOCH);
                 assert_eq!(next, last + 1, "{name} holds {damage:?}");
@@ -226,7 +226,7 @@ mod tests {
             }
         }
         // With both files damaged, only the clock is left, and the guarantees for that case hold.
-        for name in FILES {
+        for name in GENERATION_FILES {
             std::fs::write(dir.path().join(name), "x").unwrap();
         }
         assert_eq!(begin(&state, EPOCH), EPOCH);
@@ -239,7 +239,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for (n, damage) in ["", "12x\n", "0\n", "18446744073709551615\n", "\u{0}\u{0}"].iter().enumerate() {
             std::fs::write(dir.path().join("generation"), damage).unwrap();
-            let state = State::open(dir.path()).unwrap();
+            let state = StateDir::open(dir.path()).unwrap();
             assert!(begin(&state, clock::wall_millis()) > 1_600_000_000);
             let kept =
                 std::fs::read_to_string(dir.path().join(format!("generation.damaged.{}", n + 1))).unwrap();
@@ -250,8 +250,8 @@ mod tests {
     #[test]
     fn a_second_daemon_is_refused_and_told_who_is_there() {
         let dir = tempfile::tempdir().unwrap();
-        let _state = State::open(dir.path()).unwrap();
-        let error = State::open(dir.path()).err().unwrap().to_string();
+        let _state = StateDir::open(dir.path()).unwrap();
+        let error = StateDir::open(dir.path()).err().unwrap().to_string();
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
     }
 }

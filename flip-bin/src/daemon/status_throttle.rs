@@ -7,32 +7,32 @@
 use flip_core::Time;
 
 /// The pause after a status, as a multiple of the time that it took to make.
-const PAUSE: u32 = 9;
+const BACKOFF_FACTOR: u32 = 9;
 
 /// Decides when the next status may be made.
 #[derive(Debug, Default)]
 pub struct StatusThrottle {
     not_before: Time,
     /// The last turn skipped a status that may have changed.
-    owed: bool,
+    update_pending: bool,
 }
 
 impl StatusThrottle {
     /// Returns whether a status may be made at the end of this turn. If not, one is due later
-    /// ([`Self::due`]).
-    pub fn allows(&mut self, now: Time) -> bool {
-        self.owed = now < self.not_before;
-        !self.owed
+    /// ([`Self::next_deadline`]).
+    pub fn try_acquire(&mut self, now: Time) -> bool {
+        self.update_pending = now < self.not_before;
+        !self.update_pending
     }
 
     /// Notes that a status was made, and how long that took.
-    pub fn made(&mut self, began: Time, ended: Time) {
-        self.not_before = ended + ended.since(began) * PAUSE;
+    pub fn record_cost(&mut self, began: Time, ended: Time) {
+        self.not_before = ended + ended.since(began) * BACKOFF_FACTOR;
     }
 
     /// Returns when the status is due that could not be made before.
-    pub fn due(&self) -> Option<Time> {
-        self.owed.then_some(self.not_before)
+    pub fn next_deadline(&self) -> Option<Time> {
+        self.update_pending.then_some(self.not_before)
     }
 }
 
@@ -50,8 +50,8 @@ mod tests {
             let (mut now, mut spent) = (begin, Duration::ZERO);
             // A turn each 100 µs in which something changes, and then silence.
             for _ in 0..100_000 {
-                if throttle.allows(now) {
-                    throttle.made(now, now + cost);
+                if throttle.try_acquire(now) {
+                    throttle.record_cost(now, now + cost);
                     now += cost;
                     spent += cost;
                 }
@@ -59,11 +59,11 @@ mod tests {
             }
             let share = spent.as_secs_f64() / now.since(begin).as_secs_f64();
             assert!(share < 0.11 && share > 0.05, "{cost:?}: {share}");
-            if let Some(due) = throttle.due() {
-                assert!(throttle.allows(due), "the last change is shown too");
-                throttle.made(due, due + cost);
+            if let Some(due) = throttle.next_deadline() {
+                assert!(throttle.try_acquire(due), "the last change is shown too");
+                throttle.record_cost(due, due + cost);
             }
-            assert_eq!(throttle.due(), None, "and then nothing wakes the loop");
+            assert_eq!(throttle.next_deadline(), None, "and then nothing wakes the loop");
         }
     }
 }

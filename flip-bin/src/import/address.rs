@@ -20,19 +20,19 @@ pub fn parse(word: &str) -> Option<(IpAddr, Option<u8>)> {
 }
 
 /// Returns an address as flip writes it.
-pub fn written((ip, prefix): (IpAddr, Option<u8>)) -> String {
+pub fn format_address((ip, prefix): (IpAddr, Option<u8>)) -> String {
     prefix.map_or_else(|| ip.to_string(), |prefix| format!("{ip}/{prefix}"))
 }
 
 /// Returns a time in seconds, such as `0.5`, as milliseconds within bounds.
-pub fn milliseconds(seconds: &str, least: u64, most: u64) -> Option<u64> {
+pub fn seconds_to_millis(seconds: &str, least: u64, most: u64) -> Option<u64> {
     let seconds: f64 = seconds.trim().parse().ok()?;
     // A conversion from a float saturates.
     seconds.is_finite().then(|| ((seconds * 1000.0).round() as u64).clamp(least, most))
 }
 
 /// Returns a time with its unit, such as `5s`, `1m30s` or `250ms`, as milliseconds within bounds.
-pub fn duration(text: &str, least: u64, most: u64) -> Option<u64> {
+pub fn duration_to_millis(text: &str, least: u64, most: u64) -> Option<u64> {
     let mut rest = text.trim();
     let mut sum = 0.0;
     while !rest.is_empty() {
@@ -54,7 +54,7 @@ pub fn duration(text: &str, least: u64, most: u64) -> Option<u64> {
 }
 
 /// Returns the network of an address that stands for all hosts in it, if flip can notify so many.
-pub fn notified(word: &str) -> Option<String> {
+pub fn parse_notify_target(word: &str) -> Option<String> {
     let (ip, prefix) = parse(word)?;
     let net = IpNet::new(ip, prefix.unwrap_or(if ip.is_ipv4() { 32 } else { 128 })).ok()?;
     let hosts = net.max_prefix_len() - net.prefix_len();
@@ -67,25 +67,25 @@ mod tests {
 
     #[test]
     fn times_have_units() {
-        let read = |text| duration(text, 0, 1_000_000);
+        let read = |text| duration_to_millis(text, 0, 1_000_000);
         assert_eq!(
             [read("5s"), read("1m30s"), read("250ms"), read("0.5S")],
             [5000, 90_000, 250, 500].map(Some)
         );
         assert_eq!([read("5"), read(""), read("5x"), read("é")], [None; 4]);
-        assert_eq!(milliseconds("0.5", 0, 9999), Some(500));
-        assert_eq!(milliseconds("NaN", 0, 9999), None);
+        assert_eq!(seconds_to_millis("0.5", 0, 9999), Some(500));
+        assert_eq!(seconds_to_millis("NaN", 0, 9999), None);
     }
 
     #[test]
     fn masks_become_prefixes() {
-        let read = |text| parse(text).map(written);
+        let read = |text| parse(text).map(format_address);
         assert_eq!(read("10.0.0.9/255.255.255.0").as_deref(), Some("10.0.0.9/24"));
         assert_eq!(read("FD00::9/64").as_deref(), Some("fd00::9/64"));
         for wrong in ["10.0.0.9/33", "10.0.0.09", "0.0.0.0", "10.0.0.9/", "VIP", "10.0.0.1-9"] {
             assert_eq!(read(wrong), None, "{wrong}");
         }
-        assert_eq!(notified("10.0.0.9/29").as_deref(), Some("10.0.0.8/29"));
-        assert_eq!(notified("10.0.0.9/8"), None);
+        assert_eq!(parse_notify_target("10.0.0.9/29").as_deref(), Some("10.0.0.8/29"));
+        assert_eq!(parse_notify_target("10.0.0.9/8"), None);
     }
 }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 
-use super::{Imported, Source, convert, say};
+use super::{ImportedConfig, SourceFile, convert, push_unique};
 use crate::cli::ImportArgs;
 use crate::shared::lint;
 use crate::shared::outcome::{Failure, Outcome};
@@ -16,18 +16,21 @@ use crate::shared::outcome::{Failure, Outcome};
 pub fn run(args: &ImportArgs) -> Outcome {
     let read = || {
         convert(
-            &args.files.iter().map(|file| Source::read(file)).collect::<Result<Vec<_>, _>>()?,
+            &args.files.iter().map(|file| SourceFile::read(file)).collect::<Result<Vec<_>, _>>()?,
             args.from,
             args.trial,
         )
     };
-    let Imported { text, lost, mut notes, programs } = read().map_err(|error| Failure { code: 2, error })?;
+    let ImportedConfig { text, lost, mut notes, programs } =
+        read().map_err(|error| Failure { code: 2, error })?;
     match &args.out {
         None => io::stdout().write_all(text.as_bytes())?,
         Some(path) => write(path, &text).map_err(|error| Failure { code: 2, error })?,
     }
-    for vain in programs.iter().flat_map(|(program, is_check)| lint::old_tool(program, *is_check)) {
-        say(&mut notes, format!("{}; {}", vain.message, vain.help));
+    for vain in
+        programs.iter().flat_map(|(program, is_check)| lint::replaced_tool_warnings(program, *is_check))
+    {
+        push_unique(&mut notes, format!("{}; {}", vain.message, vain.help));
     }
     let mut errors = io::stderr().lock();
     for line in &lost {

@@ -7,17 +7,17 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
 use anyhow::Context;
-use flip_core::config::{self, AUTO, is_reached};
+use flip_core::config::{self, AUTO, is_routable};
 use flip_core::host::Nic;
 use flip_systems::files;
 use flip_systems::files::host_name;
 use ipnet::IpNet;
 
-use super::model::{Cluster, ConfigSetting, Key};
-use super::script::{self, Node};
-use super::source::{self, Source};
+use super::js_literal::{self, JsNode};
+use super::model::{ConfigSetting, ImportedCluster, ImportedKey};
+use super::source::{self, SourceFile};
 use super::{ImportMessages, vippy, write, yaim};
-use crate::cli::Tool;
+use crate::cli::ImportSource;
 use crate::shared::keys;
 
 /// A server as yaim.yml and its host describe it.
@@ -28,8 +28,8 @@ pub struct YaimServer {
     pub interface: String,
     /// The password of etcd, if the file has one.
     pub password: Option<String>,
-    cluster: Cluster,
-    source: Source,
+    cluster: ImportedCluster,
+    source: SourceFile,
 }
 
 impl YaimServer {
@@ -38,21 +38,24 @@ impl YaimServer {
     /// # Errors
     /// When it cannot be used: one line for the operator.
     pub fn read(path: &Path, id: Option<&str>) -> anyhow::Result<Option<Self>> {
-        match Source::read(path) {
-            Ok(source) if !is_own(&source.text) && source::tool(&source) == Some(Tool::Yaim) => {
-                Self::of(source, id).map(Some)
+        match SourceFile::read(path) {
+            Ok(source)
+                if !is_flip_config(&source.text)
+                    && source::detect_tool(&source) == Some(ImportSource::Yaim) =>
+            {
+                Self::from_source(source, id).map(Some)
             }
             // The reader of flip's own files says what is wrong.
             _ => Ok(None),
         }
     }
 
-    fn of(source: Source, id: Option<&str>) -> anyhow::Result<Self> {
+    fn from_source(source: SourceFile, id: Option<&str>) -> anyhow::Result<Self> {
         let mut cluster = yaim::read(std::slice::from_ref(&source), &mut ImportMessages::default())?;
-        let own = yaim::Own::of(&source)?;
-        let id = source::id(id.or(own.name.as_deref()).unwrap_or(&host_name()));
+        let own = yaim::YaimHostSettings::read(&source)?;
+        let id = source::sanitize_id(id.or(own.name.as_deref()).unwrap_or(&host_name()));
         let interface = own.interface.unwrap_or_else(|| "auto".to_owned());
-        let ip = own_address(own.etcd, &interface).with_context(|| {
+        let ip = own_address(own.etcd_endpoints, &interface).with_context(|| {
             let file = source.path.display();
             format!(
                 "{file}: cannot tell at which address the other servers reach this one: name its `interface`, or \
@@ -60,7 +63,7 @@ impl YaimServer {
             )
         })?;
         let names_itself = |host: &str| host == id || host.parse() == Ok(ip);
-        if let Some(host) = own.checked.filter(|host| names_itself(host)) {
+        if let Some(host) = own.check_host.filter(|host| names_itself(host)) {
             anyhow::bail!(
                 "{}: the check asks {host}, which is this server. All servers run the check of the first one, so write \
                  127.0.0.1 instead",
@@ -77,7 +80,7 @@ impl YaimServer {
     /// file.
     pub fn config(&self, key: String, password_file: Option<&Path>) -> String {
         let mut cluster = self.cluster.clone();
-        cluster.key = Key::Old(Some(key));
+        cluster.key = ImportedKey::Existing(Some(key));
         cluster.settings.push(ConfigSetting::new("id", self.id.as_str()));
         for server in &mut cluster.servers {
             (server.id, server.ip) = (self.id.clone(), Some(self.ip));
@@ -88,13 +91,18 @@ impl YaimServer {
                 *known = file.display().to_string().into();
             }
         }
-        write::config(cluster, Tool::Yaim, std::slice::from_ref(&self.source), &mut ImportMessages::default())
+        write::render_config(
+            cluster,
+            ImportSource::Yaim,
+            std::slice::from_ref(&self.source),
+            &mut ImportMessages::default(),
+        )
     }
 }
 
 /// Returns whether a text is a config of flip's own.
-fn is_own(text: &str) -> bool {
-    let config = config::Source { file: "", text };
+fn is_flip_config(text: &str) -> bool {
+    let config = config::ConfigSource { file: "", text };
     ["servers", "bind"].iter().any(|key| config::has_key(&config, &[key]))
 }
 
@@ -102,40 +110,39 @@ fn is_own(text: &str) -> bool {
 ///
 /// # Errors
 /// When the file cannot be used: one line for the operator.
-pub fn text(path: &Path) -> Result<String, String> {
-    let own = files::text(path);
-    if own.as_ref().is_ok_and(|text| is_own(text)) {
+pub fn read_config_text(path: &Path) -> Result<String, String> {
+    let own = files::read_text(path);
+    if own.as_ref().is_ok_and(|text| is_flip_config(text)) {
         return own;
     }
-    let Ok(source) = Source::read(path) else { return own };
-    let text = match source::tool(&source) {
-        Some(Tool::Vippy) => translated(&source),
+    let Ok(source) = SourceFile::read(path) else { return own };
+    let text = match source::detect_tool(&source) {
+        Some(ImportSource::Vippy) => convert_vippy(&source),
         // The daemon gets the key from etcd. To check the file, any key will do.
-        Some(Tool::Yaim) => {
-            YaimServer::of(source, None).and_then(|server| Ok(server.config(keys::random()?.into(), None)))
-        }
+        Some(ImportSource::Yaim) => YaimServer::from_source(source, None)
+            .and_then(|server| Ok(server.config(keys::random()?.into(), None))),
         _ => return own,
     };
     text.map_err(|error| format!("{error:#}"))
 }
 
-fn translated(source: &Source) -> anyhow::Result<String> {
+fn convert_vippy(source: &SourceFile) -> anyhow::Result<String> {
     let files = std::slice::from_ref(source);
     let mut report = ImportMessages::default();
     let mut cluster = vippy::read(files, &mut report)?;
-    let secret = script::parse(source)?.get("secret").and_then(Node::text).map(str::to_owned);
-    cluster.key = Key::Old(secret.filter(|secret| !secret.is_empty()));
-    find_servers(&mut cluster, source, |name| {
+    let secret = js_literal::parse(source)?.get("secret").and_then(JsNode::text).map(str::to_owned);
+    cluster.key = ImportedKey::Existing(secret.filter(|secret| !secret.is_empty()));
+    resolve_servers(&mut cluster, source, |name| {
         (name, 0).to_socket_addrs().map(Iterator::collect).unwrap_or_default()
     })?;
     anyhow::ensure!(report.lost.is_empty(), "{}", report.lost.join("; "));
-    Ok(write::config(cluster, Tool::Vippy, files, &mut report))
+    Ok(write::render_config(cluster, ImportSource::Vippy, files, &mut report))
 }
 
 /// Finds the address of each server by its name.
-fn find_servers(
-    cluster: &mut Cluster,
-    source: &Source,
+fn resolve_servers(
+    cluster: &mut ImportedCluster,
+    source: &SourceFile,
     look_up: impl Fn(&str) -> Vec<SocketAddr>,
 ) -> anyhow::Result<()> {
     let mut missing = Vec::new();
@@ -179,16 +186,16 @@ fn own_address(etcd: Vec<String>, interface: &str) -> Option<IpAddr> {
         host.to_socket_addrs().ok()?.next()
     });
     let by_route = members.filter_map(|member| source_address(member.ip())).find(|own| !own.is_loopback());
-    by_route.or_else(|| only_address(interface))
+    by_route.or_else(|| sole_local_address(interface))
 }
 
 /// Returns the address of this host on an interface, or on the only one with neighbours if that is
 /// `auto`.
-pub fn only_address(interface: &str) -> Option<IpAddr> {
+pub fn sole_local_address(interface: &str) -> Option<IpAddr> {
     let host = flip_systems::host::read().ok()?;
     let nics = host.nics.iter().filter(|nic| interface == AUTO || host.nic(interface) == Some(nic));
     // The address of an item may be there too, mostly without a network.
-    let fits = |net: &IpNet| is_reached(&net.addr()) && net.prefix_len() < net.max_prefix_len();
+    let fits = |net: &IpNet| is_routable(&net.addr()) && net.prefix_len() < net.max_prefix_len();
     let own = |nic: &Nic| {
         let networks = nic.addresses.iter().map(|address| address.net).filter(fits);
         networks.map(|net| net.addr()).min_by_key(IpAddr::is_ipv6)

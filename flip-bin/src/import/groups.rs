@@ -4,31 +4,31 @@ use std::cmp::Reverse;
 
 use serde_json::{Map, Value, json};
 
-use super::model::{ConfigSetting, Item, System};
-use super::{ImportMessages, say};
+use super::model::{ConfigSetting, ImportedItem, ImportedSystem};
+use super::{ImportMessages, push_unique};
 
 /// Addresses in one item.
-pub const LARGEST: usize = 64;
+pub const MAX_GROUP_ADDRESSES: usize = 64;
 
 /// An address with its interface, and where it stands.
 #[derive(Clone, Debug)]
-pub struct PlacedAddress {
+pub struct GroupAddress {
     /// As flip writes it; what is no address stays as it was, and `flip check` refuses it.
     pub ip: String,
     pub interface: Option<String>,
-    pub place: String,
+    pub location: String,
 }
 
 /// Addresses that move together.
 #[derive(Clone, Debug, Default)]
-pub struct Group {
+pub struct AddressGroup {
     pub comments: Vec<String>,
     pub prefer: Vec<String>,
-    pub addresses: Vec<PlacedAddress>,
+    pub addresses: Vec<GroupAddress>,
 }
 
 /// Returns the name that comes up most; of several, the first one.
-pub fn most_named<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
+pub fn most_frequent<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
     let mut counts: Vec<(&str, usize)> = Vec::new();
     for name in names {
         match counts.iter_mut().find(|(known, _)| *known == name) {
@@ -41,21 +41,21 @@ pub fn most_named<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
 }
 
 /// Returns the system of these groups. The interface that is named most counts for all.
-pub fn system(groups: Vec<Group>, report: &mut ImportMessages) -> System {
-    let mut system = System { name: "ip".to_owned(), ..System::default() };
+pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> ImportedSystem {
+    let mut system = ImportedSystem { name: "ip".to_owned(), ..ImportedSystem::default() };
     let addresses = groups.iter().flat_map(|group| &group.addresses);
-    let usual = most_named(addresses.filter_map(|address| address.interface.as_deref()));
+    let usual = most_frequent(addresses.filter_map(|address| address.interface.as_deref()));
     let usual = usual.unwrap_or("auto").to_owned();
     system.config.push(ConfigSetting::new("interface", usual.clone()));
     let mut seen: Vec<(String, Option<String>)> = Vec::new();
-    for Group { mut comments, prefer, addresses } in groups {
+    for AddressGroup { mut comments, prefer, addresses } in groups {
         let mut values = Vec::new();
-        for PlacedAddress { ip, interface, place } in addresses {
+        for GroupAddress { ip, interface, location: place } in addresses {
             let interface = interface.filter(|interface| *interface != usual);
             let bare = ip.split('/').next().unwrap_or_default().to_owned();
             if seen.contains(&(bare.clone(), interface.clone())) {
                 report.note(format!("{place}: {ip} is listed twice; only the first one counts"));
-                say(&mut comments, format!("{ip} is in an item above, and can be in one only."));
+                push_unique(&mut comments, format!("{ip} is in an item above, and can be in one only."));
                 continue;
             }
             seen.push((bare, interface.clone()));
@@ -63,28 +63,31 @@ pub fn system(groups: Vec<Group>, report: &mut ImportMessages) -> System {
             keys.extend(interface.map(|interface| ("interface".to_owned(), json!(interface))));
             values.push(keys);
         }
-        if values.len() > LARGEST {
+        if values.len() > MAX_GROUP_ADDRESSES {
             report.note(format!(
-                "a group has {} addresses; an item has at most {LARGEST}, so it is several items",
+                "a group has {} addresses; an item has at most {MAX_GROUP_ADDRESSES}, so it is several items",
                 values.len()
             ));
-            say(
+            push_unique(
                 &mut comments,
-                format!("An item has at most {LARGEST} addresses. These may be on different servers."),
+                format!(
+                    "An item has at most {MAX_GROUP_ADDRESSES} addresses. These may be on different servers."
+                ),
             );
         }
         if values.is_empty() && !comments.is_empty() {
-            system.items.push(Item { comments: std::mem::take(&mut comments), value: Value::Null });
+            system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: Value::Null });
         }
-        for part in values.chunks(LARGEST) {
+        for part in values.chunks(MAX_GROUP_ADDRESSES) {
             let short =
                 |keys: &Map<String, Value>| if keys.len() == 1 { keys["ip"].clone() } else { json!(keys) };
             if let ([only], []) = (part, &prefer[..])
                 && only.len() == 1
             {
-                system
-                    .items
-                    .push(Item { comments: std::mem::take(&mut comments), value: only["ip"].clone() });
+                system.items.push(ImportedItem {
+                    comments: std::mem::take(&mut comments),
+                    value: only["ip"].clone(),
+                });
                 continue;
             }
             let mut keys = match part {
@@ -96,7 +99,7 @@ pub fn system(groups: Vec<Group>, report: &mut ImportMessages) -> System {
                 [one] => drop(keys.insert("prefer".into(), json!(one))),
                 several => drop(keys.insert("prefer".into(), json!(several))),
             }
-            system.items.push(Item { comments: std::mem::take(&mut comments), value: keys.into() });
+            system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: keys.into() });
         }
     }
     system

@@ -3,21 +3,21 @@
 use serde_json::{Map, json};
 
 use super::ImportMessages;
-use super::address::duration;
-use super::model::{Cluster, ConfigSetting, Server, System};
-use super::source::{Source, id};
-use super::write::{stays, unused};
-use crate::cli::Tool;
+use super::address::duration_to_millis;
+use super::model::{ConfigSetting, ImportedCluster, ImportedServer, ImportedSystem};
+use super::source::{SourceFile, sanitize_id};
+use super::write::{comment_ignored_settings, failback_never};
+use crate::cli::ImportSource;
 
 /// Reads the files of some hosts. Each host of LINK has a list of addresses of its own.
-pub fn read(files: &[Source], report: &mut ImportMessages) -> anyhow::Result<Cluster> {
-    let mut cluster = Cluster::default();
-    let mut system = System { name: "ip".to_owned(), ..System::default() };
+pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
+    let mut cluster = ImportedCluster::default();
+    let mut system = ImportedSystem { name: "ip".to_owned(), ..ImportedSystem::default() };
     let mut interfaces = Vec::new();
     for file in files {
         let settings = parse(&file.text);
         let get = |key: &str| settings.iter().rev().find(|(name, _)| *name == key).map(|(_, value)| *value);
-        let server = id(get("HOSTNAME").unwrap_or(&file.server()));
+        let server = sanitize_id(get("HOSTNAME").unwrap_or(&file.guess_server_id()));
         let port = get("PORT").unwrap_or("1313");
         let list = format!("link-client --host {server}:{port} list");
         report.note(format!("the addresses of {server} are in etcd, not in the file. `{list}` shows them: write them into `data`"));
@@ -27,17 +27,17 @@ pub fn read(files: &[Source], report: &mut ImportMessages) -> anyhow::Result<Clu
         ]);
         interfaces.push(get("INTERFACE").unwrap_or("auto"));
         if cluster.servers.is_empty() {
-            convert(&settings, &mut cluster, &mut system);
+            convert_settings(&settings, &mut cluster, &mut system);
         }
         let own = interfaces.last().filter(|interface| **interface != interfaces[0]);
         let interface = own.map(|&interface| interface.to_owned());
-        cluster.servers.push(Server { id: server, interface, ..Server::default() });
+        cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
     }
     system.comments.extend([
         "Write each address into `data` once, or add it when flip runs:".to_owned(),
         "\tflip item add ip 10.0.0.9/32".to_owned(),
     ]);
-    system.settings.push(stays(Tool::Link));
+    system.settings.push(failback_never(ImportSource::Link));
     system.config.insert(0, ConfigSetting::new("interface", *interfaces.first().unwrap_or(&"auto")));
     cluster.systems.push(system);
     Ok(cluster)
@@ -53,7 +53,7 @@ fn parse(text: &str) -> Vec<(&str, &str)> {
     pairs.map(|(key, value)| (key.trim(), value.trim().trim_matches(['"', '\'']))).collect()
 }
 
-fn convert(settings: &[(&str, &str)], cluster: &mut Cluster, system: &mut System) {
+fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, system: &mut ImportedSystem) {
     let mut unneeded = Vec::new();
     let mut announce = Map::new();
     let mut check = json!({ "type": "tcp", "port": 80, "interval": 5000, "fall": 3 });
@@ -61,7 +61,7 @@ fn convert(settings: &[(&str, &str)], cluster: &mut Cluster, system: &mut System
         let reason = match *key {
             "HOSTNAME" | "INTERFACE" => continue,
             "ARP_GRATUITOUS_INTERVAL" | "PLUGIN_ENSURE_INTERVAL" => {
-                let refresh = duration(value, 1000, 86_400_000);
+                let refresh = duration_to_millis(value, 1000, 86_400_000);
                 announce.extend(refresh.map(|refresh| ("refresh".to_owned(), json!(refresh))));
                 continue;
             }
@@ -72,8 +72,8 @@ fn convert(settings: &[(&str, &str)], cluster: &mut Cluster, system: &mut System
             }
             "HEALTH_CHECK_INTERVAL" | "HEALTH_CHECK_TIMEOUT" | "FAIL_COUNT_BEFORE_FAILOVER" => {
                 let (key, value) = match *key {
-                    "HEALTH_CHECK_INTERVAL" => ("interval", duration(value, 50, 3_600_000)),
-                    "HEALTH_CHECK_TIMEOUT" => ("timeout", duration(value, 10, 600_000)),
+                    "HEALTH_CHECK_INTERVAL" => ("interval", duration_to_millis(value, 50, 3_600_000)),
+                    "HEALTH_CHECK_TIMEOUT" => ("timeout", duration_to_millis(value, 10, 600_000)),
                     _ => ("fall", value.parse::<u64>().ok().map(|fall| fall.clamp(1, 1000))),
                 };
                 if let Some(value) = value {
@@ -98,5 +98,5 @@ fn convert(settings: &[(&str, &str)], cluster: &mut Cluster, system: &mut System
         "An address that LINK checked gets such a key, with its own port:".to_owned(),
         format!("\t\"checks\": [{check}]"),
     ]);
-    unused(&mut cluster.about_servers, &unneeded);
+    comment_ignored_settings(&mut cluster.server_comments, &unneeded);
 }

@@ -11,10 +11,10 @@ mod address;
 mod command;
 mod direct;
 mod groups;
+mod js_literal;
 mod keepalived;
 mod link;
 mod model;
-mod script;
 mod source;
 mod vippy;
 mod wackamole;
@@ -26,15 +26,15 @@ use std::collections::HashSet;
 use flip_core::config::Executable;
 
 pub use command::run;
-pub use direct::{YaimServer, only_address, source_address, text};
+pub use direct::{YaimServer, read_config_text, sole_local_address, source_address};
 use model::ConfigSetting;
-pub use source::Source;
+pub use source::SourceFile;
 
-use crate::cli::Tool;
+use crate::cli::ImportSource;
 
 /// A config of flip, and what its reader has to know.
 #[derive(Debug)]
-pub struct Imported {
+pub struct ImportedConfig {
     /// The config: JSON with comments.
     pub text: String,
     /// Addresses that the config lacks, each with its file and line.
@@ -50,25 +50,25 @@ pub struct Imported {
 struct ImportMessages {
     lost: Vec<String>,
     notes: Vec<String>,
-    said: HashSet<String>,
+    seen: HashSet<String>,
 }
 
 impl ImportMessages {
-    fn lose(&mut self, what: String) {
-        if self.said.insert(what.clone()) {
+    fn lost_address(&mut self, what: String) {
+        if self.seen.insert(what.clone()) {
             self.lost.push(what);
         }
     }
 
     fn note(&mut self, what: String) {
-        if self.said.insert(what.clone()) {
+        if self.seen.insert(what.clone()) {
             self.notes.push(what);
         }
     }
 }
 
 /// Adds a sentence unless it is there.
-fn say(list: &mut Vec<String>, what: String) {
+fn push_unique(list: &mut Vec<String>, what: String) {
     if !list.contains(&what) {
         list.push(what);
     }
@@ -80,21 +80,25 @@ fn say(list: &mut Vec<String>, what: String) {
 /// # Errors
 ///
 /// The files are of different tools, of none that is known, or cannot be understood at all.
-pub fn convert(files: &[Source], tool: Option<Tool>, trial: bool) -> anyhow::Result<Imported> {
+pub fn convert(
+    files: &[SourceFile],
+    tool: Option<ImportSource>,
+    trial: bool,
+) -> anyhow::Result<ImportedConfig> {
     if let Some(empty) = files.iter().find(|file| file.text.trim().is_empty()) {
         anyhow::bail!("{} is empty", empty.path.display());
     }
     let tool = match tool {
         Some(tool) => tool,
-        None => source::recognise(files)?,
+        None => source::detect_common_tool(files)?,
     };
     let mut report = ImportMessages::default();
     let mut cluster = match tool {
-        Tool::Keepalived => keepalived::read(files, &mut report)?,
-        Tool::Vippy => vippy::read(files, &mut report)?,
-        Tool::Yaim => yaim::read(files, &mut report)?,
-        Tool::Wackamole => wackamole::read(files, &mut report)?,
-        Tool::Link => link::read(files, &mut report)?,
+        ImportSource::Keepalived => keepalived::read(files, &mut report)?,
+        ImportSource::Vippy => vippy::read(files, &mut report)?,
+        ImportSource::Yaim => yaim::read(files, &mut report)?,
+        ImportSource::Wackamole => wackamole::read(files, &mut report)?,
+        ImportSource::Link => link::read(files, &mut report)?,
     };
     if trial {
         let comment = format!("{tool} keeps the addresses until `flip trial end`.");
@@ -102,6 +106,6 @@ pub fn convert(files: &[Source], tool: Option<Tool>, trial: bool) -> anyhow::Res
         cluster.systems.iter_mut().for_each(|system| system.settings.push(setting.clone()));
     }
     let programs = cluster.programs();
-    let text = write::config(cluster, tool, files, &mut report);
-    Ok(Imported { text, lost: report.lost, notes: report.notes, programs })
+    let text = write::render_config(cluster, tool, files, &mut report);
+    Ok(ImportedConfig { text, lost: report.lost, notes: report.notes, programs })
 }

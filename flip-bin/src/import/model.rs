@@ -7,30 +7,33 @@ use serde_json::Value;
 
 /// A cluster as the files describe it.
 #[derive(Clone, Debug, Default)]
-pub struct Cluster {
-    pub key: Key,
+pub struct ImportedCluster {
+    pub key: ImportedKey,
     /// Keys of the top level, such as `version`.
     pub settings: Vec<ConfigSetting>,
-    pub servers: Vec<Server>,
+    pub servers: Vec<ImportedServer>,
     /// Said above the servers.
-    pub about_servers: Vec<String>,
-    pub systems: Vec<System>,
+    pub server_comments: Vec<String>,
+    pub systems: Vec<ImportedSystem>,
 }
 
-impl Cluster {
+impl ImportedCluster {
     /// Returns the programs that the cluster runs, and whether each is a check.
     pub fn programs(&self) -> Vec<(Executable, bool)> {
         let mut found = Vec::new();
         for system in &self.systems {
-            system.settings.iter().for_each(|setting| programs(setting.key, &setting.value, &mut found));
-            system.items.iter().for_each(|item| programs("", &item.value, &mut found));
+            system
+                .settings
+                .iter()
+                .for_each(|setting| collect_programs(setting.key, &setting.value, &mut found));
+            system.items.iter().for_each(|item| collect_programs("", &item.value, &mut found));
         }
         found
     }
 }
 
 /// Adds the programs in the value of a key.
-fn programs(key: &str, value: &Value, found: &mut Vec<(Executable, bool)>) {
+fn collect_programs(key: &str, value: &Value, found: &mut Vec<(Executable, bool)>) {
     let words = |value: &Value| -> Vec<String> {
         value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
     };
@@ -40,8 +43,10 @@ fn programs(key: &str, value: &Value, found: &mut Vec<(Executable, bool)>) {
             let args = check.get("args").map(words).unwrap_or_default();
             found.push((Executable { path, args }, true));
         }
-        Value::Object(keys) => keys.iter().for_each(|(key, value)| programs(key, value, found)),
-        Value::Array(list) if key == "checks" => list.iter().for_each(|check| programs("", check, found)),
+        Value::Object(keys) => keys.iter().for_each(|(key, value)| collect_programs(key, value, found)),
+        Value::Array(list) if key == "checks" => {
+            list.iter().for_each(|check| collect_programs("", check, found))
+        }
         Value::Array(_) if ["alive", "down", "notify"].contains(&key) => {
             let mut words = words(value);
             if !words.is_empty() {
@@ -54,12 +59,12 @@ fn programs(key: &str, value: &Value, found: &mut Vec<(Executable, bool)>) {
 
 /// The key that all servers share.
 #[derive(Clone, Debug, Default)]
-pub enum Key {
+pub enum ImportedKey {
     /// A new one, in the usual file.
     #[default]
     New,
     /// The secret of the other tool; none if it had none.
-    Old(Option<String>),
+    Existing(Option<String>),
 }
 
 /// A key with its value and what is to be said about it.
@@ -77,7 +82,7 @@ impl ConfigSetting {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Server {
+pub struct ImportedServer {
     pub comments: Vec<String>,
     pub id: String,
     /// None if the files do not tell it.
@@ -87,25 +92,25 @@ pub struct Server {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct System {
+pub struct ImportedSystem {
     pub comments: Vec<String>,
     pub name: String,
     /// The settings in its `config`.
     pub config: Vec<ConfigSetting>,
     /// Its other keys.
     pub settings: Vec<ConfigSetting>,
-    pub items: Vec<Item>,
+    pub items: Vec<ImportedItem>,
 }
 
 /// An entry of `data`. Without a value it is only a place for comments.
 #[derive(Clone, Debug, Default)]
-pub struct Item {
+pub struct ImportedItem {
     pub comments: Vec<String>,
     pub value: Value,
 }
 
 /// Moves what all items say alike to their system, where it counts for all of them.
-pub fn share(system: &mut System) {
+pub fn hoist_common_settings(system: &mut ImportedSystem) {
     let mut items: Vec<_> = system.items.iter_mut().filter_map(|item| item.value.as_object_mut()).collect();
     if items.len() < 2 {
         return;

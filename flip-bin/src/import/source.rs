@@ -3,20 +3,20 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use crate::cli::Tool;
+use crate::cli::ImportSource;
 use anyhow::{Context, bail};
 
 /// A larger file is no configuration.
-const LARGEST: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// A file and its text.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct SourceFile {
     pub path: PathBuf,
     pub text: String,
 }
 
-impl Source {
+impl SourceFile {
     /// Reads a file.
     ///
     /// # Errors
@@ -26,9 +26,11 @@ impl Source {
         let name = path.display();
         let mut bytes = Vec::new();
         let file = std::fs::File::open(path).with_context(|| format!("cannot read {name}"))?;
-        file.take(LARGEST + 1).read_to_end(&mut bytes).with_context(|| format!("cannot read {name}"))?;
-        if bytes.len() as u64 > LARGEST {
-            bail!("{name} is larger than {} MiB: expected a configuration file", LARGEST >> 20);
+        file.take(MAX_FILE_BYTES + 1)
+            .read_to_end(&mut bytes)
+            .with_context(|| format!("cannot read {name}"))?;
+        if bytes.len() as u64 > MAX_FILE_BYTES {
+            bail!("{name} is larger than {} MiB: expected a configuration file", MAX_FILE_BYTES >> 20);
         }
         let text = decode(&bytes).with_context(|| format!("cannot read {name}"))?;
         Ok(Self { path: path.to_owned(), text })
@@ -36,20 +38,23 @@ impl Source {
 
     /// Returns the name of its server, as far as the path tells: that of the file, or of the first
     /// folder above it that is not named after the tool.
-    pub fn server(&self) -> String {
-        let common = |part: &str| COMMON.iter().any(|word| part.eq_ignore_ascii_case(word));
+    pub fn guess_server_id(&self) -> String {
+        let common = |part: &str| GENERIC_PATH_PARTS.iter().any(|word| part.eq_ignore_ascii_case(word));
         let parts = self.path.ancestors().take(4).filter_map(|part| part.file_name()?.to_str());
         let named = parts.map(|name| {
             let name = name.split('.').filter(|part| !common(part)).collect::<Vec<_>>().join(".");
             let name = name.trim_start_matches("keepalived").trim_end_matches("keepalived");
             name.trim_matches(['-', '_']).to_owned()
         });
-        named.into_iter().find(|name| !name.is_empty()).map_or_else(|| "server1".to_owned(), |name| id(&name))
+        named
+            .into_iter()
+            .find(|name| !name.is_empty())
+            .map_or_else(|| "server1".to_owned(), |name| sanitize_id(&name))
     }
 }
 
 /// Names that files and folders have on every server.
-const COMMON: [&str; 12] = [
+const GENERIC_PATH_PARTS: [&str; 12] = [
     "keepalived",
     "vippy",
     "yaim",
@@ -65,7 +70,7 @@ const COMMON: [&str; 12] = [
 ];
 
 /// Returns a text as the id of a server: other characters than those of an id become `-`.
-pub fn id(text: &str) -> String {
+pub fn sanitize_id(text: &str) -> String {
     let fits = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
     let id: String = text.chars().map(|c| if fits(c) { c } else { '-' }).take(64).collect();
     let id = id.trim_matches(['-', '.']).to_owned();
@@ -89,11 +94,11 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
 }
 
 /// Returns the tool that all files belong to.
-pub fn recognise(files: &[Source]) -> anyhow::Result<Tool> {
-    let mut found: Option<(Tool, &Source)> = None;
+pub fn detect_common_tool(files: &[SourceFile]) -> anyhow::Result<ImportSource> {
+    let mut found: Option<(ImportSource, &SourceFile)> = None;
     for file in files {
         let name = file.path.display();
-        let Some(tool) = tool(file) else {
+        let Some(tool) = detect_tool(file) else {
             bail!(
                 "{name}: found nothing of keepalived, vippy, yaim, wackamole or LINK in it; if it is of one of \
                  these, name the tool with --from"
@@ -113,7 +118,7 @@ pub fn recognise(files: &[Source]) -> anyhow::Result<Tool> {
 }
 
 /// Returns the tool whose words begin the lines of a file.
-pub fn tool(file: &Source) -> Option<Tool> {
+pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
     let comments = |c: char| c == '#' || c == '!';
     let lines =
         || file.text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(comments));
@@ -138,13 +143,13 @@ pub fn tool(file: &Source) -> Option<Tool> {
         })
     };
     if lines().any(of_keepalived) {
-        Some(Tool::Keepalived)
+        Some(ImportSource::Keepalived)
     } else if begins(&["VirtualInterfaces", "VifS", "Vips", "Spread", "SpreadRetryInterval"])
         && !has_key(&["vips"])
     {
-        Some(Tool::Wackamole)
+        Some(ImportSource::Wackamole)
     } else if has_key(&["vips", "chat", "nodes"]) {
-        Some(Tool::Vippy)
+        Some(ImportSource::Vippy)
     } else if begins(&[
         "dcs-endpoints",
         "dcs-type",
@@ -153,9 +158,9 @@ pub fn tool(file: &Source) -> Option<Tool> {
         "pgbouncer_address",
         "dcs-namespace",
     ]) {
-        Some(Tool::Yaim)
+        Some(ImportSource::Yaim)
     } else if begins(&["INTERFACE", "ETCD_HOSTS", "KEEPALIVE_INTERVAL", "export"]) {
-        Some(Tool::Link)
+        Some(ImportSource::Link)
     } else {
         None
     }
@@ -176,7 +181,11 @@ mod tests {
             ("/etc/keepalived/keepalived.conf", "server1"),
             ("web 1.conf", "web-1"),
         ] {
-            assert_eq!(Source { path: path.into(), text: String::new() }.server(), name, "{path}");
+            assert_eq!(
+                SourceFile { path: path.into(), text: String::new() }.guess_server_id(),
+                name,
+                "{path}"
+            );
         }
     }
 }

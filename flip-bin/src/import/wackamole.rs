@@ -3,97 +3,98 @@
 use anyhow::bail;
 use serde_json::{Value, json};
 
-use super::address::{duration, notified, parse, written};
-use super::groups::{self, Group, PlacedAddress};
-use super::model::{Cluster, ConfigSetting, Server};
-use super::source::Source;
-use super::write::unused;
-use super::{ImportMessages, say};
+use super::address::{duration_to_millis, format_address, parse, parse_notify_target};
+use super::groups::{self, AddressGroup, GroupAddress};
+use super::model::{ConfigSetting, ImportedCluster, ImportedServer};
+use super::source::SourceFile;
+use super::write::comment_ignored_settings;
+use super::{ImportMessages, push_unique};
 
 /// A word, brace or `=`, and its line.
-type Word<'a> = (usize, &'a str);
+type WackamoleToken<'a> = (usize, &'a str);
 
 /// The file of one host.
 #[derive(Default)]
 struct WackamoleHost {
-    groups: Vec<Group>,
+    groups: Vec<AddressGroup>,
     /// Addresses whose groups this host prefers.
     prefer: Vec<String>,
     settings: Vec<ConfigSetting>,
     config: Vec<ConfigSetting>,
-    unneeded: Vec<(String, &'static str)>,
+    ignored_settings: Vec<(String, &'static str)>,
 }
 
 /// Reads the files of some hosts. The addresses of the first one count.
-pub fn read(files: &[Source], report: &mut ImportMessages) -> anyhow::Result<Cluster> {
-    let mut cluster = Cluster::default();
+pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
+    let mut cluster = ImportedCluster::default();
     let mut first: Option<WackamoleHost> = None;
     for file in files {
-        let words = words(file)?;
+        let words = tokenize(file)?;
         let mut host = WackamoleHost::default();
         let mut at = 0;
         while at < words.len() {
-            at = setting(&words, at, file, &mut host, report);
+            at = read_setting(&words, at, file, &mut host, report);
         }
-        let mut id = file.server();
+        let mut id = file.guess_server_id();
         while cluster.servers.iter().any(|server| server.id == id) {
             id.push_str("-2");
         }
         let first = first
             .get_or_insert_with(|| WackamoleHost { groups: host.groups.clone(), ..WackamoleHost::default() });
-        if !first.groups.iter().flat_map(bare).eq(host.groups.iter().flat_map(bare)) {
+        if !first.groups.iter().flat_map(group_ips).eq(host.groups.iter().flat_map(group_ips)) {
             let (one, two) = (files[0].path.display(), file.path.display());
             report.note(format!(
                 "{one} and {two} differ in `VirtualInterfaces`; all servers get what stands in both"
             ));
             for group in host.groups {
                 let mut missing = group.clone();
-                missing
-                    .addresses
-                    .retain(|address| !first.groups.iter().flat_map(bare).any(|ip| ip == short(address)));
+                missing.addresses.retain(|address| {
+                    !first.groups.iter().flat_map(group_ips).any(|ip| ip == ip_without_prefix(address))
+                });
                 if !missing.addresses.is_empty() {
-                    say(&mut missing.comments, format!("Only in {two}."));
+                    push_unique(&mut missing.comments, format!("Only in {two}."));
                     first.groups.push(missing);
                 }
             }
         }
         for group in &mut first.groups {
-            if bare(group).next().is_some_and(|ip| host.prefer.iter().any(|prefer| prefer == ip)) {
+            if group_ips(group).next().is_some_and(|ip| host.prefer.iter().any(|prefer| prefer == ip)) {
                 group.prefer.push(id.clone());
             }
         }
         if cluster.servers.is_empty() {
-            (first.settings, first.config, first.unneeded) = (host.settings, host.config, host.unneeded);
+            (first.settings, first.config, first.ignored_settings) =
+                (host.settings, host.config, host.ignored_settings);
         }
-        cluster.servers.push(Server { id, ..Server::default() });
+        cluster.servers.push(ImportedServer { id, ..ImportedServer::default() });
     }
     let host = first.unwrap_or_default();
     if files.len() == 1 {
         report
             .note("wackamole got its servers from Spread: add those in spread.conf to `servers`".to_owned());
-        say(
-            &mut cluster.about_servers,
+        push_unique(
+            &mut cluster.server_comments,
             "wackamole got its servers from Spread: add those in spread.conf here.".into(),
         );
     }
-    unused(&mut cluster.about_servers, &host.unneeded);
+    comment_ignored_settings(&mut cluster.server_comments, &host.ignored_settings);
     cluster.settings = host.settings;
-    let mut system = groups::system(host.groups, report);
+    let mut system = groups::build_system(host.groups, report);
     system.config.extend(host.config);
     cluster.systems.push(system);
     Ok(cluster)
 }
 
-fn short(address: &PlacedAddress) -> &str {
+fn ip_without_prefix(address: &GroupAddress) -> &str {
     address.ip.split('/').next().unwrap_or_default()
 }
 
-fn bare(group: &Group) -> impl Iterator<Item = &str> {
-    group.addresses.iter().map(short)
+fn group_ips(group: &AddressGroup) -> impl Iterator<Item = &str> {
+    group.addresses.iter().map(ip_without_prefix)
 }
 
 /// Splits a file. Braces and `=` need no spaces around them; braces and quotes have to match.
-fn words(file: &Source) -> anyhow::Result<Vec<Word<'_>>> {
+fn tokenize(file: &SourceFile) -> anyhow::Result<Vec<WackamoleToken<'_>>> {
     let name = file.path.display();
     let mut words = Vec::new();
     let mut open = Vec::new();
@@ -126,36 +127,36 @@ fn words(file: &Source) -> anyhow::Result<Vec<Word<'_>>> {
 }
 
 /// Reads the setting at a place, and returns the place after it.
-fn setting(
-    words: &[Word],
+fn read_setting(
+    words: &[WackamoleToken],
     at: usize,
-    file: &Source,
+    file: &SourceFile,
     host: &mut WackamoleHost,
     report: &mut ImportMessages,
 ) -> usize {
     let key = words[at].1;
     let lower = key.to_ascii_lowercase();
     let open = words.get(at + 1).is_some_and(|(_, word)| *word == "{");
-    let end = if open { end(words, at + 1) } else { at };
+    let end = if open { closing_brace(words, at + 1) } else { at };
     let block = &words[(at + 2).min(end)..end];
     let value = if words.get(at + 1).is_some_and(|(_, word)| *word == "=") { at + 2 } else { at + 1 };
     let text = words.get(value).map_or("", |(_, word)| word);
     match lower.as_str() {
-        "virtualinterfaces" | "vifs" | "vips" if open => groups(block, file, host, report),
-        "prefer" if open => host.prefer.extend(block.iter().map(|(_, word)| preferred(word))),
+        "virtualinterfaces" | "vifs" | "vips" if open => read_groups(block, file, host, report),
+        "prefer" if open => host.prefer.extend(block.iter().map(|(_, word)| preferred_ip(word))),
         "prefer" if text.eq_ignore_ascii_case("none") => {}
-        "prefer" => host.prefer.push(preferred(text)),
-        "notify" => notify(
+        "prefer" => host.prefer.push(preferred_ip(text)),
+        "notify" => read_notify(
             if open { block } else { &words[value.min(words.len())..(value + 1).min(words.len())] },
             host,
             report,
             file,
         ),
-        "mature" => host
-            .settings
-            .extend(duration(text, 0, 600_000).map(|delay| ConfigSetting::new("start_delay", delay))),
+        "mature" => host.settings.extend(
+            duration_to_millis(text, 0, 600_000).map(|delay| ConfigSetting::new("start_delay", delay)),
+        ),
         "arp-cache" => {
-            let seconds = duration(text, 0, 86_400_000).map(|time| time / 1000);
+            let seconds = duration_to_millis(text, 0, 86_400_000).map(|time| time / 1000);
             host.config.extend(seconds.map(|seconds| ConfigSetting::new("arp_cache", seconds)));
         }
         "rundynamic" => {
@@ -164,7 +165,7 @@ fn setting(
                 file.path.display(),
                 words[at].0
             ));
-            host.unneeded.push((
+            host.ignored_settings.push((
                 format!("{key} {text}"),
                 "flip loads no code; `notify` starts a program when an item comes or goes",
             ));
@@ -186,12 +187,15 @@ fn setting(
                 "logfacility" => "flip logs to standard error, and `log_level` says how much",
                 _ => "not known to `flip import`; see whether you need it",
             };
-            host.unneeded.push((key.to_owned(), reason));
+            host.ignored_settings.push((key.to_owned(), reason));
             let next = if open { end + 1 } else { value + 1 };
             for (line, word) in &words[at..next.min(words.len())] {
-                if parse(split(word).1).is_some() {
+                if parse(split_interface(word).1).is_some() {
                     let why = "it stands outside of `VirtualInterfaces`";
-                    report.lose(format!("{}:{line}: {word} is not imported: {why}", file.path.display()));
+                    report.lost_address(format!(
+                        "{}:{line}: {word} is not imported: {why}",
+                        file.path.display()
+                    ));
                 }
             }
         }
@@ -200,7 +204,7 @@ fn setting(
 }
 
 /// Returns the place of the brace that closes the one at a place, or the end.
-fn end(words: &[Word], open: usize) -> usize {
+fn closing_brace(words: &[WackamoleToken], open: usize) -> usize {
     let mut depth = 0;
     for (at, (_, word)) in words.iter().enumerate().skip(open) {
         match *word {
@@ -214,28 +218,33 @@ fn end(words: &[Word], open: usize) -> usize {
 }
 
 /// Splits `eth0:10.0.0.9/24`. After the prefix, `n24` may name that of the network.
-fn split(word: &str) -> (Option<&str>, &str) {
+fn split_interface(word: &str) -> (Option<&str>, &str) {
     let (interface, ip) = word.split_once(':').map_or((None, word), |(interface, ip)| (Some(interface), ip));
     (interface, ip.split('n').next().unwrap_or(ip))
 }
 
-fn preferred(word: &str) -> String {
-    split(word).1.split('/').next().unwrap_or_default().to_owned()
+fn preferred_ip(word: &str) -> String {
+    split_interface(word).1.split('/').next().unwrap_or_default().to_owned()
 }
 
-fn groups(block: &[Word], file: &Source, host: &mut WackamoleHost, report: &mut ImportMessages) {
-    let mut group: Option<Group> = None;
+fn read_groups(
+    block: &[WackamoleToken],
+    file: &SourceFile,
+    host: &mut WackamoleHost,
+    report: &mut ImportMessages,
+) {
+    let mut group: Option<AddressGroup> = None;
     for (line, word) in block {
         match *word {
-            "{" => group = Some(Group::default()),
+            "{" => group = Some(AddressGroup::default()),
             "}" => host.groups.extend(group.take()),
             word => {
                 let place = format!("{}:{line}", file.path.display());
-                let (interface, ip) = split(word);
+                let (interface, ip) = split_interface(word);
                 let interface = interface.map(str::to_owned);
                 let mut comments = Vec::new();
-                let ip = parse(ip).map(written).unwrap_or_else(|| {
-                    report.lose(format!(
+                let ip = parse(ip).map(format_address).unwrap_or_else(|| {
+                    report.lost_address(format!(
                         "{place}: `{word}` is not an address; expected one such as eth0:10.0.0.9/24"
                     ));
                     comments.push(format!(
@@ -243,15 +252,17 @@ fn groups(block: &[Word], file: &Source, host: &mut WackamoleHost, report: &mut 
                     ));
                     word.to_owned()
                 });
-                let address = PlacedAddress { ip, interface, place };
+                let address = GroupAddress { ip, interface, location: place };
                 match &mut group {
                     Some(group) => {
                         group.addresses.push(address);
                         group.comments.extend(comments);
                     }
-                    None => {
-                        host.groups.push(Group { comments, addresses: vec![address], ..Group::default() })
-                    }
+                    None => host.groups.push(AddressGroup {
+                        comments,
+                        addresses: vec![address],
+                        ..AddressGroup::default()
+                    }),
                 }
             }
         }
@@ -259,29 +270,34 @@ fn groups(block: &[Word], file: &Source, host: &mut WackamoleHost, report: &mut 
     host.groups.extend(group);
 }
 
-fn notify(words: &[Word], host: &mut WackamoleHost, report: &mut ImportMessages, file: &Source) {
+fn read_notify(
+    words: &[WackamoleToken],
+    host: &mut WackamoleHost,
+    report: &mut ImportMessages,
+    file: &SourceFile,
+) {
     let mut setting = ConfigSetting::new("notify", Value::Null);
     let mut all = Vec::new();
     let mut words = words.iter();
     while let Some((line, word)) = words.next() {
         let lower = word.to_ascii_lowercase();
-        match notified(split(word).1) {
+        match parse_notify_target(split_interface(word).1) {
             _ if lower == "arp-cache" => all.push(json!(lower)),
             _ if lower == "none" => {}
             _ if lower == "throttle" => {
                 let rate = words.next().map_or("", |(_, rate)| rate);
-                say(
+                push_unique(
                     &mut setting.comments,
                     format!("throttle {rate}: `announce_rate` limits all announcements together."),
                 );
             }
             _ if lower == "ping" => {
-                say(&mut setting.comments, "ping: flip sends no echo requests to them.".into())
+                push_unique(&mut setting.comments, "ping: flip sends no echo requests to them.".into())
             }
             Some(net) => all.push(json!(net)),
             None => {
                 report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));
-                say(
+                push_unique(
                     &mut setting.comments,
                     format!("{word} is missing: expected a network of up to 4096 hosts."),
                 );

@@ -1,98 +1,119 @@
-//! Writes a [`Cluster`] as JSON with comments, and says what is missing in it.
+//! Writes a [`ImportedCluster`] as JSON with comments, and says what is missing in it.
 
 use serde_json::{Value, json};
 
-use super::model::{Cluster, ConfigSetting, Item, Key, Server, System};
-use super::source::Source;
-use super::{ImportMessages, say};
-use crate::cli::Tool;
+use super::model::{
+    ConfigSetting, ImportedCluster, ImportedItem, ImportedKey, ImportedServer, ImportedSystem,
+};
+use super::source::SourceFile;
+use super::{ImportMessages, push_unique};
+use crate::cli::ImportSource;
 
 /// Lines are as long as in the documentation.
-const WIDTH: usize = 100;
+const MAX_LINE_WIDTH: usize = 100;
 
 /// A value with comments at its parts.
-enum Tree {
+enum CommentedJson {
     Plain(Value),
-    Object(Vec<Part>),
-    List(Vec<Part>),
+    Object(Vec<CommentedEntry>),
+    List(Vec<CommentedEntry>),
 }
 
 /// A part of an object or list; in a list its key is empty.
-struct Part {
+struct CommentedEntry {
     comments: Vec<String>,
     key: String,
-    tree: Tree,
+    tree: CommentedJson,
 }
 
-impl Part {
-    fn new(key: &str, tree: Tree) -> Self {
+impl CommentedEntry {
+    fn new(key: &str, tree: CommentedJson) -> Self {
         Self { comments: Vec::new(), key: key.to_owned(), tree }
     }
 }
 
-impl From<ConfigSetting> for Part {
+impl From<ConfigSetting> for CommentedEntry {
     fn from(ConfigSetting { comments, key, value }: ConfigSetting) -> Self {
-        Self { comments, key: key.to_owned(), tree: Tree::Plain(value) }
+        Self { comments, key: key.to_owned(), tree: CommentedJson::Plain(value) }
     }
 }
 
 /// Returns the config of a cluster.
-pub fn config(mut cluster: Cluster, tool: Tool, files: &[Source], report: &mut ImportMessages) -> String {
-    let few = few_servers(&mut cluster, tool, report);
+pub fn render_config(
+    mut cluster: ImportedCluster,
+    tool: ImportSource,
+    files: &[SourceFile],
+    report: &mut ImportMessages,
+) -> String {
+    let few = handle_small_cluster(&mut cluster, tool, report);
     let mut parts = match cluster.key {
-        Key::New => {
-            let mut key = Part::new("key_file", Tree::Plain(json!("/etc/flip/key")));
+        ImportedKey::New => {
+            let mut key = CommentedEntry::new("key_file", CommentedJson::Plain(json!("/etc/flip/key")));
             let comment = "The key that all servers share: `flip keygen --out /etc/flip/key` makes it.";
             key.comments.push(comment.to_owned());
             vec![key]
         }
-        Key::Old(secret) => secret.into_iter().map(|key| Part::new("key", Tree::Plain(json!(key)))).collect(),
+        ImportedKey::Existing(secret) => secret
+            .into_iter()
+            .map(|key| CommentedEntry::new("key", CommentedJson::Plain(json!(key))))
+            .collect(),
     };
-    parts.extend(cluster.settings.into_iter().map(Part::from));
+    parts.extend(cluster.settings.into_iter().map(CommentedEntry::from));
     let names: Vec<_> = cluster.systems.iter().map(|system| system.name.clone()).collect();
-    let servers = cluster.servers.into_iter().map(|found| server(found, &names, report)).collect();
-    let mut servers = Part::new("servers", Tree::Object(servers));
-    servers.comments = cluster.about_servers;
+    let servers = cluster.servers.into_iter().map(|found| server_entry(found, &names, report)).collect();
+    let mut servers = CommentedEntry::new("servers", CommentedJson::Object(servers));
+    servers.comments = cluster.server_comments;
     servers.comments.extend(few);
     parts.push(servers);
-    let systems = Tree::Object(cluster.systems.into_iter().map(system).collect());
-    parts.push(Part::new("cluster", Tree::Object(vec![Part::new("system", systems)])));
+    let systems = CommentedJson::Object(cluster.systems.into_iter().map(system_entry).collect());
+    parts.push(CommentedEntry::new(
+        "cluster",
+        CommentedJson::Object(vec![CommentedEntry::new("system", systems)]),
+    ));
     let files: Vec<_> = files.iter().map(|file| file.path.display().to_string()).collect();
     let mut text = String::new();
-    comment(
+    write_comment(
         &mut text,
         0,
         &format!("Imported from {} of {tool}. Read the comments, then run `flip check`.", files.join(", ")),
     );
-    value(&mut text, 0, &Tree::Object(parts));
+    write_value(&mut text, 0, &CommentedJson::Object(parts));
     text.push('\n');
     text
 }
 
 /// Keeps the behaviour of the other tool where one or two servers have no majority without each
 /// other, and returns the comment that names better ways.
-fn few_servers(cluster: &mut Cluster, tool: Tool, report: &mut ImportMessages) -> Vec<String> {
+fn handle_small_cluster(
+    cluster: &mut ImportedCluster,
+    tool: ImportSource,
+    report: &mut ImportMessages,
+) -> Vec<String> {
     if cluster.servers.len() > 2 {
-        if tool == Tool::Vippy {
+        if tool == ImportSource::Vippy {
             let comment = "In vippy the last node that lives has all addresses. So each server takes what it cannot see on \
                            another one, also if the network between them splits. Remove this line to let a majority \
                            decide.";
-            take_alone(cluster, comment);
-        } else if tool != Tool::Yaim {
+            set_isolated_take(cluster, comment);
+        } else if tool != ImportSource::Yaim {
             let comment = format!(
                 "If the network between the servers splits, {tool} has an address on each side. flip leaves it where it \
                  is, unless `isolated` says otherwise."
             );
-            cluster.systems.iter_mut().take(1).for_each(|system| say(&mut system.comments, comment.clone()));
+            cluster
+                .systems
+                .iter_mut()
+                .take(1)
+                .for_each(|system| push_unique(&mut system.comments, comment.clone()));
         }
         return Vec::new();
     }
-    let as_before = if tool == Tool::Yaim { String::new() } else { format!(", as with {tool}") };
+    let as_before = if tool == ImportSource::Yaim { String::new() } else { format!(", as with {tool}") };
     let comment = format!(
         "Fewer than three servers have no majority without each other, so each takes what it cannot see on another \
          one{as_before}. Remove this line when there are three, or a witness."
     );
-    take_alone(cluster, &comment);
+    set_isolated_take(cluster, &comment);
     report.note(
         "fewer than three servers: if the network between them is cut, both hold the same addresses. The comment \
          at `servers` names better ways"
@@ -108,7 +129,7 @@ fn few_servers(cluster: &mut Cluster, tool: Tool, report: &mut ImportMessages) -
 }
 
 /// Lets servers take items without a majority, where the files do not say otherwise.
-fn take_alone(cluster: &mut Cluster, comment: &str) {
+fn set_isolated_take(cluster: &mut ImportedCluster, comment: &str) {
     for system in &mut cluster.systems {
         if !system.settings.iter().any(|setting| setting.key == "isolated") {
             let mut isolated = ConfigSetting::new("isolated", "take");
@@ -119,13 +140,13 @@ fn take_alone(cluster: &mut Cluster, comment: &str) {
 }
 
 /// Returns the setting for a tool that leaves an address with the server that took it.
-pub fn stays(tool: Tool) -> ConfigSetting {
+pub fn failback_never(tool: ImportSource) -> ConfigSetting {
     let mut failback = ConfigSetting::new("failback", "never");
     failback.comments.push(format!("An address stays where it is when its server returns, as with {tool}."));
     failback
 }
 
-fn server(server: Server, systems: &[String], report: &mut ImportMessages) -> Part {
+fn server_entry(server: ImportedServer, systems: &[String], report: &mut ImportMessages) -> CommentedEntry {
     let ip = match server.ip {
         Some(ip) => json!(ip.to_string()),
         None => {
@@ -140,30 +161,33 @@ fn server(server: Server, systems: &[String], report: &mut ImportMessages) -> Pa
     if let Some(interface) = server.interface {
         keys["config"] = json!({ "interface": interface });
     }
-    Part { comments: server.comments, key: server.id, tree: Tree::Plain(keys) }
+    CommentedEntry { comments: server.comments, key: server.id, tree: CommentedJson::Plain(keys) }
 }
 
-fn system(system: System) -> Part {
-    let System { comments, name, config, settings, items } = system;
+fn system_entry(system: ImportedSystem) -> CommentedEntry {
+    let ImportedSystem { comments, name, config, settings, items } = system;
     let mut parts = Vec::new();
     if !config.is_empty() {
-        parts.push(Part::new("config", Tree::Object(config.into_iter().map(Part::from).collect())));
+        parts.push(CommentedEntry::new(
+            "config",
+            CommentedJson::Object(config.into_iter().map(CommentedEntry::from).collect()),
+        ));
     }
-    parts.extend(settings.into_iter().map(Part::from));
-    parts.push(Part::new("data", Tree::List(items.into_iter().map(item).collect())));
-    Part { comments, key: name, tree: Tree::Object(parts) }
+    parts.extend(settings.into_iter().map(CommentedEntry::from));
+    parts.push(CommentedEntry::new("data", CommentedJson::List(items.into_iter().map(item_entry).collect())));
+    CommentedEntry { comments, key: name, tree: CommentedJson::Object(parts) }
 }
 
-fn item(Item { comments, value }: Item) -> Part {
-    Part { comments, key: String::new(), tree: Tree::Plain(value) }
+fn item_entry(ImportedItem { comments, value }: ImportedItem) -> CommentedEntry {
+    CommentedEntry { comments, key: String::new(), tree: CommentedJson::Plain(value) }
 }
 
 /// Writes a value whose first line is already indented.
-fn value(text: &mut String, depth: usize, tree: &Tree) {
+fn write_value(text: &mut String, depth: usize, tree: &CommentedJson) {
     let (open, parts, close) = match tree {
-        Tree::Plain(plain) => return lines(text, depth, plain),
-        Tree::Object(parts) => ('{', parts, '}'),
-        Tree::List(parts) => ('[', parts, ']'),
+        CommentedJson::Plain(plain) => return write_plain(text, depth, plain),
+        CommentedJson::Object(parts) => ('{', parts, '}'),
+        CommentedJson::List(parts) => ('[', parts, ']'),
     };
     text.push(open);
     if parts.is_empty() {
@@ -173,32 +197,32 @@ fn value(text: &mut String, depth: usize, tree: &Tree) {
     text.push('\n');
     for part in parts {
         for line in &part.comments {
-            comment(text, depth + 1, line);
+            write_comment(text, depth + 1, line);
         }
-        if matches!(part.tree, Tree::Plain(Value::Null)) {
+        if matches!(part.tree, CommentedJson::Plain(Value::Null)) {
             continue;
         }
-        indent(text, depth + 1);
+        write_indent(text, depth + 1);
         if open == '{' {
             text.push_str(&format!("{}: ", json!(part.key)));
         }
-        value(text, depth + 1, &part.tree);
+        write_value(text, depth + 1, &part.tree);
         text.push_str(",\n");
     }
-    indent(text, depth);
+    write_indent(text, depth);
     text.push(close);
 }
 
 /// Writes a value without comments: on one line if it fits there.
-fn lines(text: &mut String, depth: usize, plain: &Value) {
+fn write_plain(text: &mut String, depth: usize, plain: &Value) {
     let begun = text.len() - text.rfind('\n').map_or(0, |end| end + 1);
-    let short = inline(plain);
+    let short = format_inline(plain);
     let parts: Vec<(Option<&String>, &Value)> = match plain {
-        Value::Object(object) if begun + short.len() >= WIDTH && !object.is_empty() => {
+        Value::Object(object) if begun + short.len() >= MAX_LINE_WIDTH && !object.is_empty() => {
             object.iter().map(|(key, value)| (Some(key), value)).collect()
         }
         Value::Array(array)
-            if begun + short.len() >= WIDTH
+            if begun + short.len() >= MAX_LINE_WIDTH
                 && array.iter().any(|part| array.len() > 1 || part.is_object()) =>
         {
             array.iter().map(|value| (None, value)).collect()
@@ -207,50 +231,52 @@ fn lines(text: &mut String, depth: usize, plain: &Value) {
     };
     text.push_str(if plain.is_object() { "{\n" } else { "[\n" });
     for (key, part) in parts {
-        indent(text, depth + 1);
+        write_indent(text, depth + 1);
         if let Some(key) = key {
             text.push_str(&format!("{}: ", json!(key)));
         }
-        lines(text, depth + 1, part);
+        write_plain(text, depth + 1, part);
         text.push_str(",\n");
     }
-    indent(text, depth);
+    write_indent(text, depth);
     text.push(if plain.is_object() { '}' } else { ']' });
 }
 
-fn inline(value: &Value) -> String {
+fn format_inline(value: &Value) -> String {
     match value {
         Value::Object(object) if !object.is_empty() => {
-            let parts: Vec<_> =
-                object.iter().map(|(key, value)| format!("{}: {}", json!(key), inline(value))).collect();
+            let parts: Vec<_> = object
+                .iter()
+                .map(|(key, value)| format!("{}: {}", json!(key), format_inline(value)))
+                .collect();
             format!("{{ {} }}", parts.join(", "))
         }
         Value::Array(array) => {
-            format!("[{}]", array.iter().map(inline).collect::<Vec<_>>().join(", "))
+            format!("[{}]", array.iter().map(format_inline).collect::<Vec<_>>().join(", "))
         }
         other => other.to_string(),
     }
 }
 
-fn indent(text: &mut String, depth: usize) {
+fn write_indent(text: &mut String, depth: usize) {
     text.push_str(&"    ".repeat(depth));
 }
 
 /// Writes a comment, wrapped. A line that begins with a tab is to be copied, and stays whole.
-fn comment(text: &mut String, depth: usize, words: &str) {
+fn write_comment(text: &mut String, depth: usize, words: &str) {
     if let Some(line) = words.strip_prefix('\t') {
-        indent(text, depth);
+        write_indent(text, depth);
         let line: String = line.chars().filter(|c| !c.is_control()).collect();
         return text.push_str(&format!("//     {line}\n"));
     }
-    let mut column = WIDTH;
+    let mut column = MAX_LINE_WIDTH;
     for word in words.split_whitespace() {
         let length = word.chars().count();
-        if column + 1 + length > WIDTH {
+        if column + 1 + length > MAX_LINE_WIDTH {
             if !text.is_empty() && !text.ends_with('\n') {
                 text.push('\n');
             }
-            indent(text, depth);
+            write_indent(text, depth);
             text.push_str("//");
             column = depth * 4 + 2;
         }
@@ -262,7 +288,7 @@ fn comment(text: &mut String, depth: usize, words: &str) {
 }
 
 /// Says in a comment which settings the tool had for a reason that flip does not share.
-pub fn unused(comments: &mut Vec<String>, settings: &[(String, &'static str)]) {
+pub fn comment_ignored_settings(comments: &mut Vec<String>, settings: &[(String, &'static str)]) {
     let mut reasons: Vec<&str> = Vec::new();
     for (_, reason) in settings {
         if !reasons.contains(reason) {
@@ -276,6 +302,6 @@ pub fn unused(comments: &mut Vec<String>, settings: &[(String, &'static str)]) {
                 named.push(setting);
             }
         }
-        say(comments, format!("{}: {reason}", named.join(", ")));
+        push_unique(comments, format!("{}: {reason}", named.join(", ")));
     }
 }

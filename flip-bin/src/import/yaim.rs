@@ -6,35 +6,35 @@ use anyhow::bail;
 use serde_json::{Value, json};
 
 use super::ImportMessages;
-use super::model::{Cluster, ConfigSetting, Server, System};
-use super::source::{Source, id};
-use super::write::{stays, unused};
-use crate::cli::Tool;
+use super::model::{ConfigSetting, ImportedCluster, ImportedServer, ImportedSystem};
+use super::source::{SourceFile, sanitize_id};
+use super::write::{comment_ignored_settings, failback_never};
+use crate::cli::ImportSource;
 
 /// The settings of a file: a text, or a list of them.
-type Settings = Vec<(String, Vec<String>)>;
+type YaimSettings = Vec<(String, Vec<String>)>;
 
 /// The settings of a file that concern one server, for a daemon that starts from it.
-pub struct Own {
+pub struct YaimHostSettings {
     pub name: Option<String>,
     pub interface: Option<String>,
     /// The members of etcd, as they are written.
-    pub etcd: Vec<String>,
+    pub etcd_endpoints: Vec<String>,
     pub password: Option<String>,
     /// The host that the check asks.
-    pub checked: Option<String>,
+    pub check_host: Option<String>,
 }
 
-impl Own {
-    pub fn of(file: &Source) -> anyhow::Result<Self> {
+impl YaimHostSettings {
+    pub fn read(file: &SourceFile) -> anyhow::Result<Self> {
         let settings = parse(file)?;
         let text = |keys: &[&str]| get(&settings, keys).map(str::to_owned);
         Ok(Self {
             name: text(&["nodename"]),
             interface: text(&["interface"]),
-            etcd: members(&settings),
+            etcd_endpoints: etcd_endpoints(&settings),
             password: text(&["etcd-password", "dcs-password"]),
-            checked: text(&["http-url", "pgbouncer-address"]).map(|url| {
+            check_host: text(&["http-url", "pgbouncer-address"]).map(|url| {
                 let host = authority(&url);
                 let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
                 name.trim_matches(['[', ']']).to_owned()
@@ -50,26 +50,26 @@ pub fn authority(url: &str) -> &str {
 }
 
 /// Reads the files of some hosts. The checks of the first one count.
-pub fn read(files: &[Source], report: &mut ImportMessages) -> anyhow::Result<Cluster> {
-    let mut cluster = Cluster::default();
-    let mut system = System { name: "ip".to_owned(), ..System::default() };
-    system.settings.push(stays(Tool::Yaim));
-    let mut first: Option<Settings> = None;
+pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
+    let mut cluster = ImportedCluster::default();
+    let mut system = ImportedSystem { name: "ip".to_owned(), ..ImportedSystem::default() };
+    system.settings.push(failback_never(ImportSource::Yaim));
+    let mut first: Option<YaimSettings> = None;
     for file in files {
         let settings = parse(file)?;
-        let server = id(get(&settings, &["nodename"]).unwrap_or(&file.server()));
+        let server = sanitize_id(get(&settings, &["nodename"]).unwrap_or(&file.guess_server_id()));
         let interface = get(&settings, &["interface"]).map(str::to_owned);
         match &first {
             None => {
-                convert(&settings, &mut cluster, &mut system, report);
+                convert_settings(&settings, &mut cluster, &mut system, report);
                 let interface = interface.unwrap_or_else(|| "auto".to_owned());
                 system.config.push(ConfigSetting::new("interface", interface));
                 first = Some(settings);
-                cluster.servers.push(Server { id: server, ..Server::default() });
+                cluster.servers.push(ImportedServer { id: server, ..ImportedServer::default() });
             }
             Some(first) => {
                 let own = ["nodename", "interface"];
-                let shared = |all: &Settings| {
+                let shared = |all: &YaimSettings| {
                     all.iter()
                         .filter(|(key, _)| !own.contains(&key.as_str()))
                         .cloned()
@@ -80,7 +80,7 @@ pub fn read(files: &[Source], report: &mut ImportMessages) -> anyhow::Result<Clu
                     report.note(format!("{one} and {two} differ; {one} counts"));
                 }
                 let interface = interface.filter(|interface| get(first, &["interface"]) != Some(interface));
-                cluster.servers.push(Server { id: server, interface, ..Server::default() });
+                cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
             }
         }
     }
@@ -88,17 +88,17 @@ pub fn read(files: &[Source], report: &mut ImportMessages) -> anyhow::Result<Clu
     Ok(cluster)
 }
 
-fn get<'a>(settings: &'a Settings, keys: &[&str]) -> Option<&'a str> {
+fn get<'a>(settings: &'a YaimSettings, keys: &[&str]) -> Option<&'a str> {
     let found = settings.iter().find(|(key, _)| keys.contains(&key.as_str()));
     found.and_then(|(_, values)| values.first()).map(String::as_str).filter(|value| !value.is_empty())
 }
 
 /// Reads the lines `key: value`, and lists of texts. Everything else of YAML is refused.
-fn parse(file: &Source) -> anyhow::Result<Settings> {
-    let mut settings: Settings = Vec::new();
+fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
+    let mut settings: YaimSettings = Vec::new();
     for (line, number) in file.text.lines().zip(1..) {
         let place = format!("{}:{number}", file.path.display());
-        let text = without_comment(line).trim_end();
+        let text = strip_comment(line).trim_end();
         if text.trim().is_empty() || text == "---" || text == "..." {
             continue;
         }
@@ -146,7 +146,7 @@ fn scalar(text: &str, place: &str) -> anyhow::Result<String> {
 }
 
 /// Returns a line up to its comment, which begins with a `#` after a space.
-fn without_comment(line: &str) -> &str {
+fn strip_comment(line: &str) -> &str {
     let mut quote = None;
     let mut before = ' ';
     for (at, c) in line.char_indices() {
@@ -162,7 +162,7 @@ fn without_comment(line: &str) -> &str {
 }
 
 /// Copies settings that have another name in a check of flip.
-fn copy(settings: &Settings, names: &[(&str, &str)], check: &mut Value) {
+fn copy_settings(settings: &YaimSettings, names: &[(&str, &str)], check: &mut Value) {
     for (theirs, ours) in names {
         if let Some(value) = get(settings, &[theirs]) {
             check[*ours] = value.into();
@@ -170,13 +170,18 @@ fn copy(settings: &Settings, names: &[(&str, &str)], check: &mut Value) {
     }
 }
 
-fn convert(settings: &Settings, cluster: &mut Cluster, system: &mut System, report: &mut ImportMessages) {
+fn convert_settings(
+    settings: &YaimSettings,
+    cluster: &mut ImportedCluster,
+    system: &mut ImportedSystem,
+    report: &mut ImportMessages,
+) {
     let number = |key: &str| get(settings, &[key]).and_then(|value| value.parse::<u64>().ok());
     let mut check =
         match (get(settings, &["http-url"]), get(settings, &["pgbouncer-address", "pgbouncer-port"])) {
             (Some(url), _) => {
                 let mut check = json!({ "type": "http", "url": url });
-                copy(
+                copy_settings(
                     settings,
                     &[
                         ("http-expected-response", "body_equals"),
@@ -192,7 +197,7 @@ fn convert(settings: &Settings, cluster: &mut Cluster, system: &mut System, repo
             }
             (None, Some(_)) => {
                 let mut check = json!({ "type": "pgbouncer" });
-                copy(
+                copy_settings(
                     settings,
                     &[
                         ("pgbouncer-address", "host"),
@@ -213,7 +218,7 @@ fn convert(settings: &Settings, cluster: &mut Cluster, system: &mut System, repo
         check["fall"] = number("retry-num").unwrap_or(3).clamp(1, 1000).into();
         system.settings.push(ConfigSetting::new("checks", Value::Array(vec![check.take()])));
     }
-    from_etcd(settings, system, report);
+    add_etcd_pool(settings, system, report);
     let mut unneeded = Vec::new();
     for (key, values) in settings {
         let reason = match key.as_str() {
@@ -250,11 +255,11 @@ fn convert(settings: &Settings, cluster: &mut Cluster, system: &mut System, repo
         let value = if shown && values.len() == 1 { format!(" {}", values[0]) } else { String::new() };
         unneeded.push((format!("{key}{value}"), reason));
     }
-    unused(&mut cluster.about_servers, &unneeded);
+    comment_ignored_settings(&mut cluster.server_comments, &unneeded);
 }
 
 /// Returns the members of etcd as the file names them: in a list, or with commas.
-fn members(settings: &Settings) -> Vec<String> {
+fn etcd_endpoints(settings: &YaimSettings) -> Vec<String> {
     let keys = ["dcs-endpoints", "endpoints", "etcd-endpoints"];
     let members = settings.iter().find(|(key, values)| keys.contains(&key.as_str()) && !values.is_empty());
     let each = |(_, values): &(_, Vec<String>)| {
@@ -265,7 +270,7 @@ fn members(settings: &Settings) -> Vec<String> {
 }
 
 /// Makes the pool: yaim keeps its addresses in etcd, and flip reads them there.
-fn from_etcd(settings: &Settings, system: &mut System, report: &mut ImportMessages) {
+fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &mut ImportMessages) {
     let folder = match (get(settings, &["dcs-namespace"]), get(settings, &["service"])) {
         (None, Some(service)) => service.to_owned(),
         (space, _) => {
@@ -277,7 +282,7 @@ fn from_etcd(settings: &Settings, system: &mut System, report: &mut ImportMessag
                 .fold("/".to_owned(), |all, part| format!("{all}{part}/"))
         }
     };
-    let members = members(settings);
+    let members = etcd_endpoints(settings);
     let url = |member: String| if member.contains("://") { member } else { format!("http://{member}") };
     let members: Vec<_> = members.into_iter().map(url).collect();
     report.note(format!(
@@ -289,7 +294,7 @@ fn from_etcd(settings: &Settings, system: &mut System, report: &mut ImportMessag
         pool["prefix"] = prefix.into();
     }
     let mut setting = ConfigSetting::new("pool", Value::Null);
-    copy(
+    copy_settings(
         settings,
         &[("etcd-ca-file", "ca_file"), ("etcd-cert-file", "cert_file"), ("etcd-key-file", "key_file")],
         &mut pool,
@@ -309,7 +314,7 @@ mod tests {
 
     #[test]
     fn what_is_not_understood_is_refused_with_its_line() {
-        let read = |text: &str| parse(&Source { path: "a.yml".into(), text: text.into() });
+        let read = |text: &str| parse(&SourceFile { path: "a.yml".into(), text: text.into() });
         let settings =
             read("# a\na_b: 'x # y' # z\nl:\n  - 1\n- \"2\"\nm: [3, 4]\nu: http://h:1/#a\n").unwrap();
         let expected = [

@@ -7,7 +7,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 /// Reads all certificates of a PEM file.
-pub fn certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+pub fn read_certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     let refused = |error: &dyn fmt::Display| {
         anyhow::anyhow!("cannot use the certificates in {}: {error}", file.display())
     };

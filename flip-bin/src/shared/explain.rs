@@ -4,36 +4,38 @@ use std::fmt::Write;
 
 use flip_core::event::ItemState;
 use flip_core::status::Status;
-use flip_core::why::{Because, Candidate, Moved, Obstacle, Wait, What, Why};
+use flip_core::why::{
+    CandidateServer, ItemExplanation, MoveKind, MoveSummary, PlacementObstacle, PlacementReason, WaitReason,
+};
 
-use super::spans::span;
+use super::durations::format_millis;
 
 /// Lists all reasons, step by step. Ends with a line feed.
-pub fn show(why: &Why) -> String {
+pub fn render(why: &ItemExplanation) -> String {
     let mut out = String::new();
     // Writing to a string does not fail.
     let _ = writeln!(out, "{} of {}, as {} sees it", why.item, why.system, why.node);
     if why.trial {
         let _ = writeln!(out, "A trial: another tool has it, and flip says what it would do");
     }
-    section(&mut out, "Now", &now(why));
-    section(&mut out, "Home", &home(why));
-    section(&mut out, "Servers", &why.servers.iter().map(candidate).collect::<Vec<_>>());
-    section(&mut out, "Placement", &[belongs(why)]);
-    section(&mut out, "Pending", &or_nothing(pending(why), "nothing: it is where it belongs"));
-    section(&mut out, "Lease", &lease(why));
-    section(&mut out, "Open cases", &cases(why));
-    section(&mut out, "Last moves", &moves(why));
+    section(&mut out, "Now", &describe_holders(why));
+    section(&mut out, "Home", &describe_home(why));
+    section(&mut out, "Servers", &why.servers.iter().map(describe_candidate).collect::<Vec<_>>());
+    section(&mut out, "Placement", &[describe_placement(why)]);
+    section(&mut out, "Pending", &or_placeholder(describe_waits(why), "nothing: it is where it belongs"));
+    section(&mut out, "Lease", &describe_lease(why));
+    section(&mut out, "Open cases", &describe_cases(why));
+    section(&mut out, "Last moves", &describe_moves(why));
     out
 }
 
 /// Lists what an item waits for.
-pub fn pending(why: &Why) -> Vec<String> {
-    why.waits.iter().map(|one| wait(one, &why.item, &why.node)).collect()
+pub fn describe_waits(why: &ItemExplanation) -> Vec<String> {
+    why.waits.iter().map(|one| describe_wait(one, &why.item, &why.node)).collect()
 }
 
 /// Lists the hints of the server that answers.
-pub fn hints(status: &Status) -> String {
+pub fn render_hints(status: &Status) -> String {
     let mut out = String::new();
     section(&mut out, &format!("Hints of {}", status.node), &status.hints);
     out
@@ -49,11 +51,11 @@ fn section(out: &mut String, title: &str, lines: &[String]) {
     }
 }
 
-fn or_nothing(lines: Vec<String>, nothing: &str) -> Vec<String> {
+fn or_placeholder(lines: Vec<String>, nothing: &str) -> Vec<String> {
     if lines.is_empty() { vec![nothing.to_owned()] } else { lines }
 }
 
-fn now(why: &Why) -> Vec<String> {
+fn describe_holders(why: &ItemExplanation) -> Vec<String> {
     let mut lines: Vec<_> = why
         .holders
         .iter()
@@ -66,20 +68,21 @@ fn now(why: &Why) -> Vec<String> {
                 ItemState::Failing => "cannot hold it",
                 ItemState::Unclean => "may still have it, though it should not",
             };
-            format!("{} {what}, for {}", holder.server, span(holder.since_ms))
+            format!("{} {what}, for {}", holder.server, format_millis(holder.since_ms))
         })
         .collect();
     if !why.holders.iter().any(|holder| holder.state == ItemState::Active) {
         lines.insert(0, "no server holds it".to_owned());
     }
     if let Some(failure) = &why.failure {
-        let again = failure.retry_ms.map_or_else(String::new, |ms| format!("; next try in {}", span(ms)));
+        let again =
+            failure.retry_ms.map_or_else(String::new, |ms| format!("; next try in {}", format_millis(ms)));
         lines.push(format!("its hooks failed on {}: {}{again}", why.node, failure.error));
     }
     lines
 }
 
-fn home(why: &Why) -> Vec<String> {
+fn describe_home(why: &ItemExplanation) -> Vec<String> {
     match &why.home {
         None if why.replicated => {
             vec!["none: every server that may have it holds it (\"type\": \"replicate\")".to_owned()]
@@ -98,8 +101,8 @@ fn home(why: &Why) -> Vec<String> {
     }
 }
 
-fn candidate(one: &Candidate) -> String {
-    let against: Vec<_> = one.against.iter().map(obstacle).collect();
+fn describe_candidate(one: &CandidateServer) -> String {
+    let against: Vec<_> = one.against.iter().map(describe_obstacle).collect();
     let (server, items) = (&one.server, one.items);
     match (one.eligible, &against[..]) {
         (true, []) => format!("{server} may have it (items of this system there: {items})"),
@@ -112,29 +115,29 @@ fn candidate(one: &Candidate) -> String {
 }
 
 /// Stands for a reason that was added without words for it here.
-const UNKNOWN: &str = "for a reason that only `flip why --json` names";
+const UNKNOWN_REASON: &str = "for a reason that only `flip why --json` names";
 
-fn obstacle(one: &Obstacle) -> String {
+fn describe_obstacle(one: &PlacementObstacle) -> String {
     match one {
-        Obstacle::NotInSystem => "it does not take part in the system".to_owned(),
-        Obstacle::NotListed => "it is not in `servers` of the item or its system".to_owned(),
-        Obstacle::Apart { from } => format!("it has {from}, and the two must be `apart`"),
-        Obstacle::Down { since_ms, voters } => {
+        PlacementObstacle::NotInSystem => "it does not take part in the system".to_owned(),
+        PlacementObstacle::NotListed => "it is not in `servers` of the item or its system".to_owned(),
+        PlacementObstacle::Apart { from } => format!("it has {from}, and the two must be `apart`"),
+        PlacementObstacle::Down { since_ms, voters } => {
             let by =
                 if voters.is_empty() { String::new() } else { format!(", agreed by {}", voters.join(", ")) };
-            format!("down for {}{by}", span(*since_ms))
+            format!("down for {}{by}", format_millis(*since_ms))
         }
-        Obstacle::Left { since_ms } => format!("it was stopped {} ago", span(*since_ms)),
-        Obstacle::OutOfReach => "it does not answer, and there is no quorum".to_owned(),
-        Obstacle::Drained => "drained until flip undrain".to_owned(),
-        Obstacle::Inactive { reasons } => {
+        PlacementObstacle::Left { since_ms } => format!("it was stopped {} ago", format_millis(*since_ms)),
+        PlacementObstacle::OutOfReach => "it does not answer, and there is no quorum".to_owned(),
+        PlacementObstacle::Drained => "drained until flip undrain".to_owned(),
+        PlacementObstacle::Inactive { reasons } => {
             format!("it reports that it is not fit for items: {}", reasons.join(", "))
         }
-        Obstacle::Leaving => "it is shutting down".to_owned(),
-        Obstacle::Immature { for_ms } => {
-            format!("it is not up for long enough, and gets no items for {}", span(*for_ms))
+        PlacementObstacle::Leaving => "it is shutting down".to_owned(),
+        PlacementObstacle::Immature { for_ms } => {
+            format!("it is not up for long enough, and gets no items for {}", format_millis(*for_ms))
         }
-        Obstacle::Unhealthy { checks, trouble } => {
+        PlacementObstacle::Unhealthy { checks, trouble } => {
             let said = |check: &flip_core::why::FailedCheck| match &check.error {
                 Some(error) => format!("{}: {error}", check.check),
                 None => check.check.clone(),
@@ -146,29 +149,31 @@ fn obstacle(one: &Obstacle) -> String {
                 format!("unhealthy there ({})", texts.join("; "))
             }
         }
-        Obstacle::Unproven { returns_in_ms: Some(ms) } => {
-            format!("its link there is back, and has to stay up for {}", span(*ms))
+        PlacementObstacle::Unproven { returns_in_ms: Some(ms) } => {
+            format!("its link there is back, and has to stay up for {}", format_millis(*ms))
         }
-        Obstacle::Unproven { returns_in_ms: None } => "its health checks there have not ended yet".to_owned(),
-        Obstacle::Preparing { for_ms: Some(ms) } => {
-            format!("its program under `notify` still runs there, for at most {}", span(*ms))
+        PlacementObstacle::Unproven { returns_in_ms: None } => {
+            "its health checks there have not ended yet".to_owned()
         }
-        Obstacle::Preparing { for_ms: None } => {
+        PlacementObstacle::Preparing { for_ms: Some(ms) } => {
+            format!("its program under `notify` still runs there, for at most {}", format_millis(*ms))
+        }
+        PlacementObstacle::Preparing { for_ms: None } => {
             "its health checks or its program under `notify` have not ended there yet".to_owned()
         }
-        Obstacle::HooksFailing { error: Some(error) } => format!("its hooks fail there ({error})"),
-        Obstacle::HooksFailing { error: None } => "its hooks fail there".to_owned(),
-        Obstacle::Unclean { on } => format!("it may still be on {on}"),
-        Obstacle::HostHas { on } => format!("its address is set up on {on} outside of flip"),
-        _ => UNKNOWN.to_owned(),
+        PlacementObstacle::HooksFailing { error: Some(error) } => format!("its hooks fail there ({error})"),
+        PlacementObstacle::HooksFailing { error: None } => "its hooks fail there".to_owned(),
+        PlacementObstacle::Unclean { on } => format!("it may still be on {on}"),
+        PlacementObstacle::HostHas { on } => format!("its address is set up on {on} outside of flip"),
+        _ => UNKNOWN_REASON.to_owned(),
     }
 }
 
-fn belongs(why: &Why) -> String {
+fn describe_placement(why: &ItemExplanation) -> String {
     let to = why.wanted.join(", ");
     if let Some(stay) = why.stay.as_ref().filter(|stay| why.wanted == [stay.server.as_str()]) {
         let until = match stay.home_in_ms {
-            Some(ms) => format!("and goes home in {}", span(ms)),
+            Some(ms) => format!("and goes home in {}", format_millis(ms)),
             None => "until that server fails".to_owned(),
         };
         return format!(
@@ -177,95 +182,100 @@ fn belongs(why: &Why) -> String {
         );
     }
     match why.because {
-        Because::Home => format!("on {to}, its home"),
-        Because::Fewest => {
+        PlacementReason::Home => format!("on {to}, its home"),
+        PlacementReason::Fewest => {
             let home = why.home.as_ref().map_or("its home", |home| home.server.as_str());
             format!("on {to}: {home} may not have it, and of the servers that may, {to} had the fewest items")
         }
-        Because::Replicated => format!("on {to}: every server that may have it"),
-        Because::Nobody => "nowhere: no server may have it".to_owned(),
-        Because::InReach => {
+        PlacementReason::Replicated => format!("on {to}: every server that may have it"),
+        PlacementReason::Nobody => "nowhere: no server may have it".to_owned(),
+        PlacementReason::InReach => {
             format!("on {to}: there is no quorum, and \"isolated\": \"take\" gives it to a server in reach")
         }
     }
 }
 
-fn wait(one: &Wait, item: &str, node: &str) -> String {
+fn describe_wait(one: &WaitReason, item: &str, node: &str) -> String {
     match one {
-        Wait::NoQuorum { live, quorum } => {
+        WaitReason::NoQuorum { live, quorum } => {
             format!("no quorum ({live} servers up, {quorum} needed), so no item is taken")
         }
-        Wait::Settling => {
+        WaitReason::Settling => {
             "waiting a moment in case more servers are down, to move everything once".to_owned()
         }
-        Wait::NobodyMay => "no server may have it: see Servers above".to_owned(),
-        Wait::HostHas { on } => format!(
+        WaitReason::NobodyMay => "no server may have it: see Servers above".to_owned(),
+        WaitReason::HostHas { on } => format!(
             "its address is set up on {on} outside of flip, which takes it when the tool that set it up has \
              removed it"
         ),
-        Wait::Unclean { on } => {
+        WaitReason::Unclean { on } => {
             format!(
                 "it may still be on {on}: make sure that it is not, then run flip confirm-released {item}"
             )
         }
-        Wait::Case { server, heard_by, .. } if !heard_by.is_empty() => {
+        WaitReason::Case { server, heard_by, .. } if !heard_by.is_empty() => {
             let hear = if heard_by.len() == 1 { "hears" } else { "hear" };
             format!(
                 "{server} does not answer {node}, but {} {hear} it: mend the path between {node} and {server}",
                 heard_by.join(", ")
             )
         }
-        Wait::Case { server, ballots, quorum, .. } => {
+        WaitReason::Case { server, ballots, quorum, .. } => {
             format!("{server} does not answer: {ballots} of {quorum} ballots say that it is down")
         }
-        Wait::NotYet { server, state } => {
+        WaitReason::NotYet { server, state } => {
             format!("{server} is to take it, and its state there is {}", state.name())
         }
-        Wait::HookRuns { action, since_ms } => {
-            format!("its {action} hook has been running for {}", span(*since_ms))
+        WaitReason::HookRuns { action, since_ms } => {
+            format!("its {action} hook has been running for {}", format_millis(*since_ms))
         }
-        Wait::Retry { error, in_ms } => {
-            format!("its hook failed ({error}); next try in {}, or now with flip retry {item}", span(*in_ms))
+        WaitReason::Retry { error, in_ms } => {
+            format!(
+                "its hook failed ({error}); next try in {}, or now with flip retry {item}",
+                format_millis(*in_ms)
+            )
         }
-        Wait::Parallel { running, limit } => {
+        WaitReason::Parallel { running, limit } => {
             format!("{running} hooks of the system are running; the limit (parallel) is {limit}")
         }
-        Wait::OtherConfig { holder } => {
+        WaitReason::OtherConfig { holder } => {
             format!("{holder} has it and runs a different config: it moves when both run the same one")
         }
-        Wait::AsksHolder { holder } => format!("{holder} has to answer before the item is moved"),
-        Wait::WordMissing { server } => {
+        WaitReason::AsksHolder { holder } => format!("{holder} has to answer before the item is moved"),
+        WaitReason::WordMissing { server } => {
             format!("{server} may still hold it: its latest list of items has not arrived here")
         }
-        Wait::PathBlocked { what } => what.clone(),
-        Wait::StillAnswered { by, mac, since_ms, taken_in_ms } => {
+        WaitReason::PathBlocked { what } => what.clone(),
+        WaitReason::StillAnswered { by, mac, since_ms, taken_in_ms } => {
             let who = by.as_ref().map_or_else(|| mac.clone(), |by| format!("{by} ({mac})"));
             format!(
                 "{who} has answered for the address for {}, although its daemon is silent; takeover in {} at \
                  the latest",
-                span(*since_ms),
-                span(*taken_in_ms)
+                format_millis(*since_ms),
+                format_millis(*taken_in_ms)
             )
         }
-        Wait::Lease { granted, needed } => format!("the lease: {granted} of {needed} voters have granted it"),
-        Wait::Handover { from, to } => format!("{from} keeps it until {} has it", to.join(" or ")),
-        Wait::Lingers { from, to } => {
+        WaitReason::Lease { granted, needed } => {
+            format!("the lease: {granted} of {needed} voters have granted it")
+        }
+        WaitReason::Handover { from, to } => format!("{from} keeps it until {} has it", to.join(" or ")),
+        WaitReason::Lingers { from, to } => {
             format!("{} has it, and {from} releases it as soon as clients know that", to.join(" or "))
         }
-        Wait::VotersChanged { from, in_ms } => format!(
+        WaitReason::VotersChanged { from, in_ms } => format!(
             "{from} keeps it for {} more: the voters have changed, and grant no new leases until then",
-            span(*in_ms)
+            format_millis(*in_ms)
         ),
-        Wait::Releasing { from } => format!("{from} has to release it first"),
-        _ => UNKNOWN.to_owned(),
+        WaitReason::Releasing { from } => format!("{from} has to release it first"),
+        _ => UNKNOWN_REASON.to_owned(),
     }
 }
 
-fn lease(why: &Why) -> Vec<String> {
+fn describe_lease(why: &ItemExplanation) -> Vec<String> {
     let Some(lease) = &why.lease else { return Vec::new() };
     let mut lines = Vec::new();
     match (lease.claimed, lease.held_for_ms) {
-        (_, Some(ms)) => lines.push(format!("{} may hold it for {}", why.node, span(ms))),
+        (_, Some(ms)) => lines.push(format!("{} may hold it for {}", why.node, format_millis(ms))),
         (true, None) => lines.push(format!("{} asks for it and may not hold it yet", why.node)),
         (false, None) => lines.push(format!("{} does not ask for it", why.node)),
     }
@@ -274,19 +284,19 @@ fn lease(why: &Why) -> Vec<String> {
         lines.push(format!("granted by {by}; {} have to grant it", lease.needed));
     }
     for refused in &lease.refused {
-        lines.push(format!("{} refuses it for {}", refused.voter, span(refused.for_ms)));
+        lines.push(format!("{} refuses it for {}", refused.voter, format_millis(refused.for_ms)));
     }
     if let Some(to) = &lease.promised_to {
         lines.push(format!("{} has granted it to {to}", why.node));
     }
     if let Some(ms) = lease.silent_for_ms {
-        lines.push(format!("{} has just started and grants nothing for {}", why.node, span(ms)));
+        lines.push(format!("{} has just started and grants nothing for {}", why.node, format_millis(ms)));
     }
     lines
 }
 
-fn cases(why: &Why) -> Vec<String> {
-    let line = |case: &flip_core::why::CaseWhy| {
+fn describe_cases(why: &ItemExplanation) -> Vec<String> {
+    let line = |case: &flip_core::why::CaseExplanation| {
         let by =
             if case.ballots.is_empty() { String::new() } else { format!(" ({})", case.ballots.join(", ")) };
         let abstains =
@@ -294,7 +304,7 @@ fn cases(why: &Why) -> Vec<String> {
         format!(
             "{} for {} ({}): {} of {} ballots{by}{abstains}",
             case.server,
-            span(case.since_ms),
+            format_millis(case.since_ms),
             case.cause,
             case.ballots.len(),
             case.quorum
@@ -305,29 +315,30 @@ fn cases(why: &Why) -> Vec<String> {
 
 /// Lists the last moves, the newest first, with the time for which a dead server left the item
 /// alone.
-fn moves(why: &Why) -> Vec<String> {
+fn describe_moves(why: &ItemExplanation) -> Vec<String> {
     let before = std::iter::once(None).chain(why.moves.iter().map(Some));
-    let line = |(one, before): (&Moved, Option<&Moved>)| {
-        let lost = before.filter(|before| one.what == What::Came && before.what == What::Died);
-        let alone = lost
-            .map(|lost| format!(", after {} without a holder", span(lost.ago_ms.saturating_sub(one.ago_ms))));
-        moved(one) + &alone.unwrap_or_default()
+    let line = |(one, before): (&MoveSummary, Option<&MoveSummary>)| {
+        let lost = before.filter(|before| one.what == MoveKind::Came && before.what == MoveKind::Died);
+        let alone = lost.map(|lost| {
+            format!(", after {} without a holder", format_millis(lost.ago_ms.saturating_sub(one.ago_ms)))
+        });
+        describe_move(one) + &alone.unwrap_or_default()
     };
     let mut lines: Vec<_> = why.moves.iter().zip(before).map(line).collect();
     lines.reverse();
     lines
 }
 
-fn moved(one: &Moved) -> String {
+fn describe_move(one: &MoveSummary) -> String {
     let what = match one.what {
-        What::Came => "came to",
-        What::Went => "was released by",
-        What::Died => "died with",
-        What::Failed => "could not be held by",
-        What::Stuck => "could not be released by",
+        MoveKind::Came => "came to",
+        MoveKind::Went => "was released by",
+        MoveKind::Died => "died with",
+        MoveKind::Failed => "could not be held by",
+        MoveKind::Stuck => "could not be released by",
     };
     let because = one.trigger.as_ref().map_or_else(String::new, |trigger| format!(" ({trigger})"));
-    format!("{} ago: {what} {}{because}", span(one.ago_ms), one.server)
+    format!("{} ago: {what} {}{because}", format_millis(one.ago_ms), one.server)
 }
 
 #[cfg(test)]
@@ -352,7 +363,7 @@ mod tests {
             "moves":[{"ago_ms":60000,"server":"b","what":"came","trigger":"home"},
                      {"ago_ms":1500,"server":"b","what":"died","trigger":null}],
             "checks":[],"failure":null}"#;
-        let why: Why = serde_json::from_str(json).unwrap();
+        let why: ItemExplanation = serde_json::from_str(json).unwrap();
         let expected = "\
 192.0.2.7 of ip, as a sees it
 
@@ -387,9 +398,10 @@ Last moves
   1 s ago: died with b
   1 min 0 s ago: came to b (home)
 ";
-        assert_eq!(show(&why), expected);
-        let at_home = Why { waits: Vec::new(), lease: None, cases: Vec::new(), moves: Vec::new(), ..why };
-        let text = show(&at_home);
+        assert_eq!(render(&why), expected);
+        let at_home =
+            ItemExplanation { waits: Vec::new(), lease: None, cases: Vec::new(), moves: Vec::new(), ..why };
+        let text = render(&at_home);
         assert!(text.ends_with("\nPending\n  nothing: it is where it belongs\n"), "{text}");
     }
 }

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 
 /// A priority of syslog(3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Priority {
+pub enum SyslogPriority {
     Error = 3,
     Warning = 4,
     Info = 6,
@@ -20,11 +20,11 @@ pub fn is_journal() -> bool {
 }
 
 /// Writes lines to standard error. If it is closed, there is no other place for them.
-pub fn say(priority: Priority, text: &str) {
-    let _ = io::stderr().write_all(lines(priority, text, is_journal()).as_bytes());
+pub fn log(priority: SyslogPriority, text: &str) {
+    let _ = io::stderr().write_all(format_lines(priority, text, is_journal()).as_bytes());
 }
 
-fn lines(priority: Priority, text: &str, journal: bool) -> String {
+fn format_lines(priority: SyslogPriority, text: &str, journal: bool) -> String {
     let start = if journal { format!("<{}>", priority as u8) } else { String::new() };
     text.lines().map(|line| format!("{start}{line}\n")).collect()
 }
@@ -36,9 +36,9 @@ mod tests {
     #[test]
     fn the_journal_gets_the_priority_of_each_line() {
         assert_eq!(
-            lines(Priority::Error, "error: one\n  help: two\n", true),
+            format_lines(SyslogPriority::Error, "error: one\n  help: two\n", true),
             "<3>error: one\n<3>  help: two\n"
         );
-        assert_eq!(lines(Priority::Warning, "one", false), "one\n");
+        assert_eq!(format_lines(SyslogPriority::Warning, "one", false), "one\n");
     }
 }

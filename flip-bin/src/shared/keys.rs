@@ -10,25 +10,25 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
 /// The largest key file, in bytes.
-const LONGEST: u64 = 4096;
+const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 /// Stands in a request for the key in the daemon's config file.
-pub const OF_CONFIG: &str = "config";
+pub const KEY_FROM_CONFIG: &str = "config";
 
 /// The key in a request to add one.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "String")]
-pub enum AddedKey {
+pub enum KeyToAdd {
     /// The key in the daemon's config file.
     OfConfig,
     Given(HexKey),
 }
 
-impl TryFrom<String> for AddedKey {
+impl TryFrom<String> for KeyToAdd {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        if text == OF_CONFIG { Ok(Self::OfConfig) } else { HexKey::try_from(text).map(Self::Given) }
+        if text == KEY_FROM_CONFIG { Ok(Self::OfConfig) } else { HexKey::try_from(text).map(Self::Given) }
     }
 }
 
@@ -112,9 +112,9 @@ pub fn random() -> anyhow::Result<HexKey> {
 pub fn read(file: &Path) -> anyhow::Result<HexKey> {
     let mut text = String::new();
     let read = if file == Path::new("-") {
-        io::stdin().take(LONGEST).read_to_string(&mut text)
+        io::stdin().take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)
     } else {
-        std::fs::File::open(file).and_then(|open| open.take(LONGEST).read_to_string(&mut text))
+        std::fs::File::open(file).and_then(|open| open.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text))
     };
     read.with_context(|| format!("cannot read the key in {}", file.display()))?;
     let key = HexKey::try_from(text.trim().to_owned());

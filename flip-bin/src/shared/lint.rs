@@ -6,45 +6,46 @@ use std::path::Path;
 use flip_core::config::Executable;
 
 /// Longer scripts are not looked at.
-const LONGEST: u64 = 1 << 20;
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 /// Where the unit lets programs write.
-const WRITABLE: [&str; 5] = ["/dev/", "/proc/", "/sys/", "/tmp/", "/var/lib/flip/"];
+const WRITABLE_DIRS: [&str; 5] = ["/dev/", "/proc/", "/sys/", "/tmp/", "/var/lib/flip/"];
 /// Where an administrator changes the unit.
-const CHANGES: &str = "/etc/systemd/system/flip.service.d";
+const UNIT_DROP_IN_DIR: &str = "/etc/systemd/system/flip.service.d";
 
 /// The remedy for a file that the unit makes read-only.
-const ALLOW: &str = "run `systemctl edit flip`, and add under [Service] the line ReadWritePaths= with the folder of \
+const READ_WRITE_PATHS_HELP: &str = "run `systemctl edit flip`, and add under [Service] the line ReadWritePaths= with the folder of \
                      that file (docs/install.md, \"The unit\")";
 
 /// The tools that flip replaces, as their services and processes are called.
-const OLD_TOOLS: [&str; 7] = ["keepalived", "pacemaker", "corosync", "ucarp", "vippy", "wackamole", "yaim"];
+const REPLACED_TOOLS: [&str; 7] =
+    ["keepalived", "pacemaker", "corosync", "ucarp", "vippy", "wackamole", "yaim"];
 
 /// Something that a program does in vain under flip.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Vain {
+pub struct LintWarning {
     pub message: String,
     pub help: &'static str,
 }
 
 /// Returns what a program does in vain, if it is a check or another program of a config.
-pub fn vain(program: &Executable, is_check: bool) -> Vec<Vain> {
-    let refused = refused(program).map(|file| Vain {
+pub fn check_program(program: &Executable, is_check: bool) -> Vec<LintWarning> {
+    let refused = find_read_only_write(program).map(|file| LintWarning {
         message: format!("this program writes {file}, which is read-only for it in the systemd unit of flip"),
-        help: ALLOW,
+        help: READ_WRITE_PATHS_HELP,
     });
-    refused.into_iter().chain(old_tool(program, is_check)).collect()
+    refused.into_iter().chain(replaced_tool_warnings(program, is_check)).collect()
 }
 
 /// Returns the lines of a program, and of the scripts that its arguments name, that stop or start a
 /// tool that flip replaces.
-pub fn old_tool(program: &Executable, is_check: bool) -> Vec<Vain> {
+pub fn replaced_tool_warnings(program: &Executable, is_check: bool) -> Vec<LintWarning> {
     let line = format!("{} {}", program.path, program.args.join(" "));
     let own = [("its command line".to_owned(), line)];
     let mut found = Vec::new();
     for (place, text) in own.into_iter().chain(scripts(program)) {
         let lines: Vec<_> = text.lines().collect();
         for (at, line) in lines.iter().enumerate() {
-            let Some((command, stops)) = steering(line) else { continue };
+            let Some((command, stops)) = find_service_control(line) else { continue };
             let place =
                 if place.starts_with('/') { format!("{place}, line {}", at + 1) } else { place.clone() };
             let help = match (is_check, stops) {
@@ -55,21 +56,21 @@ pub fn old_tool(program: &Executable, is_check: bool) -> Vec<Vain> {
                 (false, true) => "remove that; `flip drain` gives all items of this server to others",
                 (_, false) => "remove that",
             };
-            found.push(Vain { message: format!("{place}: `{command}` has no effect on flip"), help });
+            found.push(LintWarning { message: format!("{place}: `{command}` has no effect on flip"), help });
         }
     }
     found
 }
 
 /// Returns the command in a line that stops or starts an old tool, and whether it stops it.
-fn steering(line: &str) -> Option<(&str, bool)> {
+fn find_service_control(line: &str) -> Option<(&str, bool)> {
     let commands = line.split([';', '&']).flat_map(|part| part.split("||")).map(str::trim);
     commands.filter(|command| !command.starts_with('#')).find_map(|command| {
         let words = command.split(|c: char| c.is_whitespace() || "'\"`()".contains(c));
         let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
         let names = |word: &&str| {
             let name = word.rsplit('/').next().and_then(|name| name.split('.').next());
-            name.is_some_and(|name| OLD_TOOLS.contains(&name))
+            name.is_some_and(|name| REPLACED_TOOLS.contains(&name))
         };
         let is = |list: &[&str]| {
             words.iter().any(|word| list.contains(&word.rsplit('/').next().unwrap_or_default()))
@@ -94,13 +95,13 @@ fn fails_after(lines: &[&str]) -> bool {
 }
 
 /// Returns a file that a program writes although the unit does not let it.
-fn refused(program: &Executable) -> Option<String> {
-    let allowed = allowed();
+fn find_read_only_write(program: &Executable) -> Option<String> {
+    let allowed = configured_writable_dirs();
     let mut texts = std::iter::once(program.args.join("\n")).chain(scripts(program).map(|(_, text)| text));
     texts.find_map(|text| {
-        written(&text).find(|path| {
+        written_paths(&text).find(|path| {
             let is_below = |folder: &str| Path::new(path).starts_with(folder);
-            !WRITABLE.into_iter().any(is_below) && !allowed.iter().any(|folder| is_below(folder))
+            !WRITABLE_DIRS.into_iter().any(is_below) && !allowed.iter().any(|folder| is_below(folder))
         })
     })
 }
@@ -113,19 +114,20 @@ fn scripts(program: &Executable) -> impl Iterator<Item = (String, String)> {
         .iter()
         .flat_map(|arg| arg.split(|c: char| c.is_whitespace() || "'\"`;|&()<>".contains(c)));
     let named = words.filter(|word| word.starts_with('/')).chain([program.path.as_str()]);
-    named.filter_map(|path| Some((path.to_owned(), script(Path::new(path))?)))
+    named.filter_map(|path| Some((path.to_owned(), read_script(Path::new(path))?)))
 }
 
 /// Returns the text of a script; none for other files.
-fn script(path: &Path) -> Option<String> {
-    let is_short = std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() <= LONGEST);
+fn read_script(path: &Path) -> Option<String> {
+    let is_short =
+        std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES);
     let text = std::fs::read(path).ok().filter(|text| is_short && text.starts_with(b"#!"))?;
     String::from_utf8(text).ok()
 }
 
 /// Returns the folders that the administrator has made writable.
-fn allowed() -> Vec<String> {
-    let files = std::fs::read_dir(CHANGES).into_iter().flatten().flatten();
+fn configured_writable_dirs() -> Vec<String> {
+    let files = std::fs::read_dir(UNIT_DROP_IN_DIR).into_iter().flatten().flatten();
     let texts = files.filter_map(|file| std::fs::read_to_string(file.path()).ok());
     let folders = |text: String| -> Vec<String> {
         let lines = text.lines().filter_map(|line| line.trim().strip_prefix("ReadWritePaths="));
@@ -138,7 +140,7 @@ fn allowed() -> Vec<String> {
 }
 
 /// Returns the absolute paths behind `>`, `>>` and `tee`, also by way of a variable.
-fn written(text: &str) -> impl Iterator<Item = String> {
+fn written_paths(text: &str) -> impl Iterator<Item = String> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let places = lines.flat_map(|line| {
         let ends = line.match_indices('>').map(|(at, _)| at + 1);
@@ -149,7 +151,7 @@ fn written(text: &str) -> impl Iterator<Item = String> {
         let rest = rest.trim_start().trim_start_matches("-a ").trim_start_matches(['"', '\'']);
         let word = rest.split(|c: char| c.is_whitespace() || "'\";|&)<>".contains(c)).next()?;
         let path = match word.strip_prefix('$') {
-            Some(name) => value(text, name.trim_matches(['{', '}']))?,
+            Some(name) => variable_value(text, name.trim_matches(['{', '}']))?,
             None => word,
         };
         path.starts_with('/').then(|| path.to_owned())
@@ -157,7 +159,7 @@ fn written(text: &str) -> impl Iterator<Item = String> {
 }
 
 /// Returns the value that a script gives to a variable.
-fn value<'t>(text: &'t str, name: &str) -> Option<&'t str> {
+fn variable_value<'t>(text: &'t str, name: &str) -> Option<&'t str> {
     let given = |line: &'t str| line.trim_start().strip_prefix(name)?.strip_prefix('=');
     let value = text.lines().find_map(given)?;
     value.trim_start_matches(['"', '\'']).split(|c: char| c.is_whitespace() || "'\";".contains(c)).next()
@@ -177,7 +179,7 @@ mod tests {
             ("systemctl restart nginx >/dev/null 2>&1", Some("/dev/null")),
             ("echo $1 > state", None),
         ] {
-            assert_eq!(written(text).next().as_deref(), expected, "{text}");
+            assert_eq!(written_paths(text).next().as_deref(), expected, "{text}");
         }
     }
 
@@ -191,8 +193,8 @@ mod tests {
             args: args.iter().map(|&arg| arg.to_owned()).collect(),
         };
         let line = format!("case x in a) {} up;; esac", script.display());
-        assert_eq!(refused(&program(&["-c", &line])).as_deref(), Some("/var/log/role"));
-        assert_eq!(refused(&program(&["-c", "date >/var/lib/flip/state"])), None);
+        assert_eq!(find_read_only_write(&program(&["-c", &line])).as_deref(), Some("/var/log/role"));
+        assert_eq!(find_read_only_write(&program(&["-c", "date >/var/lib/flip/state"])), None);
     }
     #[test]
     fn commands_that_steer_the_old_tool_are_found() {
@@ -212,7 +214,7 @@ mod tests {
             ("echo `date` \"service keepalived stop\" >>/tmp/log", None),
             ("pkill -f /etc/keepalived/worker.sh", None),
         ] {
-            assert_eq!(steering(line).map(|(_, stops)| stops), expected, "{line}");
+            assert_eq!(find_service_control(line).map(|(_, stops)| stops), expected, "{line}");
         }
     }
 
@@ -224,7 +226,7 @@ mod tests {
         let found = |end: &str, is_check| {
             let text = format!("#!/bin/sh\nif ! pidof nginx; then\n  service keepalived stop\n  {end}\nfi\n");
             std::fs::write(&script, text).unwrap();
-            old_tool(&program, is_check)
+            replaced_tool_warnings(&program, is_check)
         };
         let message = format!("{script}, line 3: `service keepalived stop` has no effect on flip");
         let [vain] = &found("date", true)[..] else { panic!("one line") };

@@ -2,12 +2,12 @@
 
 pub mod api;
 pub mod certificates;
+pub mod durations;
 pub mod explain;
 pub(crate) mod journal;
 pub mod keys;
-pub mod left;
 pub(crate) mod lint;
 pub mod outcome;
 pub mod programs;
+pub mod remaining;
 pub mod service;
-pub mod spans;

@@ -20,7 +20,7 @@ pub fn missing_programs(config: &Config) -> Vec<(String, String)> {
     let systems = config.my().systems.iter().map(|system| &config.systems[*system]);
     let of = |system| {
         programs(system).filter_map(move |(key, program, then)| {
-            let why = is_program(Path::new(&program.path)).err()?;
+            let why = check_executable(Path::new(&program.path)).err()?;
             Some((format!("{} {key}", system.name), format!("{} {why}: {then}", program.path)))
         })
     };
@@ -28,12 +28,12 @@ pub fn missing_programs(config: &Config) -> Vec<(String, String)> {
 }
 
 /// Returns an error if the file is not a program that can be run.
-pub fn is_program(path: &Path) -> Result<(), String> {
+pub fn check_executable(path: &Path) -> Result<(), String> {
     match std::fs::metadata(path) {
         Err(error) => Err(format!("cannot be read: {error}")),
         Ok(found) if !found.is_file() => Err("is not a file".to_owned()),
         Ok(found) if found.permissions().mode() & 0o111 == 0 => Err("is not executable".to_owned()),
-        Ok(_) => match (trust::refusal(path), program::trouble(path)) {
+        Ok(_) => match (trust::refusal(path), program::diagnose(path)) {
             (Some(why), _) => Err(format!("is refused: {why}")),
             (None, Some(why)) => Err(format!("cannot be run: {why}")),
             (None, None) => Ok(()),

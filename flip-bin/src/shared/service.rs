@@ -13,24 +13,24 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use flip_core::supervise::{Notice, Supervisor};
+use flip_core::supervise::{Supervisor, SupervisorNotice};
 use flip_core::{Node, Time};
 
 /// The number of bytes that are kept while the manager does not read. More is not worth keeping:
 /// only the first READY and the last STATUS matter then.
-const UNSENT: usize = 4096;
+const MAX_UNSENT_BYTES: usize = 4096;
 
 /// The connection to the service manager.
-pub struct Service {
+pub struct ServiceNotifier {
     socket: UnixDatagram,
     supervisor: Supervisor,
     /// Messages that the manager has not accepted yet.
     unsent: String,
     /// True if the log already has a failure.
-    failed: bool,
+    failure_logged: bool,
 }
 
-impl Service {
+impl ServiceNotifier {
     /// Connects to the service manager that started this process, if it wants messages.
     pub fn from_environment() -> anyhow::Result<Option<Self>> {
         let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
@@ -53,44 +53,50 @@ impl Service {
         let socket = UnixDatagram::unbound().with_context(wrong)?;
         socket.set_nonblocking(true).with_context(wrong)?;
         socket.connect_addr(&address.with_context(wrong)?).with_context(wrong)?;
-        Ok(Self { socket, supervisor: Supervisor::new(watchdog), unsent: String::new(), failed: false })
+        Ok(Self {
+            socket,
+            supervisor: Supervisor::new(watchdog),
+            unsent: String::new(),
+            failure_logged: false,
+        })
     }
 
     /// Sends the messages that are due at the end of a turn of the loop.
-    pub fn turn(&mut self, node: &Node, now: Time) {
-        let notices = self.supervisor.turn(now, node.poll_timeout(), node.is_leaving(), || node.seen(now));
-        self.tell(&notices);
+    pub fn tick(&mut self, node: &Node, now: Time) {
+        let notices = self.supervisor.turn(now, node.poll_timeout(), node.is_leaving(), || node.summary(now));
+        self.notify(&notices);
     }
 
     /// Returns when the next turn has to be at the latest.
-    pub fn due(&self) -> Time {
+    pub fn next_deadline(&self) -> Time {
         self.supervisor.due()
     }
 
     /// Tells the manager what a server outside of its cluster waits for. `done` is true if its start
     /// counts as done.
-    pub fn outside(&mut self, waits: &str, done: bool) {
-        let ready = if done { &[Notice::Ready, Notice::Watchdog][..] } else { &[] };
-        self.tell(&[&[Notice::Status(waits.to_owned())], ready].concat());
+    pub fn notify_waiting(&mut self, waits: &str, done: bool) {
+        let ready = if done { &[SupervisorNotice::Ready, SupervisorNotice::Watchdog][..] } else { &[] };
+        self.notify(&[&[SupervisorNotice::Status(waits.to_owned())], ready].concat());
     }
 
     /// Asks for more time until the daemon has ended.
-    pub fn extend(&mut self, by: Duration) {
-        self.tell(&[Notice::Extend(by)]);
+    pub fn extend_timeout(&mut self, by: Duration) {
+        self.notify(&[SupervisorNotice::Extend(by)]);
     }
 
-    fn tell(&mut self, notices: &[Notice]) {
-        self.unsent.extend(notices.iter().map(word));
+    fn notify(&mut self, notices: &[SupervisorNotice]) {
+        self.unsent.extend(notices.iter().map(format_notice));
         if self.unsent.is_empty() {
             return;
         }
         match self.socket.send(self.unsent.as_bytes()) {
             Ok(_) => self.unsent.clear(),
             // The next turn tries again.
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.unsent.len() < UNSENT => {}
+            Err(error)
+                if error.kind() == io::ErrorKind::WouldBlock && self.unsent.len() < MAX_UNSENT_BYTES => {}
             Err(error) => {
                 self.unsent.clear();
-                if !std::mem::replace(&mut self.failed, true) {
+                if !std::mem::replace(&mut self.failure_logged, true) {
                     tracing::warn!(%error, "cannot notify the service manager");
                 }
             }
@@ -98,14 +104,14 @@ impl Service {
     }
 }
 
-fn word(notice: &Notice) -> String {
+fn format_notice(notice: &SupervisorNotice) -> String {
     match notice {
-        Notice::Ready => "READY=1\n".to_owned(),
+        SupervisorNotice::Ready => "READY=1\n".to_owned(),
         // A line feed would start another message.
-        Notice::Status(line) => format!("STATUS={}\n", line.replace('\n', " ")),
-        Notice::Watchdog => "WATCHDOG=1\n".to_owned(),
-        Notice::Stopping => "STOPPING=1\n".to_owned(),
-        Notice::Extend(by) => format!("EXTEND_TIMEOUT_USEC={}\n", by.as_micros()),
+        SupervisorNotice::Status(line) => format!("STATUS={}\n", line.replace('\n', " ")),
+        SupervisorNotice::Watchdog => "WATCHDOG=1\n".to_owned(),
+        SupervisorNotice::Stopping => "STOPPING=1\n".to_owned(),
+        SupervisorNotice::Extend(by) => format!("EXTEND_TIMEOUT_USEC={}\n", by.as_micros()),
     }
 }
 
@@ -123,13 +129,13 @@ mod tests {
         for (socket, name) in
             [(by_path, path.into_os_string()), (by_name.unwrap(), format!("@{hidden}").into())]
         {
-            let mut service = Service::open(&name, None).unwrap();
-            service.tell(&[
-                Notice::Ready,
-                Notice::Status("holds 1 item\nREADY=0".to_owned()),
-                Notice::Watchdog,
-                Notice::Stopping,
-                Notice::Extend(Duration::from_millis(1500)),
+            let mut service = ServiceNotifier::open(&name, None).unwrap();
+            service.notify(&[
+                SupervisorNotice::Ready,
+                SupervisorNotice::Status("holds 1 item\nREADY=0".to_owned()),
+                SupervisorNotice::Watchdog,
+                SupervisorNotice::Stopping,
+                SupervisorNotice::Extend(Duration::from_millis(1500)),
             ]);
             let mut buffer = [0; 256];
             let length = socket.recv(&mut buffer).unwrap();
@@ -138,7 +144,7 @@ mod tests {
                 "READY=1\nSTATUS=holds 1 item READY=0\nWATCHDOG=1\nSTOPPING=1\nEXTEND_TIMEOUT_USEC=1500000\n"
             );
         }
-        let error = Service::open(&"vsock:2:1234".into(), None).err().unwrap().to_string();
+        let error = ServiceNotifier::open(&"vsock:2:1234".into(), None).err().unwrap().to_string();
         assert!(error.contains("vsock:2:1234"), "{error}");
     }
 
@@ -147,18 +153,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();
-        let mut service = Service::open(&path.into_os_string(), None).unwrap();
+        let mut service = ServiceNotifier::open(&path.into_os_string(), None).unwrap();
         // Its queue is short (net.unix.max_dgram_qlen).
         let mut sent = 0;
         while service.unsent.is_empty() {
-            service.tell(&[Notice::Watchdog]);
+            service.notify(&[SupervisorNotice::Watchdog]);
             sent += 1;
             assert!(sent < 100_000, "the queue has no end");
         }
-        service.tell(&[Notice::Ready]);
+        service.notify(&[SupervisorNotice::Ready]);
         let mut buffer = [0; 256];
         manager.recv(&mut buffer).unwrap();
-        service.tell(&[]);
+        service.notify(&[]);
         assert!(service.unsent.is_empty());
         manager.set_nonblocking(true).unwrap();
         let mut last = String::new();

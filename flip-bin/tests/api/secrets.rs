@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::process::Stdio;
 
-use flip_core::config::reference::{Values, places};
+use flip_core::config::reference::{Values, sections};
 use flip_tests::lab::{Lab, Who, root_or_skip};
 use flip_tests::local::name;
 
@@ -147,7 +147,7 @@ fn every_key_with_a_text_has_a_secret_or_is_public() {
     let local = Local::prepare(Path::new(env!("CARGO_BIN_EXE_flip")), 3, 1, &[], Map::new()).unwrap();
     let config = cluster(&local).to_string().replace('_', "-");
     let mut forgotten = Vec::new();
-    for place in places() {
+    for place in sections() {
         let public = PUBLIC.iter().filter(|(name, _)| *name == place.name);
         let public: Vec<_> = public.flat_map(|(_, keys)| keys.split(' ')).collect();
         for key in place.keys.iter().filter(|key| matches!(key.values, Values::Text(_))) {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use flip_core::config::Profile;
-use flip_core::config::reference::{DefaultValue, Key, Values, places};
+use flip_core::config::reference::{DefaultValue, Key, Values, sections};
 use flip_tests::local::Local;
 use flip_tests::until::until;
 use serde_json::{Map, Value, json};
@@ -47,7 +47,7 @@ fn timings(name: &str, profile: Profile) -> String {
 
 #[test]
 fn every_config_key_is_still_there_with_its_values_and_default() {
-    let (places, list) = (places(), read(RELEASE, "config-keys.txt"));
+    let (places, list) = (sections(), read(RELEASE, "config-keys.txt"));
     let profiles = Profile::NAMES.map(|(name, profile)| timings(name, profile));
     let mut changed = Vec::new();
     for part in list.split("## ").skip(1) {
@@ -73,7 +73,7 @@ fn every_config_key_is_still_there_with_its_values_and_default() {
 
 #[test]
 fn the_ip_settings_that_a7e94e9_listed_for_programs_are_still_settings() {
-    let settings = places().into_iter().find(|place| place.name == "settings").unwrap();
+    let settings = sections().into_iter().find(|place| place.name == "settings").unwrap();
     for name in flip_core::config::IP_CONFIG_KEYS {
         assert!(settings.keys.iter().any(|key| key.name == name), "{name}");
     }

@@ -28,22 +28,22 @@ impl std::error::Error for DecodeError {}
 
 /// The error for a file that this code cannot have written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Damaged;
+pub struct CorruptFile;
 
-impl std::fmt::Display for Damaged {
+impl std::fmt::Display for CorruptFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("damaged, or written by a later release")
     }
 }
 
-impl std::error::Error for Damaged {}
+impl std::error::Error for CorruptFile {}
 
-const CONFIG: Configuration<LittleEndian, Varint, Limit<{ limits::FRAME }>> =
-    bincode::config::standard().with_limit::<{ limits::FRAME }>();
+const BINCODE_CONFIG: Configuration<LittleEndian, Varint, Limit<{ limits::MAX_FRAME_LEN }>> =
+    bincode::config::standard().with_limit::<{ limits::MAX_FRAME_LEN }>();
 
 /// Appends the encoding of `value`.
 pub fn encode(value: &impl Encode, out: &mut Vec<u8>) {
-    bincode::encode_into_std_write(value, out, CONFIG)
+    bincode::encode_into_std_write(value, out, BINCODE_CONFIG)
         .expect("writing to memory within the limit cannot fail");
 }
 
@@ -52,7 +52,7 @@ pub fn encode(value: &impl Encode, out: &mut Vec<u8>) {
 /// # Errors
 /// If the bytes are malformed, or some are left.
 pub fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let (value, used) = bincode::decode_from_slice(bytes, CONFIG).map_err(|_| DecodeError)?;
+    let (value, used) = bincode::decode_from_slice(bytes, BINCODE_CONFIG).map_err(|_| DecodeError)?;
     if used == bytes.len() { Ok(value) } else { Err(DecodeError) }
 }
 
@@ -60,21 +60,21 @@ pub fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
 ///
 /// foca owns its codec and gives no access to it, so this needs a lock. It is never contended.
 #[derive(Clone, Debug, Default)]
-pub struct Gate(Arc<Mutex<GateState>>);
+pub struct VerdictGate(Arc<Mutex<GateState>>);
 
 #[derive(Debug, Default)]
 struct GateState {
     /// For each server, the newest generation that a quorum declared down or that left.
-    over: std::collections::BTreeMap<ShortId, u64>,
+    down_generations: std::collections::BTreeMap<ShortId, u64>,
     /// Suspicions from updates, until the node takes them.
     suspicions: Vec<Peer>,
 }
 
-impl Gate {
+impl VerdictGate {
     /// Allows foca to consider `peer` down.
     pub fn agree(&self, peer: Peer) {
         let mut state = self.lock();
-        let over = state.over.entry(peer.id).or_default();
+        let over = state.down_generations.entry(peer.id).or_default();
         *over = peer.generation.max(*over);
     }
 
@@ -89,7 +89,7 @@ impl Gate {
     }
 
     /// Returns a member for foca. A `Down` without a quorum becomes a suspicion.
-    fn pass(&self, member: Wire) -> Member<Peer> {
+    fn filter_member(&self, member: WireMember) -> Member<Peer> {
         let peer = Peer { id: ShortId(member.id), generation: member.generation };
         let state = match member.state {
             0 => State::Alive,
@@ -100,12 +100,12 @@ impl Gate {
             return Member::new(peer, member.incarnation, State::Alive);
         }
         let mut gate = self.lock();
-        let agreed = gate.over.get(&peer.id).is_some_and(|over| peer.generation <= *over);
+        let agreed = gate.down_generations.get(&peer.id).is_some_and(|over| peer.generation <= *over);
         if state == State::Down && agreed {
             return Member::new(peer, member.incarnation, State::Down);
         }
         // One accuser is not enough: a Down without a quorum counts as a suspicion.
-        if gate.suspicions.len() < limits::ALL_VOTE {
+        if gate.suspicions.len() < limits::MAX_ALL_VOTING_SERVERS {
             gate.suspicions.push(peer);
         }
         Member::new(peer, member.incarnation, State::Suspect)
@@ -114,10 +114,10 @@ impl Gate {
 
 /// foca's codec. An identity is a short id and a generation, and integers have variable length.
 #[derive(Clone, Debug)]
-pub struct Codec(pub Gate);
+pub struct SwimCodec(pub VerdictGate);
 
 #[derive(Encode, Decode)]
-struct Wire {
+struct WireMember {
     id: u16,
     generation: u64,
     incarnation: u16,
@@ -134,19 +134,19 @@ struct WireHeader {
     other: Option<(u16, u64)>,
 }
 
-const fn pair(peer: &Peer) -> (u16, u64) {
+const fn peer_to_wire(peer: &Peer) -> (u16, u64) {
     (peer.id.0, peer.generation)
 }
 
-const fn peer(pair: (u16, u64)) -> Peer {
+const fn peer_from_wire(pair: (u16, u64)) -> Peer {
     Peer { id: ShortId(pair.0), generation: pair.1 }
 }
 
-impl Codec {
+impl SwimCodec {
     /// Writes a whole value or nothing, as foca requires.
     fn write(value: &impl Encode, mut buf: impl BufMut) -> Result<(), DecodeError> {
         let mut bytes = [0; 64];
-        let len = bincode::encode_into_slice(value, &mut bytes, CONFIG).map_err(|_| DecodeError)?;
+        let len = bincode::encode_into_slice(value, &mut bytes, BINCODE_CONFIG).map_err(|_| DecodeError)?;
         if buf.remaining_mut() < len {
             return Err(DecodeError);
         }
@@ -155,7 +155,8 @@ impl Codec {
     }
 
     fn read<T: Decode<()>>(mut buf: impl Buf) -> Result<T, DecodeError> {
-        let (value, used) = bincode::decode_from_slice(buf.chunk(), CONFIG).map_err(|_| DecodeError)?;
+        let (value, used) =
+            bincode::decode_from_slice(buf.chunk(), BINCODE_CONFIG).map_err(|_| DecodeError)?;
         buf.advance(used);
         Ok(value)
     }
@@ -165,21 +166,21 @@ impl Codec {
 /// sealed packet.
 #[must_use]
 pub fn swim_source(data: &[u8]) -> Option<Peer> {
-    let (wire, _): (WireHeader, _) = bincode::decode_from_slice(data, CONFIG).ok()?;
-    Some(peer(wire.src))
+    let (wire, _): (WireHeader, _) = bincode::decode_from_slice(data, BINCODE_CONFIG).ok()?;
+    Some(peer_from_wire(wire.src))
 }
 
-impl foca::Codec<Peer> for Codec {
+impl foca::Codec<Peer> for SwimCodec {
     type Error = DecodeError;
 
     fn encode_header(&mut self, header: &Header<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {
         let (kind, number, other) = match &header.message {
             Swim::Ping(number) => (0, *number, None),
             Swim::Ack(number) => (1, *number, None),
-            Swim::PingReq { target, probe_number } => (2, *probe_number, Some(pair(target))),
-            Swim::IndirectPing { origin, probe_number } => (3, *probe_number, Some(pair(origin))),
-            Swim::IndirectAck { target, probe_number } => (4, *probe_number, Some(pair(target))),
-            Swim::ForwardedAck { origin, probe_number } => (5, *probe_number, Some(pair(origin))),
+            Swim::PingReq { target, probe_number } => (2, *probe_number, Some(peer_to_wire(target))),
+            Swim::IndirectPing { origin, probe_number } => (3, *probe_number, Some(peer_to_wire(origin))),
+            Swim::IndirectAck { target, probe_number } => (4, *probe_number, Some(peer_to_wire(target))),
+            Swim::ForwardedAck { origin, probe_number } => (5, *probe_number, Some(peer_to_wire(origin))),
             Swim::Announce => (6, 0, None),
             Swim::Feed => (7, 0, None),
             Swim::Gossip => (8, 0, None),
@@ -189,9 +190,9 @@ impl foca::Codec<Peer> for Codec {
             Swim::TurnUndead => return Err(DecodeError),
         };
         let wire = WireHeader {
-            src: pair(&header.src),
+            src: peer_to_wire(&header.src),
             incarnation: header.src_incarnation,
-            dst: pair(&header.dst),
+            dst: peer_to_wire(&header.dst),
             kind,
             number,
             other,
@@ -205,17 +206,22 @@ impl foca::Codec<Peer> for Codec {
         let message = match (wire.kind, wire.other) {
             (0, None) => Swim::Ping(number),
             (1, None) => Swim::Ack(number),
-            (2, Some(other)) => Swim::PingReq { target: peer(other), probe_number: number },
-            (3, Some(other)) => Swim::IndirectPing { origin: peer(other), probe_number: number },
-            (4, Some(other)) => Swim::IndirectAck { target: peer(other), probe_number: number },
-            (5, Some(other)) => Swim::ForwardedAck { origin: peer(other), probe_number: number },
+            (2, Some(other)) => Swim::PingReq { target: peer_from_wire(other), probe_number: number },
+            (3, Some(other)) => Swim::IndirectPing { origin: peer_from_wire(other), probe_number: number },
+            (4, Some(other)) => Swim::IndirectAck { target: peer_from_wire(other), probe_number: number },
+            (5, Some(other)) => Swim::ForwardedAck { origin: peer_from_wire(other), probe_number: number },
             (6, None) => Swim::Announce,
             (7, None) => Swim::Feed,
             (8, None) => Swim::Gossip,
             (9, None) => Swim::Broadcast,
             _ => return Err(DecodeError),
         };
-        Ok(Header { src: peer(wire.src), src_incarnation: wire.incarnation, dst: peer(wire.dst), message })
+        Ok(Header {
+            src: peer_from_wire(wire.src),
+            src_incarnation: wire.incarnation,
+            dst: peer_from_wire(wire.dst),
+            message,
+        })
     }
 
     fn encode_member(&mut self, member: &Member<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {
@@ -224,7 +230,7 @@ impl foca::Codec<Peer> for Codec {
             State::Suspect => 1,
             State::Down => 2,
         };
-        let wire = Wire {
+        let wire = WireMember {
             id: member.id().id.0,
             generation: member.id().generation,
             incarnation: member.incarnation(),
@@ -234,6 +240,6 @@ impl foca::Codec<Peer> for Codec {
     }
 
     fn decode_member(&mut self, buf: impl Buf) -> Result<Member<Peer>, DecodeError> {
-        Ok(self.0.pass(Self::read(buf)?))
+        Ok(self.0.filter_member(Self::read(buf)?))
     }
 }

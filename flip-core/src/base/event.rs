@@ -221,7 +221,7 @@ pub enum Event {
         /// True if the item was added, false if it was removed.
         present: bool,
         /// Number of times that this happened without a pause of
-        /// [`limits::DRIFT_MEMORY`](crate::base::limits::DRIFT_MEMORY), this time included.
+        /// [`limits::DRIFT_WINDOW`](crate::base::limits::DRIFT_WINDOW), this time included.
         times: u32,
     },
     /// Something that an item needs here failed, such as its link, so the item moves. Or it has

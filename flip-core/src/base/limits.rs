@@ -4,235 +4,235 @@
 use std::time::Duration;
 
 /// Shortest pause between two pings to the witness while no other server is in contact.
-pub const WITNESS_PAUSE: Duration = Duration::from_millis(100);
+pub const MIN_WITNESS_PING_INTERVAL: Duration = Duration::from_millis(100);
 /// Largest datagram that is sent or accepted, in bytes. It fits every path with an MTU of 1280 or
 /// more.
-pub const DATAGRAM: usize = 1200;
+pub const MAX_DATAGRAM_LEN: usize = 1200;
 /// Largest frame over TCP, in bytes. The facts of 100,000 items fit into it.
-pub const FRAME: usize = 4 << 20;
+pub const MAX_FRAME_LEN: usize = 4 << 20;
 /// Smallest datagram that is accepted, in bytes. A challenge is as long, so an unknown session
 /// never gets an answer longer than its datagram.
-pub const SHORTEST: usize = 68;
+pub const MIN_DATAGRAM_LEN: usize = 68;
 /// Number of sessions of one sender whose replay windows are kept: that of the running daemon and
 /// the previous one.
-pub const SESSIONS: usize = 2;
+pub const MAX_SESSIONS_PER_PEER: usize = 2;
 /// Time for which a challenge can be answered. It is also the longest possible delay of an answer
 /// on the network.
-pub const CHALLENGE_LIFE: Duration = Duration::from_secs(10);
+pub const CHALLENGE_TTL: Duration = Duration::from_secs(10);
 /// Shortest time between two answers to a session that has not proven itself, per sender.
-pub const CHALLENGE_PAUSE: Duration = Duration::from_millis(10);
+pub const MIN_CHALLENGE_INTERVAL: Duration = Duration::from_millis(10);
 /// Largest age of a datagram that is sent again after its receiver has accepted this session.
-pub const REPEAT_WITHIN: Duration = Duration::from_millis(500);
+pub const HANDSHAKE_RESEND_WINDOW: Duration = Duration::from_millis(500);
 /// Datagrams per second that are decrypted for one source.
-pub const RATE: u32 = 2_000;
+pub const DECRYPT_RATE: u32 = 2_000;
 /// Datagrams that are decrypted at once for one source.
-pub const BURST: u32 = 4_000;
+pub const DECRYPT_BURST: u32 = 4_000;
 /// Shortest time between two events about refusals for the same reason.
-pub const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
+pub const MIN_REFUSAL_EVENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a server that was heard counts as running if another daemon claims its id.
-pub const DUPLICATE_MEMORY: Duration = Duration::from_secs(10);
+pub const DUPLICATE_ID_WINDOW: Duration = Duration::from_secs(10);
 /// Time for which a hint is shown after its cause is gone.
-pub const HINT_LIFE: Duration = Duration::from_secs(60);
+pub const HINT_TTL: Duration = Duration::from_secs(60);
 /// Time without another change after which the count of an item's changes by others starts again.
-pub const DRIFT_MEMORY: Duration = Duration::from_secs(60);
+pub const DRIFT_WINDOW: Duration = Duration::from_secs(60);
 /// Number of keys in the ring.
-pub const KEYS: usize = 3;
+pub const MAX_RING_KEYS: usize = 3;
 /// Longest time that members have to confirm a change of the keys.
-pub const KEY_WAIT: Duration = Duration::from_secs(4);
+pub const KEY_CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Pause between two messages about that change to the same member.
-pub const KEY_REPEAT: Duration = Duration::from_millis(200);
+pub const KEY_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which a removed key still opens messages of servers that do not know of its removal
 /// yet.
-pub const KEY_GRACE: Duration = Duration::from_secs(10);
-/// Number of voters in a cluster of more than [`ALL_VOTE`] servers: those with the lowest
+pub const KEY_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Number of voters in a cluster of more than [`MAX_ALL_VOTING_SERVERS`] servers: those with the lowest
 /// rendezvous hashes.
-pub const VOTERS: usize = 31;
+pub const LARGE_CLUSTER_VOTERS: usize = 31;
 /// Largest cluster in which all servers vote.
-pub const ALL_VOTE: usize = 63;
+pub const MAX_ALL_VOTING_SERVERS: usize = 63;
 /// Largest number of pings in the window of one case, however many are lost.
-pub const CASE_PINGS: u32 = 96;
+pub const MAX_CASE_PINGS: u32 = 96;
 /// Items in one datagram with facts. A longer list is sent by TCP.
 pub const FACTS_PER_DATAGRAM: usize = 64;
 /// Items in one claim, grant or release.
 pub const CLAIMS_PER_DATAGRAM: usize = 64;
 /// Flags in one datagram.
-pub const MARKS_PER_DATAGRAM: usize = 32;
+pub const FLAGS_PER_DATAGRAM: usize = 32;
 /// Facts that the scripts of one node may publish.
-pub const TOLD_FACTS: usize = 32;
+pub const MAX_SCRIPT_FACTS: usize = 32;
 /// Reasons for which one node may be inactive.
-pub const TOLD_REASONS: usize = 16;
+pub const MAX_INACTIVE_REASONS: usize = 16;
 /// Length of the name of a fact or a reason, in bytes.
-pub const TOLD_NAME: usize = 48;
+pub const MAX_SCRIPT_FACT_NAME_LEN: usize = 48;
 /// Total length of a node's script facts and reasons, in bytes. They fit into one datagram.
-pub const TOLD_BYTES: usize = 900;
+pub const MAX_SCRIPT_FACTS_LEN: usize = 900;
 /// Length of a message between systems of two nodes ([`Input::Say`](crate::io::Input::Say)), in bytes.
 /// It fits into one datagram.
-pub const ASIDE: usize = 1_000;
+pub const MAX_USER_MESSAGE_LEN: usize = 1_000;
 /// Number of such messages per second that are accepted from one sender.
-pub const ASIDES: u32 = 200;
+pub const USER_MESSAGE_RATE: u32 = 200;
 /// Number of such messages that are accepted from one sender at once.
-pub const ASIDES_AT_ONCE: u32 = 1_000;
+pub const USER_MESSAGE_BURST: u32 = 1_000;
 /// Number of servers in one list of known script facts.
-pub const HEARD: usize = 64;
+pub const MAX_SCRIPT_FACT_VERSIONS: usize = 64;
 /// Number of items that are processed in one turn. Meanwhile the loop does not read from the
 /// network for some milliseconds.
-pub const LOOKED_AT_ONCE: usize = 4096;
+pub const MAX_ITEMS_PER_TURN: usize = 4096;
 /// Number of items of one system that are announced again at once. Ten thousand would keep the loop
 /// from the network for so long that other servers miss this one and declare it down.
-pub const ANNOUNCED_AT_ONCE: usize = 256;
+pub const REANNOUNCE_BATCH_SIZE: usize = 256;
 /// Pause between two repetitions of a message to all servers.
-pub const REPEAT_PAUSE: Duration = Duration::from_millis(50);
+pub const BROADCAST_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of addresses that get a new lifetime in one call of the driver. It takes some
 /// milliseconds.
-pub const REFRESHED_AT_ONCE: usize = 64;
+pub const REFRESH_BATCH_SIZE: usize = 64;
 /// Longest lease that a voter grants.
-pub const LEASE_MAX: Duration = Duration::from_secs(60);
+pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
 /// Number of verdicts on one server that are remembered to damp its flapping.
-pub const FLAPS: usize = 8;
+pub const FLAP_HISTORY_LEN: usize = 8;
 /// Time for which a verdict counts for flap damping.
-pub const FLAP_MEMORY: Duration = Duration::from_secs(600);
+pub const FLAP_WINDOW: Duration = Duration::from_secs(600);
 /// Longest time for which a flapping server gets no items.
-pub const MATURE_MAX: Duration = Duration::from_secs(300);
+pub const MAX_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(300);
 /// Longest time that a leaving node waits for other servers to take its items.
-pub const HANDOVER: Duration = Duration::from_secs(5);
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest piece of a long message that is sent in datagrams, in bytes.
-pub const PIECE: usize = 1_000;
+pub const MAX_FRAGMENT_LEN: usize = 1_000;
 /// The same if larger datagrams seem to get lost.
-pub const SMALL_PIECE: usize = 400;
+pub const SMALL_FRAGMENT_LEN: usize = 400;
 /// Number of pieces of one message that are sent at once.
-pub const PIECES: usize = 16;
+pub const FRAGMENTS_PER_BURST: usize = 16;
 /// Shortest time between two requests for that many pieces. It limits one message to a thousand
 /// datagrams per second.
-pub const PIECES_PAUSE: Duration = Duration::from_millis(16);
+pub const MIN_FRAGMENT_REQUEST_INTERVAL: Duration = Duration::from_millis(16);
 /// Time after which a piece counts as lost, for the first time.
-pub const PIECE_PATIENCE: Duration = Duration::from_millis(50);
+pub const INITIAL_FRAGMENT_TIMEOUT: Duration = Duration::from_millis(50);
 /// Number of times that a piece is requested, or a first piece is sent, without an answer.
-pub const PIECE_TRIES: u32 = 6;
+pub const MAX_FRAGMENT_ATTEMPTS: u32 = 6;
 /// Number of long messages in pieces that one server may send at once.
-pub const PIECED_AT_ONCE: usize = 4;
+pub const MAX_REASSEMBLIES_PER_PEER: usize = 4;
 /// Time that one TCP exchange may take, on either side.
-pub const STREAM: Duration = Duration::from_secs(5);
+pub const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a TCP exchange without an answer is also tried in datagrams. Each item makes it
 /// longer.
-pub const STREAM_PATIENCE: Duration = Duration::from_millis(250);
+pub const STREAM_FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// Additional time for each item.
-pub const STREAM_PATIENCE_PER_ITEM: Duration = Duration::from_micros(20);
+pub const PER_ITEM_STREAM_FALLBACK_DELAY: Duration = Duration::from_micros(20);
 /// Time after a stall for which silence and failures of the network may be this node's own fault.
 /// Streams that began before it have ended by then, and failed ways were tried again.
-pub const STALL_MEMORY: Duration = Duration::from_secs(15);
+pub const STALL_RECOVERY_PERIOD: Duration = Duration::from_secs(15);
 /// Time until a failed way to a server is tried again: at first, and later.
-pub const PATH_PAUSES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
+pub const PATH_RETRY_BACKOFF: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 /// Number of silent servers to which TCP is tried in one turn.
-pub const PATHS_AT_ONCE: usize = 8;
+pub const MAX_PATH_PROBES_PER_TURN: usize = 8;
 /// Time for which the list of items from a live server may be outdated. After that, nothing is
 /// taken that it may hold.
-pub const WORD_PATIENCE: Duration = Duration::from_secs(1);
+pub const STALE_FACTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Items that one member may report.
-pub const FACTS: usize = 100_000;
+pub const MAX_FACTS_PER_MEMBER: usize = 100_000;
 /// Time for which a voter's answer counts, whether this server is in the cluster or not.
-pub const PLACE_MEMORY: Duration = Duration::from_secs(10);
+pub const MEMBERSHIP_RESPONSE_TTL: Duration = Duration::from_secs(10);
 /// Number of times that a verdict or a goodbye is sent to a member that does not acknowledge it.
-pub const REPEATS: u32 = 12;
+pub const MAX_RETRANSMITS: u32 = 12;
 /// Number of random members to which each member passes on a rumour that is new to it.
 pub const RUMOUR_FANOUT: usize = 8;
 /// Number of host names that are looked up at the same time.
-pub const LOOKUPS: usize = 8;
+pub const MAX_CONCURRENT_LOOKUPS: usize = 8;
 /// Longest pause between two lookups of the host name of a server that does not answer.
-pub const LOOKUP_PAUSE: Duration = Duration::from_secs(60);
+pub const MAX_LOOKUP_BACKOFF: Duration = Duration::from_secs(60);
 /// Longest pause between two greetings to a server that does not answer.
-pub const GREETING_PAUSE: Duration = Duration::from_secs(2);
+pub const MAX_GREETING_BACKOFF: Duration = Duration::from_secs(2);
 /// Longest pause before a node that stalls repeatedly asks the voters again whether they are alive.
-pub const ASKING_PAUSE: Duration = Duration::from_secs(2);
+pub const MAX_STALL_PROBE_BACKOFF: Duration = Duration::from_secs(2);
 /// Failures of a hook in a row after which an item is `Failing` on this node.
 pub const HOOK_FALL: u32 = 3;
 /// Number of hooks of one system that run at once, unless the config says otherwise (`parallel`).
-pub const HOOKS_AT_ONCE: usize = 16;
+pub const DEFAULT_PARALLEL_HOOKS: usize = 16;
 /// Time for which a holder keeps an item after its successor confirmed that it has it, for packets
 /// that are still on their way.
-pub const LINGER: Duration = Duration::from_millis(100);
+pub const HANDOVER_LINGER_PERIOD: Duration = Duration::from_millis(100);
 /// Shortest pause between two messages with facts that do not fit into a datagram.
-pub const LONG_FACTS_PAUSE: Duration = Duration::from_millis(50);
+pub const MIN_LONG_FACTS_INTERVAL: Duration = Duration::from_millis(50);
 /// The same pause for each item. It applies if there are so many items that it is longer.
-pub const FACTS_PAUSE: Duration = Duration::from_micros(5);
-/// First pause before a failed hook runs again. It doubles up to [`HOOK_RETRY_MAX`].
-pub const HOOK_RETRY: Duration = Duration::from_millis(250);
+pub const PER_ITEM_FACTS_INTERVAL: Duration = Duration::from_micros(5);
+/// First pause before a failed hook runs again. It doubles up to [`MAX_HOOK_BACKOFF`].
+pub const INITIAL_HOOK_BACKOFF: Duration = Duration::from_millis(250);
 /// First pause before a server tries an item again that failed there, if no other server may have
 /// it. It doubles up to `cool_down`.
-pub const NOBODY_ELSE: Duration = Duration::from_secs(1);
+pub const SOLE_CANDIDATE_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest pause before a failed hook runs again.
-pub const HOOK_RETRY_MAX: Duration = Duration::from_secs(60);
+pub const MAX_HOOK_BACKOFF: Duration = Duration::from_secs(60);
 /// Time for which an item stays `Failing` before this node may get it again.
-pub const FAILING_FOR: Duration = Duration::from_secs(30);
+pub const FAILING_COOL_DOWN_PERIOD: Duration = Duration::from_secs(30);
 /// Number of health checks that run at once.
-pub const CHECKS_AT_ONCE: usize = 64;
+pub const MAX_CONCURRENT_CHECKS: usize = 64;
 /// Time between the first runs of two checks, so that they do not all begin at once.
-pub const CHECK_SPREAD: Duration = Duration::from_millis(5);
+pub const CHECK_STAGGER_INTERVAL: Duration = Duration::from_millis(5);
 /// Time after its timeout at which a check without a result is given up.
-pub const CHECK_GRACE: Duration = Duration::from_millis(200);
+pub const CHECK_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 /// Time for which a check has to succeed while another server is taking its item for good. After
 /// its second failure it needs twice as long, if `mature` is not longer.
-pub const CHECK_MATURE: Duration = Duration::from_secs(5);
+pub const CHECK_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(5);
 /// Longest time between two runs of a check that asks for a role and gets no answer, while another
 /// server has that role.
-pub const ROLE_AGAIN: Duration = Duration::from_secs(1);
+pub const MAX_ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after the start of a daemon for which other servers wait for its checks before they take
 /// items that belong there.
-pub const CHECK_YOUTH: Duration = Duration::from_secs(1);
+pub const CHECK_WARM_UP_PERIOD: Duration = Duration::from_secs(1);
 /// Number of moves that a node remembers, to explain them later.
-pub const MOVES: usize = 8192;
+pub const MOVE_HISTORY_LEN: usize = 8192;
 /// Number of these that it shows for one item.
-pub const MOVES_SHOWN: usize = 16;
+pub const MAX_MOVES_SHOWN: usize = 16;
 /// Number of refused leases that a node remembers, to explain them later.
-pub const REFUSALS_KEPT: usize = 4096;
+pub const LEASE_REFUSAL_HISTORY_LEN: usize = 4096;
 /// Time, or a multiple of it, for which servers with different configs wait before they settle
 /// which of them keeps an item.
-pub const APART_PAUSE: Duration = Duration::from_secs(1);
+pub const CONFIG_SKEW_DELAY: Duration = Duration::from_secs(1);
 /// Number of earlier lists of voters that are remembered, because their verdicts still count.
-pub const ELECTORATES: usize = 16;
+pub const VOTER_SET_HISTORY_LEN: usize = 16;
 /// Number of items up to which leftovers of an earlier config are dropped as soon as they are not
 /// needed.
-pub const ITEMS_AT_ONCE: usize = 64;
+pub const MAX_SMALL_CONFIG_ITEMS: usize = 64;
 /// Additional delay for each item if there are more, because the search goes through all of them.
-pub const NEEDLESS_PAUSE: Duration = Duration::from_micros(20);
+pub const PER_ITEM_CLEANUP_DELAY: Duration = Duration::from_micros(20);
 /// Pause for each item between two changes of many items.
-pub const ADOPT_PAUSE: Duration = Duration::from_micros(20);
+pub const PER_ITEM_ADOPTION_DELAY: Duration = Duration::from_micros(20);
 /// Length of one entry of the catalog, in bytes.
-pub const CATALOG_ENTRY: usize = 64 << 10;
+pub const MAX_CATALOG_ENTRY_LEN: usize = 64 << 10;
 /// Length of the names in the key of an entry, in bytes.
-pub const CATALOG_NAME: usize = 512;
+pub const MAX_CATALOG_NAME_LEN: usize = 512;
 /// Length of the catalog's file layer, in bytes. It is the text of a config file, which may become
 /// a little longer.
-pub const CATALOG_FILE: usize = 2 << 20;
+pub const MAX_CATALOG_FILE_LEN: usize = 2 << 20;
 /// Number of other servers whose config files are kept, to tell how they differ from this one.
-pub const OTHER_FILES: usize = 16;
+pub const MAX_PEER_CONFIG_FILES: usize = 16;
 /// Length of the entries in one frame while catalogs are compared, in bytes.
-pub const CATALOG_PAGE: usize = 1 << 20;
+pub const MAX_CATALOG_PAGE_LEN: usize = 1 << 20;
 /// Length of the entries and the file in one answer about a catalog, in bytes. The answer fits into
-/// a [`FRAME`].
-pub const CATALOG_ANSWER: usize = 3 << 20;
+/// a [`MAX_FRAME_LEN`].
+pub const MAX_CATALOG_RESPONSE_LEN: usize = 3 << 20;
 /// Length of the entries in one datagram, in bytes.
-pub const CATALOG_DATAGRAM: usize = 900;
+pub const MAX_CATALOG_DATAGRAM_LEN: usize = 900;
 /// The share of lost pings that an operator has to know of.
-pub const MUCH_LOSS: f64 = 0.1;
+pub const HIGH_LOSS_THRESHOLD: f64 = 0.1;
 /// How long a server that an operator stopped counts as planned to be away.
-pub const PLANNED_STOP: Duration = Duration::from_secs(15 * 60);
+pub const PLANNED_STOP_PERIOD: Duration = Duration::from_secs(15 * 60);
 /// flip gives servers that joined a vote up to this number of voters: three survive the death of
 /// one.
-pub const ENOUGH_VOTERS: usize = 3;
+pub const AUTO_VOTER_TARGET: usize = 3;
 /// Time for which a voter that accepted a change of the voters accepts no other one.
-pub const PROPOSAL_LIFE: Duration = Duration::from_secs(10);
+pub const PROPOSAL_TTL: Duration = Duration::from_secs(10);
 /// Number of edits in one command.
-pub const EDITS: usize = 20_000;
+pub const MAX_EDITS_PER_COMMAND: usize = 20_000;
 /// Number of edits that wait for a disk or for other servers.
-pub const EDITS_WAITING: usize = 10_000;
+pub const MAX_PENDING_EDITS: usize = 10_000;
 /// Largest number of events in one plan.
-pub(crate) const PLAN_EVENTS: usize = 256;
+pub(crate) const MAX_PLAN_EVENTS: usize = 256;
 /// Largest cost of a plan with several events, in visits of an item. The node does nothing else
 /// meanwhile.
-pub(crate) const PLAN_COST: usize = 1_000_000;
+pub(crate) const MAX_PLAN_COST: usize = 1_000_000;
 /// Length of a joining server's question, in bytes: its entry for the catalog and some room.
-pub const JOIN_QUESTION: usize = 2 * CATALOG_ENTRY;
+pub const MAX_JOIN_REQUEST_LEN: usize = 2 * MAX_CATALOG_ENTRY_LEN;
 /// Number of servers that one member lets in at once.
-pub const JOINS: usize = 64;
+pub const MAX_CONCURRENT_JOINS: usize = 64;
 /// Λ: how late the kernel removes an address at most (assumption A2, measured).
-pub const KERNEL_LATENESS: Duration = Duration::from_millis(1250);
+pub const MAX_KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(1250);

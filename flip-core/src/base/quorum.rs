@@ -5,7 +5,7 @@ use crate::base::limits;
 
 /// The end of a refusal that a later try may not get, because the voters were not ready for a change
 /// of the voters.
-pub const LATER: &str = "try again in 10 s";
+pub const RETRY_LATER_SUFFIX: &str = "try again in 10 s";
 
 /// Returns the default quorum: a majority of the configured voters. Voters that are down still
 /// count.
@@ -31,7 +31,7 @@ pub fn has_contact(others: usize, quorum: usize) -> bool {
 /// 63 servers all vote; in larger clusters, the 31 with the lowest rendezvous hashes.
 #[must_use]
 pub fn voters(servers: &[ShortId]) -> Vec<usize> {
-    if servers.len() <= limits::ALL_VOTE {
+    if servers.len() <= limits::MAX_ALL_VOTING_SERVERS {
         return (0..servers.len()).collect();
     }
     let mut ranked: Vec<_> = servers
@@ -40,7 +40,8 @@ pub fn voters(servers: &[ShortId]) -> Vec<usize> {
         .map(|(index, short)| (blake3::derive_key("flip voter v1", &short.0.to_be_bytes()), index))
         .collect();
     ranked.sort_unstable();
-    let mut chosen: Vec<_> = ranked.into_iter().take(limits::VOTERS).map(|(_, index)| index).collect();
+    let mut chosen: Vec<_> =
+        ranked.into_iter().take(limits::LARGE_CLUSTER_VOTERS).map(|(_, index)| index).collect();
     chosen.sort_unstable();
     chosen
 }

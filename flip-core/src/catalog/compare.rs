@@ -6,9 +6,11 @@ use std::fmt;
 
 use serde_json::{Map, Value, json};
 
-use super::entry::Key;
-use super::file::{self, File, drop_interface};
-use super::list::{Listed, ListedItem, ListedOther, ListedSystem, Listing, Origin, OtherEntry};
+use super::entry::CatalogKey;
+use super::file::{self, FileLayer, drop_interface};
+use super::list::{
+    ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedSystem, ListedValue, Listing,
+};
 use super::store::Catalog;
 use crate::base::id::ShortId;
 
@@ -45,7 +47,13 @@ pub struct EntryChanges {
 
 impl EntryChanges {
     /// Adds what becomes of one entry.
-    fn note(&mut self, key: &Key, running: Option<&Value>, new: Option<&Value>, edited: bool) {
+    fn record_change(
+        &mut self,
+        key: &CatalogKey,
+        running: Option<&Value>,
+        new: Option<&Value>,
+        edited: bool,
+    ) {
         match (running, new) {
             (None, None) => {}
             (None, Some(_)) => self.added.push(key.to_string()),
@@ -54,11 +62,11 @@ impl EntryChanges {
             (Some(running), Some(new)) => {
                 let mut settings = Vec::new();
                 differing_settings(running, new, "", &mut settings);
-                self.interface |= !matches!(key, Key::Server(_))
+                self.interface |= !matches!(key, CatalogKey::Server(_))
                     && settings.iter().any(|setting| setting.ends_with("config.interface"));
                 let name = match settings.as_slice() {
                     [] => key.to_string(),
-                    names => format!("{key} ({})", listed(names)),
+                    names => format!("{key} ({})", format_names(names)),
                 };
                 if edited { self.taken_back.push(name) } else { self.changed.push(name) }
             }
@@ -86,9 +94,9 @@ fn differing_settings(one: &Value, other: &Value, above: &str, found: &mut Vec<S
 
 impl Catalog {
     /// Returns what servers run whose file has the same version and other content.
-    pub(super) fn elsewhere(&self, name: impl Fn(ShortId) -> String) -> Vec<ListedOther> {
-        let mut by_hash: BTreeMap<u64, (Vec<String>, Option<&File>)> = BTreeMap::new();
-        for (server, other) in self.others() {
+    pub(super) fn list_conflicting_files(&self, name: impl Fn(ShortId) -> String) -> Vec<ListedFileConflict> {
+        let mut by_hash: BTreeMap<u64, (Vec<String>, Option<&FileLayer>)> = BTreeMap::new();
+        for (server, other) in self.file_conflicts() {
             let (servers, file) = by_hash.entry(other.hash).or_default();
             servers.push(name(*server));
             *file = file.or(other.file.as_ref());
@@ -97,32 +105,32 @@ impl Catalog {
         others
             .map(|(servers, file)| {
                 let entries = file.map(|file| {
-                    let entry = |key: &Key| OtherEntry::new(key, file.value(key).as_deref());
-                    self.differing(file).into_iter().map(entry).collect()
+                    let entry = |key: &CatalogKey| ConflictingEntry::new(key, file.value(key).as_deref());
+                    self.differing_keys(file).into_iter().map(entry).collect()
                 });
-                ListedOther { servers, entries }
+                ListedFileConflict { servers, entries }
             })
             .collect()
     }
 
     /// Returns the changes that this server's file would make where another one of the same version
     /// runs.
-    pub(crate) fn changes_to(&self, theirs: &File) -> EntryChanges {
+    pub(crate) fn changes_to(&self, theirs: &FileLayer) -> EntryChanges {
         let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
         let mut changes = EntryChanges::default();
-        for key in self.differing(theirs) {
+        for key in self.differing_keys(theirs) {
             let [running, new] = [theirs, self.file()].map(|file| file.value(key).as_deref().map(parse));
-            changes.note(key, running.as_ref(), new.as_ref(), false);
+            changes.record_change(key, running.as_ref(), new.as_ref(), false);
         }
         changes
     }
 
     /// Returns the entries that differ where another file runs. Edits count on all servers.
-    fn differing<'c>(&'c self, theirs: &'c File) -> Vec<&'c Key> {
-        let (here, there) = (&self.file().parts.all, &theirs.parts.all);
-        let differs = |key: &&Key| match (here.get(*key), there.get(*key)) {
+    fn differing_keys<'c>(&'c self, theirs: &'c FileLayer) -> Vec<&'c CatalogKey> {
+        let (here, there) = (&self.file().parts.by_key, &theirs.parts.by_key);
+        let differs = |key: &&CatalogKey| match (here.get(*key), there.get(*key)) {
             (Some(here), Some(there)) if here == there => false,
-            (Some(here), Some(there)) if matches!(key, Key::Server(_)) => {
+            (Some(here), Some(there)) if matches!(key, CatalogKey::Server(_)) => {
                 let [here, there] = [here, there].map(|text| {
                     let mut server: Value = serde_json::from_str(text).unwrap_or_default();
                     drop_interface(&mut server);
@@ -137,24 +145,26 @@ impl Catalog {
     }
 }
 
-impl OtherEntry {
-    fn new(key: &Key, value: Option<&str>) -> Self {
+impl ConflictingEntry {
+    fn new(key: &CatalogKey, value: Option<&str>) -> Self {
         let (server, system, item) = match key {
-            Key::Cluster => (None, None, None),
-            Key::Server(id) => (Some(id), None, None),
-            Key::System(system) => (None, Some(system), None),
-            Key::Item(system, item) | Key::Home(system, item) => (None, Some(system), Some(item)),
+            CatalogKey::Cluster => (None, None, None),
+            CatalogKey::Server(id) => (Some(id), None, None),
+            CatalogKey::System(system) => (None, Some(system), None),
+            CatalogKey::Item(system, item) | CatalogKey::Home(system, item) => {
+                (None, Some(system), Some(item))
+            }
         };
         let [server, system, item] = [server, system, item].map(Option::<&String>::cloned);
         Self { server, system, item, value: value.and_then(|text| serde_json::from_str(text).ok()) }
     }
 
-    fn key(&self) -> Key {
+    fn key(&self) -> CatalogKey {
         match (&self.server, &self.system, &self.item) {
-            (Some(id), ..) => Key::Server(id.clone()),
-            (None, Some(system), Some(item)) => Key::Item(system.clone(), item.clone()),
-            (None, Some(system), None) => Key::System(system.clone()),
-            (None, None, _) => Key::Cluster,
+            (Some(id), ..) => CatalogKey::Server(id.clone()),
+            (None, Some(system), Some(item)) => CatalogKey::Item(system.clone(), item.clone()),
+            (None, Some(system), None) => CatalogKey::System(system.clone()),
+            (None, None, _) => CatalogKey::Cluster,
         }
     }
 }
@@ -163,7 +173,7 @@ impl Listing {
     /// Returns what a config file would change, on all servers. Entries that were added by a command
     /// stay, unless the file has them too.
     #[must_use]
-    pub fn compare(&self, file: &File) -> FileChange {
+    pub fn compare(&self, file: &FileLayer) -> FileChange {
         let mut change = FileChange { version: file.version, running: self.version, ..FileChange::default() };
         // It has settings of its own server only.
         if file.is_empty() {
@@ -173,64 +183,69 @@ impl Listing {
         let differs = |id: &String| self.others.iter().any(|other| other.servers.contains(id));
         let ids = self.servers.iter().map(|server| &server.id);
         change.servers = ids.filter(|id| !differs(id)).cloned().collect();
-        let changes = |other: &ListedOther| other.entries.as_ref().map(|entries| self.changes(file, entries));
+        let changes =
+            |other: &ListedFileConflict| other.entries.as_ref().map(|entries| self.changes(file, entries));
         let elsewhere = self.others.iter().map(|other| (other.servers.clone(), changes(other)));
         change.elsewhere = elsewhere.filter(|(_, changes)| changes.as_ref() != Some(&change.here)).collect();
         change
     }
 
     /// Returns what a file would change on servers where these entries are different.
-    fn changes(&self, file: &File, other: &[OtherEntry]) -> EntryChanges {
+    fn changes(&self, file: &FileLayer, other: &[ConflictingEntry]) -> EntryChanges {
         let mut changes = EntryChanges::default();
-        let mut other: BTreeMap<Key, Option<&Value>> =
+        let mut other: BTreeMap<CatalogKey, Option<&Value>> =
             other.iter().map(|entry| (entry.key(), entry.value.as_ref())).collect();
-        let mut new: BTreeMap<&Key, Value> = file
+        let mut new: BTreeMap<&CatalogKey, Value> = file
             .parts
-            .all
+            .by_key
             .iter()
             .map(|(key, value)| (key, serde_json::from_str(value).unwrap_or_default()))
             .collect();
-        let moved: BTreeMap<Key, Value> = self.moved_items().collect();
+        let moved: BTreeMap<CatalogKey, Value> = self.moved_items().collect();
         for (key, entry) in self.entries() {
             let running = other.remove(&key).unwrap_or(Some(&entry.value));
             let new = new.remove(&key);
             if new.is_some() && new.as_ref() == moved.get(&key) {
                 continue;
             }
-            if new.is_some() || !matches!(entry.from, Origin::Edit { until: None, .. }) {
-                let edited = matches!(entry.from, Origin::Edit { .. });
-                changes.note(&key, running, new.as_ref(), edited);
+            if new.is_some() || !matches!(entry.from, EntryOrigin::Edit { until: None, .. }) {
+                let edited = matches!(entry.from, EntryOrigin::Edit { .. });
+                changes.record_change(&key, running, new.as_ref(), edited);
             }
         }
         for (key, running) in other {
-            changes.note(&key, running, new.remove(&key).as_ref(), false);
+            changes.record_change(&key, running, new.remove(&key).as_ref(), false);
         }
         for (key, value) in new {
-            changes.note(key, None, Some(&value), false);
+            changes.record_change(key, None, Some(&value), false);
         }
         changes
     }
 
-    fn entries(&self) -> impl Iterator<Item = (Key, &Listed)> {
-        let servers = self.servers.iter().map(|server| (Key::Server(server.id.clone()), &server.entry));
+    fn entries(&self) -> impl Iterator<Item = (CatalogKey, &ListedValue)> {
+        let servers =
+            self.servers.iter().map(|server| (CatalogKey::Server(server.id.clone()), &server.entry));
         let systems = self.systems.iter().flat_map(|system| {
             let items = system.items.iter();
-            let items = items.map(|item| (Key::Item(system.name.clone(), item.name.clone()), &item.entry));
-            std::iter::once((Key::System(system.name.clone()), &system.entry)).chain(items)
+            let items =
+                items.map(|item| (CatalogKey::Item(system.name.clone(), item.name.clone()), &item.entry));
+            std::iter::once((CatalogKey::System(system.name.clone()), &system.entry)).chain(items)
         });
-        std::iter::once((Key::Cluster, &self.cluster)).chain(servers).chain(systems)
+        std::iter::once((CatalogKey::Cluster, &self.cluster)).chain(servers).chain(systems)
     }
 
     /// Returns the items that an operator has moved, as a config file has them.
-    fn moved_items(&self) -> impl Iterator<Item = (Key, Value)> {
+    fn moved_items(&self) -> impl Iterator<Item = (CatalogKey, Value)> {
         self.systems.iter().flat_map(|system| {
             let moved = system.items.iter().filter(|item| item.moved);
-            moved.map(|item| (Key::Item(system.name.clone(), item.name.clone()), self.in_file(system, item)))
+            moved.map(|item| {
+                (CatalogKey::Item(system.name.clone(), item.name.clone()), self.item_as_config(system, item))
+            })
         })
     }
 
     /// Returns an item as a config file has it: what `flip move` set is `prefer` there.
-    fn in_file(&self, system: &ListedSystem, item: &ListedItem) -> Value {
+    fn item_as_config(&self, system: &ListedSystem, item: &ListedItem) -> Value {
         let value = &item.entry.value;
         let Some(home) = item.home.as_ref().filter(|_| item.moved) else { return value.clone() };
         let is_ip = file::is_ip(&system.name, &system.entry.value);
@@ -265,7 +280,7 @@ impl Listing {
         root.insert("servers".to_owned(), Value::Object(servers.collect()));
         let systems = self.systems.iter().map(|system| {
             let mut value = system.entry.value.as_object().cloned().unwrap_or_default();
-            let items = system.items.iter().map(|item| self.in_file(system, item));
+            let items = system.items.iter().map(|item| self.item_as_config(system, item));
             value.insert("data".to_owned(), items.collect());
             (system.name.clone(), Value::Object(value))
         });
@@ -276,14 +291,14 @@ impl Listing {
 }
 
 /// The number of entries that are named of each kind.
-const NAMED: usize = 10;
+const MAX_LISTED_NAMES: usize = 10;
 
-fn listed(names: &[String]) -> String {
-    let more = match names.len().saturating_sub(NAMED) {
+fn format_names(names: &[String]) -> String {
+    let more = match names.len().saturating_sub(MAX_LISTED_NAMES) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    format!("{}{more}", names[..names.len().min(NAMED)].join(", "))
+    format!("{}{more}", names[..names.len().min(MAX_LISTED_NAMES)].join(", "))
 }
 
 impl fmt::Display for EntryChanges {
@@ -296,17 +311,19 @@ impl fmt::Display for EntryChanges {
             ("take back what commands have changed in", taken_back),
         ];
         let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
-        let kinds: Vec<_> = kinds.map(|(what, names)| format!("{what} {}", listed(names))).collect();
+        let kinds: Vec<_> = kinds.map(|(what, names)| format!("{what} {}", format_names(names))).collect();
         f.write_str(&kinds.join("; "))
     }
 }
 
 /// What to do if the files of two servers differ in the interface of a system.
-pub(crate) const INTERFACES: &str =
+pub(crate) const PER_HOST_INTERFACE_HINT: &str =
     "to keep another interface name on each host, set it in `servers.ID.config.interface`";
 
 /// Says what changes on which servers. Those with the same changes are named together.
-pub(crate) fn on_servers<'c>(changes: impl Iterator<Item = (&'c Vec<String>, &'c EntryChanges)>) -> String {
+pub(crate) fn describe_changes_by_server<'c>(
+    changes: impl Iterator<Item = (&'c Vec<String>, &'c EntryChanges)>,
+) -> String {
     let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
     for (servers, changes) in changes.filter(|(_, changes)| !changes.is_empty()) {
         let text = changes.to_string();
@@ -322,19 +339,21 @@ pub(crate) fn on_servers<'c>(changes: impl Iterator<Item = (&'c Vec<String>, &'c
 
 impl FileChange {
     /// Returns the changes on servers that run another file; empty if there are none.
-    fn on_others(&self) -> String {
-        on_servers(self.known_elsewhere())
+    fn describe_other_servers(&self) -> String {
+        describe_changes_by_server(self.changes_on_other_servers())
     }
 
-    fn known_elsewhere(&self) -> impl Iterator<Item = (&Vec<String>, &EntryChanges)> {
+    fn changes_on_other_servers(&self) -> impl Iterator<Item = (&Vec<String>, &EntryChanges)> {
         self.elsewhere.iter().filter_map(|(servers, changes)| Some((servers, changes.as_ref()?)))
     }
 
     /// Returns the changes on all servers.
-    fn on_all(&self) -> String {
+    fn describe_all_servers(&self) -> String {
         match self.elsewhere.as_slice() {
             [] => format!("on all servers, {}", self.here),
-            _ => on_servers(std::iter::once((&self.servers, &self.here)).chain(self.known_elsewhere())),
+            _ => describe_changes_by_server(
+                std::iter::once((&self.servers, &self.here)).chain(self.changes_on_other_servers()),
+            ),
         }
     }
 
@@ -348,7 +367,7 @@ impl FileChange {
             }
         }
         if self.elsewhere.iter().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface)) {
-            text += &format!(" ({INTERFACES})");
+            text += &format!(" ({PER_HOST_INTERFACE_HINT})");
         }
         text
     }
@@ -363,9 +382,9 @@ impl FileChange {
         let removed: BTreeSet<_> = removed.cloned().collect();
         let mut text = match removed.into_iter().collect::<Vec<_>>().as_slice() {
             [] => String::new(),
-            names => format!("; removed: {}", listed(names)),
+            names => format!("; removed: {}", format_names(names)),
         };
-        let others = self.on_others();
+        let others = self.describe_other_servers();
         if !applies_to_all && !others.is_empty() {
             let next = self.running + 1;
             text += &format!("; \"version\": {next} would, {others}{}", self.remarks());
@@ -378,12 +397,12 @@ impl FileChange {
 impl fmt::Display for FileChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { version, running, here, .. } = self;
-        let (others, next, remarks) = (self.on_others(), running + 1, self.remarks());
+        let (others, next, remarks) = (self.describe_other_servers(), running + 1, self.remarks());
         if here.is_empty() && others.is_empty() {
             return write!(f, "would change nothing: the file is what the cluster runs{remarks}");
         }
         match version.cmp(running) {
-            std::cmp::Ordering::Greater => write!(f, "would, {}{remarks}", self.on_all()),
+            std::cmp::Ordering::Greater => write!(f, "would, {}{remarks}", self.describe_all_servers()),
             std::cmp::Ordering::Equal => {
                 match here.is_empty() {
                     true => {
@@ -402,7 +421,7 @@ impl fmt::Display for FileChange {
                     f,
                     "would refuse this old file: the cluster runs version {running}. With \"version\": {next} it \
                      would, {}{remarks}",
-                    self.on_all()
+                    self.describe_all_servers()
                 )
             }
         }
@@ -412,7 +431,7 @@ impl fmt::Display for FileChange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{Catalog, Changes, Edit};
+    use crate::catalog::{Catalog, CatalogTransaction, Edit};
 
     const FILE: &str = r#"{"profile": "fast", "servers": {"a": {"ip": "10.0.0.1", "systems": ["job"]}},
         "cluster": {"system": {"job": {"alive": "memory_up", "data": ["x", "y"]}}}}"#;
@@ -420,7 +439,7 @@ mod tests {
     /// Returns a catalog with this file of version 7, in which x was changed and z was added.
     fn running() -> Catalog {
         let root = serde_json::from_str(FILE).expect("JSON");
-        let catalog = Catalog::new(File::new(7, &root).expect("a file"));
+        let catalog = Catalog::new(FileLayer::new(7, &root).expect("a file"));
         let edits = r#"[{"set_item": {"system": "job", "value": "z"}},
             {"change_item": {"system": "job", "item": "x", "change": {"isolated": "drop"}}}]"#;
         edited(catalog, edits)
@@ -428,7 +447,7 @@ mod tests {
 
     fn edited(mut catalog: Catalog, edits: &str) -> Catalog {
         for edit in serde_json::from_str::<Vec<Edit>>(edits).expect("edits") {
-            let (stamp, mut changes) = (catalog.next_stamp(1), Changes::default());
+            let (stamp, mut changes) = (catalog.next_stamp(1), CatalogTransaction::default());
             changes.apply(&mut catalog, &edit, stamp).expect("an edit");
             for (key, record) in changes.entries(&catalog) {
                 catalog.merge(key, record);
@@ -442,7 +461,7 @@ mod tests {
         let list = running().list();
         let file = |version, from: &str, to: &str| {
             let root = serde_json::from_str(&FILE.replace(from, to)).expect("JSON");
-            list.compare(&File::new(version, &root).expect("a file")).to_string()
+            list.compare(&FileLayer::new(version, &root).expect("a file")).to_string()
         };
         let back = "take back what commands have changed in item job/x";
         assert_eq!(file(8, "", ""), format!("would, on all servers, {back}"));
@@ -462,17 +481,17 @@ mod tests {
         let file = |version, to: &str| {
             let text = FILE.replace(r#""x", "y""#, to).replace("fast", "patient");
             let root = serde_json::from_str(&text).expect("JSON");
-            File::new(version, &root).expect("a file")
+            FileLayer::new(version, &root).expect("a file")
         };
         let mut catalog = running();
         catalog.set_file(file(7, r#""x", "y", "here""#));
         let (there, other) = (ShortId(2), ShortId(3));
         let theirs = file(7, r#""x", "y", "there""#);
-        assert!(catalog.differs_from(there, theirs.hash) && catalog.differs_from(other, 5));
-        assert!(!catalog.differs_from(there, theirs.hash) && catalog.asks_for_file_of(there));
-        catalog.note_file_of(there, Some(theirs));
-        assert!(!catalog.asks_for_file_of(there));
-        let told = |file: &File| {
+        assert!(catalog.record_file_conflict(there, theirs.hash) && catalog.record_file_conflict(other, 5));
+        assert!(!catalog.record_file_conflict(there, theirs.hash) && catalog.should_fetch_file_of(there));
+        catalog.record_file_of(there, Some(theirs));
+        assert!(!catalog.should_fetch_file_of(there));
+        let told = |file: &FileLayer| {
             let shown = serde_json::to_string(&catalog.list()).expect("JSON");
             let list: Listing = serde_json::from_str(&shown).expect("a listing");
             (list.compare(file).to_string(), list.compare(file).after())
@@ -507,13 +526,14 @@ mod tests {
         let system = |interface: &str| {
             let text =
                 FILE.replace(r#""alive""#, &format!(r#""config": {{"interface": "{interface}"}}, "alive""#));
-            File::new(0, &serde_json::from_str(&text).expect("JSON")).expect("a file")
+            FileLayer::new(0, &serde_json::from_str(&text).expect("JSON")).expect("a file")
         };
         let (mut catalog, theirs) = (Catalog::new(system("eth0")), system("ens3"));
-        catalog.differs_from(ShortId(2), theirs.hash);
-        catalog.note_file_of(ShortId(2), Some(theirs));
-        let expected = format!("would, on 0002, change system job (config.interface) ({INTERFACES})");
-        let version = File { version: 1, ..system("eth0") };
+        catalog.record_file_conflict(ShortId(2), theirs.hash);
+        catalog.record_file_of(ShortId(2), Some(theirs));
+        let expected =
+            format!("would, on 0002, change system job (config.interface) ({PER_HOST_INTERFACE_HINT})");
+        let version = FileLayer { version: 1, ..system("eth0") };
         assert_eq!(catalog.list().compare(&version).to_string(), expected);
     }
 
@@ -532,7 +552,7 @@ mod tests {
         );
         let root = file.as_object_mut().expect("an object");
         root.retain(|name, _| name != "version" && name != "key_file");
-        let change = list.compare(&File::new(8, &file).expect("a file"));
+        let change = list.compare(&FileLayer::new(8, &file).expect("a file"));
         assert_eq!(change.to_string(), "would change nothing: the file is what the cluster runs");
     }
 }

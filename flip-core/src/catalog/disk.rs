@@ -2,32 +2,33 @@
 //! length and checksum. Each change is appended as one frame, so that a power cut can damage only
 //! the last one.
 
-use super::entry::Entry;
-use super::file::File;
+use super::entry::CatalogEntry;
+use super::file::FileLayer;
 use super::store::Catalog;
+pub use crate::aliases::catalog_disk::*;
 use crate::base::codec;
-use crate::base::codec::Damaged;
+use crate::base::codec::CorruptFile;
 use crate::base::limits;
 
 /// The first line of the file.
 const MAGIC: &[u8] = b"flip catalog 1\n";
 /// Size of a frame's header: the length and checksum of the content, and the checksum of these two.
-const HEAD: usize = 4 + 16 + 4;
+const FRAME_HEADER_LEN: usize = 4 + 16 + 4;
 
 /// A page of catalog data. A frame has one or more.
 #[derive(bincode::Encode, bincode::Decode)]
-struct Page {
+struct DiskPage {
     /// Version and text of a file layer that replaces the previous one.
     file: Option<(u64, String)>,
     floor: u64,
     /// As [`Catalog::is_complete`].
     complete: bool,
-    entries: Vec<Entry>,
+    entries: Vec<CatalogEntry>,
 }
 
 /// Returns the whole file for this catalog.
 #[must_use]
-pub fn whole(catalog: &Catalog) -> Vec<u8> {
+pub fn encode_file(catalog: &Catalog) -> Vec<u8> {
     let entries: Vec<_> = catalog.records().map(|(key, record)| (key.clone(), record.clone())).collect();
     let mut bytes = MAGIC.to_vec();
     bytes.extend(frame(Some(catalog.file()), catalog, entries));
@@ -36,49 +37,52 @@ pub fn whole(catalog: &Catalog) -> Vec<u8> {
 
 /// Returns a file with one frame that has this content and valid checksums, for fuzzers.
 #[must_use]
-pub fn holding(content: &[u8]) -> Vec<u8> {
+pub fn file_with_raw_frame(content: &[u8]) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
-    bytes.extend(with_head(content));
+    bytes.extend(with_frame_header(content));
     bytes
 }
 
 /// Returns a frame that adds these changes to a catalog's file.
 #[must_use]
-pub fn frame(file: Option<&File>, catalog: &Catalog, entries: Vec<Entry>) -> Vec<u8> {
+pub fn frame(file: Option<&FileLayer>, catalog: &Catalog, entries: Vec<CatalogEntry>) -> Vec<u8> {
     let (floor, complete) = (catalog.floor(), catalog.is_complete());
     let mut content = Vec::new();
     let file = file.map(|file| (file.version, file.text.to_string()));
-    put_page(&Page { file, floor, complete, entries: Vec::new() }, &mut content);
+    encode_page(&DiskPage { file, floor, complete, entries: Vec::new() }, &mut content);
     let (mut page, mut size) = (Vec::new(), 0);
     for entry in entries {
         size += size_of_entry(&entry);
         page.push(entry);
-        if size > limits::CATALOG_PAGE {
-            put_page(&Page { file: None, floor, complete, entries: std::mem::take(&mut page) }, &mut content);
+        if size > limits::MAX_CATALOG_PAGE_LEN {
+            encode_page(
+                &DiskPage { file: None, floor, complete, entries: std::mem::take(&mut page) },
+                &mut content,
+            );
             size = 0;
         }
     }
     if !page.is_empty() {
-        put_page(&Page { file: None, floor, complete, entries: page }, &mut content);
+        encode_page(&DiskPage { file: None, floor, complete, entries: page }, &mut content);
     }
-    with_head(&content)
+    with_frame_header(&content)
 }
 
-fn with_head(content: &[u8]) -> Vec<u8> {
+fn with_frame_header(content: &[u8]) -> Vec<u8> {
     let mut bytes = u32::try_from(content.len()).unwrap_or(u32::MAX).to_be_bytes().to_vec();
-    bytes.extend(sum(content));
-    let check = sum(&bytes);
+    bytes.extend(frame_checksum(content));
+    let check = frame_checksum(&bytes);
     bytes.extend(&check[..4]);
     bytes.extend(content);
     bytes
 }
 
 /// Returns the approximate size of an entry in bytes.
-pub(crate) fn size_of_entry((key, record): &Entry) -> usize {
+pub(crate) fn size_of_entry((key, record): &CatalogEntry) -> usize {
     key.len() + record.value.as_ref().map_or(0, |value| value.len()) + 48
 }
 
-fn put_page(page: &Page, out: &mut Vec<u8>) {
+fn encode_page(page: &DiskPage, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend([0; 4]);
     codec::encode(page, out);
@@ -86,7 +90,7 @@ fn put_page(page: &Page, out: &mut Vec<u8>) {
     out[start..start + 4].copy_from_slice(&len.to_be_bytes());
 }
 
-fn sum(content: &[u8]) -> [u8; 16] {
+fn frame_checksum(content: &[u8]) -> [u8; 16] {
     let hash = blake3::hash(content);
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
@@ -96,76 +100,76 @@ fn sum(content: &[u8]) -> [u8; 16] {
 ///
 /// # Errors
 /// If the file has another format, or is damaged elsewhere than at its end.
-pub fn read(bytes: &[u8]) -> Result<(Catalog, bool), Damaged> {
-    let mut rest = bytes.strip_prefix(MAGIC).ok_or(Damaged)?;
+pub fn read(bytes: &[u8]) -> Result<(Catalog, bool), CorruptFile> {
+    let mut rest = bytes.strip_prefix(MAGIC).ok_or(CorruptFile)?;
     let mut catalog = Catalog::default();
     let mut first = true;
     while !rest.is_empty() {
-        let Some(after) = take_frame(rest, &mut catalog)? else {
+        let Some(after) = read_frame(rest, &mut catalog)? else {
             // Only the frame that was being written may be incomplete. The first frame cannot be,
             // because it was complete before the file got its name.
-            return if first { Err(Damaged) } else { Ok((catalog, true)) };
+            return if first { Err(CorruptFile) } else { Ok((catalog, true)) };
         };
         rest = after;
         first = false;
     }
-    if first { Err(Damaged) } else { Ok((catalog, false)) }
+    if first { Err(CorruptFile) } else { Ok((catalog, false)) }
 }
 
 /// Reads one frame. Returns none if it is the last one and incomplete.
-fn take_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [u8]>, Damaged> {
-    let Some((head, rest)) = bytes.split_at_checked(HEAD) else { return Ok(None) };
+fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [u8]>, CorruptFile> {
+    let Some((head, rest)) = bytes.split_at_checked(FRAME_HEADER_LEN) else { return Ok(None) };
     // After an interrupted write, a file system has the beginning of the data, and maybe zeros
     // after it.
-    let ends = |rest: &[u8]| if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(Damaged) };
-    if sum(&head[..20])[..4] != head[20..] {
+    let ends = |rest: &[u8]| if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(CorruptFile) };
+    if frame_checksum(&head[..20])[..4] != head[20..] {
         return ends(rest);
     }
     let len = u32::from_be_bytes(std::array::from_fn(|at| head[at])) as usize;
     let Some((content, after)) = rest.split_at_checked(len) else { return Ok(None) };
-    if sum(content) != head[4..20] {
+    if frame_checksum(content) != head[4..20] {
         return ends(after);
     }
     let mut pages = content;
     while let Some((len, rest)) = pages.split_at_checked(4) {
         let len = u32::from_be_bytes(std::array::from_fn(|at| len[at])) as usize;
-        let (page, rest) = rest.split_at_checked(len).ok_or(Damaged)?;
-        let page: Page = codec::decode(page).map_err(|_| Damaged)?;
-        take_page(page, catalog)?;
+        let (page, rest) = rest.split_at_checked(len).ok_or(CorruptFile)?;
+        let page: DiskPage = codec::decode(page).map_err(|_| CorruptFile)?;
+        apply_page(page, catalog)?;
         pages = rest;
     }
-    if pages.is_empty() { Ok(Some(after)) } else { Err(Damaged) }
+    if pages.is_empty() { Ok(Some(after)) } else { Err(CorruptFile) }
 }
 
-fn take_page(page: Page, catalog: &mut Catalog) -> Result<(), Damaged> {
+fn apply_page(page: DiskPage, catalog: &mut Catalog) -> Result<(), CorruptFile> {
     if let Some((version, text)) = page.file {
-        catalog.set_file(File::from_text(version, &text).ok_or(Damaged)?);
+        catalog.set_file(FileLayer::from_text(version, &text).ok_or(CorruptFile)?);
     }
     catalog.raise_floor(page.floor);
     catalog.set_complete(page.complete);
     for entry in page.entries {
         if !Catalog::is_sound(&entry) {
-            return Err(Damaged);
+            return Err(CorruptFile);
         }
-        catalog.merge_of_floor(entry.0, entry.1);
+        catalog.merge_from_snapshot(entry.0, entry.1);
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Key, Record, Stamp};
+    use super::super::{CatalogKey, CatalogRecord, LamportStamp};
     use super::*;
 
-    fn entry(n: u64, value: Option<&str>) -> Entry {
-        let stamp = Stamp { count: n, writer: 7 };
-        let record = Record { value: value.map(Into::into), stamp, born: stamp, bound: None };
-        (Key::Item("ip".into(), n.to_string()), record)
+    fn entry(n: u64, value: Option<&str>) -> CatalogEntry {
+        let stamp = LamportStamp { count: n, writer: 7 };
+        let record = CatalogRecord { value: value.map(Into::into), stamp, born: stamp, bound: None };
+        (CatalogKey::Item("ip".into(), n.to_string()), record)
     }
 
     fn some() -> Catalog {
         let mut catalog =
-            Catalog::new(File::from_text(3, r#"{"servers":{"a":{"ip":"10.0.0.1"}}}"#).expect("one"));
+            Catalog::new(FileLayer::from_text(3, r#"{"servers":{"a":{"ip":"10.0.0.1"}}}"#).expect("one"));
         for n in 1..50 {
             let (key, record) = entry(n, (n % 3 > 0).then_some("\"x\""));
             catalog.merge(key, record);
@@ -174,13 +178,13 @@ mod tests {
     }
 
     fn same(one: &Catalog, other: &Catalog) -> bool {
-        one.brief() == other.brief() && one.file() == other.file() && one.records().eq(other.records())
+        one.digest() == other.digest() && one.file() == other.file() && one.records().eq(other.records())
     }
 
     #[test]
     fn what_is_stored_is_read_and_what_is_torn_is_left_out() {
         let mut catalog = some();
-        let mut bytes = whole(&catalog);
+        let mut bytes = encode_file(&catalog);
         let (read_back, torn) = read(&bytes).expect("it is whole");
         assert!(same(&read_back, &catalog) && !torn);
         let before = bytes.len();
@@ -208,17 +212,17 @@ mod tests {
     #[test]
     fn damage_is_never_read_as_something_else() {
         let bytes = [
-            whole(&some()),
+            encode_file(&some()),
             frame(None, &some(), vec![entry(60, None)]),
             frame(None, &some(), vec![entry(61, None)]),
         ]
         .concat();
-        let whole_file = whole(&some()).len();
+        let whole_file = encode_file(&some()).len();
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 0x55;
             match read(&damaged) {
-                Err(Damaged) => {}
+                Err(CorruptFile) => {}
                 // Only a frame at the end that could be incomplete is left out.
                 Ok((catalog, torn)) => {
                     assert!(torn && at >= whole_file, "byte {at}");

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::config::{AUTO, Frozen, parse_vip};
+use crate::config::{AUTO, ClusterFreeze, parse_vip};
 
 /// One change of the catalog. If several are requested together, either all of them apply or none.
 ///
@@ -99,9 +99,9 @@ pub enum Edit {
     },
     /// Freezes the cluster: no item goes home or to a new server until it ends. Replaces an earlier
     /// freeze.
-    Freeze(Frozen),
+    Freeze(ClusterFreeze),
     /// Freezes the cluster, and pauses all health checks until it ends: services may be restarted.
-    FreezeChecks(Frozen),
+    FreezeChecks(ClusterFreeze),
     /// Ends the freeze of the cluster.
     Unfreeze {
         /// The `since_ms` of the freeze to end; none to end any.
@@ -120,7 +120,7 @@ pub enum Edit {
 
 impl Edit {
     /// Returns the completed change as one line for the operator: `item ip/10.0.0.9 added`.
-    pub(crate) fn done(&self) -> String {
+    pub(crate) fn describe_done(&self) -> String {
         let set = |new: &bool| if *new { "added" } else { "set" };
         match self {
             Self::SetServer { id, new, .. } => format!("server {id} {}", set(new)),
@@ -129,7 +129,9 @@ impl Edit {
             Self::SetSystem { name, new, .. } => format!("system {name} {}", set(new)),
             Self::ChangeSystem { name, .. } => format!("system {name} changed"),
             Self::RemoveSystem { name } => format!("system {name} removed"),
-            Self::SetItem { system, value, new } => format!("item {system}/{} {}", name(value), set(new)),
+            Self::SetItem { system, value, new } => {
+                format!("item {system}/{} {}", item_display_name(value), set(new))
+            }
             Self::ChangeItem { system, item, .. } => format!("item {system}/{item} changed"),
             Self::RemoveItem { system, item } => format!("item {system}/{item} removed"),
             Self::MoveItem { system, item, to } => format!("item {system}/{item} moves to {to}"),
@@ -183,7 +185,7 @@ fn find_interfaces<'v>(value: &'v Value, found: &mut BTreeSet<&'v str>) {
 }
 
 /// Returns the name of an item, given as an entry of `data`.
-fn name(value: &Value) -> &str {
+fn item_display_name(value: &Value) -> &str {
     value.get("name").or(value.get("ip")).unwrap_or(value).as_str().unwrap_or("(a group)")
 }
 
@@ -198,7 +200,9 @@ impl fmt::Display for Edit {
             Self::SetSystem { name, .. } => write!(f, "set system {name}"),
             Self::ChangeSystem { name, change } => write!(f, "change {} of system {name}", keys(change)),
             Self::RemoveSystem { name } => write!(f, "remove system {name}"),
-            Self::SetItem { system, value, .. } => write!(f, "set item {system}/{}", name(value)),
+            Self::SetItem { system, value, .. } => {
+                write!(f, "set item {system}/{}", item_display_name(value))
+            }
             Self::ChangeItem { system, item, change } => {
                 write!(f, "change {} of item {system}/{item}", keys(change))
             }
@@ -231,7 +235,7 @@ mod tests {
         let said: Vec<_> = edits.iter().map(ToString::to_string).collect();
         assert_eq!(said[1], "change priority, config of server d");
         assert_eq!(said[4], "set item dns/www");
-        assert_eq!(edits[4].done(), "item dns/www set");
+        assert_eq!(edits[4].describe_done(), "item dns/www set");
         assert!(said.iter().all(|line| !line.contains("SECRET")), "{said:?}");
     }
 

@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use super::entry::Key;
+use super::entry::CatalogKey;
 use crate::base::limits;
-use crate::config::{self, ClusterKey, HostAnswers, LOCAL_KEYS, Overrides, Problem, Source};
+use crate::config::{
+    self, ClusterKey, ConfigOverrides, ConfigProblem, ConfigSource, LOCAL_KEYS, ResolvedHosts,
+};
 
 /// The layer of entries from a config file. The layer with the higher version replaces the other
 /// one as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
+pub struct FileLayer {
     /// The key `version`.
     pub version: u64,
     /// Hash of everything that must be equal in files of one version; zero if there is no file.
@@ -29,22 +31,22 @@ pub struct File {
 pub(super) struct FileParts {
     pub cluster: Arc<str>,
     pub servers: Vec<(String, Arc<str>)>,
-    pub systems: Vec<PartSystem>,
+    pub systems: Vec<FileLayerSystem>,
     /// All entries by key.
-    pub all: BTreeMap<Key, Arc<str>>,
+    pub by_key: BTreeMap<CatalogKey, Arc<str>>,
     /// True if items of scripts are left out, because their key `global` gives them to a federation.
-    pub leaves_out_scripts: bool,
+    pub omits_global_script_items: bool,
 }
 
 /// A system of a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct PartSystem {
+pub(super) struct FileLayerSystem {
     pub name: String,
     pub value: Arc<str>,
     pub items: Vec<(String, Arc<str>)>,
 }
 
-impl Default for File {
+impl Default for FileLayer {
     fn default() -> Self {
         Self { version: 0, hash: 0, text: Arc::from(""), parts: Arc::default() }
     }
@@ -52,65 +54,65 @@ impl Default for File {
 
 /// The settings that a config file or the command line has for its own server only.
 #[derive(Clone, Debug)]
-pub struct Local {
+pub struct LocalSettings {
     /// Id of this server.
     pub id: String,
     /// The cluster's key. It is derived once.
     pub key: ClusterKey,
     /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
-    pub(super) top: Map<String, Value>,
+    pub(super) top_level_keys: Map<String, Value>,
     /// The `interface` in this server's `config`, from its own file.
     pub(super) interface: Option<Value>,
-    pub(super) scripts: Vec<Known>,
+    pub(super) scripts: Vec<ResolvedScript>,
     /// The address at which the others may look for this server, and the one at which it listens
     /// instead; none if it has not moved.
-    pub(super) moved: Option<(SocketAddr, SocketAddr)>,
+    pub(super) address_change: Option<(SocketAddr, SocketAddr)>,
     /// Addresses at which members may be, beside those in the cluster's config.
-    pub(super) hearsay: Vec<SocketAddr>,
+    pub(super) seed_addresses: Vec<SocketAddr>,
     /// The addresses to which the host names in the cluster's config lead.
-    pub(super) answers: HostAnswers,
+    pub(super) resolved_hosts: ResolvedHosts,
 }
 
 /// A script name and the file that was found for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct ResolvedScript {
     name: String,
-    found: FoundFile,
+    found: ScriptResolution,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum FoundFile {
+enum ScriptResolution {
     Body,
     Functions(Vec<String>),
     Missing(String),
-    Wrong(String),
+    Invalid(String),
 }
 
-impl Known {
+impl ResolvedScript {
     /// Copies the result of a search for a script.
     #[must_use]
-    pub fn of(script: &config::Script<'_>) -> Self {
+    pub fn of(script: &config::NamedScript<'_>) -> Self {
         let found = match script.found {
-            config::ScriptFound::Body => FoundFile::Body,
-            config::ScriptFound::Functions(names) => FoundFile::Functions(names.to_vec()),
-            config::ScriptFound::Missing(place) => FoundFile::Missing(place.to_owned()),
-            config::ScriptFound::Wrong(why) => FoundFile::Wrong(why.to_owned()),
+            config::ScriptFileStatus::Body => ScriptResolution::Body,
+            config::ScriptFileStatus::Functions(names) => ScriptResolution::Functions(names.to_vec()),
+            config::ScriptFileStatus::Missing(place) => ScriptResolution::Missing(place.to_owned()),
+            config::ScriptFileStatus::Wrong(why) => ScriptResolution::Invalid(why.to_owned()),
         };
         Self { name: script.name.to_owned(), found }
     }
 
-    fn script(&self) -> config::Script<'_> {
+    fn as_script(&self) -> config::NamedScript<'_> {
         let found = match &self.found {
-            FoundFile::Body => config::ScriptFound::Body,
-            FoundFile::Functions(names) => config::ScriptFound::Functions(names),
-            FoundFile::Missing(place) => config::ScriptFound::Missing(place),
-            FoundFile::Wrong(why) => config::ScriptFound::Wrong(why),
+            ScriptResolution::Body => config::ScriptFileStatus::Body,
+            ScriptResolution::Functions(names) => config::ScriptFileStatus::Functions(names),
+            ScriptResolution::Missing(place) => config::ScriptFileStatus::Missing(place),
+            ScriptResolution::Invalid(why) => config::ScriptFileStatus::Wrong(why),
         };
-        config::Script { name: &self.name, found }
+        config::NamedScript { name: &self.name, found }
     }
 }
 
-impl Local {
+impl LocalSettings {
     /// Returns the settings of a server without a config file. It knows only its id and the
     /// cluster's key.
     #[must_use]
@@ -119,71 +121,71 @@ impl Local {
         Self {
             id,
             key,
-            top,
+            top_level_keys: top,
             interface: None,
             scripts: Vec::new(),
-            moved: None,
-            hearsay: Vec::new(),
-            answers: HostAnswers::default(),
+            address_change: None,
+            seed_addresses: Vec::new(),
+            resolved_hosts: ResolvedHosts::default(),
         }
     }
 
     /// Adds the scripts that this server found.
     #[must_use]
-    pub fn with_scripts(mut self, scripts: Vec<Known>) -> Self {
+    pub fn with_scripts(mut self, scripts: Vec<ResolvedScript>) -> Self {
         self.scripts = scripts;
         self
     }
 
     /// Returns whether the others may look for this server at another address than it has.
     pub(crate) const fn has_moved(&self) -> bool {
-        self.moved.is_some()
+        self.address_change.is_some()
     }
 
     /// Returns addresses at which members may be, beside those in the cluster's config.
-    pub(crate) fn members(&self) -> &[SocketAddr] {
-        &self.hearsay
+    pub(crate) fn seed_addresses(&self) -> &[SocketAddr] {
+        &self.seed_addresses
     }
 
     /// Adds addresses at which members may be, beside those in the cluster's config.
     #[must_use]
     pub fn with_members(mut self, members: Vec<SocketAddr>) -> Self {
-        self.hearsay = members;
+        self.seed_addresses = members;
         self
     }
 
     /// Returns what the host names in the cluster's config lead to.
     #[must_use]
-    pub const fn answers(&self) -> &HostAnswers {
-        &self.answers
+    pub const fn answers(&self) -> &ResolvedHosts {
+        &self.resolved_hosts
     }
 
     /// Sets what the host names in the cluster's config lead to.
     #[must_use]
-    pub fn with_answers(mut self, answers: HostAnswers) -> Self {
-        self.answers = answers;
+    pub fn with_answers(mut self, answers: ResolvedHosts) -> Self {
+        self.resolved_hosts = answers;
         self
     }
 
-    pub(crate) fn set_answers(&mut self, answers: &HostAnswers) {
-        self.answers.clone_from(answers);
+    pub(crate) fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) {
+        self.resolved_hosts.clone_from(answers);
     }
 
     /// Returns the scripts that this server found.
     #[must_use]
-    pub fn known(&self) -> &[Known] {
+    pub fn resolved_scripts(&self) -> &[ResolvedScript] {
         &self.scripts
     }
 
     /// Returns the keys that differ from those of another file. They take effect at the next start
     /// of the daemon.
-    pub(crate) fn differs(&self, other: &Self) -> Vec<&'static str> {
-        let differs = |name: &&str| self.top.get(*name) != other.top.get(*name);
+    pub(crate) fn differing_keys(&self, other: &Self) -> Vec<&'static str> {
+        let differs = |name: &&str| self.top_level_keys.get(*name) != other.top_level_keys.get(*name);
         LOCAL_KEYS.iter().copied().filter(differs).collect()
     }
 
-    pub(super) fn scripts(&self) -> Vec<config::Script<'_>> {
-        self.scripts.iter().map(Known::script).collect()
+    pub(super) fn scripts(&self) -> Vec<config::NamedScript<'_>> {
+        self.scripts.iter().map(ResolvedScript::as_script).collect()
     }
 
     /// Splits a config file, which must be valid for this server. The file of a server that joined
@@ -191,30 +193,43 @@ impl Local {
     ///
     /// # Errors
     /// All problems of the file.
-    pub fn read(&self, source: &Source<'_>) -> Result<(File, Self), Vec<Problem>> {
+    pub fn read(&self, source: &ConfigSource<'_>) -> Result<(FileLayer, Self), Vec<ConfigProblem>> {
         let scripts = self.scripts();
-        let overrides = Overrides { id: Some(&self.id), scripts: &scripts, ..Overrides::default() };
-        if config::is_joining(source.text) {
-            config::load_joining_with_key(source, &overrides, &self.key)?;
+        let overrides =
+            ConfigOverrides { id: Some(&self.id), scripts: &scripts, ..ConfigOverrides::default() };
+        if config::is_join_config(source.text) {
+            config::load_join_config_with_key(source, &overrides, &self.key)?;
         } else {
             config::load_with_key(source, &overrides, &self.key)?;
         }
         let (file, local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
-        let (hearsay, answers) = (self.hearsay.clone(), self.answers.clone());
-        Ok((file, Self { moved: self.moved, hearsay, answers, ..local }))
+        let (hearsay, answers) = (self.seed_addresses.clone(), self.resolved_hosts.clone());
+        Ok((
+            file,
+            Self {
+                address_change: self.address_change,
+                seed_addresses: hearsay,
+                resolved_hosts: answers,
+                ..local
+            },
+        ))
     }
 }
 
 /// Splits the text of a config file that was loaded without an error.
 #[must_use]
-pub fn open(text: &str, loaded: &config::Config, scripts: &[config::Script<'_>]) -> (File, Local) {
-    let scripts = scripts.iter().map(Known::of).collect();
+pub fn open(
+    text: &str,
+    loaded: &config::Config,
+    scripts: &[config::NamedScript<'_>],
+) -> (FileLayer, LocalSettings) {
+    let scripts = scripts.iter().map(ResolvedScript::of).collect();
     split(text, &loaded.my().id, loaded.key.clone(), scripts)
 }
 
-fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<Known>) -> (File, Local) {
+fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) -> (FileLayer, LocalSettings) {
     let Some(Value::Object(mut root)) = config::to_json(text) else {
-        return (File::default(), Local { scripts, ..Local::alone(id, key) });
+        return (FileLayer::default(), LocalSettings { scripts, ..LocalSettings::alone(id, key) });
     };
     let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
     let mut top = Map::new();
@@ -230,18 +245,21 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<Known>) -> (File, L
     // This key is valid only in the file of a server that joins.
     if root.contains_key(config::BIND) {
         let interface = root.remove("interface");
-        return (File::default(), Local { top, interface, scripts, ..Local::alone(id, key) });
+        return (
+            FileLayer::default(),
+            LocalSettings { top_level_keys: top, interface, scripts, ..LocalSettings::alone(id, key) },
+        );
     }
-    let file = File::new(version, &Value::Object(root)).unwrap_or_default();
-    let local = Local { top, interface, scripts, ..Local::alone(id, key) };
-    (file.at(&local), local)
+    let file = FileLayer::new(version, &Value::Object(root)).unwrap_or_default();
+    let local = LocalSettings { top_level_keys: top, interface, scripts, ..LocalSettings::alone(id, key) };
+    (file.localized(&local), local)
 }
 
-impl File {
+impl FileLayer {
     /// Returns the layer for a file without its local keys; none if the file is too long.
     #[must_use]
     pub fn new(version: u64, root: &Value) -> Option<Self> {
-        Self::from_text(version, &canonical(root))
+        Self::from_text(version, &canonical_json(root))
     }
 
     /// Returns the layer for a text from another server or the disk; none if the text is invalid.
@@ -250,25 +268,26 @@ impl File {
         if text.is_empty() {
             return Some(Self::default());
         }
-        if text.len() > limits::CATALOG_FILE {
+        if text.len() > limits::MAX_CATALOG_FILE_LEN {
             return None;
         }
         let root: Value = serde_json::from_str(text).ok()?;
-        if canonical(&root) != text {
+        if canonical_json(&root) != text {
             return None;
         }
-        let parts = parts(&root, true)?;
-        let hash = hash(version, root);
+        let parts = split_into_parts(&root, true)?;
+        let hash = hash_without_interfaces(version, root);
         Some(Self { version, hash, text: text.into(), parts: Arc::new(parts) })
     }
 
     /// Returns the file as this server reads it. Without a federation, the key `global` of an item
     /// of a script is a setting for that script.
-    pub(crate) fn at(&self, local: &Local) -> Self {
+    pub(crate) fn localized(&self, local: &LocalSettings) -> Self {
         let mut file = self.clone();
-        if self.parts.leaves_out_scripts
-            && !local.top.contains_key("federation")
-            && let Some(parts) = serde_json::from_str(&self.text).ok().and_then(|root| parts(&root, false))
+        if self.parts.omits_global_script_items
+            && !local.top_level_keys.contains_key("federation")
+            && let Some(parts) =
+                serde_json::from_str(&self.text).ok().and_then(|root| split_into_parts(&root, false))
         {
             file.parts = Arc::new(parts);
         }
@@ -294,8 +313,8 @@ impl File {
     }
 
     /// Returns the value of a key in the file.
-    pub(crate) fn value(&self, key: &Key) -> Option<Arc<str>> {
-        self.parts.all.get(key).cloned()
+    pub(crate) fn value(&self, key: &CatalogKey) -> Option<Arc<str>> {
+        self.parts.by_key.get(key).cloned()
     }
 
     /// Returns the rank that decides between two layers: the higher version wins, and a file wins
@@ -318,23 +337,23 @@ pub(super) fn drop_interface(server: &mut Value) {
 }
 
 /// Hashes a file without its interfaces, because each server's file has its own.
-fn hash(version: u64, mut root: Value) -> u64 {
+fn hash_without_interfaces(version: u64, mut root: Value) -> u64 {
     if let Some(Value::Object(servers)) = root.get_mut("servers") {
         servers.values_mut().for_each(drop_interface);
     }
     let mut hasher = blake3::Hasher::new_derive_key("flip catalog file v1");
     hasher.update(&version.to_be_bytes());
-    hasher.update(canonical(&root).as_bytes());
+    hasher.update(canonical_json(&root).as_bytes());
     let bytes = hasher.finalize();
     u64::from_be_bytes(std::array::from_fn(|at| bytes.as_bytes()[at]))
 }
 
 /// Splits a file. `federated` is true if global items of scripts belong to a federation.
-fn parts(root: &Value, federated: bool) -> Option<FileParts> {
+fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
     let mut root = root.as_object()?.clone();
     let servers = match root.remove("servers") {
         Some(Value::Object(servers)) => {
-            servers.iter().map(|(id, value)| (id.clone(), canonical(value).into())).collect()
+            servers.iter().map(|(id, value)| (id.clone(), canonical_json(value).into())).collect()
         }
         _ => Vec::new(),
     };
@@ -343,23 +362,26 @@ fn parts(root: &Value, federated: bool) -> Option<FileParts> {
         let listed = cluster.remove("system").or_else(|| cluster.remove("systems"));
         if let Some(Value::Object(listed)) = listed {
             for (name, value) in &listed {
-                let (system, scripts) = part_system(name, value, federated);
+                let (system, scripts) = split_system(name, value, federated);
                 systems.push(system);
                 leaves_out_scripts |= scripts;
             }
         }
     }
-    let cluster: Arc<str> = canonical(&Value::Object(root)).into();
-    let mut all = BTreeMap::from([(Key::Cluster, Arc::clone(&cluster))]);
+    let cluster: Arc<str> = canonical_json(&Value::Object(root)).into();
+    let mut all = BTreeMap::from([(CatalogKey::Cluster, Arc::clone(&cluster))]);
     all.extend(
-        servers.iter().map(|(id, value): &(String, Arc<str>)| (Key::Server(id.clone()), value.clone())),
+        servers
+            .iter()
+            .map(|(id, value): &(String, Arc<str>)| (CatalogKey::Server(id.clone()), value.clone())),
     );
-    for PartSystem { name, value, items } in &systems {
-        all.insert(Key::System(name.clone()), Arc::clone(value));
-        let items = items.iter().map(|(item, value)| (Key::Item(name.clone(), item.clone()), value.clone()));
+    for FileLayerSystem { name, value, items } in &systems {
+        all.insert(CatalogKey::System(name.clone()), Arc::clone(value));
+        let items =
+            items.iter().map(|(item, value)| (CatalogKey::Item(name.clone(), item.clone()), value.clone()));
         all.extend(items);
     }
-    Some(FileParts { cluster, servers, systems, all, leaves_out_scripts })
+    Some(FileParts { cluster, servers, systems, by_key: all, omits_global_script_items: leaves_out_scripts })
 }
 
 fn is_global(item: &Value) -> bool {
@@ -367,7 +389,7 @@ fn is_global(item: &Value) -> bool {
 }
 
 /// Splits a system. Also returns whether items of scripts were left out.
-fn part_system(name: &str, value: &Value, federated: bool) -> (PartSystem, bool) {
+fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem, bool) {
     let mut value = value.clone();
     let data = value.as_object_mut().and_then(|system| system.shift_remove("data"));
     let is_ip = is_ip(name, &value);
@@ -383,22 +405,25 @@ fn part_system(name: &str, value: &Value, federated: bool) -> (PartSystem, bool)
         if let Some(item_name) = item_name(item, is_ip)
             && names.insert(item_name.clone())
         {
-            items.push((item_name, canonical(item).into()));
+            items.push((item_name, canonical_json(item).into()));
         }
     }
-    (PartSystem { name: name.to_owned(), value: canonical(&value).into(), items }, leaves_out_scripts)
+    (
+        FileLayerSystem { name: name.to_owned(), value: canonical_json(&value).into(), items },
+        leaves_out_scripts,
+    )
 }
 
 /// Returns the handler of a system with this name and these settings.
-pub(super) fn alive(name: &str, system: &Value) -> String {
+pub(super) fn alive_handler(name: &str, system: &Value) -> String {
     // An array has a program and its arguments.
     let alive = system.get("alive").map(|alive| alive.get(0).unwrap_or(alive));
-    config::alive_of(name, alive.and_then(Value::as_str))
+    config::alive_name_or_default(name, alive.and_then(Value::as_str))
 }
 
 /// Returns whether the items of a system with this name and these settings are addresses.
 pub(super) fn is_ip(name: &str, system: &Value) -> bool {
-    alive(name, system) == config::HANDLERS[0].0
+    alive_handler(name, system) == config::HANDLERS[0].0
 }
 
 /// Returns the name of an entry of `data`; none if the entry is invalid.
@@ -408,7 +433,7 @@ pub(super) fn item_name(value: &Value, is_ip: bool) -> Option<String> {
 
 /// Returns a JSON text that is equal for equal values: without white space, and with sorted keys,
 /// except for servers and systems, whose order matters.
-pub(super) fn canonical(value: &Value) -> String {
+pub(super) fn canonical_json(value: &Value) -> String {
     fn write(value: &Value, path: &mut Vec<String>, out: &mut String) {
         match value {
             Value::Object(map) => {

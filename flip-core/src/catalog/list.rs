@@ -4,8 +4,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::change::{servers_of, takes_part};
-use super::entry::{Key, Stamp};
+use super::change::{allowed_servers, takes_part};
+use super::entry::{CatalogKey, LamportStamp};
 use super::store::Catalog;
 use crate::base::id::ShortId;
 
@@ -18,31 +18,33 @@ pub struct Listing {
     /// Hash of that file, in hexadecimal; none without a file.
     pub hash: Option<String>,
     /// The settings of the whole cluster.
-    pub cluster: Listed,
+    pub cluster: ListedValue,
     /// All servers, in listed order.
     pub servers: Vec<ListedServer>,
     /// All systems, in listed order.
     pub systems: Vec<ListedSystem>,
     /// Servers that run another config file of the same version.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub others: Vec<ListedOther>,
+    pub others: Vec<ListedFileConflict>,
 }
 
 /// Servers that run another config file of the same version.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct ListedOther {
+#[cfg_attr(feature = "schema", schema(as = ListedOther))]
+pub struct ListedFileConflict {
     /// Ids of the servers. They have the same file.
     pub servers: Vec<String>,
     /// What differs there; none if the asked server does not know their file.
-    pub entries: Option<Vec<OtherEntry>>,
+    pub entries: Option<Vec<ConflictingEntry>>,
 }
 
 /// An entry that is different on other servers: a server, a system, an item, or the settings of the
 /// whole cluster if it names none of them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct OtherEntry {
+#[cfg_attr(feature = "schema", schema(as = OtherEntry))]
+pub struct ConflictingEntry {
     /// Id of the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<String>,
@@ -59,18 +61,20 @@ pub struct OtherEntry {
 /// The value of an entry, with its origin.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Listed {
+#[cfg_attr(feature = "schema", schema(as = Listed))]
+pub struct ListedValue {
     /// The value, as in a config file.
     pub value: Value,
     /// Its origin.
-    pub from: Origin,
+    pub from: EntryOrigin,
 }
 
 /// The origin of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum Origin {
+#[cfg_attr(feature = "schema", schema(as = Origin))]
+pub enum EntryOrigin {
     /// The config file of this version.
     File(u64),
     /// An edit.
@@ -94,7 +98,7 @@ pub struct ListedServer {
     pub id: String,
     /// Its settings.
     #[serde(flatten)]
-    pub entry: Listed,
+    pub entry: ListedValue,
 }
 
 /// A system.
@@ -105,7 +109,7 @@ pub struct ListedSystem {
     pub name: String,
     /// Its settings, without its items.
     #[serde(flatten)]
-    pub entry: Listed,
+    pub entry: ListedValue,
     /// Its items, in listed order.
     pub items: Vec<ListedItem>,
 }
@@ -118,7 +122,7 @@ pub struct ListedItem {
     pub name: String,
     /// Its settings.
     #[serde(flatten)]
-    pub entry: Listed,
+    pub entry: ListedValue,
     /// Id of the home that the catalog keeps for it, because it was moved or stayed when servers or
     /// items changed; none if placement chooses its home.
     pub home: Option<String>,
@@ -139,29 +143,31 @@ impl Catalog {
             let known = writers.iter().find(|(short, _)| *short == writer);
             known.map_or_else(|| format!("{writer:04x}"), |(_, id)| (*id).to_owned())
         };
-        let by = |Stamp { writer, .. }: Stamp| name(writer);
-        let entry = |key: &Key, value: &str| Listed {
+        let by = |LamportStamp { writer, .. }: LamportStamp| name(writer);
+        let entry = |key: &CatalogKey, value: &str| ListedValue {
             value: serde_json::from_str(value).unwrap_or(Value::Null),
             from: match self.active(key) {
                 Some(record) if record.value.is_some() => {
-                    Origin::Edit { count: record.stamp.count, by: by(record.stamp), until: record.bound }
+                    EntryOrigin::Edit { count: record.stamp.count, by: by(record.stamp), until: record.bound }
                 }
-                Some(_) | None => Origin::File(self.file().version),
+                Some(_) | None => EntryOrigin::File(self.file().version),
             },
         };
         // A home counts only where the item may be.
         let is_chosen = |system: &str, item: &str, home: &str| {
-            self.value(&Key::chosen(system, item)).is_some_and(|id| *id == *home)
-                && self.value(&Key::Server(home.to_owned())).is_some_and(|server| takes_part(&server, system))
-                && servers_of(self, system, item).is_none_or(|ids| ids.iter().any(|id| id == home))
+            self.value(&CatalogKey::chosen(system, item)).is_some_and(|id| *id == *home)
+                && self
+                    .value(&CatalogKey::Server(home.to_owned()))
+                    .is_some_and(|server| takes_part(&server, system))
+                && allowed_servers(self, system, item).is_none_or(|ids| ids.iter().any(|id| id == home))
         };
         let servers = effective.servers.iter().map(|(id, value)| ListedServer {
             id: id.clone(),
-            entry: entry(&Key::Server(id.clone()), value),
+            entry: entry(&CatalogKey::Server(id.clone()), value),
         });
         let systems = effective.systems.iter().map(|system| ListedSystem {
             name: system.name.clone(),
-            entry: entry(&Key::System(system.name.clone()), &system.value),
+            entry: entry(&CatalogKey::System(system.name.clone()), &system.value),
             items: system
                 .items
                 .iter()
@@ -170,7 +176,7 @@ impl Catalog {
                     let home = effective.homes.get(&names);
                     ListedItem {
                         name: item.clone(),
-                        entry: entry(&Key::Item(names.0.clone(), names.1.clone()), value),
+                        entry: entry(&CatalogKey::Item(names.0.clone(), names.1.clone()), value),
                         home: home.map(ToString::to_string),
                         moved: home.is_some_and(|home| is_chosen(&system.name, item, home)),
                     }
@@ -180,10 +186,10 @@ impl Catalog {
         Listing {
             version: self.file().version,
             hash: (!self.file().is_empty()).then(|| format!("{:016x}", self.file().hash)),
-            cluster: entry(&Key::Cluster, &effective.cluster),
+            cluster: entry(&CatalogKey::Cluster, &effective.cluster),
             servers: servers.collect(),
             systems: systems.collect(),
-            others: self.elsewhere(|server| name(server.0)),
+            others: self.list_conflicting_files(|server| name(server.0)),
         }
     }
 }
@@ -191,21 +197,21 @@ impl Catalog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{Changes, Edit, File};
+    use crate::catalog::{CatalogTransaction, Edit, FileLayer};
 
     #[test]
     fn the_list_says_what_counts_and_who_said_it() {
         let root = r#"{"profile": "fast", "servers": {"a": {"ip": "10.0.0.1", "systems": ["job"]}},
             "cluster": {"system": {"job": {"alive": "memory_up", "data": ["x", "y"]}}}}"#;
         let root = serde_json::from_str(root).expect("JSON");
-        let mut catalog = Catalog::new(File::new(7, &root).expect("a file"));
+        let mut catalog = Catalog::new(FileLayer::new(7, &root).expect("a file"));
         let edits = r#"[{"set_item": {"system": "job", "value": "z"}}, {"remove_item": {"system": "job", "item": "y"}},
             {"change_item": {"system": "job", "item": "x", "change": {"isolated": "drop"}}},
             {"move_item": {"system": "job", "item": "z", "to": "a"}}]"#;
         let edits: Vec<Edit> = serde_json::from_str(edits).expect("edits");
         for (edit, writer) in edits.iter().zip([ShortId::of("a").0, 1, 2, 3]) {
             let stamp = catalog.next_stamp(writer);
-            let mut changes = Changes::default();
+            let mut changes = CatalogTransaction::default();
             changes.apply(&mut catalog, edit, stamp).expect("an edit");
             for (key, record) in changes.entries(&catalog) {
                 catalog.merge(key, record);

@@ -15,19 +15,19 @@
 //! entry of the file is bound to the file's version and ends with it. A record of an entry that an
 //! edit added stays until an edit removes it.
 
-mod begin;
 mod change;
 mod compare;
 mod compose;
 mod composed;
+mod dangling;
 pub mod disk;
 mod edit;
 mod entry;
 mod file;
 pub mod homes;
 mod list;
+mod startup;
 mod store;
-mod strays;
 mod votes;
 
 #[cfg(test)]
@@ -35,20 +35,24 @@ mod tests;
 
 /// Grows with each release that reads entries which the one before refuses. A server tells it to the
 /// others.
-pub const LEVEL: u16 = 3;
+pub const FEATURE_VERSION: u16 = 3;
 
+pub use crate::aliases::catalog::*;
 pub use crate::config::{LOCAL_KEYS, VOTES};
-pub use begin::{Begun, begin, is_outside};
-pub use change::{Changes, HOME};
+pub use change::{CatalogTransaction, HOME};
 pub use compare::{EntryChanges, FileChange};
-pub(crate) use compare::{INTERFACES, on_servers};
-pub(crate) use compose::Warned;
-pub use compose::{Invalid, config, script_names};
-pub use composed::Composed;
+pub(crate) use compare::{PER_HOST_INTERFACE_HINT, describe_changes_by_server};
+pub(crate) use compose::EntryWarning;
+pub use compose::{InvalidCatalog, config, script_names};
+pub use composed::ComposedConfig;
 pub use edit::Edit;
-pub use entry::{COUNT_MAX, Entry, Key, Record, Stamp};
-pub use file::{File, Known, Local, open};
-pub use list::{Listed, ListedItem, ListedOther, ListedServer, ListedSystem, Listing, Origin, OtherEntry};
+pub use entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
+pub use file::{FileLayer, LocalSettings, ResolvedScript, open};
+pub use list::{
+    ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedServer, ListedSystem, ListedValue,
+    Listing,
+};
+pub use startup::{StartupState, is_removed_from_cluster, load_at_start};
 pub(crate) use store::bucket;
-pub use store::{BUCKETS, Brief, Catalog, FileMerge};
-pub(crate) use votes::{Before, spare_vote};
+pub use store::{BUCKETS, Catalog, CatalogDigest, FileMerge};
+pub(crate) use votes::{VoterSnapshot, spare_vote_note};

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-use super::entry::{COUNT_MAX, Entry, Key, Record, Stamp};
-use super::file::File;
+use super::entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
+use super::file::FileLayer;
 use crate::base::id::ShortId;
 use crate::base::limits;
 
@@ -16,31 +16,31 @@ pub const BUCKETS: usize = 1024;
 /// The whole catalog, as one server knows it.
 #[derive(Clone, Debug)]
 pub struct Catalog {
-    file: File,
+    file: FileLayer,
     /// The records, sorted by bucket, so that one bucket can be read alone.
-    records: BTreeMap<(u16, Key), Record>,
+    records: BTreeMap<(u16, CatalogKey), CatalogRecord>,
     /// For each bucket, the sum of the hashes of its records.
     sums: Vec<u64>,
     /// The hash of all sums. It is cached, because every digest contains it.
-    all: OnceLock<u64>,
+    cached_records_hash: OnceLock<u64>,
     /// All servers know the removals up to this counter, so they need not be remembered.
     floor: u64,
     /// The largest counter seen.
     count: u64,
     /// The largest counter of a record that has ended.
-    over: u64,
+    max_tombstone_count: u64,
     /// True if no edit is missing, except for those that are being sent.
     complete: bool,
     /// Servers whose file has the same version and other content.
-    others: BTreeMap<ShortId, OtherFile>,
+    file_conflicts: BTreeMap<ShortId, ConflictingFile>,
 }
 
 /// Another server's file of the same version.
 #[derive(Clone, Debug)]
-pub(crate) struct OtherFile {
+pub(crate) struct ConflictingFile {
     pub(crate) hash: u64,
     /// None until that server has sent it.
-    pub(crate) file: Option<File>,
+    pub(crate) file: Option<FileLayer>,
     /// True if that server has answered since it has this file. Earlier releases do not send it.
     answered: bool,
 }
@@ -60,7 +60,7 @@ pub enum FileMerge {
 
 /// A summary of a catalog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
-pub struct Brief {
+pub struct CatalogDigest {
     /// Version of the file layer.
     pub version: u64,
     /// Hash of the file layer; zero if there is none.
@@ -75,30 +75,30 @@ pub struct Brief {
 
 impl Default for Catalog {
     fn default() -> Self {
-        Self::new(File::default())
+        Self::new(FileLayer::default())
     }
 }
 
 impl Catalog {
     /// Returns a catalog with this file and no edits.
     #[must_use]
-    pub fn new(file: File) -> Self {
+    pub fn new(file: FileLayer) -> Self {
         Self {
             file,
             records: BTreeMap::new(),
             sums: vec![0; BUCKETS],
-            all: OnceLock::new(),
+            cached_records_hash: OnceLock::new(),
             floor: 0,
             count: 0,
-            over: 0,
+            max_tombstone_count: 0,
             complete: false,
-            others: BTreeMap::new(),
+            file_conflicts: BTreeMap::new(),
         }
     }
 
     /// Returns the file layer.
     #[must_use]
-    pub const fn file(&self) -> &File {
+    pub const fn file(&self) -> &FileLayer {
         &self.file
     }
 
@@ -138,19 +138,19 @@ impl Catalog {
     /// if there are no such records.
     #[must_use]
     pub fn to_forget(&self) -> Option<u64> {
-        Some(self.over).filter(|over| *over > self.floor)
+        Some(self.max_tombstone_count).filter(|over| *over > self.floor)
     }
 
     /// Returns the number of records that have ended and are still remembered.
     #[must_use]
     pub fn tombstones(&self) -> usize {
-        self.records.values().filter(|record| self.has_ended(record)).count()
+        self.records.values().filter(|record| self.is_tombstone(record)).count()
     }
 
     /// Returns the stamp for this server's next edit.
     #[must_use]
-    pub const fn next_stamp(&self, writer: u16) -> Stamp {
-        Stamp { count: self.count + 1, writer }
+    pub const fn next_stamp(&self, writer: u16) -> LamportStamp {
+        LamportStamp { count: self.count + 1, writer }
     }
 
     /// Returns the largest counter seen.
@@ -161,23 +161,23 @@ impl Catalog {
 
     /// Returns the record of a key, even if it is not in effect.
     #[must_use]
-    pub fn get(&self, key: &Key) -> Option<&Record> {
+    pub fn get(&self, key: &CatalogKey) -> Option<&CatalogRecord> {
         self.records.get(&(bucket(key.hash()), key.clone()))
     }
 
     /// Returns the record of a key if it is in effect. A record that is bound to another version of
     /// the file is not.
     #[must_use]
-    pub fn active(&self, key: &Key) -> Option<&Record> {
-        self.get(key).filter(|record| self.counts(record))
+    pub fn active(&self, key: &CatalogKey) -> Option<&CatalogRecord> {
+        self.get(key).filter(|record| self.is_in_effect(record))
     }
 
-    fn counts(&self, record: &Record) -> bool {
+    fn is_in_effect(&self, record: &CatalogRecord) -> bool {
         record.bound.is_none_or(|version| version == self.file.version)
     }
 
     /// Returns all records, sorted by bucket.
-    pub fn records(&self) -> impl Iterator<Item = (&Key, &Record)> {
+    pub fn records(&self) -> impl Iterator<Item = (&CatalogKey, &CatalogRecord)> {
         self.records.iter().map(|((_, key), record)| (key, record))
     }
 
@@ -185,16 +185,16 @@ impl Catalog {
     pub(crate) fn bucket_from<'c>(
         &'c self,
         bucket: u16,
-        after: Option<&Key>,
-    ) -> impl Iterator<Item = (&'c Key, &'c Record)> + use<'c> {
+        after: Option<&CatalogKey>,
+    ) -> impl Iterator<Item = (&'c CatalogKey, &'c CatalogRecord)> + use<'c> {
         use std::ops::Bound;
         let from = match after {
             Some(key) => Bound::Excluded((bucket, key.clone())),
             // The smallest of all keys.
-            None => Bound::Included((bucket, Key::Cluster)),
+            None => Bound::Included((bucket, CatalogKey::Cluster)),
         };
         let to = match bucket.checked_add(1) {
-            Some(next) => Bound::Excluded((next, Key::Cluster)),
+            Some(next) => Bound::Excluded((next, CatalogKey::Cluster)),
             None => Bound::Unbounded,
         };
         self.records.range((from, to)).map(|((_, key), record)| (key, record))
@@ -208,8 +208,8 @@ impl Catalog {
 
     /// Returns a summary of the catalog.
     #[must_use]
-    pub fn brief(&self) -> Brief {
-        let records = *self.all.get_or_init(|| {
+    pub fn digest(&self) -> CatalogDigest {
+        let records = *self.cached_records_hash.get_or_init(|| {
             let mut hasher = blake3::Hasher::new_derive_key("flip catalog brief v1");
             for sum in &self.sums {
                 hasher.update(&sum.to_be_bytes());
@@ -218,24 +218,24 @@ impl Catalog {
             u64::from_be_bytes(std::array::from_fn(|at| bytes.as_bytes()[at]))
         });
         let (version, file) = (self.file.version, self.file.hash);
-        Brief { version, file, records, floor: self.floor, complete: self.complete }
+        CatalogDigest { version, file, records, floor: self.floor, complete: self.complete }
     }
 
     /// Returns whether a record is plausible: small enough, and with a counter that leaves room for
     /// more.
     #[must_use]
-    pub fn is_sound((key, record): &Entry) -> bool {
+    pub fn is_sound((key, record): &CatalogEntry) -> bool {
         record.stamp.count > 0
             && record.stamp.count < COUNT_MAX
             && record.born.count <= record.stamp.count
-            && key.len() <= limits::CATALOG_NAME
-            && record.value.as_ref().is_none_or(|value| value.len() <= limits::CATALOG_ENTRY)
+            && key.len() <= limits::MAX_CATALOG_NAME_LEN
+            && record.value.as_ref().is_none_or(|value| value.len() <= limits::MAX_CATALOG_ENTRY_LEN)
     }
 
     /// Returns whether merging a record would change anything.
     #[must_use]
-    pub fn wants(&self, key: &Key, record: &Record) -> bool {
-        if self.is_over(record) {
+    pub fn wants(&self, key: &CatalogKey, record: &CatalogRecord) -> bool {
+        if self.is_purgeable(record) {
             return false;
         }
         let hash = key.hash();
@@ -250,7 +250,7 @@ impl Catalog {
     /// Returns whether a record can have no effect again: its key was removed, or a higher version
     /// of the file replaced the one that it is bound to. It is still kept for the servers that do
     /// not know that.
-    fn has_ended(&self, record: &Record) -> bool {
+    fn is_tombstone(&self, record: &CatalogRecord) -> bool {
         match record.bound {
             // A record that hides an entry of the file ends only with that file.
             Some(version) => version < self.file.version,
@@ -258,12 +258,12 @@ impl Catalog {
         }
     }
 
-    fn is_over(&self, record: &Record) -> bool {
-        record.stamp.count <= self.floor && self.has_ended(record)
+    fn is_purgeable(&self, record: &CatalogRecord) -> bool {
+        record.stamp.count <= self.floor && self.is_tombstone(record)
     }
 
     /// Merges a record that this or another server made. Returns false if the present record wins.
-    pub fn merge(&mut self, key: Key, record: Record) -> bool {
+    pub fn merge(&mut self, key: CatalogKey, record: CatalogRecord) -> bool {
         self.count = self.count.max(record.stamp.count);
         if !self.wants(&key, &record) {
             return false;
@@ -274,58 +274,58 @@ impl Catalog {
 
     /// Merges a record that belongs to the present floor, because both come from the same disk or
     /// the same server.
-    pub(crate) fn merge_of_floor(&mut self, key: Key, record: Record) {
+    pub(crate) fn merge_from_snapshot(&mut self, key: CatalogKey, record: CatalogRecord) {
         self.count = self.count.max(record.stamp.count);
         let hash = key.hash();
         let known = self.records.get(&(bucket(hash), key.clone()));
-        if !self.is_over(&record) && known.is_none_or(|known| record.beats(known, hash)) {
+        if !self.is_purgeable(&record) && known.is_none_or(|known| record.beats(known, hash)) {
             self.put(key, Some(record));
         }
     }
 
     /// Stores a record, whatever is there, or removes it if `record` is none. Returns the previous
     /// one.
-    pub(super) fn put(&mut self, key: Key, record: Option<Record>) -> Option<Record> {
+    pub(super) fn put(&mut self, key: CatalogKey, record: Option<CatalogRecord>) -> Option<CatalogRecord> {
         let hash = key.hash();
         let bucket = bucket(hash);
         let new = record.as_ref().map_or(0, |record| record.hash(hash));
-        if let Some(record) = record.as_ref().filter(|record| self.has_ended(record)) {
-            self.over = self.over.max(record.stamp.count);
+        if let Some(record) = record.as_ref().filter(|record| self.is_tombstone(record)) {
+            self.max_tombstone_count = self.max_tombstone_count.max(record.stamp.count);
         }
         let old = match record {
             Some(record) => self.records.insert((bucket, key), record),
             None => self.records.remove(&(bucket, key)),
         };
-        self.all = OnceLock::new();
+        self.cached_records_hash = OnceLock::new();
         let sum = &mut self.sums[usize::from(bucket)];
         *sum = sum.wrapping_add(new).wrapping_sub(old.as_ref().map_or(0, |old| old.hash(hash)));
         old
     }
 
     /// Drops the record of a key, as if it had never been here.
-    pub(crate) fn forget(&mut self, key: &Key) {
+    pub(crate) fn purge(&mut self, key: &CatalogKey) {
         self.put(key.clone(), None);
     }
 
     /// Returns whether the catalog has a record from before this floor, or has forgotten one. If
     /// not, it began after that, and knows nothing of what was before.
-    pub(crate) fn reaches(&self, floor: u64) -> bool {
+    pub(crate) fn has_history_up_to(&self, floor: u64) -> bool {
         self.floor > 0 || self.records.values().any(|record| record.stamp.count <= floor)
     }
 
     /// Returns the counters that a tentative change modifies beside the records.
     pub(crate) const fn counters(&self) -> (u64, u64) {
-        (self.count, self.over)
+        (self.count, self.max_tombstone_count)
     }
 
     /// Restores the counters after a tentative change, so that a record which no server has does
     /// not count as known to all.
     pub(crate) fn set_counters(&mut self, (count, over): (u64, u64)) {
-        (self.count, self.over) = (count.max(self.floor), over);
+        (self.count, self.max_tombstone_count) = (count.max(self.floor), over);
     }
 
     /// Merges the file layer of another server, or of this server's own file.
-    pub fn merge_file(&mut self, file: &File) -> FileMerge {
+    pub fn merge_file(&mut self, file: &FileLayer) -> FileMerge {
         match file.rank().cmp(&self.file.rank()) {
             std::cmp::Ordering::Less => FileMerge::Older,
             std::cmp::Ordering::Equal if file.hash == self.file.hash => FileMerge::Same,
@@ -338,37 +338,38 @@ impl Catalog {
     }
 
     /// Returns the servers whose file has the same version and other content.
-    pub(crate) const fn others(&self) -> &BTreeMap<ShortId, OtherFile> {
-        &self.others
+    pub(crate) const fn file_conflicts(&self) -> &BTreeMap<ShortId, ConflictingFile> {
+        &self.file_conflicts
     }
 
     /// Notes such a server, with the hash of its file. Returns false if that was known.
-    pub(crate) fn differs_from(&mut self, server: ShortId, hash: u64) -> bool {
-        if self.others.get(&server).is_some_and(|other| other.hash == hash) {
+    pub(crate) fn record_file_conflict(&mut self, server: ShortId, hash: u64) -> bool {
+        if self.file_conflicts.get(&server).is_some_and(|other| other.hash == hash) {
             return false;
         }
-        let same = self.others.values().find(|other| other.hash == hash);
+        let same = self.file_conflicts.values().find(|other| other.hash == hash);
         let file = same.and_then(|other| other.file.clone());
-        self.others.insert(server, OtherFile { hash, file, answered: false });
+        self.file_conflicts.insert(server, ConflictingFile { hash, file, answered: false });
         true
     }
 
     /// Notes that a server has the same file, or one of another version.
-    pub(crate) fn agrees_with(&mut self, server: ShortId) {
-        self.others.remove(&server);
+    pub(crate) fn clear_file_conflict(&mut self, server: ShortId) {
+        self.file_conflicts.remove(&server);
     }
 
     /// Returns whether this server should ask another one for its file, to tell the operator how the
     /// two differ.
-    pub(crate) fn asks_for_file_of(&self, server: ShortId) -> bool {
-        let known = self.others.values().filter(|other| other.file.is_some()).count();
-        let other = self.others.get(&server);
-        other.is_some_and(|other| other.file.is_none() && !other.answered) && known < limits::OTHER_FILES
+    pub(crate) fn should_fetch_file_of(&self, server: ShortId) -> bool {
+        let known = self.file_conflicts.values().filter(|other| other.file.is_some()).count();
+        let other = self.file_conflicts.get(&server);
+        other.is_some_and(|other| other.file.is_none() && !other.answered)
+            && known < limits::MAX_PEER_CONFIG_FILES
     }
 
     /// Takes in the file of such a server; none if its answer had no file.
-    pub(crate) fn note_file_of(&mut self, server: ShortId, file: Option<File>) {
-        if let Some(other) = self.others.get_mut(&server) {
+    pub(crate) fn record_file_of(&mut self, server: ShortId, file: Option<FileLayer>) {
+        if let Some(other) = self.file_conflicts.get_mut(&server) {
             other.answered = true;
             other.file = file.filter(|file| file.hash == other.hash).or(other.file.take());
         }
@@ -376,34 +377,35 @@ impl Catalog {
 
     /// Replaces the file layer by that of this server's own file. If the versions are equal, the
     /// operator's own file wins here.
-    pub fn set_file(&mut self, file: File) {
+    pub fn set_file(&mut self, file: FileLayer) {
         self.file = file;
-        self.others.clear();
-        let ended = self.records.values().filter(|record| self.has_ended(record));
-        self.over = ended.map(|record| record.stamp.count).max().unwrap_or_default().max(self.over);
-        self.drop_over();
+        self.file_conflicts.clear();
+        let ended = self.records.values().filter(|record| self.is_tombstone(record));
+        self.max_tombstone_count =
+            ended.map(|record| record.stamp.count).max().unwrap_or_default().max(self.max_tombstone_count);
+        self.purge_tombstones();
     }
 
     /// Replaces the file layer for a tentative change. Nothing is forgotten.
-    pub(crate) fn exchange_file(&mut self, file: File) {
+    pub(crate) fn set_file_tentatively(&mut self, file: FileLayer) {
         self.file = file;
     }
 
     /// Returns the keys whose records a file layer of this version would end: changes of entries in
     /// the present file.
     #[must_use]
-    pub fn ended_by(&self, version: u64) -> Vec<Key> {
+    pub fn ended_by(&self, version: u64) -> Vec<CatalogKey> {
         let ended = self
             .records()
             .filter(|(_, record)| record.bound == Some(self.file.version).filter(|now| *now < version));
         ended.map(|(key, _)| key.clone()).collect()
     }
 
-    fn drop_over(&mut self) {
+    fn purge_tombstones(&mut self) {
         let over: Vec<_> = self
             .records
             .iter()
-            .filter(|(_, record)| self.is_over(record))
+            .filter(|(_, record)| self.is_purgeable(record))
             .map(|(key, _)| key.1.clone())
             .collect();
         for key in over {
@@ -419,7 +421,7 @@ impl Catalog {
         }
         self.floor = floor;
         self.count = self.count.max(floor);
-        self.drop_over();
+        self.purge_tombstones();
         true
     }
 }

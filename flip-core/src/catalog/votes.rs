@@ -3,19 +3,19 @@
 
 use serde_json::{Map, Value};
 
-use super::change::Changes;
-use super::entry::{Key, Stamp};
-use super::file::{self, File};
+use super::change::CatalogTransaction;
+use super::entry::{CatalogKey, LamportStamp};
+use super::file::{self, FileLayer};
 use super::store::Catalog;
 use crate::base::id::ShortId;
 use crate::base::limits;
 use crate::base::quorum;
 use crate::config::VOTES;
 
-const VOTERS: &str = "voters";
+const VOTERS_KEY: &str = "voters";
 
 /// Removes the key `votes` from the settings of a server, and returns its value.
-pub(super) fn taken(value: &mut Map<String, Value>) -> Result<Option<bool>, String> {
+pub(super) fn take_votes_setting(value: &mut Map<String, Value>) -> Result<Option<bool>, String> {
     match value.shift_remove(VOTES) {
         None => Ok(None),
         Some(Value::Bool(votes)) => Ok(Some(votes)),
@@ -23,43 +23,43 @@ pub(super) fn taken(value: &mut Map<String, Value>) -> Result<Option<bool>, Stri
     }
 }
 
-fn settings(text: Option<&str>) -> Map<String, Value> {
+fn parse_settings(text: Option<&str>) -> Map<String, Value> {
     match text.map(serde_json::from_str) {
         Some(Ok(Value::Object(settings))) => settings,
         _ => Map::new(),
     }
 }
 
-fn listed(settings: &Map<String, Value>) -> Option<Vec<String>> {
-    let voters = settings.get(VOTERS)?.as_array()?;
+fn listed_voters(settings: &Map<String, Value>) -> Option<Vec<String>> {
+    let voters = settings.get(VOTERS_KEY)?.as_array()?;
     Some(voters.iter().filter_map(|id| Some(id.as_str()?.to_owned())).collect())
 }
 
 impl Catalog {
     /// Returns the list of voters that edits made; none if the config file has one.
     pub(super) fn voters_by_edit(&self) -> Option<Vec<String>> {
-        let voters = listed(&settings(self.value(&Key::Cluster).as_deref()));
+        let voters = listed_voters(&parse_settings(self.value(&CatalogKey::Cluster).as_deref()));
         voters.filter(|_| !self.file().lists_voters())
     }
 }
 
-impl File {
+impl FileLayer {
     /// Returns whether the file names the voters.
     #[must_use]
     pub fn lists_voters(&self) -> bool {
-        settings(self.value(&Key::Cluster).as_deref()).contains_key(VOTERS)
+        parse_settings(self.value(&CatalogKey::Cluster).as_deref()).contains_key(VOTERS_KEY)
     }
 }
 
 /// The servers and their votes before another config file takes effect, which ends all edits of the
 /// settings.
-pub(crate) struct Before {
+pub(crate) struct VoterSnapshot {
     servers: Vec<String>,
     /// None if the file decided it, and the next one does so anew.
     voters: Option<Vec<String>>,
 }
 
-impl Before {
+impl VoterSnapshot {
     pub(crate) fn of(catalog: &Catalog) -> Self {
         Self { servers: catalog.server_ids(), voters: catalog.voters_by_edit() }
     }
@@ -68,18 +68,18 @@ impl Before {
         &self.servers
     }
 
-    fn voted(&self, id: &String) -> bool {
+    fn was_voter(&self, id: &String) -> bool {
         self.voters.as_ref().map_or_else(|| self.servers.contains(id), |voters| voters.contains(id))
     }
 }
 
 /// Returns the key of the note that a server gets a vote as soon as it runs.
-fn promise(id: &str) -> Key {
-    Key::note(&format!("vote of {id}"))
+fn promised_vote_key(id: &str) -> CatalogKey {
+    CatalogKey::note(&format!("vote of {id}"))
 }
 
 /// Returns the name of the note that a server may get a vote when one of the others is removed.
-pub(crate) fn spare_vote(id: &str) -> String {
+pub(crate) fn spare_vote_note(id: &str) -> String {
     format!("spare vote of {id}")
 }
 
@@ -87,39 +87,40 @@ impl Catalog {
     /// Returns whether a server gets a vote as soon as it has stored the catalog.
     #[must_use]
     pub fn promises_vote(&self, id: &str) -> bool {
-        self.value(&promise(id)).is_some()
+        self.value(&promised_vote_key(id)).is_some()
     }
 
     /// Returns whether a server has no vote only because enough others had one when it joined.
     #[must_use]
     pub(crate) fn is_spare_voter(&self, id: &str) -> bool {
-        self.value(&Key::note(&spare_vote(id))).is_some() && !self.file().lists_voters()
+        self.value(&CatalogKey::note(&spare_vote_note(id))).is_some() && !self.file().lists_voters()
     }
 }
 
-impl Changes {
+impl CatalogTransaction {
     /// Enters a server that is new. Until it has stored the catalog it has no vote, so a server that
     /// never runs costs the others no quorum.
-    pub(super) fn enter_server(
+    pub(super) fn add_server(
         &mut self,
         catalog: &mut Catalog,
         id: &str,
         votes: Option<bool>,
-        stamp: Stamp,
+        stamp: LamportStamp,
     ) -> Result<(), String> {
         let ids = catalog.server_ids();
-        let listed = listed(&settings(catalog.value(&Key::Cluster).as_deref()));
+        let listed = listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()));
         // In a large cluster, flip chooses the voters.
         let count = listed.as_ref().map_or(ids.len(), Vec::len);
-        let promised = votes.unwrap_or_else(|| !catalog.file().lists_voters()) && count < limits::ALL_VOTE;
-        if ids.is_empty() || listed.is_none() && count >= limits::ALL_VOTE {
+        let promised =
+            votes.unwrap_or_else(|| !catalog.file().lists_voters()) && count < limits::MAX_ALL_VOTING_SERVERS;
+        if ids.is_empty() || listed.is_none() && count >= limits::MAX_ALL_VOTING_SERVERS {
             return votes.map_or(Ok(()), |votes| self.set_vote(catalog, id, votes, stamp));
         }
         if listed.is_none() {
             self.set_voters(catalog, ids, stamp);
         }
         if promised {
-            self.set(catalog, promise(id), "true".into(), stamp);
+            self.set(catalog, promised_vote_key(id), "true".into(), stamp);
         }
         Ok(())
     }
@@ -130,10 +131,10 @@ impl Changes {
         catalog: &mut Catalog,
         id: &str,
         votes: bool,
-        stamp: Stamp,
+        stamp: LamportStamp,
     ) -> Result<(), String> {
-        self.forget_promised_vote(catalog, id, stamp);
-        let voters = listed(&settings(catalog.value(&Key::Cluster).as_deref()));
+        self.remove_promised_vote(catalog, id, stamp);
+        let voters = listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()));
         let is_listed = voters.is_some();
         let mut voters = voters.unwrap_or_else(|| {
             let ids = catalog.server_ids();
@@ -141,7 +142,9 @@ impl Changes {
             quorum::voters(&shorts).into_iter().map(|at| ids[at].clone()).collect()
         });
         let voted = voters.iter().any(|voter| voter == id);
-        if votes && !is_listed && (voted || voters.len() < limits::ALL_VOTE) || is_listed && voted == votes {
+        if votes && !is_listed && (voted || voters.len() < limits::MAX_ALL_VOTING_SERVERS)
+            || is_listed && voted == votes
+        {
             return Ok(());
         }
         voters.retain(|voter| voter != id);
@@ -154,33 +157,38 @@ impl Changes {
         Ok(())
     }
 
-    pub(super) fn forget_promised_vote(&mut self, catalog: &mut Catalog, id: &str, stamp: Stamp) {
-        self.forget(catalog, promise(id), stamp);
-        self.forget(catalog, Key::note(&spare_vote(id)), stamp);
+    pub(super) fn remove_promised_vote(&mut self, catalog: &mut Catalog, id: &str, stamp: LamportStamp) {
+        self.remove_if_present(catalog, promised_vote_key(id), stamp);
+        self.remove_if_present(catalog, CatalogKey::note(&spare_vote_note(id)), stamp);
     }
 
-    fn set_voters(&mut self, catalog: &mut Catalog, voters: Vec<String>, stamp: Stamp) {
-        let mut settings = settings(catalog.value(&Key::Cluster).as_deref());
-        settings.insert(VOTERS.into(), voters.into());
-        self.set(catalog, Key::Cluster, file::canonical(&Value::Object(settings)).into(), stamp);
+    fn set_voters(&mut self, catalog: &mut Catalog, voters: Vec<String>, stamp: LamportStamp) {
+        let mut settings = parse_settings(catalog.value(&CatalogKey::Cluster).as_deref());
+        settings.insert(VOTERS_KEY.into(), voters.into());
+        self.set(catalog, CatalogKey::Cluster, file::canonical_json(&Value::Object(settings)).into(), stamp);
     }
 
     /// Keeps the votes when a later config file without `voters` takes effect: servers that had no
     /// vote still have none, and servers that are new in the file get one when they run.
-    pub(crate) fn keep_voters(&mut self, catalog: &mut Catalog, before: &Before, stamp: Stamp) {
-        let said = settings(catalog.value(&Key::Cluster).as_deref());
+    pub(crate) fn preserve_voters(
+        &mut self,
+        catalog: &mut Catalog,
+        before: &VoterSnapshot,
+        stamp: LamportStamp,
+    ) {
+        let said = parse_settings(catalog.value(&CatalogKey::Cluster).as_deref());
         let ids = catalog.server_ids();
-        if said.contains_key(VOTERS) || ids.len() >= limits::ALL_VOTE {
+        if said.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
             return;
         }
-        let voters: Vec<_> = ids.iter().filter(|id| before.voted(id)).cloned().collect();
+        let voters: Vec<_> = ids.iter().filter(|id| before.was_voter(id)).cloned().collect();
         // Servers of the very first file vote unheard, and so does a cluster of other servers.
         if voters.is_empty() || voters.len() == ids.len() {
             return;
         }
         self.set_voters(catalog, voters, stamp);
         for id in ids.iter().filter(|id| !before.servers.contains(*id)) {
-            self.set(catalog, promise(id), "true".into(), stamp);
+            self.set(catalog, promised_vote_key(id), "true".into(), stamp);
         }
     }
 }
@@ -190,16 +198,17 @@ mod tests {
     use super::*;
 
     fn catalog(text: &str) -> Catalog {
-        Catalog::new(File::new(1, &serde_json::from_str(text).expect("JSON")).expect("a file"))
+        Catalog::new(FileLayer::new(1, &serde_json::from_str(text).expect("JSON")).expect("a file"))
     }
 
     fn edit(catalog: &mut Catalog, edit: &str) -> Result<(), String> {
         let stamp = catalog.next_stamp(1);
-        Changes::default().apply(catalog, &serde_json::from_str(edit).expect("an edit"), stamp)
+        CatalogTransaction::default().apply(catalog, &serde_json::from_str(edit).expect("an edit"), stamp)
     }
 
     fn voters(catalog: &Catalog) -> Option<String> {
-        listed(&settings(catalog.value(&Key::Cluster).as_deref())).map(|voters| voters.concat())
+        listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()))
+            .map(|voters| voters.concat())
     }
 
     const THREE: &str = r#"{"profile": "fast", "servers": {"a": {"ip": "10.0.0.1"}, "b": {"ip": "10.0.0.2"},
@@ -219,7 +228,7 @@ mod tests {
             edit(&mut all, &server(id, votes)).expect("it is new");
             assert_eq!(voters(&all).as_deref(), Some("abc"), "{id} was never heard");
             assert_eq!(all.promises_vote(id), promised, "{id}");
-            assert!(!all.value(&Key::Server(id.into())).expect("it is there").contains("votes"));
+            assert!(!all.value(&CatalogKey::Server(id.into())).expect("it is there").contains("votes"));
         }
         for id in ["e", "d"] {
             let votes = format!(r#"{{"change_server": {{"id": "{id}", "change": {{"votes": true}}}}}}"#);
@@ -245,10 +254,10 @@ mod tests {
 
     #[test]
     fn only_the_servers_of_the_first_file_vote_unheard() {
-        let of = |ids: &str| -> File {
+        let of = |ids: &str| -> FileLayer {
             let servers: Vec<_> = ids.chars().map(|id| format!(r#""{id}": {{"ip": "10.0.0.1"}}"#)).collect();
             let text = format!(r#"{{"servers": {{{}}}}}"#, servers.join(", "));
-            File::new(1, &serde_json::from_str(&text).expect("JSON")).expect("a file")
+            FileLayer::new(1, &serde_json::from_str(&text).expect("JSON")).expect("a file")
         };
         for (before, after, expected) in [
             ("", "abc", None),
@@ -259,10 +268,10 @@ mod tests {
             ("abc", "def", None),
         ] {
             let mut catalog = if before.is_empty() { Catalog::default() } else { Catalog::new(of(before)) };
-            let votes = Before::of(&catalog);
+            let votes = VoterSnapshot::of(&catalog);
             catalog.set_file(of(after));
             let stamp = catalog.next_stamp(1);
-            Changes::default().keep_voters(&mut catalog, &votes, stamp);
+            CatalogTransaction::default().preserve_voters(&mut catalog, &votes, stamp);
             assert_eq!(voters(&catalog).as_deref(), expected, "{before}, then {after}");
         }
     }
@@ -272,12 +281,12 @@ mod tests {
         let mut all = catalog(THREE);
         edit(&mut all, r#"{"set_server": {"id": "d", "value": {"ip": "10.0.0.4", "votes": false}}}"#)
             .expect("added");
-        let before = Before::of(&all);
+        let before = VoterSnapshot::of(&all);
         let text = THREE.replace(r#""c""#, r#""n""#);
-        all.set_file(File::new(2, &serde_json::from_str(&text).expect("JSON")).expect("a file"));
+        all.set_file(FileLayer::new(2, &serde_json::from_str(&text).expect("JSON")).expect("a file"));
         assert_eq!(voters(&all), None, "an edit of the settings ends with their file");
         let stamp = all.next_stamp(1);
-        Changes::default().keep_voters(&mut all, &before, stamp);
+        CatalogTransaction::default().preserve_voters(&mut all, &before, stamp);
         assert_eq!(voters(&all).as_deref(), Some("ab"));
         assert_eq!(["d", "n"].map(|id| all.promises_vote(id)), [false, true], "n may never run");
     }

@@ -4,17 +4,17 @@
 use std::net::SocketAddr;
 
 use super::problem::Problems;
-use super::raw::{Fields, Node, clip};
-use super::source::Spanned;
+use super::raw::{Fields, JsonNode, abbreviate};
+use super::source::LocatedValue;
 
 /// Number of names under which clients may reach the API.
-pub(super) const HOSTS: usize = 32;
+pub(super) const MAX_HOST_NAMES: usize = 32;
 /// Bytes of a DNS name.
-const HOST: usize = 253;
+const MAX_HOST_NAME_BYTES: usize = 253;
 
 /// The address of the API, and its clients. Paths are relative to the config's folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admin {
+pub struct AdminConfig {
     /// The address.
     pub listen: SocketAddr,
     /// The file with the tokens that allow changes. Without it, this address allows none.
@@ -38,7 +38,7 @@ pub struct AdminTls {
     pub client_ca: Option<String>,
 }
 
-impl Admin {
+impl AdminConfig {
     /// Returns all files that the settings name.
     pub fn files(&self) -> impl Iterator<Item = &str> {
         let tls = self.tls.iter().flat_map(|tls| [Some(&tls.cert), Some(&tls.key), tls.client_ca.as_ref()]);
@@ -48,14 +48,14 @@ impl Admin {
 }
 
 /// Reads the key. If a part is refused, that is reported and the result is none.
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> Option<Admin> {
+pub(super) fn read(fields: &Fields, problems: &mut Problems) -> Option<AdminConfig> {
     const EXPECTED: &str = "an object with the key `listen`";
     let node = fields.get("admin")?;
     let fields = node.fields(EXPECTED, &["admin"], problems)?;
     let file = |key, problems: &mut Problems| {
         fields
             .get(key)
-            .and_then(|node: &Node| node.text("the path of a file", problems))
+            .and_then(|node: &JsonNode| node.text("the path of a file", problems))
             .map(|text| text.value)
     };
     let token_file = file("token_file", problems);
@@ -64,11 +64,11 @@ pub(super) fn read(fields: &Fields, problems: &mut Problems) -> Option<Admin> {
     let hosts = fields.get("hosts").map(|node| read_hosts(node, problems)).unwrap_or_default();
     let Some(listen) = fields.get("listen") else {
         let help = "write for instance {\"listen\": \"127.0.0.1:7600\", \"token_file\": \"token\"}";
-        problems.error_help(&node.at, "found no `listen`, expected the address to listen at", help);
+        problems.error_with_help(&node.at, "found no `listen`, expected the address to listen at", help);
         return None;
     };
     let listen = read_listen(listen, problems)?;
-    check(&listen, fields.get("token_file").is_some(), tls.is_some(), problems);
+    check_remote_access(&listen, fields.get("token_file").is_some(), tls.is_some(), problems);
     let local = listen.value.ip().to_canonical().is_loopback();
     if local && fields.get("token_file").is_none() && fields.get("read_token_file").is_none() {
         let message = "without a token, every user of this host can read the cluster's state here, and \
@@ -81,16 +81,16 @@ pub(super) fn read(fields: &Fields, problems: &mut Problems) -> Option<Admin> {
         Some(tls) => Some(tls?),
         None => None,
     };
-    Some(Admin { listen: listen.value, token_file, read_token_file, tls, hosts })
+    Some(AdminConfig { listen: listen.value, token_file, read_token_file, tls, hosts })
 }
 
-fn read_listen(node: &Node, problems: &mut Problems) -> Option<Spanned<SocketAddr>> {
+fn read_listen(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<SocketAddr>> {
     const EXPECTED: &str = "an address with a port such as \"127.0.0.1:7600\" or \"[::1]:7600\"";
     let text = node.text(EXPECTED, problems)?;
     match text.value.parse::<SocketAddr>() {
         Ok(address) if address.port() > 0 => Some(node.spanned(address)),
         _ => {
-            node.refuse(EXPECTED, problems);
+            node.reject(EXPECTED, problems);
             None
         }
     }
@@ -98,7 +98,7 @@ fn read_listen(node: &Node, problems: &mut Problems) -> Option<Spanned<SocketAdd
 
 /// Reports an address that others can reach without a token and TLS, because they could control the
 /// cluster.
-fn check(listen: &Spanned<SocketAddr>, token: bool, tls: bool, problems: &mut Problems) {
+fn check_remote_access(listen: &LocatedValue<SocketAddr>, token: bool, tls: bool, problems: &mut Problems) {
     if listen.value.ip().to_canonical().is_loopback() || (token && tls) {
         return;
     }
@@ -113,26 +113,26 @@ fn check(listen: &Spanned<SocketAddr>, token: bool, tls: bool, problems: &mut Pr
         ),
     };
     let message = format!("{} can be reached from other hosts, and {lacks}", listen.value);
-    problems.error_help(
+    problems.error_with_help(
         &listen.at,
         message,
         format!("{help}, or listen at 127.0.0.1:{}", listen.value.port()),
     );
 }
 
-fn read_tls(node: &Node, problems: &mut Problems) -> Option<AdminTls> {
+fn read_tls(node: &JsonNode, problems: &mut Problems) -> Option<AdminTls> {
     const EXPECTED: &str = "an object with the keys `cert` and `key`";
     let fields = node.fields(EXPECTED, &["admin.tls"], problems)?;
     let file = |key, problems: &mut Problems| {
         fields
             .get(key)
-            .and_then(|node: &Node| node.text("the path of a file", problems))
+            .and_then(|node: &JsonNode| node.text("the path of a file", problems))
             .map(|text| text.value)
     };
     let (cert, key, client_ca) = (file("cert", problems), file("key", problems), file("client_ca", problems));
     for missing in ["cert", "key"].into_iter().filter(|key| fields.get(key).is_none()) {
         let message = format!("found no `{missing}`, expected the path of a file in PEM");
-        problems.error_help(
+        problems.error_with_help(
             &node.at,
             message,
             "TLS needs a certificate (`cert`) and its private key (`key`)",
@@ -141,10 +141,10 @@ fn read_tls(node: &Node, problems: &mut Problems) -> Option<AdminTls> {
     Some(AdminTls { cert: cert?, key: key?, client_ca })
 }
 
-fn read_hosts(node: &Node, problems: &mut Problems) -> Vec<String> {
+fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Vec<String> {
     let Some(elements) = node.elements("an array of host names", problems) else { return Vec::new() };
-    if elements.len() > HOSTS {
-        let message = format!("found {} names, expected at most {HOSTS}", elements.len());
+    if elements.len() > MAX_HOST_NAMES {
+        let message = format!("found {} names, expected at most {MAX_HOST_NAMES}", elements.len());
         problems.error(&node.at, message);
         return Vec::new();
     }
@@ -152,11 +152,11 @@ fn read_hosts(node: &Node, problems: &mut Problems) -> Vec<String> {
     for element in &elements {
         let Some(name) = element.text("the name of a host", problems) else { continue };
         let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        if (1..=HOST).contains(&name.value.len()) && name.value.chars().all(allowed) {
+        if (1..=MAX_HOST_NAME_BYTES).contains(&name.value.len()) && name.value.chars().all(allowed) {
             hosts.push(name.value.to_ascii_lowercase());
         } else {
             let message =
-                format!("found \"{}\", expected the name of a host without a port", clip(&name.value));
+                format!("found \"{}\", expected the name of a host without a port", abbreviate(&name.value));
             problems.error(&name.at, message);
         }
     }

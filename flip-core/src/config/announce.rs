@@ -13,16 +13,16 @@ use serde_json::{Map, Value};
 use super::bounds;
 use super::nearest::nearest;
 use super::problem::Problems;
-use super::raw::{clip, list};
+use super::raw::{abbreviate, format_names};
 use super::reference;
-use super::source::{At, Spanned};
+use super::source::{LocatedValue, SourceLocation};
 
 /// The word in `notify` for the neighbours that the servers know.
-const KNOWN: &str = "arp-cache";
+const ARP_CACHE_KEYWORD: &str = "arp-cache";
 
 /// The times of announcements of an address, counted from its arrival (`announce`).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Announce {
+pub struct AnnounceSchedule {
     /// Number of announcements at the beginning. There are several because frames get lost.
     pub count: u32,
     /// Time between two of these.
@@ -35,7 +35,7 @@ pub struct Announce {
     pub refresh: Duration,
 }
 
-impl Default for Announce {
+impl Default for AnnounceSchedule {
     fn default() -> Self {
         Self {
             count: 3,
@@ -46,7 +46,7 @@ impl Default for Announce {
     }
 }
 
-impl Announce {
+impl AnnounceSchedule {
     /// Returns the `announce` of these settings. Everything that they leave out comes from `base`.
     #[must_use]
     pub fn read(settings: &Map<String, Value>, base: &Self) -> Self {
@@ -97,7 +97,7 @@ impl Announce {
 /// The settings that all `ip` systems of a daemon share: the rate of announcements, and hosts that
 /// get their own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notify {
+pub struct NotifySettings {
     /// Largest number of frames per second, and of frames at once, of the whole daemon
     /// (`announce_rate`).
     pub rate: u32,
@@ -111,13 +111,13 @@ pub struct Notify {
     pub nets: Vec<IpNet>,
 }
 
-impl Default for Notify {
+impl Default for NotifySettings {
     fn default() -> Self {
         Self { rate: 1000, arp_cache: Duration::from_secs(60), known: true, nets: Vec::new() }
     }
 }
 
-impl Notify {
+impl NotifySettings {
     /// Returns the values of these settings.
     #[must_use]
     pub fn read(settings: &Map<String, Value>) -> Self {
@@ -130,7 +130,7 @@ impl Notify {
             read.arp_cache = Duration::from_secs(seconds);
         }
         if let Some(Value::Array(whom)) = settings.get("notify") {
-            read.known = whom.iter().any(|one| one == KNOWN);
+            read.known = whom.iter().any(|one| one == ARP_CACHE_KEYWORD);
             read.nets = whom.iter().filter_map(Value::as_str).filter_map(|one| one.parse().ok()).collect();
         }
         read
@@ -149,25 +149,25 @@ impl Notify {
 }
 
 /// Checks a setting, if it is one of those that this module reads.
-pub(super) fn check(key: &str, value: &Spanned<Value>, problems: &mut Problems) {
+pub(super) fn check(key: &str, value: &LocatedValue<Value>, problems: &mut Problems) {
     let whole = |what: &str, range, problems: &mut Problems| {
-        number(key, &value.value, what, range, &value.at, problems);
+        check_number(key, &value.value, what, range, &value.at, problems);
     };
     match key {
-        "announce" => announce(value, problems),
+        "announce" => check_announce(value, problems),
         "announce_rate" => whole(" of frames a second", bounds::ANNOUNCE_RATE, problems),
         "arp_cache" => whole(" of seconds", bounds::ARP_CACHE, problems),
-        "notify" => notify(value, problems),
+        "notify" => check_notify(value, problems),
         _ => {}
     }
 }
 
-fn number(
+fn check_number(
     key: &str,
     value: &Value,
     what: &str,
     range: RangeInclusive<u64>,
-    at: &At,
+    at: &SourceLocation,
     problems: &mut Problems,
 ) -> Option<u64> {
     let found = value.as_u64().filter(|number| range.contains(number));
@@ -178,16 +178,16 @@ fn number(
             at,
             format!(
                 "`{key}`: found {}, expected a whole number{what} from {least} to {most}{or}",
-                shown(value)
+                describe_value(value)
             ),
         );
     }
     found
 }
 
-fn shown(value: &Value) -> String {
+fn describe_value(value: &Value) -> String {
     match value {
-        Value::String(text) => format!("\"{}\"", clip(text)),
+        Value::String(text) => format!("\"{}\"", abbreviate(text)),
         Value::Number(number) => format!("the number {number}"),
         Value::Bool(truth) => format!("`{truth}`"),
         Value::Null => "`null`".into(),
@@ -196,19 +196,25 @@ fn shown(value: &Value) -> String {
     }
 }
 
-fn announce(value: &Spanned<Value>, problems: &mut Problems) {
+fn check_announce(value: &LocatedValue<Value>, problems: &mut Problems) {
     let known = reference::keys_at(&["announce"]);
     let Value::Object(said) = &value.value else {
-        let message = format!("found {}, expected an object with {}", shown(&value.value), list(known));
-        problems.error_help(&value.at, message, "for instance {\"count\": 5, \"interval\": 200}");
+        let message = format!(
+            "found {}, expected an object with {}",
+            describe_value(&value.value),
+            format_names(known)
+        );
+        problems.error_with_help(&value.at, message, "for instance {\"count\": 5, \"interval\": 200}");
         return;
     };
     for (key, each) in said {
         let ms = |range, problems: &mut Problems| {
-            number(&format!("announce.{key}"), each, " of milliseconds", range, &value.at, problems)
+            check_number(&format!("announce.{key}"), each, " of milliseconds", range, &value.at, problems)
         };
         match key.as_str() {
-            "count" => drop(number("announce.count", each, "", bounds::ANNOUNCE_COUNT, &value.at, problems)),
+            "count" => {
+                check_number("announce.count", each, "", bounds::ANNOUNCE_COUNT, &value.at, problems);
+            }
             "interval" => drop(ms(bounds::ANNOUNCE_INTERVAL, problems)),
             "refresh" if each == 0 => {}
             "refresh" => drop(ms(bounds::ANNOUNCE_REFRESH, problems)),
@@ -217,8 +223,8 @@ fn announce(value: &Spanned<Value>, problems: &mut Problems) {
                     Value::Array(times) => times.iter().collect(),
                     time => vec![time],
                 };
-                if times.len() > bounds::ANNOUNCE_AGAIN {
-                    let most = bounds::ANNOUNCE_AGAIN;
+                if times.len() > bounds::ANNOUNCE_AGAIN_ENTRIES {
+                    let most = bounds::ANNOUNCE_AGAIN_ENTRIES;
                     let message = format!(
                         "`announce.again_after`: found {} times, expected at most {most}",
                         times.len()
@@ -229,7 +235,7 @@ fn announce(value: &Spanned<Value>, problems: &mut Problems) {
                 let times: Option<Vec<_>> = times
                     .into_iter()
                     .map(|time| {
-                        number(
+                        check_number(
                             "announce.again_after",
                             time,
                             " of milliseconds",
@@ -247,29 +253,38 @@ fn announce(value: &Spanned<Value>, problems: &mut Problems) {
             _ => {
                 let help = match nearest(key, known.iter().copied()) {
                     Some(near) => format!("did you mean `{near}`?"),
-                    None => format!("the keys here are {}", list(known.iter().copied())),
+                    None => format!("the keys here are {}", format_names(known.iter().copied())),
                 };
-                problems.error_help(&value.at, format!("unknown key `{}` in `announce`", clip(key)), help);
+                problems.error_with_help(
+                    &value.at,
+                    format!("unknown key `{}` in `announce`", abbreviate(key)),
+                    help,
+                );
             }
         }
     }
 }
 
-fn notify(value: &Spanned<Value>, problems: &mut Problems) {
+fn check_notify(value: &LocatedValue<Value>, problems: &mut Problems) {
     let expected = "an array of \"arp-cache\" and networks such as \"10.0.0.0/24\"";
     let Value::Array(whom) = &value.value else {
-        problems.error(&value.at, format!("`notify`: found {}, expected {expected}", shown(&value.value)));
+        problems.error(
+            &value.at,
+            format!("`notify`: found {}, expected {expected}", describe_value(&value.value)),
+        );
         return;
     };
     if whom.len() > bounds::NOTIFY {
         let message = format!("`notify`: found {} entries, expected at most {}", whom.len(), bounds::NOTIFY);
         problems.error(&value.at, message);
     }
-    for one in whom.iter().filter(|one| *one != KNOWN) {
+    for one in whom.iter().filter(|one| *one != ARP_CACHE_KEYWORD) {
         let Some(net) = one.as_str().and_then(|text| text.parse::<IpNet>().ok()) else {
-            let message = format!("`notify`: found {}, expected {expected}", shown(one));
-            match one.as_str().and_then(|text| nearest(text, [KNOWN])) {
-                Some(near) => problems.error_help(&value.at, message, format!("did you mean \"{near}\"?")),
+            let message = format!("`notify`: found {}, expected {expected}", describe_value(one));
+            match one.as_str().and_then(|text| nearest(text, [ARP_CACHE_KEYWORD])) {
+                Some(near) => {
+                    problems.error_with_help(&value.at, message, format!("did you mean \"{near}\"?"))
+                }
                 None => problems.error(&value.at, message),
             }
             continue;
@@ -282,7 +297,7 @@ fn notify(value: &Spanned<Value>, problems: &mut Problems) {
                 "each host is told on its own, so a network may have at most {} of them",
                 1 << bounds::NOTIFY_BITS
             );
-            problems.error_help(&value.at, message, help);
+            problems.error_with_help(&value.at, message, help);
         }
     }
 }
@@ -297,8 +312,9 @@ mod tests {
 
     #[test]
     fn schedules() {
-        let announce =
-            |value: Value| Announce::read(&map(serde_json::json!({"announce": value})), &Announce::default());
+        let announce = |value: Value| {
+            AnnounceSchedule::read(&map(serde_json::json!({"announce": value})), &AnnounceSchedule::default())
+        };
         let refresh = 60_000;
         let cases: [(Value, &[u64]); 7] = [
             (serde_json::json!({}), &[0, 100, 200, 1000, 5000, 65_000, 125_000, 185_000]),
@@ -325,7 +341,7 @@ mod tests {
             assert_eq!(more.is_none(), announce.refresh.is_zero(), "{said}: and so on");
         }
         // Refreshes for a year, and for a hundred years.
-        let default = Announce::default();
+        let default = AnnounceSchedule::default();
         assert_eq!(default.due(525_604), Some(Duration::from_secs(5 + 60 * 525_600)));
         assert_eq!(default.due(52_560_004), Some(Duration::from_secs(5 + 60 * 52_560_000)));
         assert!(default.due(u32::MAX).is_some());
@@ -333,23 +349,23 @@ mod tests {
 
     #[test]
     fn an_item_says_only_what_differs() {
-        let system = Announce::read(
+        let system = AnnounceSchedule::read(
             &map(serde_json::json!({"announce": {"count": 5, "refresh": 0}})),
-            &Announce::default(),
+            &AnnounceSchedule::default(),
         );
-        let item = Announce::read(&map(serde_json::json!({"announce": {"interval": 50}})), &system);
-        assert_eq!(item, Announce { interval: Duration::from_millis(50), ..system.clone() });
-        assert_eq!(Announce::read(&Map::new(), &system), system);
+        let item = AnnounceSchedule::read(&map(serde_json::json!({"announce": {"interval": 50}})), &system);
+        assert_eq!(item, AnnounceSchedule { interval: Duration::from_millis(50), ..system.clone() });
+        assert_eq!(AnnounceSchedule::read(&Map::new(), &system), system);
     }
 
     #[test]
     fn whom_to_notify() {
-        let read = |value| Notify::read(&map(value));
-        assert_eq!(read(serde_json::json!({})), Notify::default());
+        let read = |value| NotifySettings::read(&map(value));
+        assert_eq!(read(serde_json::json!({})), NotifySettings::default());
         let all = read(
             serde_json::json!({"notify": ["10.0.0.0/24", "arp-cache"], "arp_cache": 5, "announce_rate": 50}),
         );
-        let expected = Notify {
+        let expected = NotifySettings {
             rate: 50,
             arp_cache: Duration::from_secs(5),
             known: true,
@@ -360,6 +376,6 @@ mod tests {
         let off = read(serde_json::json!({"arp_cache": 0, "announce_rate": 70}));
         assert_eq!(off.clone().together(&all).arp_cache, all.arp_cache);
         assert_eq!(all.clone().together(&off).rate, 50);
-        assert_eq!(all.clone().together(&Notify::default()).arp_cache, all.arp_cache);
+        assert_eq!(all.clone().together(&NotifySettings::default()).arp_cache, all.arp_cache);
     }
 }

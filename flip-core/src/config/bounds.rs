@@ -2,10 +2,12 @@
 
 use std::ops::RangeInclusive;
 
+pub use crate::aliases::config_bounds::*;
+
 /// Largest config file, in bytes.
-pub const FILE: usize = 1 << 20;
+pub const FILE_BYTES: usize = 1 << 20;
 /// Largest text of a whole catalog, in bytes.
-pub const DOCUMENT: usize = 64 << 20;
+pub const CATALOG_BYTES: usize = 64 << 20;
 /// `version`. There is room above 2^53, the largest number that every JSON reader reads exactly, so
 /// that no file of such a version is the last one.
 pub const VERSION: RangeInclusive<u64> = 0..=1 << 62;
@@ -16,7 +18,7 @@ pub const SYSTEMS: usize = 1000;
 /// Items of one system.
 pub const ITEMS: usize = 100_000;
 /// Addresses of one item. They are added in one exchange with the kernel.
-pub const PARTS: usize = 64;
+pub const ADDRESSES_PER_ITEM: usize = 64;
 /// Addresses of all items.
 pub const ADDRESSES: usize = 20_000;
 /// Routes of one address, and also its rules.
@@ -26,15 +28,15 @@ pub const ROUTE_NUMBER: RangeInclusive<u64> = 1..=u32::MAX as u64;
 /// Arguments of a program.
 pub const ARGS: usize = 64;
 /// Entries of `first`.
-pub const FIRST: usize = 16;
+pub const FIRST_ENTRIES: usize = 16;
 /// Bytes of a command in `first`.
 pub const COMMAND: usize = 4096;
 /// Servers or items that one key of an item names.
-pub const NAMES: usize = 64;
+pub const NAMES_PER_KEY: usize = 64;
 /// Bytes of one item's text.
-pub const ITEM: usize = 255;
+pub const ITEM_NAME_BYTES: usize = 255;
 /// Characters of a server's id, a system's or a handler's name, and the cluster id.
-pub const NAME: usize = 64;
+pub const NAME_LENGTH: usize = 64;
 /// Bytes of an interface's name (the kernel's IFNAMSIZ without the final zero).
 pub const INTERFACE: usize = 15;
 /// Bytes of a passphrase, in `key` or in the key file.
@@ -73,7 +75,7 @@ pub const ANNOUNCE_COUNT: RangeInclusive<u64> = 1..=50;
 /// `announce.interval`, in milliseconds.
 pub const ANNOUNCE_INTERVAL: RangeInclusive<u64> = 10..=60_000;
 /// Number of times in `announce.again_after`.
-pub const ANNOUNCE_AGAIN: usize = 8;
+pub const ANNOUNCE_AGAIN_ENTRIES: usize = 8;
 /// `announce.again_after`, in milliseconds.
 pub const ANNOUNCE_AFTER: RangeInclusive<u64> = 0..=3_600_000;
 /// `announce.refresh`, in milliseconds; 0 is also valid and means never.
@@ -92,17 +94,17 @@ pub const NOTIFY_BITS: u8 = 12;
 pub const LEASE: RangeInclusive<u64> = 300..=60_000;
 /// The shortest lease for systems whose hooks release items, because a `down` hook gets a quarter
 /// of it.
-pub const LEASE_OF_HOOKS: u64 = 3_000;
+pub const MIN_HOOK_LEASE_MS: u64 = 3_000;
 /// `failback`, in milliseconds: at most a day.
 pub const FAILBACK: RangeInclusive<u64> = 1..=86_400_000;
 /// `arp_witness`, in seconds: at most a day.
 pub const ARP_WITNESS: RangeInclusive<u64> = 1..=86_400;
 /// `on_daemon_death`, in seconds: longer than a restart of the daemon takes, at most a day.
-pub const ORPHAN: RangeInclusive<u64> = 10..=86_400;
+pub const ON_DAEMON_DEATH: RangeInclusive<u64> = 10..=86_400;
 /// Checks of one system or one item.
 pub const CHECKS: usize = 16;
 /// Checks of all systems and items.
-pub const CHECKS_IN_ALL: usize = 20_000;
+pub const TOTAL_CHECKS: usize = 20_000;
 /// `interval` of a check, in milliseconds.
 pub const CHECK_INTERVAL: RangeInclusive<u64> = 50..=3_600_000;
 /// `timeout` of a check, in milliseconds.

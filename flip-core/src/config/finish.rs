@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::parsed::ParsedSystem;
 use super::problem::Problems;
-use super::source::Spanned;
-use super::written::WrittenSystem;
-use super::{IP_FINISH, Isolated, bounds};
+use super::source::LocatedValue;
+use super::{IP_FINISH, IsolationPolicy, bounds};
 
 /// Reads a `finish`: zero if connections end with the move. None if the value is wrong.
 #[must_use]
@@ -17,9 +17,9 @@ pub fn read_finish(value: &Value) -> Option<Duration> {
 }
 
 /// Checks the value of `finish`.
-pub(super) fn check(value: &Spanned<Value>, problems: &mut Problems) {
+pub(super) fn check(value: &LocatedValue<Value>, problems: &mut Problems) {
     if read_finish(&value.value).is_none() {
-        problems.error_help(
+        problems.error_with_help(
             &value.at,
             format!("expected a number of milliseconds from 0 to {}", bounds::FINISH.end()),
             "600000 gives open connections ten minutes to end after a planned move",
@@ -29,11 +29,11 @@ pub(super) fn check(value: &Spanned<Value>, problems: &mut Problems) {
 
 /// Refuses `finish` in a system whose items must never be on two servers: an older client could
 /// still write to the old server while the new one is in charge.
-pub(super) fn check_system(system: &WrittenSystem, problems: &mut Problems) {
+pub(super) fn check_system(system: &ParsedSystem, problems: &mut Problems) {
     let given = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
     let Some(given) = given.filter(|setting| setting.value.value != 0) else { return };
-    if system.policy.isolated == Isolated::Drop {
-        problems.error_help(
+    if system.policy.isolated == IsolationPolicy::Drop {
+        problems.error_with_help(
             &given.key.at,
             "`finish` cannot be used with \"isolated\": \"drop\"",
             "remove it: older clients could write to the old server while the new one is in charge",

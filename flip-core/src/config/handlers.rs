@@ -1,82 +1,85 @@
 //! The handlers that a system may name: pairs of native ones, and scripts.
 
 use super::nearest::nearest;
+use super::parsed::{ParsedConfig, ParsedSystem};
 use super::problem::Problems;
 use super::programs::is_program;
-use super::raw::{clip, list};
-use super::scripts::{self, Script, ScriptFound};
-use super::source::{At, Spanned};
-use super::written::{Written, WrittenSystem};
-use super::{HANDLERS, Isolated, RUN_HANDLERS, SITE_HANDLERS};
+use super::raw::{abbreviate, format_names};
+use super::scripts::{self, NamedScript, ScriptFileStatus};
+use super::source::{LocatedValue, SourceLocation};
+use super::{HANDLERS, IsolationPolicy, RUN_HANDLERS, SITE_HANDLERS};
 
 /// Returns the name of the handler that brings an item up; by default `<name>_up`.
-pub(super) fn alive_name(system: &WrittenSystem) -> String {
-    alive_of(&system.name.value, system.alive.as_ref().map(|alive| alive.value.as_str()))
+pub(super) fn alive_name(system: &ParsedSystem) -> String {
+    alive_name_or_default(&system.name.value, system.alive.as_ref().map(|alive| alive.value.as_str()))
 }
 
 /// Returns the same for a system with this name and this value of `alive`.
-pub(crate) fn alive_of(name: &str, alive: Option<&str>) -> String {
+pub(crate) fn alive_name_or_default(name: &str, alive: Option<&str>) -> String {
     alive.map_or_else(|| format!("{name}_up"), str::to_owned)
 }
 
 /// Returns the name of the handler that takes an item down; by default `<name>_down`.
-pub(super) fn down_name(system: &WrittenSystem) -> String {
+pub(super) fn down_name(system: &ParsedSystem) -> String {
     system.down.as_ref().map_or_else(|| format!("{}_down", system.name.value), |down| down.value.clone())
 }
 
 /// Returns whether this handler is a script or a program of users. Its items may have settings with
 /// any name.
-pub(crate) fn is_of_users(alive: &str) -> bool {
+pub(crate) fn is_user_defined(alive: &str) -> bool {
     HANDLERS.iter().chain([&SITE_HANDLERS]).all(|(native, _)| *native != alive)
 }
 
 /// Returns whether `alive` is the handler of `flip run`. Scripts could have its name before flip
 /// had the handler, so a script of that name has precedence.
-pub(super) fn is_run(alive: &str, scripts: &[Script]) -> bool {
+pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
     alive == RUN_HANDLERS.0 && !is_script(alive, scripts)
 }
 
 /// Makes the items of `flip run` `drop`, unless the config says otherwise: a command that runs on
 /// one server at most is what they are for.
-pub(super) fn default_isolated(written: &mut Written, scripts: &[Script]) {
+pub(super) fn apply_default_isolation(written: &mut ParsedConfig, scripts: &[NamedScript]) {
     for system in &mut written.systems {
-        if system.given.at("isolated").is_some() || !is_run(&alive_name(system), scripts) {
+        if system.given_keys.at("isolated").is_some() || !is_run_handler(&alive_name(system), scripts) {
             continue;
         }
-        system.policy.isolated = Isolated::Drop;
-        system.given.add("isolated", system.name.at.clone());
-        for item in system.items.iter_mut().filter(|item| item.given.at("isolated").is_none()) {
-            item.policy.isolated = Isolated::Drop;
+        system.policy.isolated = IsolationPolicy::Drop;
+        system.given_keys.add("isolated", system.name.at.clone());
+        for item in system.items.iter_mut().filter(|item| item.given_keys.at("isolated").is_none()) {
+            item.policy.isolated = IsolationPolicy::Drop;
         }
     }
 }
 
 /// Returns whether a name under `alive` is a native handler or a valid script.
-pub(super) fn is_known(alive: &str, scripts: &[Script]) -> bool {
+pub(super) fn is_known(alive: &str, scripts: &[NamedScript]) -> bool {
     is_program(alive)
         || HANDLERS.iter().any(|(up, _)| *up == alive)
-        || matches!(scripts::find(alive, scripts), Some(ScriptFound::Body | ScriptFound::Functions(_)))
+        || matches!(
+            scripts::find(alive, scripts),
+            Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_))
+        )
 }
 
 /// Returns the scripts that systems name and this server does not have.
-pub(super) fn missing(systems: &[WrittenSystem], scripts: &[Script]) -> Vec<String> {
+pub(super) fn missing_scripts(systems: &[ParsedSystem], scripts: &[NamedScript]) -> Vec<String> {
     let names = systems.iter().flat_map(|system| [alive_name(system), down_name(system)]);
     let is_native = |name: &str| HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name));
     names.filter(|name| !is_program(name) && !is_native(name) && !is_script(name, scripts)).collect()
 }
 
 /// Checks that both handlers are known and belong together: a pair of native ones, or scripts.
-pub(super) fn check(system: &WrittenSystem, scripts: &[Script], problems: &mut Problems) {
+pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
     let (alive, down) = (alive_name(system), down_name(system));
     if is_program(&alive) {
         return check_program(system, &down, problems);
     }
-    let is_own = |up: &str| up == alive && (up != RUN_HANDLERS.0 || is_run(up, scripts));
+    let is_own = |up: &str| up == alive && (up != RUN_HANDLERS.0 || is_run_handler(up, scripts));
     let Some((_, partner)) = HANDLERS.iter().find(|(up, _)| is_own(up)) else {
         if is_script(&alive, scripts) {
             check_scripts(system, scripts, problems);
         } else {
-            check_unknown(system, &alive, scripts, problems);
+            report_unknown_handler(system, &alive, scripts, problems);
         }
         return;
     };
@@ -85,173 +88,193 @@ pub(super) fn check(system: &WrittenSystem, scripts: &[Script], problems: &mut P
     }
     match &system.down {
         Some(at) => {
-            let message =
-                format!("found \"{}\", expected \"{partner}\", which belongs to `{alive}`", clip(&at.value));
+            let message = format!(
+                "found \"{}\", expected \"{partner}\", which belongs to `{alive}`",
+                abbreviate(&at.value)
+            );
             problems.error(&at.at, message);
         }
-        None => refuse_default(system, "down", &down, [*partner], problems),
+        None => reject_default_handler(system, "down", &down, [*partner], problems),
     }
 }
 
 /// Checks that `down` is a program, because `alive` is one.
-fn check_program(system: &WrittenSystem, down: &str, problems: &mut Problems) {
+fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
     match &system.down {
         Some(_) if is_program(down) => {}
         Some(at) => {
             let message =
-                format!("found \"{}\", expected the path of a program, as under `alive`", clip(down));
+                format!("found \"{}\", expected the path of a program, as under `alive`", abbreviate(down));
             problems.error(&at.at, message);
         }
         None => {
-            let message = format!("system `{}` has no `down`", clip(&system.name.value));
+            let message = format!("system `{}` has no `down`", abbreviate(&system.name.value));
             let help =
                 "name the program that takes an item down, for instance \"down\": \"/etc/flip/down.sh\"";
-            problems.error_help(&system.name.at, message, help);
+            problems.error_with_help(&system.name.at, message, help);
         }
     }
 }
 
 /// Returns whether a file with this name exists, valid or not.
-fn is_script(name: &str, scripts: &[Script]) -> bool {
-    scripts::find(name, scripts).is_some_and(|found| !matches!(found, ScriptFound::Missing(_)))
+fn is_script(name: &str, scripts: &[NamedScript]) -> bool {
+    scripts::find(name, scripts).is_some_and(|found| !matches!(found, ScriptFileStatus::Missing(_)))
 }
 
 /// Reports that no handler has the name under `alive`.
-fn check_unknown(system: &WrittenSystem, alive: &str, scripts: &[Script], problems: &mut Problems) {
+fn report_unknown_handler(
+    system: &ParsedSystem,
+    alive: &str,
+    scripts: &[NamedScript],
+    problems: &mut Problems,
+) {
     let known = HANDLERS.iter().map(|(up, _)| *up);
     if let (Some(at), Some(down)) = (&system.alive, &system.down)
         && is_program(&down.value)
     {
         let message =
-            format!("found \"{}\", expected the path of a program, as under `down`", clip(&at.value));
-        return problems.error_help(
+            format!("found \"{}\", expected the path of a program, as under `down`", abbreviate(&at.value));
+        return problems.error_with_help(
             &at.at,
             message,
             "write the whole path, for instance \"/etc/flip/up.sh\"",
         );
     }
     match &system.alive {
-        Some(at) => refuse(&at.at, "alive", &at.value, known, scripts, problems),
-        None => refuse_default(system, "alive", alive, known, problems),
+        Some(at) => reject_handler(&at.at, "alive", &at.value, known, scripts, problems),
+        None => reject_default_handler(system, "alive", alive, known, problems),
     }
     if let Some(at) = &system.down {
         let known = || HANDLERS.iter().map(|(_, down)| *down);
         if !known().any(|name| name == at.value) && !is_script(&at.value, scripts) {
-            refuse(&at.at, "down", &at.value, known(), scripts, problems);
+            reject_handler(&at.at, "down", &at.value, known(), scripts, problems);
         }
     }
 }
 
 /// Checks scripts: if the name under `alive` is a script, the one under `down` must be too, and
 /// each must have its function.
-fn check_scripts(system: &WrittenSystem, scripts: &[Script], problems: &mut Problems) {
+fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
     let roles = [("alive", alive_name(system), &system.alive), ("down", down_name(system), &system.down)];
     for (role, name, given) in roles {
         let at = given.as_ref().map_or(&system.name.at, |given| &given.at);
         match scripts::find(&name, scripts) {
-            Some(ScriptFound::Body) => {}
-            Some(ScriptFound::Functions(functions)) if functions.iter().any(|known| known == role) => {}
-            Some(ScriptFound::Functions(functions)) => {
+            Some(ScriptFileStatus::Body) => {}
+            Some(ScriptFileStatus::Functions(functions)) if functions.iter().any(|known| known == role) => {}
+            Some(ScriptFileStatus::Functions(functions)) => {
                 let message = format!(
                     "script `{}` has no function `{role}`; it has {}",
-                    clip(&name),
-                    list(functions.iter().map(String::as_str))
+                    abbreviate(&name),
+                    format_names(functions.iter().map(String::as_str))
                 );
-                problems.error_help(
+                problems.error_with_help(
                     at,
                     message,
                     format!("add the function, or name another script for `{role}`"),
                 );
             }
-            Some(ScriptFound::Wrong(why)) => problems.error(at, why.to_owned()),
-            Some(ScriptFound::Missing(_)) | None => {
-                refuse_down(system, &name, given.as_ref(), scripts, problems)
+            Some(ScriptFileStatus::Wrong(why)) => problems.error(at, why.to_owned()),
+            Some(ScriptFileStatus::Missing(_)) | None => {
+                report_missing_down_script(system, &name, given.as_ref(), scripts, problems)
             }
         }
     }
 }
 
 /// Reports that the script under `alive` has no counterpart.
-fn refuse_down(
-    system: &WrittenSystem,
+fn report_missing_down_script(
+    system: &ParsedSystem,
     name: &str,
-    given: Option<&Spanned<String>>,
-    scripts: &[Script],
+    given: Option<&LocatedValue<String>>,
+    scripts: &[NamedScript],
     problems: &mut Problems,
 ) {
     let alive = alive_name(system);
     let both = match scripts::find(&alive, scripts) {
-        Some(ScriptFound::Functions(functions)) => functions.iter().any(|known| known == "down"),
+        Some(ScriptFileStatus::Functions(functions)) => functions.iter().any(|known| known == "down"),
         _ => false,
     };
     if given.is_none() && both {
-        let message = format!("system `{}` has no `down`", clip(&system.name.value));
-        let help = format!("add \"down\": \"{}\": that script has the function `down` too", clip(&alive));
-        return problems.error_help(&system.name.at, message, help);
+        let message = format!("system `{}` has no `down`", abbreviate(&system.name.value));
+        let help =
+            format!("add \"down\": \"{}\": that script has the function `down` too", abbreviate(&alive));
+        return problems.error_with_help(&system.name.at, message, help);
     }
     let place = match scripts::find(name, scripts) {
-        Some(ScriptFound::Missing(path)) => format!("; there is no {path}"),
+        Some(ScriptFileStatus::Missing(path)) => format!("; there is no {path}"),
         _ => String::new(),
     };
     match given {
         Some(at) => {
-            let message = format!("found \"{}\", expected a script, as under `alive`{place}", clip(name));
+            let message =
+                format!("found \"{}\", expected a script, as under `alive`{place}", abbreviate(name));
             if HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name)) {
                 return problems.error(&at.at, message);
             }
-            problems.stray(&at.at, message, "write it, and run `flip reload`");
+            problems.dangling_reference(&at.at, message, "write it, and run `flip reload`");
         }
         None => {
             let message = format!(
                 "system `{}` has no `down`, and the default `{}` is not a script{place}",
-                clip(&system.name.value),
-                clip(name)
+                abbreviate(&system.name.value),
+                abbreviate(name)
             );
-            problems.error_help(&system.name.at, message, "name the script that takes an item down");
+            problems.error_with_help(&system.name.at, message, "name the script that takes an item down");
         }
     }
 }
 
-fn refuse<'k>(
-    at: &At,
+fn reject_handler<'k>(
+    at: &SourceLocation,
     role: &str,
     found: &str,
     known: impl Iterator<Item = &'k str> + Clone,
-    scripts: &[Script],
+    scripts: &[NamedScript],
     problems: &mut Problems,
 ) {
-    let message =
-        format!("found \"{}\", expected a handler for `{role}`: {}", clip(found), list(known.clone()));
+    let message = format!(
+        "found \"{}\", expected a handler for `{role}`: {}",
+        abbreviate(found),
+        format_names(known.clone())
+    );
     match (nearest(found, known), scripts::find(found, scripts)) {
-        (Some(near), _) => problems.error_help(at, message, format!("did you mean \"{near}\"?")),
-        (None, Some(ScriptFound::Missing(path))) => {
-            problems.stray(at, format!("{message}, or a script"), format!("write the script {path}"));
+        (Some(near), _) => problems.error_with_help(at, message, format!("did you mean \"{near}\"?")),
+        (None, Some(ScriptFileStatus::Missing(path))) => {
+            problems.dangling_reference(
+                at,
+                format!("{message}, or a script"),
+                format!("write the script {path}"),
+            );
         }
-        (None, Some(ScriptFound::Wrong(why))) => problems.error(at, why.to_owned()),
+        (None, Some(ScriptFileStatus::Wrong(why))) => problems.error(at, why.to_owned()),
         (None, _) if found.contains('/') => {
-            problems.error_help(at, message, "write the whole path of a program: it begins with /");
+            problems.error_with_help(at, message, "write the whole path of a program: it begins with /");
         }
         (None, None) if !HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&found)) => {
-            let help = format!("a script `{}` is known once `flip reload` has read it", clip(found));
-            problems.stray(at, message, help);
+            let help = format!("a script `{}` is known once `flip reload` has read it", abbreviate(found));
+            problems.dangling_reference(at, message, help);
         }
         (None, _) => problems.error(at, message),
     }
 }
 
-fn refuse_default<'k>(
-    system: &WrittenSystem,
+fn reject_default_handler<'k>(
+    system: &ParsedSystem,
     role: &str,
     default: &str,
     known: impl IntoIterator<Item = &'k str>,
     problems: &mut Problems,
 ) {
-    let name = clip(&system.name.value);
+    let name = abbreviate(&system.name.value);
     let known: Vec<_> = known.into_iter().collect();
     let message = format!(
         "system `{name}` has no `{role}`, and the default `{}` is not a handler; expected {}",
-        clip(default),
-        list(known.iter().copied())
+        abbreviate(default),
+        format_names(known.iter().copied())
     );
-    problems.error_help(&system.name.at, message, format!("add for instance \"{role}\": \"{}\"", known[0]));
+    problems.error_with_help(
+        &system.name.at,
+        message,
+        format!("add for instance \"{role}\": \"{}\"", known[0]),
+    );
 }

@@ -16,14 +16,14 @@ use std::sync::Arc;
 
 use jsonc_parser::ast::Value;
 
-use super::raw::Node;
-use super::{Config, PORT, Server};
+use super::raw::JsonNode;
+use super::{Config, DEFAULT_PORT, Server};
 
 /// The address of a server whose host name leads nowhere yet.
-pub(super) const NOT_FOUND: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+pub(super) const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Largest number of addresses of one name.
-const ADDRESSES: usize = 16;
+const MAX_ADDRESSES_PER_NAME: usize = 16;
 
 /// The host name that a config has for a server instead of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct HostName {
 
 impl HostName {
     /// Reads the value of a server's `ip`; none if it is not a host name.
-    pub(super) fn read(node: &Node) -> Option<Self> {
+    pub(super) fn read(node: &JsonNode) -> Option<Self> {
         let Value::StringLit(text) = node.value else { return None };
         is_host_name(&text.value).then(|| Self { name: (&*text.value).into(), leads_to: Arc::from([]) })
     }
@@ -69,7 +69,7 @@ impl Server {
     #[must_use]
     pub fn place(&self) -> String {
         match &self.host {
-            Some(host) if self.addr.port() == PORT => host.name.to_string(),
+            Some(host) if self.addr.port() == DEFAULT_PORT => host.name.to_string(),
             Some(host) => format!("{}:{}", host.name, self.addr.port()),
             None => self.addr.to_string(),
         }
@@ -77,7 +77,7 @@ impl Server {
 
     /// Returns whether its address is known. If not, its host name was never found.
     #[must_use]
-    pub const fn is_found(&self) -> bool {
+    pub const fn is_resolved(&self) -> bool {
         !self.addr.ip().is_unspecified()
     }
 
@@ -101,15 +101,15 @@ impl Server {
 /// The addresses to which the host names of a config lead, as this server found them last. As text,
 /// it has a line for each name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HostAnswers {
+pub struct ResolvedHosts {
     by_name: BTreeMap<String, Vec<IpAddr>>,
     /// The address of this host, if the config has a host name for it. A host's own name may lead
     /// to an address that only this host reaches.
-    here: Option<IpAddr>,
+    local_ip: Option<IpAddr>,
 }
 
-impl HostAnswers {
-    /// Reads the text of [`HostAnswers`]. Lines that are damaged are left out.
+impl ResolvedHosts {
+    /// Reads the text of [`ResolvedHosts`]. Lines that are damaged are left out.
     #[must_use]
     pub fn read(text: &str) -> Self {
         let mut all = Self::default();
@@ -134,7 +134,7 @@ impl HostAnswers {
     /// Sets the address at which this server listens if the config has a host name for it.
     #[must_use]
     pub const fn at(mut self, here: IpAddr) -> Self {
-        self.here = Some(here);
+        self.local_ip = Some(here);
         self
     }
 
@@ -150,7 +150,7 @@ impl HostAnswers {
         found.iter_mut().for_each(|ip| *ip = ip.to_canonical());
         found.sort_unstable();
         found.dedup();
-        found.truncate(ADDRESSES);
+        found.truncate(MAX_ADDRESSES_PER_NAME);
         if found.is_empty() || self.of(name) == found {
             return false;
         }
@@ -159,7 +159,7 @@ impl HostAnswers {
     }
 
     /// Forgets the names that a config does not have.
-    pub(crate) fn keep_those_of(&mut self, config: &Config) {
+    pub(crate) fn retain_configured(&mut self, config: &Config) {
         let names: BTreeSet<_> = config.hosts().map(|(_, host)| &*host.name).collect();
         self.by_name.retain(|name, _| names.contains(name.as_str()));
     }
@@ -177,20 +177,20 @@ impl HostAnswers {
         let written = || config.servers.iter().filter(|server| server.host.is_none());
         let v6 = written().next().is_some_and(|server| server.addr.is_ipv6());
         let mut taken: BTreeSet<_> = written().map(|server| server.addr).collect();
-        let items = addresses_of_items(config);
+        let items = item_addresses(config);
         let own = config.servers.get(config.me).and_then(|me| Some(Arc::clone(&me.host.as_ref()?.name)));
         for server in config.servers.iter_mut() {
             let Some(host) = &mut server.host else { continue };
-            let here = self.here.filter(|_| own.as_ref() == Some(&host.name));
+            let here = self.local_ip.filter(|_| own.as_ref() == Some(&host.name));
             let found = here.as_ref().map_or_else(|| self.of(&host.name), std::slice::from_ref);
-            let is_usable = |ip: &IpAddr| is_reached(ip) && !items.contains_key(ip);
+            let is_usable = |ip: &IpAddr| is_routable(ip) && !items.contains_key(ip);
             let mut usable: Vec<_> = found.iter().copied().filter(is_usable).collect();
             let one = if usable.iter().any(|ip| ip.is_ipv6() == v6) { v6 } else { !v6 };
             usable.retain(|ip| ip.is_ipv6() == one);
             let port = server.addr.port();
             let all = usable.iter().map(|ip| SocketAddr::new(*ip, port));
             let addr = all.into_iter().find(|addr| !taken.contains(addr));
-            server.addr = addr.unwrap_or(SocketAddr::new(NOT_FOUND, port));
+            server.addr = addr.unwrap_or(SocketAddr::new(UNRESOLVED_IP, port));
             taken.extend(addr);
             host.leads_to = usable.into();
         }
@@ -199,11 +199,11 @@ impl HostAnswers {
     /// Returns what is wrong with the answer for a server's host name, and the remedy. None if the
     /// server has an address, or if there is no answer.
     #[must_use]
-    pub fn trouble(&self, config: &Config, server: usize) -> Option<(String, String)> {
+    pub fn problem(&self, config: &Config, server: usize) -> Option<(String, String)> {
         let (spec, found) = (&config.servers[server], &config.servers[server].host.as_ref()?.name);
         let answer = self.of(found);
-        let first = answer.first().filter(|_| !spec.is_found())?;
-        let items = addresses_of_items(config);
+        let first = answer.first().filter(|_| !spec.is_resolved())?;
+        let items = item_addresses(config);
         if let Some((ip, item)) = answer.iter().find_map(|ip| Some((ip, items.get(ip)?))) {
             return Some((
                 format!("{found} of server {} leads to {ip}, which is the address of item {item}", spec.id),
@@ -232,7 +232,7 @@ impl HostAnswers {
     }
 }
 
-impl fmt::Display for HostAnswers {
+impl fmt::Display for ResolvedHosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, found) in &self.by_name {
             f.write_str(name)?;
@@ -244,7 +244,7 @@ impl fmt::Display for HostAnswers {
 }
 
 /// Returns the items that are addresses. They are on one server now and on another one later.
-fn addresses_of_items(config: &Config) -> BTreeMap<IpAddr, String> {
+fn item_addresses(config: &Config) -> BTreeMap<IpAddr, String> {
     let items = config.systems.iter().flat_map(|system| &system.items);
     let parts = items.flat_map(|item| item.ip.iter().flat_map(|ip| &ip.parts).map(|part| (part, &item.name)));
     parts.map(|(part, name)| (part.net.addr().to_canonical(), name.clone())).collect()
@@ -253,7 +253,7 @@ fn addresses_of_items(config: &Config) -> BTreeMap<IpAddr, String> {
 /// Returns whether another host may be reached at an address. Debian gives a host's own name the
 /// address 127.0.1.1.
 #[must_use]
-pub fn is_reached(ip: &IpAddr) -> bool {
+pub fn is_routable(ip: &IpAddr) -> bool {
     let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
     !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || link_local)
 }
@@ -268,17 +268,17 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Overrides, Source, load};
+    use crate::config::{ConfigOverrides, ConfigSource, load};
 
     fn config(servers: &[(&str, &str)]) -> Config {
         let servers: Vec<_> = servers.iter().map(|(id, ip)| format!(r#""{id}": {{"ip": "{ip}"}}"#)).collect();
         let text = format!(r#"{{"key": "hunter2hunter2hunter2", "servers": {{{}}}}}"#, servers.join(", "));
-        let overrides = Overrides { id: Some("a"), ..Overrides::default() };
-        load(&Source { file: "test", text: &text }, &overrides).expect("a config").config
+        let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+        load(&ConfigSource { file: "test", text: &text }, &overrides).expect("a config").config
     }
 
-    fn answers(text: &str) -> HostAnswers {
-        HostAnswers::read(text)
+    fn answers(text: &str) -> ResolvedHosts {
+        ResolvedHosts::read(text)
     }
 
     fn addresses(config: &Config) -> Vec<String> {
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn the_written_name_counts_and_not_the_answer() {
         let plain = config(&[("a", "10.0.0.1"), ("b", "b.example.net")]);
-        assert!(plain.servers[0].is_found() && !plain.servers[1].is_found());
+        assert!(plain.servers[0].is_resolved() && !plain.servers[1].is_resolved());
         let mut found = plain.clone();
         answers("b.example.net 10.0.0.2").apply(&mut found);
         assert_eq!(addresses(&found), ["10.0.0.1", "10.0.0.2"]);
@@ -334,7 +334,7 @@ mod tests {
         let answers = answers("b.net 127.0.1.1\nc.net 10.0.0.3\nd.net 10.0.0.3\n");
         answers.apply(&mut config);
         assert_eq!(addresses(&config), ["10.0.0.1", "0.0.0.0", "10.0.0.3", "0.0.0.0"]);
-        let said = |server| answers.trouble(&config, server).map(|(what, _)| what);
+        let said = |server| answers.problem(&config, server).map(|(what, _)| what);
         assert_eq!(said(0), None);
         assert!(said(1).is_some_and(|said| said.contains("leads to 127.0.1.1 on this host")));
         assert_eq!(said(2), None);
@@ -351,8 +351,8 @@ mod tests {
         );
         assert!(!known.set("a.net", Vec::new()), "no answer replaces none");
         assert!(known.set("a.net", vec![[10, 0, 0, 9].into()]));
-        assert_eq!(HostAnswers::read(&known.to_string()), known);
-        known.keep_those_of(&config(&[("a", "10.0.0.1"), ("c", "c.net")]));
+        assert_eq!(ResolvedHosts::read(&known.to_string()), known);
+        known.retain_configured(&config(&[("a", "10.0.0.1"), ("c", "c.net")]));
         assert_eq!(known.to_string(), "c.net fd00::1\n");
     }
 }

@@ -9,13 +9,13 @@ use serde_json::{Map, Value, json};
 
 use super::VOTES;
 use super::key;
-use super::problem::{Problem, Problems};
-use super::raw::{self, Node};
-use super::read::{Overrides, read_source};
-use super::resolve::{self, Derive, Secrets};
-use super::source::{Source, Spanned};
-use super::written::{self, WrittenServer};
-use super::{ClusterKey, Config, PORT, bounds};
+use super::parsed::{self, ParsedServer};
+use super::problem::{ConfigProblem, Problems};
+use super::raw::{self, JsonNode};
+use super::read::{ConfigOverrides, read_source};
+use super::resolve::{self, ClusterKeyOrigin, DeriveKeyFn};
+use super::source::{ConfigSource, LocatedValue};
+use super::{ClusterKey, Config, DEFAULT_PORT, bounds};
 
 /// The address at which the others reach the server. A file with this key is a file for joining.
 pub const BIND: &str = "bind";
@@ -25,40 +25,40 @@ const JOIN: &str = "join";
 
 /// A valid file for joining.
 #[derive(Clone, Debug)]
-pub struct Joining {
+pub struct JoinConfig {
     /// A cluster of this server alone, without systems. Its settings for this server are final.
     pub config: Config,
     /// The server's entry for the cluster's `servers`.
     pub entry: Map<String, Value>,
     /// Members of the cluster, any of which can let the server in.
-    pub members: Vec<Peer>,
+    pub members: Vec<SeedAddress>,
     /// Warnings, in the order of the file.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<ConfigProblem>,
 }
 
 /// The address of a member, as written in a config: `web1`, `10.0.0.1:2201` or `[fd00::4]:2201`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct SeedAddress {
     /// A host name or an address.
     pub host: String,
     /// Its port; 2200 unless it is given.
     pub port: u16,
 }
 
-impl FromStr for Peer {
+impl FromStr for SeedAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let bare = |host: &str| host.trim_start_matches('[').trim_end_matches(']').to_owned();
         if let Ok(ip) = bare(text).parse::<IpAddr>() {
-            return Ok(Self { host: ip.to_string(), port: PORT });
+            return Ok(Self { host: ip.to_string(), port: DEFAULT_PORT });
         }
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) => (
                 host,
                 port.parse().map_err(|_| format!("`{port}` is not a port; expected HOST or HOST:PORT"))?,
             ),
-            None => (text, PORT),
+            None => (text, DEFAULT_PORT),
         };
         match bare(host) {
             host if host.is_empty() => Err("expected HOST or HOST:PORT".to_owned()),
@@ -70,10 +70,10 @@ impl FromStr for Peer {
 /// Returns whether a text is a file for joining: it says where its server listens, and names no
 /// servers.
 #[must_use]
-pub fn is_joining(text: &str) -> bool {
+pub fn is_join_config(text: &str) -> bool {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let Ok(Some(root)) = raw::parse(text) else { return false };
-    let root = Node::root(&root);
+    let root = JsonNode::root(&root);
     root.child(BIND).is_some() && root.child("servers").is_none()
 }
 
@@ -81,43 +81,50 @@ pub fn is_joining(text: &str) -> bool {
 ///
 /// # Errors
 /// As [`super::load`].
-pub fn load_joining(source: &Source, overrides: &Overrides) -> Result<Joining, Vec<Problem>> {
-    load(source, overrides, Secrets::Derive(key::derive as Derive))
+pub fn load_join_config(
+    source: &ConfigSource,
+    overrides: &ConfigOverrides,
+) -> Result<JoinConfig, Vec<ConfigProblem>> {
+    load(source, overrides, ClusterKeyOrigin::Derive(key::derive as DeriveKeyFn))
 }
 
-/// Like [`load_joining`], for a server whose key is known.
-pub(crate) fn load_joining_with_key(
-    source: &Source,
-    overrides: &Overrides,
+/// Like [`load_join_config`], for a server whose key is known.
+pub(crate) fn load_join_config_with_key(
+    source: &ConfigSource,
+    overrides: &ConfigOverrides,
     key: &ClusterKey,
-) -> Result<Joining, Vec<Problem>> {
-    load(source, overrides, Secrets::Known(key))
+) -> Result<JoinConfig, Vec<ConfigProblem>> {
+    load(source, overrides, ClusterKeyOrigin::Known(key))
 }
 
-fn load(source: &Source, overrides: &Overrides, secrets: Secrets<'_>) -> Result<Joining, Vec<Problem>> {
-    let read = |root: &Node, problems: &mut Problems| read(root, overrides, secrets, problems);
-    let ((config, entry, members), warnings) = read_source(source, bounds::FILE, BIND, read)?;
+fn load(
+    source: &ConfigSource,
+    overrides: &ConfigOverrides,
+    secrets: ClusterKeyOrigin<'_>,
+) -> Result<JoinConfig, Vec<ConfigProblem>> {
+    let read = |root: &JsonNode, problems: &mut Problems| read(root, overrides, secrets, problems);
+    let ((config, entry, members), warnings) = read_source(source, bounds::FILE_BYTES, BIND, read)?;
     // Warnings about the list of servers do not apply, because the other servers are not in this
     // file.
     let warnings = warnings.into_iter().filter(|problem| problem.path != "servers").collect();
-    Ok(Joining { config, entry, members, warnings })
+    Ok(JoinConfig { config, entry, members, warnings })
 }
 
 fn read(
-    root: &Node,
-    overrides: &Overrides,
-    secrets: Secrets<'_>,
+    root: &JsonNode,
+    overrides: &ConfigOverrides,
+    secrets: ClusterKeyOrigin<'_>,
     problems: &mut Problems,
-) -> Option<(Config, Map<String, Value>, Vec<Peer>)> {
-    problems.text.hide(raw::secrets(root.value));
+) -> Option<(Config, Map<String, Value>, Vec<SeedAddress>)> {
+    problems.text.redact(raw::secret_spans(root.value));
     let fields = root.fields("an object with the keys `id` and `bind`", &["joining", "local"], problems)?;
     let named = fields.get("id").and_then(|node| node.text("the id of this server", problems));
     let host = overrides.host_name.map(resolve::first_label);
     let id = match (overrides.id, named, host) {
-        (Some(id), ..) | (None, None, Some(id)) => Spanned { value: id.to_owned(), at: root.at.clone() },
+        (Some(id), ..) | (None, None, Some(id)) => LocatedValue { value: id.to_owned(), at: root.at.clone() },
         (None, Some(named), _) => named,
         (None, None, None) => {
-            problems.error_help(
+            problems.error_with_help(
                 &root.at,
                 "which server is this? found neither `id` nor --id, and the host name is unknown",
                 "add for instance \"id\": \"web3\"",
@@ -125,10 +132,10 @@ fn read(
             return None;
         }
     };
-    let mut server = WrittenServer::new(id.clone(), problems);
+    let mut server = ParsedServer::new(id.clone(), problems);
     match fields.get(BIND) {
         Some(node) => server.read_addresses(node, problems),
-        None => problems.error_help(
+        None => problems.error_with_help(
             &root.at,
             "found no key `bind`, expected the address at which the others reach this server",
             "add for instance \"bind\": \"10.0.0.3\"",
@@ -136,11 +143,11 @@ fn read(
     }
     server.read_common(&fields, problems);
     let interface = fields.get("interface").and_then(|node| node.text("the name of an interface", problems));
-    let votes = fields.get(VOTES).and_then(|node| Some(node.truth(problems)?.value));
-    let members = fields.get(JOIN).map(|node| members(node, problems)).unwrap_or_default();
+    let votes = fields.get(VOTES).and_then(|node| Some(node.boolean(problems)?.value));
+    let members = fields.get(JOIN).map(|node| read_seeds(node, problems)).unwrap_or_default();
     let mut entry = Map::new();
     let first = server.ip.as_ref()?.value;
-    let all: Vec<_> = std::iter::once(first).chain(server.more.iter().map(|ip| ip.value)).collect();
+    let all: Vec<_> = std::iter::once(first).chain(server.extra_ips.iter().map(|ip| ip.value)).collect();
     entry.insert("ip".into(), if all.len() == 1 { json!(first) } else { json!(all) });
     entry.insert("port".into(), json!(server.port));
     // The cluster checks whether these systems exist.
@@ -157,14 +164,14 @@ fn read(
     if let Some(interface) = interface {
         entry.insert("config".into(), json!({ "interface": interface.value }));
     }
-    let mut written = written::with_servers(root, &fields, vec![server], problems);
+    let mut written = parsed::read_with_servers(root, &fields, vec![server], problems);
     // The server is `id`, even if the file names another one.
     written.id = None;
-    let overrides = Overrides { id: Some(&id.value), ..*overrides };
+    let overrides = ConfigOverrides { id: Some(&id.value), ..*overrides };
     Some((resolve::resolve(&written, &overrides, secrets, problems)?, entry, members))
 }
 
-fn members(node: &Node, problems: &mut Problems) -> Vec<Peer> {
+fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Vec<SeedAddress> {
     let elements = match node.value {
         jsonc_parser::ast::Value::StringLit(_) => vec![node.clone()],
         _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems).unwrap_or_default(),
@@ -184,8 +191,8 @@ fn members(node: &Node, problems: &mut Problems) -> Vec<Peer> {
 mod tests {
     use super::*;
 
-    fn text(text: &str) -> Result<Joining, Vec<Problem>> {
-        load_joining(&Source { file: "join.json", text }, &Overrides::default())
+    fn text(text: &str) -> Result<JoinConfig, Vec<ConfigProblem>> {
+        load_join_config(&ConfigSource { file: "join.json", text }, &ConfigOverrides::default())
     }
 
     #[test]
@@ -240,8 +247,8 @@ mod tests {
     fn members_to_ask_are_named_in_the_file() {
         let joining =
             text(r#"{"id": "c", "bind": "10.0.0.3", "join": ["web1", "10.0.0.2:7000", "fd00::4"]}"#);
-        let peer = |host: &str, port| Peer { host: host.into(), port };
-        let wanted = [peer("web1", PORT), peer("10.0.0.2", 7000), peer("fd00::4", PORT)];
+        let peer = |host: &str, port| SeedAddress { host: host.into(), port };
+        let wanted = [peer("web1", DEFAULT_PORT), peer("10.0.0.2", 7000), peer("fd00::4", DEFAULT_PORT)];
         assert_eq!(joining.expect("members").members, wanted);
         let one = text(r#"{"id": "c", "bind": "10.0.0.3", "join": "flip.example.net:7000"}"#);
         assert_eq!(one.expect("a member").members, [peer("flip.example.net", 7000)]);
@@ -253,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_file_of_this_kind_is_known() {
-        assert!(is_joining(r#"{"bind": "10.0.0.3"}"#));
-        assert!(!is_joining(r#"{"servers": {}}"#) && !is_joining("{") && !is_joining(""));
+        assert!(is_join_config(r#"{"bind": "10.0.0.3"}"#));
+        assert!(!is_join_config(r#"{"servers": {}}"#) && !is_join_config("{") && !is_join_config(""));
     }
 }

@@ -3,14 +3,14 @@
 
 use argon2::{Algorithm, Argon2, Error, Params, Version};
 
+use super::parsed::ParsedConfig;
 use super::problem::Problems;
-use super::raw::clip;
-use super::source::At;
-use super::written::Written;
+use super::raw::abbreviate;
+use super::source::SourceLocation;
 use super::{ClusterKey, bounds};
 
 /// The cluster's secret as the config has it. No costly work is done on it yet.
-pub(super) enum Secret<'a> {
+pub(super) enum ClusterSecret<'a> {
     Key(ClusterKey),
     Passphrase(&'a [u8]),
     None,
@@ -18,15 +18,15 @@ pub(super) enum Secret<'a> {
 
 /// Selects the secret that counts. `key_file` is the content of the file that the key of that name
 /// names.
-pub(super) fn choose<'a>(
-    written: &'a Written,
+pub(super) fn select_secret<'a>(
+    written: &'a ParsedConfig,
     key_file: Option<&'a [u8]>,
     problems: &mut Problems,
-) -> Secret<'a> {
+) -> ClusterSecret<'a> {
     let Some(path) = &written.key_file else {
         return match &written.key {
             Some(key) if !key.value.is_empty() => read(key.value.as_bytes(), &key.at, problems),
-            Some(_) | None if written.key_given && written.key.is_none() => Secret::None,
+            Some(_) | None if written.key_given && written.key.is_none() => ClusterSecret::None,
             Some(_) | None => {
                 let at = written.key.as_ref().map_or(&written.at, |key| &key.at);
                 let message = "no key: everyone on the network can forge messages of this cluster";
@@ -35,34 +35,42 @@ pub(super) fn choose<'a>(
                     message,
                     "set `key` or `key_file` on all servers to one key that `flip keygen` prints",
                 );
-                Secret::None
+                ClusterSecret::None
             }
         };
     };
     if written.key_given {
         let message = "found `key` and `key_file`, expected one of them";
-        problems.error_help(&path.at, message, "remove `key`, so that the config may be readable by others");
-        return Secret::None;
+        problems.error_with_help(
+            &path.at,
+            message,
+            "remove `key`, so that the config may be readable by others",
+        );
+        return ClusterSecret::None;
     }
     let Some(content) = key_file.map(<[u8]>::trim_ascii) else {
-        let message = format!("the key file {} was not read", clip(&path.value));
-        problems.error_help(&path.at, message, "it must exist and be readable by the user that runs flip");
-        return Secret::None;
+        let message = format!("the key file {} was not read", abbreviate(&path.value));
+        problems.error_with_help(
+            &path.at,
+            message,
+            "it must exist and be readable by the user that runs flip",
+        );
+        return ClusterSecret::None;
     };
     if content.is_empty() || content.len() > bounds::PASSPHRASE {
         let message = format!(
             "the key file {} holds {} bytes, expected 64 hexadecimal digits",
-            clip(&path.value),
+            abbreviate(&path.value),
             content.len(),
         );
-        problems.error_help(&path.at, message, "write into it what `flip keygen` prints");
-        return Secret::None;
+        problems.error_with_help(&path.at, message, "write into it what `flip keygen` prints");
+        return ClusterSecret::None;
     }
     read(content, &path.at, problems)
 }
 
 /// Returns the key of a cluster whose config has none. Everybody can derive it.
-pub(crate) fn no_key(cluster_id: &str) -> ClusterKey {
+pub(crate) fn default_key(cluster_id: &str) -> ClusterKey {
     ClusterKey(blake3::derive_key("flip empty key v1", cluster_id.as_bytes()))
 }
 
@@ -70,10 +78,10 @@ pub(crate) fn no_key(cluster_id: &str) -> ClusterKey {
 ///
 /// # Errors
 /// If the memory cannot be allocated.
-pub(super) fn derive(secret: Secret, cluster_id: &str) -> Result<ClusterKey, Error> {
+pub(super) fn derive(secret: ClusterSecret, cluster_id: &str) -> Result<ClusterKey, Error> {
     Ok(match secret {
-        Secret::Key(key) => key,
-        Secret::Passphrase(passphrase) => {
+        ClusterSecret::Key(key) => key,
+        ClusterSecret::Passphrase(passphrase) => {
             let salt = blake3::derive_key("flip passphrase salt v1", cluster_id.as_bytes());
             let mut key = ClusterKey([0; 32]);
             // These numbers are explicit, because a new default of the library would split a
@@ -83,13 +91,13 @@ pub(super) fn derive(secret: Secret, cluster_id: &str) -> Result<ClusterKey, Err
             argon2.hash_password_into(passphrase, &salt, &mut key.0)?;
             key
         }
-        Secret::None => no_key(cluster_id),
+        ClusterSecret::None => default_key(cluster_id),
     })
 }
 
-fn read<'a>(text: &'a [u8], at: &At, problems: &mut Problems) -> Secret<'a> {
+fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> ClusterSecret<'a> {
     if let Some(key) = from_hex(text) {
-        return Secret::Key(key);
+        return ClusterSecret::Key(key);
     }
     let found = match text.len() {
         64 => "this key has 64 characters, but they are not all hexadecimal digits",
@@ -99,7 +107,7 @@ fn read<'a>(text: &'a [u8], at: &At, problems: &mut Problems) -> Secret<'a> {
         "{found}: it is taken as a passphrase, which can be guessed offline from one recorded datagram"
     );
     problems.warning(at, message, "replace it on all servers by one key that `flip keygen` prints");
-    Secret::Passphrase(text)
+    ClusterSecret::Passphrase(text)
 }
 
 fn from_hex(text: &[u8]) -> Option<ClusterKey> {
@@ -130,11 +138,11 @@ mod tests {
 
     #[test]
     fn a_passphrase_is_salted_with_the_cluster_id() {
-        let key = |phrase: &[u8], id| derive(Secret::Passphrase(phrase), id).expect("19 MiB").0;
+        let key = |phrase: &[u8], id| derive(ClusterSecret::Passphrase(phrase), id).expect("19 MiB").0;
         assert_eq!(key(b"secret", "flip"), key(b"secret", "flip"));
         assert_ne!(key(b"secret", "flip"), key(b"secret", "other"));
         assert_ne!(key(b"secret", "flip"), key(b"Secret", "flip"));
-        let none = |id| derive(Secret::None, id).expect("no memory needed").0;
+        let none = |id| derive(ClusterSecret::None, id).expect("no memory needed").0;
         assert_ne!(none("flip"), none("other"));
     }
 }

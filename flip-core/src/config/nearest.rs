@@ -14,7 +14,7 @@ pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) 
         if name == word || length.abs_diff(name_length) > allowed {
             continue;
         }
-        let distance = distance(&folded, &folded_name);
+        let distance = edit_distance(&folded, &folded_name);
         if distance <= allowed && distance < length && best.is_none_or(|(least, _)| distance < least) {
             best = Some((distance, name));
         }
@@ -23,7 +23,7 @@ pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) 
 }
 
 /// Keys of similar programs, each with the corresponding key of flip and the way to write it.
-const ELSEWHERE: [(&str, &str, &str); 6] = [
+const OTHER_TOOL_KEYS: [(&str, &str, &str); 6] = [
     ("nopreempt", "failback", "write \"failback\": \"never\": the item stays with the server that took it"),
     ("preempt_delay", "failback", "write \"failback\" with a time in milliseconds, for instance 300000"),
     ("sticky", "failback", "write \"failback\": \"never\": the item stays with the server that took it"),
@@ -33,14 +33,14 @@ const ELSEWHERE: [(&str, &str, &str); 6] = [
 ];
 
 /// Returns the help text for a key of another program that flip has under another name.
-pub(super) fn elsewhere(word: &str, known: &[&str]) -> Option<&'static str> {
-    let found = ELSEWHERE.iter().find(|(other, own, _)| *other == word && known.contains(own));
+pub(super) fn help_for_other_tool_key(word: &str, known: &[&str]) -> Option<&'static str> {
+    let found = OTHER_TOOL_KEYS.iter().find(|(other, own, _)| *other == word && known.contains(own));
     found.map(|(_, _, help)| *help)
 }
 
 /// Returns the number of insertions, deletions, replacements and swaps of neighbours that turn `a`
 /// into `b` (optimal string alignment).
-pub(super) fn distance(a: &str, b: &str) -> usize {
+pub(super) fn edit_distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut before: Vec<usize> = Vec::new();
     let mut above: Vec<usize> = (0..=b.len()).collect();
@@ -75,8 +75,8 @@ mod tests {
             ("kitten", "sitting", 3),
             ("größe", "grösse", 2),
         ] {
-            assert_eq!(distance(a, b), expected, "{a} {b}");
-            assert_eq!(distance(b, a), expected, "{b} {a}");
+            assert_eq!(edit_distance(a, b), expected, "{a} {b}");
+            assert_eq!(edit_distance(b, a), expected, "{b} {a}");
         }
     }
 

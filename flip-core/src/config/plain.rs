@@ -4,8 +4,8 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use super::{
-    ClusterKey, ClusterRules, Config, Hooks, Item, ItemPolicy, LEASE, LogLevel, LuaConfig, ORPHAN,
-    Privileges, Profile, Release, Servers, System, SystemKind,
+    ClusterKey, ClusterRules, Config, DEFAULT_LEASE_TTL, DEFAULT_ORPHAN_TTL, HookSettings, Item, ItemPolicy,
+    LogLevel, LuaConfig, PrivilegeSettings, Profile, ReleaseMechanism, Servers, System, SystemKind,
 };
 
 use crate::base::id::ItemId;
@@ -28,11 +28,11 @@ impl Config {
             key: ClusterKey([3; 32]),
             cluster_id: "flip".into(),
             log_level: LogLevel::Info,
-            lease: LEASE,
+            lease: DEFAULT_LEASE_TTL,
             lease_is_given: true,
             witness: None,
             lua: LuaConfig::default(),
-            privileges: Privileges::default(),
+            privileges: PrivilegeSettings::default(),
             admin: None,
             frozen: None,
             checks_pause: false,
@@ -47,7 +47,7 @@ impl System {
     /// Returns a sharded system with a handler such as `ip_up`.
     #[must_use]
     pub fn plain(name: &str, alive: &str, items: Vec<Item>) -> Self {
-        let release = Release::of(alive);
+        let release = ReleaseMechanism::of(alive);
         Self {
             name: name.to_owned(),
             kind: SystemKind::Shard,
@@ -56,8 +56,8 @@ impl System {
             config: serde_json::Map::new(),
             items,
             release,
-            hooks: Hooks::default(),
-            orphan: (release == Release::Kernel).then_some(ORPHAN),
+            hooks: HookSettings::default(),
+            orphan: (release == ReleaseMechanism::Kernel).then_some(DEFAULT_ORPHAN_TTL),
             arp_witness: None,
             checks: Vec::new(),
             trial: false,

@@ -4,19 +4,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::checks::url;
+use super::parsed::ParsedConfig;
 use super::problem::Problems;
-use super::raw::{Fields, Node, clip};
-use super::written::Written;
-use super::{Config, bounds, ip, placing};
+use super::raw::{Fields, JsonNode, abbreviate};
+use super::{Config, bounds, constraints, ip};
+
+pub use crate::aliases::config_pool::*;
 
 /// The default of `service`.
-pub const SERVICE: &str = "/yaim_service/";
+pub const DEFAULT_POOL_SERVICE: &str = "/yaim_service/";
 /// The port of etcd, if a URL names none.
-const PORT: u16 = 2379;
+const DEFAULT_ETCD_PORT: u16 = 2379;
 
 /// A folder of etcd that lists addresses of a system.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pool {
+pub struct EtcdPool {
     /// Name of the system.
     pub system: String,
     /// The URLs of etcd's members, each with its port and without a path.
@@ -33,7 +35,7 @@ pub struct Pool {
     pub identity: Option<[String; 2]>,
 }
 
-impl Pool {
+impl EtcdPool {
     /// Returns the prefix that one of its addresses gets.
     #[must_use]
     pub fn prefix_of(&self, address: IpAddr) -> u8 {
@@ -42,21 +44,21 @@ impl Pool {
     }
 
     /// Returns whether it reads a file.
-    pub(super) const fn names_file(&self) -> bool {
+    pub(super) const fn reads_file(&self) -> bool {
         self.login.is_some() || self.ca_file.is_some() || self.identity.is_some()
     }
 }
 
 impl Config {
     /// Returns the pools of the systems in which this server takes part.
-    pub fn my_pools(&self) -> impl Iterator<Item = &Arc<Pool>> {
+    pub fn my_pools(&self) -> impl Iterator<Item = &Arc<EtcdPool>> {
         self.pools_of(self.me)
     }
 
     /// Returns the pools of the systems in which a server takes part.
-    pub(super) fn pools_of(&self, server: usize) -> impl Iterator<Item = &Arc<Pool>> {
+    pub(super) fn pools_of(&self, server: usize) -> impl Iterator<Item = &Arc<EtcdPool>> {
         let mine = |system: &usize| self.systems.get(*system).map(|system| &system.name);
-        let names = move |pool: &&Arc<Pool>| {
+        let names = move |pool: &&Arc<EtcdPool>| {
             let systems = self.servers.get(server).into_iter().flat_map(|server| &server.systems);
             systems.filter_map(mine).any(|name| *name == pool.system)
         };
@@ -65,71 +67,72 @@ impl Config {
 }
 
 /// Reads the `pool` of a system.
-pub(super) fn read(system: &str, node: &Node, problems: &mut Problems) -> Option<Pool> {
+pub(super) fn read(system: &str, node: &JsonNode, problems: &mut Problems) -> Option<EtcdPool> {
     let fields = node.fields("an object with the key `etcd`", &["pool"], problems)?;
     let Some(etcd) = fields.get("etcd") else {
         let help = "write for instance \"etcd\": [\"http://10.0.0.5:2379\"]";
-        problems.error_help(&node.at, "found no `etcd`, expected the URLs of its members", help);
+        problems.error_with_help(&node.at, "found no `etcd`, expected the URLs of its members", help);
         return None;
     };
-    let urls = placing::names(etcd, "the URL of a member of etcd", problems);
+    let urls = constraints::read_names(etcd, "the URL of a member of etcd", problems);
     if urls.is_empty() {
-        etcd.refuse("the URL of at least one member of etcd", problems);
+        etcd.reject("the URL of at least one member of etcd", problems);
     }
     let mut members = Vec::with_capacity(urls.len());
     for text in &urls {
-        match member(&text.value) {
+        match parse_etcd_url(&text.value) {
             Ok(url) => members.push(url),
             Err(help) => {
                 let message =
-                    format!("found \"{}\", expected the URL of a member of etcd", clip(&text.value));
-                problems.error_help(&text.at, message, help);
+                    format!("found \"{}\", expected the URL of a member of etcd", abbreviate(&text.value));
+                problems.error_with_help(&text.at, message, help);
             }
         }
     }
-    let prefix = fields.get("prefix").and_then(|node| node.whole("a prefix", bounds::POOL_PREFIX, problems));
+    let prefix =
+        fields.get("prefix").and_then(|node| node.integer("a prefix", bounds::POOL_PREFIX, problems));
     let file = |key: &str, problems: &mut Problems| {
         fields.get(key).and_then(|node| node.text("the path of a file", problems)).map(|path| path.value)
     };
-    Some(Pool {
+    Some(EtcdPool {
         system: system.to_owned(),
         etcd: members,
-        service: service(&fields, problems),
+        service: read_service(&fields, problems),
         prefix: prefix.and_then(|prefix| u8::try_from(prefix.value).ok()),
-        login: both(&fields, ["user", "password_file"], problems),
+        login: read_key_pair(&fields, ["user", "password_file"], problems),
         ca_file: file("ca_file", problems),
-        identity: both(&fields, ["cert_file", "key_file"], problems),
+        identity: read_key_pair(&fields, ["cert_file", "key_file"], problems),
     })
 }
 
 /// Returns the URL of a member with its port, or the remedy.
-fn member(text: &str) -> Result<String, &'static str> {
+fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
     const EXAMPLE: &str = "write for instance http://10.0.0.5:2379";
     let mut url = url::parse(text).map_err(|_| EXAMPLE)?;
     if url.path != "/" {
         return Err("write only the host and its port: the folder stands in `service`");
     }
-    if !text.trim_end_matches('/').ends_with(&format!(":{}", url.to.port)) {
-        url.to.port = PORT;
+    if !text.trim_end_matches('/').ends_with(&format!(":{}", url.endpoint.port)) {
+        url.endpoint.port = DEFAULT_ETCD_PORT;
     }
-    Ok(format!("{}://{}", if url.tls { "https" } else { "http" }, url.to))
+    Ok(format!("{}://{}", if url.tls { "https" } else { "http" }, url.endpoint))
 }
 
-fn service(fields: &Fields, problems: &mut Problems) -> String {
+fn read_service(fields: &Fields, problems: &mut Problems) -> String {
     let text = fields.get("service").and_then(|node| {
         let text = node.text("a folder of etcd", problems)?.value;
         let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
         let name = text.trim_matches('/');
         if text.is_empty() || !text.bytes().all(fits) {
-            node.refuse_help("a folder of etcd", "write for instance \"/service/shop/\"", problems);
+            node.reject_with_help("a folder of etcd", "write for instance \"/service/shop/\"", problems);
         }
         Some(if name.is_empty() { "/".to_owned() } else { format!("/{name}/") })
     });
-    text.unwrap_or_else(|| SERVICE.to_owned())
+    text.unwrap_or_else(|| DEFAULT_POOL_SERVICE.to_owned())
 }
 
 /// Reads two keys that need each other.
-fn both(fields: &Fields, keys: [&str; 2], problems: &mut Problems) -> Option<[String; 2]> {
+fn read_key_pair(fields: &Fields, keys: [&str; 2], problems: &mut Problems) -> Option<[String; 2]> {
     let [one, other] = keys;
     for (given, missing) in [(one, other), (other, one)] {
         if let (Some(node), None) = (fields.get(given), fields.get(missing)) {
@@ -142,14 +145,14 @@ fn both(fields: &Fields, keys: [&str; 2], problems: &mut Problems) -> Option<[St
 }
 
 /// Refuses a pool of a system whose items are no addresses.
-pub(super) fn check(written: &Written, problems: &mut Problems) {
+pub(super) fn check(written: &ParsedConfig, problems: &mut Problems) {
     for system in written.systems.iter().filter(|system| !ip::is_ip(system)) {
         if let Some(pool) = &system.pool {
             let message = format!(
                 "a pool lists addresses, and the items of system `{}` are not addresses",
-                clip(&system.name.value)
+                abbreviate(&system.name.value)
             );
-            problems.error_help(&pool.at, message, "remove it, or set `alive` to \"ip_up\"");
+            problems.error_with_help(&pool.at, message, "remove it, or set `alive` to \"ip_up\"");
         }
     }
 }
@@ -168,7 +171,7 @@ mod tests {
             ("http://10.0.0.5:2379/v2", Err("write only the host and its port")),
             ("10.0.0.5:2379", Err("write for instance http://10.0.0.5:2379")),
         ] {
-            match (member(text), url) {
+            match (parse_etcd_url(text), url) {
                 (Ok(found), Ok(url)) => assert_eq!(found, url),
                 (Err(found), Err(why)) => assert!(found.starts_with(why), "{text}: {found}"),
                 other => panic!("{text}: {other:?}"),

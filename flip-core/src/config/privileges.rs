@@ -18,29 +18,31 @@ use std::time::Duration;
 
 use super::problem::Problems;
 use super::programs::is_program;
-use super::raw::{Fields, Node, clip};
-use super::source::Spanned;
+use super::raw::{Fields, JsonNode, abbreviate};
+use super::source::LocatedValue;
 use super::{Check, CheckKind, Config, HANDLERS, RUN_HANDLERS, System, bounds};
+
+pub use crate::aliases::config_privileges::*;
 
 /// With a `ping_timeout` this short, the daemon needs the processor before other programs. If its
 /// loop is late by a third of the timeout, it casts no ballots.
-const URGENT: Duration = Duration::from_millis(250);
+const MAX_REALTIME_PING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Ports below this need a privilege, unless `net.ipv4.ip_unprivileged_port_start` says otherwise.
-const PRIVILEGED_PORTS: u16 = 1024;
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// The config's settings for the daemon's privileges. A program that embeds a node manages its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Privileges {
+pub struct PrivilegeSettings {
     /// Name or number of the user that the daemon switches to (`user`); none to stay.
     pub user: Option<String>,
     /// The privileges that it keeps (`privileges`).
-    pub keep: Keep,
+    pub keep: PrivilegeMode,
 }
 
 /// The choice of privileges that a daemon keeps after its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Keep {
+pub enum PrivilegeMode {
     /// The privileges that it needs; or all, if it runs external programs.
     #[default]
     Auto,
@@ -50,7 +52,7 @@ pub enum Keep {
     All,
 }
 
-impl Keep {
+impl PrivilegeMode {
     /// The values in the config.
     pub const NAMES: [(&'static str, Self); 3] =
         [("auto", Self::Auto), ("least", Self::Least), ("keep", Self::All)];
@@ -85,7 +87,7 @@ impl fmt::Display for Capability {
 
 /// The changes that a daemon makes to its privileges after it has read its config.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct PrivilegePlan {
     /// The user to switch to; none to stay.
     pub user: Option<String>,
     /// The capabilities to keep, ascending; none to keep everything.
@@ -102,7 +104,7 @@ pub struct Plan {
     pub programs: Option<String>,
 }
 
-impl Plan {
+impl PrivilegePlan {
     /// Returns the capabilities without which a config that needs `now` cannot work here, because
     /// the daemon gave them up when it started with this plan.
     #[must_use]
@@ -139,7 +141,7 @@ impl Plan {
 impl Config {
     /// Returns the changes that the daemon of this server makes to its privileges.
     #[must_use]
-    pub fn privilege_plan(&self) -> Plan {
+    pub fn privilege_plan(&self) -> PrivilegePlan {
         self.privilege_plan_of(self.me)
     }
 
@@ -147,17 +149,17 @@ impl Config {
     /// settings that all servers share say so. A server that the config does not name takes part in
     /// nothing.
     #[must_use]
-    pub fn privilege_plan_of(&self, server: usize) -> Plan {
-        let programs = self.programs(server);
+    pub fn privilege_plan_of(&self, server: usize) -> PrivilegePlan {
+        let programs = self.reason_for_programs(server);
         // Naming root changes nothing, because the daemon is started as root.
         let user = self.privileges.user.clone().filter(|user| !["root", "0"].contains(&user.as_str()));
         let all = match self.privileges.keep {
-            Keep::Auto => user.is_none() && programs.is_some(),
-            Keep::Least => false,
-            Keep::All => true,
+            PrivilegeMode::Auto => user.is_none() && programs.is_some(),
+            PrivilegeMode::Least => false,
+            PrivilegeMode::All => true,
         };
-        let vital = if all { Vec::new() } else { self.vital(server) };
-        let keep = (!all).then(|| self.needed(server, user.is_none(), &vital));
+        let vital = if all { Vec::new() } else { self.required_capabilities(server) };
+        let keep = (!all).then(|| self.capabilities_to_keep(server, user.is_none(), &vital));
         let pass_on = match (&keep, &programs) {
             (Some(keep), Some(_)) => {
                 let network = |one: &&Capability| matches!(one, Capability::NetAdmin | Capability::NetRaw);
@@ -165,29 +167,36 @@ impl Config {
             }
             _ => Vec::new(),
         };
-        Plan { no_new_privileges: keep.is_some() && programs.is_none(), user, keep, vital, pass_on, programs }
+        PrivilegePlan {
+            no_new_privileges: keep.is_some() && programs.is_none(),
+            user,
+            keep,
+            vital,
+            pass_on,
+            programs,
+        }
     }
 
     /// Returns whether the config allows a server so short a silence that its daemon needs the
     /// processor before other programs.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
-        self.timing.ping_timeout <= URGENT
+        self.timing.ping_timeout <= MAX_REALTIME_PING_TIMEOUT
     }
 
     /// Returns the capabilities without which this server's daemon cannot work, ascending.
-    fn vital(&self, server: usize) -> Vec<Capability> {
+    fn required_capabilities(&self, server: usize) -> Vec<Capability> {
         let ip = self.systems_of(server).any(|system| system.alive == HANDLERS[0].0);
         // Scripts manage addresses with `flip.ip`.
-        let addresses = ip || self.script(server).is_some();
+        let addresses = ip || self.reason_for_scripts(server).is_some();
         let ports = [
             self.servers.get(server).map_or(u16::MAX, |server| server.addr.port()),
             self.admin.as_ref().map_or(u16::MAX, |admin| admin.listen.port()),
         ];
-        chosen([
+        select_capabilities([
             (addresses, Capability::NetAdmin),
             (addresses || self.witness.is_some(), Capability::NetRaw),
-            (ports.iter().any(|port| *port < PRIVILEGED_PORTS), Capability::NetBindService),
+            (ports.iter().any(|port| *port < FIRST_UNPRIVILEGED_PORT), Capability::NetBindService),
         ])
         .collect()
     }
@@ -195,13 +204,13 @@ impl Config {
     /// Returns the capabilities that this server's daemon needs or may need, ascending. If it stays
     /// `root`, it may read the files that checks and `admin` name whoever owns them, as root always
     /// could. Another user reads its own files.
-    fn needed(&self, server: usize, root: bool, vital: &[Capability]) -> Vec<Capability> {
+    fn capabilities_to_keep(&self, server: usize, root: bool, vital: &[Capability]) -> Vec<Capability> {
         // Some hosts allow pings to everybody.
         let pings = self.checks_of(server).any(|(_, check)| matches!(check.kind, CheckKind::Ping { .. }));
-        let files = self.checks_of(server).any(|(_, check)| check.kind.names_file())
-            || self.pools_of(server).any(|pool| pool.names_file())
+        let files = self.checks_of(server).any(|(_, check)| check.kind.reads_file())
+            || self.pools_of(server).any(|pool| pool.reads_file())
             || self.admin.as_ref().is_some_and(|admin| admin.files().next().is_some());
-        let perhaps = chosen([
+        let perhaps = select_capabilities([
             (pings, Capability::NetRaw),
             (self.is_urgent(), Capability::SysNice),
             (root && files, Capability::DacReadSearch),
@@ -223,18 +232,18 @@ impl Config {
     }
 
     /// Returns the reason why external programs run on this server, if any do.
-    fn programs(&self, server: usize) -> Option<String> {
+    fn reason_for_programs(&self, server: usize) -> Option<String> {
         let check = self.checks_of(server).find_map(|(system, check)| match &check.kind {
             CheckKind::Exec { command, .. } => {
                 Some(format!("a health check of system {} runs {command}", system.name))
             }
             _ => None,
         });
-        self.script(server).or(check).or_else(|| self.notified(server))
+        self.reason_for_scripts(server).or(check).or_else(|| self.reason_for_notify(server))
     }
 
     /// Returns the reason why a program is told where items are, if one is.
-    fn notified(&self, server: usize) -> Option<String> {
+    fn reason_for_notify(&self, server: usize) -> Option<String> {
         self.systems_of(server).find_map(|system| {
             let program = system.items.iter().find_map(|item| item.notify.as_ref())?;
             Some(format!("system {} notifies {}", system.name, program.path))
@@ -242,7 +251,7 @@ impl Config {
     }
 
     /// Returns the reason why scripts run on this server, if any do.
-    fn script(&self, server: usize) -> Option<String> {
+    fn reason_for_scripts(&self, server: usize) -> Option<String> {
         let native = |system: &System| match system.alive.as_str() {
             name if name == RUN_HANDLERS.0 => system.is_run(),
             name => HANDLERS.iter().any(|(alive, _)| *alive == name),
@@ -263,47 +272,48 @@ impl Config {
     }
 }
 
-fn chosen(table: [(bool, Capability); 3]) -> impl Iterator<Item = Capability> {
+fn select_capabilities(table: [(bool, Capability); 3]) -> impl Iterator<Item = Capability> {
     table.into_iter().filter_map(|(needed, one)| needed.then_some(one))
 }
 
 /// The keys as written.
 #[derive(Debug, Default)]
-pub(super) struct WrittenPrivileges {
-    user: Option<Spanned<String>>,
-    keep: Option<Spanned<Keep>>,
+pub(super) struct ParsedPrivileges {
+    user: Option<LocatedValue<String>>,
+    keep: Option<LocatedValue<PrivilegeMode>>,
 }
 
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> WrittenPrivileges {
+pub(super) fn read(fields: &Fields, problems: &mut Problems) -> ParsedPrivileges {
     let user = fields.get("user").and_then(|node| read_user(node, problems));
-    let keep = fields.get("privileges").and_then(|node| node.one_of(&Keep::NAMES, problems));
-    if let (Some(user), Some(keep)) = (&user, keep.as_ref().filter(|keep| keep.value == Keep::All)) {
-        let message = format!("the daemon becomes `{}`, which has no privileges to keep", clip(&user.value));
-        problems.error_help(&keep.at, message, "remove `user`, or set \"privileges\": \"least\"");
+    let keep = fields.get("privileges").and_then(|node| node.one_of(&PrivilegeMode::NAMES, problems));
+    if let (Some(user), Some(keep)) = (&user, keep.as_ref().filter(|keep| keep.value == PrivilegeMode::All)) {
+        let message =
+            format!("the daemon becomes `{}`, which has no privileges to keep", abbreviate(&user.value));
+        problems.error_with_help(&keep.at, message, "remove `user`, or set \"privileges\": \"least\"");
     }
-    WrittenPrivileges { user, keep }
+    ParsedPrivileges { user, keep }
 }
 
-fn read_user(node: &Node, problems: &mut Problems) -> Option<Spanned<String>> {
+fn read_user(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<String>> {
     let expected = "the name or number of a user such as \"flip\"";
     let user = node.text(expected, problems)?;
     // Each host knows its own users, so their existence is not checked here.
     let fits = |c: char| c.is_ascii_alphanumeric() || "._-$@\\".contains(c);
     let number = user.value.starts_with(|c: char| c.is_ascii_digit());
     let wrong = user.value.is_empty()
-        || user.value.len() > bounds::NAME
+        || user.value.len() > bounds::NAME_LENGTH
         || !user.value.chars().all(fits)
         || (number && !user.value.parse::<u32>().is_ok_and(|uid| uid < u32::MAX));
     if wrong {
-        node.refuse(expected, problems);
+        node.reject(expected, problems);
         return None;
     }
     Some(user)
 }
 
-impl WrittenPrivileges {
-    pub(super) fn resolve(&self) -> Privileges {
-        Privileges {
+impl ParsedPrivileges {
+    pub(super) fn resolve(&self) -> PrivilegeSettings {
+        PrivilegeSettings {
             user: self.user.as_ref().map(|user| user.value.clone()),
             keep: self.keep.as_ref().map(|keep| keep.value).unwrap_or_default(),
         }

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::raw::{self, Node};
-use super::source::{At, Source, Span, Text};
+use super::raw::{self, JsonNode};
+use super::source::{ConfigSource, SourceLocation, SourceText, Span};
 
 /// The severity of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,7 +16,7 @@ pub enum Severity {
 
 /// One problem of a config, with its place. `Display` renders it over several lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// Its severity.
     pub severity: Severity,
     /// Name of the file.
@@ -39,25 +39,31 @@ pub struct Problem {
     /// Number of characters of `excerpt` that are marked, at least 1.
     pub width: usize,
     /// True for a warning of a name that leads nowhere, such as that of a server that is gone.
-    pub(crate) stray: bool,
+    pub(crate) is_dangling_reference: bool,
 }
 
-impl Problem {
+impl ConfigProblem {
     /// Returns a problem that something outside this crate found with the value at a key path of
     /// the file, such as an interface that does not exist: `&["cluster", "system", "ip", "config",
     /// "interface"]`. If the file has only a part of the path, the place is that of the last key
     /// found.
     #[must_use]
-    pub fn at(source: &Source, severity: Severity, path: &[&str], message: &str, help: Option<&str>) -> Self {
-        let mut text = Text::new(source);
+    pub fn at(
+        source: &ConfigSource,
+        severity: Severity,
+        path: &[&str],
+        message: &str,
+        help: Option<&str>,
+    ) -> Self {
+        let mut text = SourceText::new(source);
         let parsed = raw::parse(text.text());
-        let mut at = At { span: Span::new(0, 1), path: String::new() };
+        let mut at = SourceLocation { span: Span::new(0, 1), path: String::new() };
         if parsed.is_err() {
-            text.hide_by_looks();
+            text.redact_likely_secrets();
         }
         if let Ok(Some(root)) = &parsed {
-            text.hide(raw::secrets(root));
-            let mut node = Node::root(root);
+            text.redact(raw::secret_spans(root));
+            let mut node = JsonNode::root(root);
             for key in path {
                 match node.child(key) {
                     Some(child) => node = child,
@@ -71,7 +77,7 @@ impl Problem {
     }
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let severity = match self.severity {
             Severity::Error => "error",
@@ -96,58 +102,83 @@ impl fmt::Display for Problem {
 
 /// Collects the problems of one file. After many, it only counts them.
 pub(super) struct Problems<'a> {
-    pub text: Text<'a>,
-    errors: KeptProblem,
-    warnings: KeptProblem,
+    pub text: SourceText<'a>,
+    errors: ProblemList,
+    warnings: ProblemList,
 }
 
 /// Problems of one severity with their place in the text.
 #[derive(Default)]
-struct KeptProblem {
-    list: Vec<(usize, Problem)>,
-    more: usize,
+struct ProblemList {
+    list: Vec<(usize, ConfigProblem)>,
+    omitted: usize,
 }
 
 /// Number of errors, and of warnings, that are reported one by one.
-const SHOWN: usize = 100;
+const MAX_REPORTED_PROBLEMS: usize = 100;
 
 impl<'a> Problems<'a> {
-    pub(super) fn new(source: &Source<'a>) -> Self {
-        Self { text: Text::new(source), errors: KeptProblem::default(), warnings: KeptProblem::default() }
+    pub(super) fn new(source: &ConfigSource<'a>) -> Self {
+        Self {
+            text: SourceText::new(source),
+            errors: ProblemList::default(),
+            warnings: ProblemList::default(),
+        }
     }
 
-    pub(super) fn error(&mut self, at: &At, message: impl Into<String>) {
+    pub(super) fn error(&mut self, at: &SourceLocation, message: impl Into<String>) {
         self.add(Severity::Error, at, message, None);
     }
 
-    pub(super) fn error_help(&mut self, at: &At, message: impl Into<String>, help: impl Into<String>) {
+    pub(super) fn error_with_help(
+        &mut self,
+        at: &SourceLocation,
+        message: impl Into<String>,
+        help: impl Into<String>,
+    ) {
         self.add(Severity::Error, at, message, Some(help.into()));
     }
 
-    pub(super) fn warning(&mut self, at: &At, message: impl Into<String>, help: impl Into<String>) {
+    pub(super) fn warning(
+        &mut self,
+        at: &SourceLocation,
+        message: impl Into<String>,
+        help: impl Into<String>,
+    ) {
         self.add(Severity::Warning, at, message, Some(help.into()));
     }
 
     /// Reports a name that leads nowhere. It matches nothing, and the rest of the config counts.
-    pub(super) fn stray(&mut self, at: &At, message: impl Into<String>, help: impl Into<String>) {
+    pub(super) fn dangling_reference(
+        &mut self,
+        at: &SourceLocation,
+        message: impl Into<String>,
+        help: impl Into<String>,
+    ) {
         let known = self.warnings.list.len();
         self.warning(at, message, help);
         if let Some((_, problem)) = self.warnings.list.get_mut(known) {
-            problem.stray = true;
+            problem.is_dangling_reference = true;
         }
     }
 
-    pub(super) fn any_error(&self) -> bool {
+    pub(super) fn has_errors(&self) -> bool {
         !self.errors.list.is_empty()
     }
 
-    fn add(&mut self, severity: Severity, at: &At, message: impl Into<String>, help: Option<String>) {
+    fn add(
+        &mut self,
+        severity: Severity,
+        at: &SourceLocation,
+        message: impl Into<String>,
+        help: Option<String>,
+    ) {
         let kept = match severity {
             Severity::Error => &mut self.errors,
             Severity::Warning => &mut self.warnings,
         };
-        if kept.list.len() == SHOWN {
-            kept.more += 1;
+        if kept.list.len() == MAX_REPORTED_PROBLEMS {
+            kept.omitted += 1;
             return;
         }
         let problem = self.text.problem(severity, at, message, help);
@@ -155,14 +186,14 @@ impl<'a> Problems<'a> {
     }
 
     /// Returns all problems in the order of the file, and whether one of them is an error.
-    pub(super) fn finish(self) -> (Vec<Problem>, bool) {
-        let failed = self.any_error();
-        let mut all: Vec<(usize, Problem)> = Vec::new();
+    pub(super) fn finish(self) -> (Vec<ConfigProblem>, bool) {
+        let failed = self.has_errors();
+        let mut all: Vec<(usize, ConfigProblem)> = Vec::new();
         for (kept, what) in [(self.errors, "errors"), (self.warnings, "warnings")] {
-            let KeptProblem { mut list, more } = kept;
+            let ProblemList { mut list, omitted: more } = kept;
             if let (Some((offset, last)), true) = (list.last(), more > 0) {
                 let message = format!("{more} more {what} are not shown");
-                list.push((*offset, Problem { message, help: None, ..last.clone() }));
+                list.push((*offset, ConfigProblem { message, help: None, ..last.clone() }));
             }
             all.extend(list);
         }

@@ -4,17 +4,17 @@ use std::net::IpAddr;
 
 use jsonc_parser::ast::Value;
 
-use super::problem::{Problem, Problems};
-use super::raw::{self, Node};
-use super::resolve::{self, Secrets};
-use super::scripts::Script;
-use super::source::{At, Source, Span};
-use super::{ClusterKey, Config, bounds, first, handlers, key, syntax, written};
+use super::problem::{ConfigProblem, Problems};
+use super::raw::{self, JsonNode};
+use super::resolve::{self, ClusterKeyOrigin};
+use super::scripts::NamedScript;
+use super::source::{ConfigSource, SourceLocation, Span};
+use super::{ClusterKey, Config, bounds, first, handlers, key, parsed, syntax};
 
 /// Everything that the config depends on beside its own text. The caller reads the files and asks
 /// the host.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Overrides<'a> {
+pub struct ConfigOverrides<'a> {
     /// The id from the command line. It has precedence over the key `id`.
     pub id: Option<&'a str>,
     /// The name of this host. If there is no id, this name or its first label must be the id of a
@@ -23,28 +23,28 @@ pub struct Overrides<'a> {
     /// The content of the file that [`key_file_path`] names. White space around the key is ignored.
     pub key_file: Option<&'a [u8]>,
     /// The scripts found under the names from [`super::script_names`].
-    pub scripts: &'a [Script<'a>],
+    pub scripts: &'a [NamedScript<'a>],
 }
 
 /// A valid config.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The config.
     pub config: Config,
     /// Warnings, in the order of the file.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<ConfigProblem>,
 }
 
 /// Returns the value of `key_file`, so that the caller can read that file before [`load`]. `None`
 /// if the key is missing or invalid; [`load`] then reports that.
 #[must_use]
-pub fn key_file_path(source: &Source) -> Option<String> {
-    if source.text.len() > bounds::FILE {
+pub fn key_file_path(source: &ConfigSource) -> Option<String> {
+    if source.text.len() > bounds::FILE_BYTES {
         return None;
     }
     let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
     let root = raw::parse(text).ok()??;
-    let node = Node::root(&root).child("key_file")?;
+    let node = JsonNode::root(&root).child("key_file")?;
     node.value.as_string_lit().map(|path| path.value.clone().into_owned())
 }
 
@@ -52,13 +52,13 @@ pub fn key_file_path(source: &Source) -> Option<String> {
 /// is. With it, such a config can be checked on any host. `None` if the config determines the
 /// server, or names no servers.
 #[must_use]
-pub fn first_of_others(source: &Source, host_name: &str) -> Option<String> {
-    if source.text.len() > bounds::FILE {
+pub fn fallback_server_id(source: &ConfigSource, host_name: &str) -> Option<String> {
+    if source.text.len() > bounds::FILE_BYTES {
         return None;
     }
     let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
     let root = raw::parse(text).ok()??;
-    let root = Node::root(&root);
+    let root = JsonNode::root(&root);
     let Value::Object(servers) = root.child("servers")?.value else { return None };
     let mut ids = servers.properties.iter().map(|server| server.name.as_str());
     let first = ids.clone().next()?;
@@ -70,11 +70,15 @@ pub fn first_of_others(source: &Source, host_name: &str) -> Option<String> {
 /// servers: it may get its name later than its address. `None` if the config determines the server.
 /// Loopback addresses do not tell hosts apart.
 #[must_use]
-pub fn server_here(source: &Source, host_name: &str, is_here: impl Fn(IpAddr) -> bool) -> Option<String> {
-    first_of_others(source, host_name)?;
+pub fn find_local_server(
+    source: &ConfigSource,
+    host_name: &str,
+    is_here: impl Fn(IpAddr) -> bool,
+) -> Option<String> {
+    fallback_server_id(source, host_name)?;
     let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
     let root = raw::parse(text).ok()??;
-    let servers = Node::root(&root).child("servers")?;
+    let servers = JsonNode::root(&root).child("servers")?;
     let Value::Object(listed) = servers.value else { return None };
     let mut here = listed.properties.iter().filter(|server| {
         let ip = servers.child(server.name.as_str()).and_then(|server| server.child("ip"));
@@ -88,12 +92,12 @@ pub fn server_here(source: &Source, host_name: &str, is_here: impl Fn(IpAddr) ->
 }
 
 /// Returns whether the file has a value at this key path, for callers that want to point at it with
-/// [`Problem::at`].
+/// [`ConfigProblem::at`].
 #[must_use]
-pub fn has_key(source: &Source, path: &[&str]) -> bool {
+pub fn has_key(source: &ConfigSource, path: &[&str]) -> bool {
     let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
     let Ok(Some(root)) = raw::parse(text) else { return false };
-    path.iter().try_fold(Node::root(&root), |node, key| node.child(key)).is_some()
+    path.iter().try_fold(JsonNode::root(&root), |node, key| node.child(key)).is_some()
 }
 
 /// Reads a config.
@@ -101,8 +105,8 @@ pub fn has_key(source: &Source, path: &[&str]) -> bool {
 /// # Errors
 /// All problems of the file, in its order: at least one error, and the warnings. For a file that is
 /// not JSON, the first syntax error.
-pub fn load(source: &Source, overrides: &Overrides) -> Result<Loaded, Vec<Problem>> {
-    load_with(source, overrides, Secrets::Derive(key::derive))
+pub fn load(source: &ConfigSource, overrides: &ConfigOverrides) -> Result<LoadedConfig, Vec<ConfigProblem>> {
+    load_with(source, overrides, ClusterKeyOrigin::Derive(key::derive))
 }
 
 /// Reads a text whose key is known; the key in the text does not count. The text may be longer than
@@ -111,53 +115,53 @@ pub fn load(source: &Source, overrides: &Overrides) -> Result<Loaded, Vec<Proble
 /// # Errors
 /// As [`load`].
 pub(crate) fn load_with_key(
-    source: &Source,
-    overrides: &Overrides,
+    source: &ConfigSource,
+    overrides: &ConfigOverrides,
     key: &ClusterKey,
-) -> Result<Loaded, Vec<Problem>> {
-    load_with(source, overrides, Secrets::Known(key))
+) -> Result<LoadedConfig, Vec<ConfigProblem>> {
+    load_with(source, overrides, ClusterKeyOrigin::Known(key))
 }
 
 /// Parses a text as JSON. If a key is there twice, the first one counts.
 pub fn to_json(text: &str) -> Option<serde_json::Value> {
-    let source = Source { file: "", text: text.strip_prefix('\u{feff}').unwrap_or(text) };
+    let source = ConfigSource { file: "", text: text.strip_prefix('\u{feff}').unwrap_or(text) };
     let root = raw::parse(source.text).ok()??;
-    Node::root(&root).json(&mut Problems::new(&source))
+    JsonNode::root(&root).json(&mut Problems::new(&source))
 }
 
 /// Returns the name of an entry of `data`, given as JSON; none if the entry is invalid.
 pub(crate) fn item_name(text: &str, is_ip: bool) -> Option<String> {
-    let source = Source { file: "", text };
+    let source = ConfigSource { file: "", text };
     let root = raw::parse(text).ok()??;
-    written::item_name(&Node::root(&root), is_ip, &mut Problems::new(&source))
+    parsed::item_name(&JsonNode::root(&root), is_ip, &mut Problems::new(&source))
 }
 
 pub(super) fn load_with(
-    source: &Source,
-    overrides: &Overrides,
-    secrets: Secrets<'_>,
-) -> Result<Loaded, Vec<Problem>> {
-    let read = |root: &Node, problems: &mut Problems| {
-        let mut written = written::read(root, problems)?;
-        handlers::default_isolated(&mut written, overrides.scripts);
-        first::default_isolated(&mut written);
+    source: &ConfigSource,
+    overrides: &ConfigOverrides,
+    secrets: ClusterKeyOrigin<'_>,
+) -> Result<LoadedConfig, Vec<ConfigProblem>> {
+    let read = |root: &JsonNode, problems: &mut Problems| {
+        let mut written = parsed::read(root, problems)?;
+        handlers::apply_default_isolation(&mut written, overrides.scripts);
+        first::apply_default_isolation(&mut written);
         resolve::resolve(&written, overrides, secrets, problems)
     };
     let longest = match secrets {
-        Secrets::Derive(_) => bounds::FILE,
-        Secrets::Known(_) => bounds::DOCUMENT,
+        ClusterKeyOrigin::Derive(_) => bounds::FILE_BYTES,
+        ClusterKeyOrigin::Known(_) => bounds::CATALOG_BYTES,
     };
     let (config, warnings) = read_source(source, longest, "servers", read)?;
-    Ok(Loaded { config, warnings })
+    Ok(LoadedConfig { config, warnings })
 }
 
 /// Reads a text, turns its root value into a result with `read`, and adds the warnings.
 pub(super) fn read_source<T>(
-    source: &Source,
+    source: &ConfigSource,
     longest: usize,
     needs: &str,
-    read: impl FnOnce(&Node, &mut Problems) -> Option<T>,
-) -> Result<(T, Vec<Problem>), Vec<Problem>> {
+    read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
+) -> Result<(T, Vec<ConfigProblem>), Vec<ConfigProblem>> {
     let mut problems = Problems::new(source);
     let read = read_root(longest, needs, &mut problems, read);
     let (problems, failed) = problems.finish();
@@ -171,14 +175,14 @@ fn read_root<T>(
     longest: usize,
     needs: &str,
     problems: &mut Problems,
-    read: impl FnOnce(&Node, &mut Problems) -> Option<T>,
+    read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Option<T> {
     let text = problems.text.text();
-    let start = At { span: Span::new(0, 1), path: String::new() };
+    let start = SourceLocation { span: Span::new(0, 1), path: String::new() };
     if text.len() > longest {
         let mib = longest >> 20;
         let message = format!("the file has {} bytes, expected at most {longest} ({mib} MiB)", text.len());
-        problems.error_help(&start, message, "is this really a config of flip?");
+        problems.error_with_help(&start, message, "is this really a config of flip?");
         return None;
     }
     let root = match raw::parse(text) {
@@ -189,14 +193,14 @@ fn read_root<T>(
                 "servers" => "write at least {\"servers\": {\"web1\": {\"ip\": \"10.0.0.1\"}}}",
                 _ => "write at least {\"id\": \"web1\", \"bind\": \"10.0.0.1\"}",
             };
-            problems.error_help(&start, message, help);
+            problems.error_with_help(&start, message, help);
             return None;
         }
         Err(error) => {
-            problems.text.hide_by_looks();
+            problems.text.redact_likely_secrets();
             syntax::report(&error, problems);
             return None;
         }
     };
-    read(&Node::root(&root), problems)
+    read(&JsonNode::root(&root), problems)
 }

@@ -69,17 +69,17 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::problem::Problems;
-use super::raw::{Fields, Node};
-use super::reference::{DefaultValue, Key, Values, with_numbers};
-use super::source::At;
+use super::raw::{Fields, JsonNode};
+use super::reference::{DefaultValue, Key, Values, substitute_limits};
+use super::source::SourceLocation;
 
 /// The places of the keys that an object has, for messages about how they fit together.
 #[derive(Clone, Debug, Default)]
-pub(super) struct GivenKeys(Vec<(&'static str, At)>);
+pub(super) struct GivenKeys(Vec<(&'static str, SourceLocation)>);
 
 impl GivenKeys {
     /// Returns the place of a key; none if the object does not have it, or a wrong value.
-    pub(super) fn at(&self, key: &str) -> Option<&At> {
+    pub(super) fn at(&self, key: &str) -> Option<&SourceLocation> {
         self.0.iter().find(|(name, _)| *name == key).map(|(_, at)| at)
     }
 
@@ -99,7 +99,7 @@ impl GivenKeys {
         }
     }
 
-    pub(super) fn add(&mut self, key: &'static str, at: At) {
+    pub(super) fn add(&mut self, key: &'static str, at: SourceLocation) {
         self.0.push((key, at));
     }
 }
@@ -111,7 +111,7 @@ pub(super) fn row<T>(
     text: &[&str],
     example: &'static str,
 ) -> Key {
-    let text = with_numbers(text.concat().trim_start()).into();
+    let text = substitute_limits(text.concat().trim_start()).into();
     Key { name, values: form.values(), default: DefaultValue::Is(form.write(default)), text, example }
 }
 
@@ -123,7 +123,7 @@ pub(super) fn with_default(row: Key, default: &'static str) -> Key {
 /// The form of a value in a file.
 pub(super) trait ValueForm<T> {
     /// Reads a value, or reports what is wrong with it.
-    fn read(&self, node: &Node, problems: &mut Problems) -> Option<T>;
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<T>;
     /// Returns a value as in a file.
     fn write(&self, value: &T) -> Value;
     /// Describes all values.
@@ -134,8 +134,8 @@ pub(super) trait ValueForm<T> {
 pub(super) struct TrueOrFalse;
 
 impl ValueForm<bool> for TrueOrFalse {
-    fn read(&self, node: &Node, problems: &mut Problems) -> Option<bool> {
-        Some(node.truth(problems)?.value)
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<bool> {
+        Some(node.boolean(problems)?.value)
     }
 
     fn write(&self, value: &bool) -> Value {
@@ -151,8 +151,8 @@ impl ValueForm<bool> for TrueOrFalse {
 pub(super) struct Millis(pub RangeInclusive<u64>);
 
 impl ValueForm<Duration> for Millis {
-    fn read(&self, node: &Node, problems: &mut Problems) -> Option<Duration> {
-        let number = node.whole("a whole number of milliseconds", self.0.clone(), problems)?;
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
+        let number = node.integer("a whole number of milliseconds", self.0.clone(), problems)?;
         Some(Duration::from_millis(number.value))
     }
 
@@ -169,8 +169,8 @@ impl ValueForm<Duration> for Millis {
 pub(super) struct WholeNumber(pub &'static str, pub RangeInclusive<u64>);
 
 impl ValueForm<usize> for WholeNumber {
-    fn read(&self, node: &Node, problems: &mut Problems) -> Option<usize> {
-        usize::try_from(node.whole(self.0, self.1.clone(), problems)?.value).ok()
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<usize> {
+        usize::try_from(node.integer(self.0, self.1.clone(), problems)?.value).ok()
     }
 
     fn write(&self, value: &usize) -> Value {
@@ -186,7 +186,7 @@ impl ValueForm<usize> for WholeNumber {
 pub(super) struct OneOf<T: 'static>(pub &'static [(&'static str, T)]);
 
 impl<T: Copy + PartialEq> ValueForm<T> for OneOf<T> {
-    fn read(&self, node: &Node, problems: &mut Problems) -> Option<T> {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<T> {
         Some(node.one_of(self.0, problems)?.value)
     }
 

@@ -5,14 +5,14 @@ use jsonc_parser::ast::Value;
 
 use super::problem::Problems;
 use super::programs::is_program;
-use super::raw::{self, Fields, Node, clip};
-use super::source::{Source, Spanned};
+use super::raw::{self, Fields, JsonNode, abbreviate};
+use super::source::{ConfigSource, LocatedValue};
 use super::{HANDLERS, bounds};
 
 /// The default of `lua_memory`, in MiB.
-pub const LUA_MEMORY: u32 = 64;
+pub const DEFAULT_LUA_MEMORY_MIB: u32 = 64;
 /// The default of `lua_steps`: about 20 s of a busy loop.
-pub const LUA_STEPS: u64 = 200_000_000;
+pub const DEFAULT_LUA_STEPS: u64 = 200_000_000;
 
 /// The permissions of scripts, and the plugins to run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,16 +32,16 @@ pub struct LuaConfig {
 
 /// A script that a config names, and the file that the caller found for it.
 #[derive(Clone, Copy, Debug)]
-pub struct Script<'a> {
+pub struct NamedScript<'a> {
     /// The name.
     pub name: &'a str,
     /// The file.
-    pub found: ScriptFound<'a>,
+    pub found: ScriptFileStatus<'a>,
 }
 
 /// The kinds of files that a caller can find under a name.
 #[derive(Clone, Copy, Debug)]
-pub enum ScriptFound<'a> {
+pub enum ScriptFileStatus<'a> {
     /// The body of one hook, or of a plugin.
     Body,
     /// A script that returns functions with these names.
@@ -64,19 +64,19 @@ pub struct ScriptNames {
 /// Returns the scripts that a config names. Invalid parts are left out here and reported by
 /// [`super::load`].
 #[must_use]
-pub fn script_names(source: &Source) -> ScriptNames {
-    if source.text.len() > bounds::FILE {
+pub fn script_names(source: &ConfigSource) -> ScriptNames {
+    if source.text.len() > bounds::FILE_BYTES {
         return ScriptNames::default();
     }
-    names_in(source.text)
+    script_names_in(source.text)
 }
 
 /// Like [`script_names`], for a text of any length.
-pub(crate) fn names_in(text: &str) -> ScriptNames {
+pub(crate) fn script_names_in(text: &str) -> ScriptNames {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let Ok(Some(root)) = raw::parse(text) else { return ScriptNames::default() };
-    let root = Node::root(&root);
-    let text_of = |node: Node| node.value.as_string_lit().map(|text| text.value.clone().into_owned());
+    let root = JsonNode::root(&root);
+    let text_of = |node: JsonNode| node.value.as_string_lit().map(|text| text.value.clone().into_owned());
     let mut names = ScriptNames { dir: root.child("scripts_dir").and_then(text_of), names: Vec::new() };
     let mut add = |name: String| {
         let native = HANDLERS.iter().any(|(alive, down)| *alive == name || *down == name);
@@ -89,7 +89,7 @@ pub(crate) fn names_in(text: &str) -> ScriptNames {
     if let Some(Value::Object(systems)) = systems.map(|node| node.value) {
         for property in &systems.properties {
             let name = property.name.as_str();
-            let system = Node::root(&property.value);
+            let system = JsonNode::root(&property.value);
             // An array has a program and its arguments.
             let given = |key| {
                 let node = system.child(key)?;
@@ -99,10 +99,10 @@ pub(crate) fn names_in(text: &str) -> ScriptNames {
             add(given("down").unwrap_or_else(|| format!("{name}_down")));
         }
     }
-    uses(&root).into_iter().for_each(|used| add(used.name.value));
+    find_uses(&root).into_iter().for_each(|used| add(used.name.value));
     if let Some(Value::Array(plugins)) = root.child("plugins").map(|node| node.value) {
         for plugin in &plugins.elements {
-            if let Some(name) = text_of(Node::root(plugin)) {
+            if let Some(name) = text_of(JsonNode::root(plugin)) {
                 add(name);
             }
         }
@@ -112,16 +112,19 @@ pub(crate) fn names_in(text: &str) -> ScriptNames {
 
 /// The keys about scripts, as written.
 #[derive(Debug, Default)]
-pub(super) struct WrittenLua {
+pub(super) struct ParsedLua {
     memory_mib: Option<u64>,
     steps: Option<u64>,
     unsafe_lua: bool,
-    plugins: Vec<Spanned<String>>,
+    plugins: Vec<LocatedValue<String>>,
 }
 
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> WrittenLua {
+pub(super) fn read(fields: &Fields, problems: &mut Problems) -> ParsedLua {
     let whole = |key, what, range, problems: &mut Problems| {
-        fields.get(key).and_then(|node: &Node| node.whole(what, range, problems)).map(|number| number.value)
+        fields
+            .get(key)
+            .and_then(|node: &JsonNode| node.integer(what, range, problems))
+            .map(|number| number.value)
     };
     if let Some(node) = fields.get("scripts_dir") {
         // `script_names` reads it; here it is only checked.
@@ -139,7 +142,7 @@ pub(super) fn read(fields: &Fields, problems: &mut Problems) -> WrittenLua {
             given.value
         }
         _ => {
-            node.refuse("true or false", problems);
+            node.reject("true or false", problems);
             false
         }
     });
@@ -151,7 +154,7 @@ pub(super) fn read(fields: &Fields, problems: &mut Problems) -> WrittenLua {
         }
         Some(names.iter().filter_map(|name| name.text("the name of a script", problems)).collect())
     });
-    WrittenLua {
+    ParsedLua {
         memory_mib: whole("lua_memory", "a number of MiB", bounds::LUA_MEMORY, problems),
         steps: whole("lua_steps", "a number of steps", bounds::LUA_STEPS, problems),
         unsafe_lua,
@@ -159,7 +162,7 @@ pub(super) fn read(fields: &Fields, problems: &mut Problems) -> WrittenLua {
     }
 }
 
-impl WrittenLua {
+impl ParsedLua {
     pub(super) fn resolve(&self) -> LuaConfig {
         LuaConfig {
             memory_mib: self.memory_mib.and_then(|mib| u32::try_from(mib).ok()),
@@ -173,14 +176,14 @@ impl WrittenLua {
 
 /// A script with another job than the hooks of items.
 #[derive(Debug)]
-pub(super) struct Use {
-    name: Spanned<String>,
+pub(super) struct ScriptUse {
+    name: LocatedValue<String>,
     /// The function that it must have, if it returns functions.
     function: &'static str,
 }
 
 /// Returns the scripts under `post` and in checks of type `lua`.
-pub(super) fn uses(root: &Node) -> Vec<Use> {
+pub(super) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
     let mut uses = Vec::new();
     let Some(systems) = root.child("cluster").and_then(|cluster| cluster.child("system")) else {
         return uses;
@@ -188,7 +191,7 @@ pub(super) fn uses(root: &Node) -> Vec<Use> {
     let Value::Object(object) = systems.value else { return uses };
     for property in &object.properties {
         let Some(system) = systems.child(property.name.as_str()) else { continue };
-        push(&mut uses, system.child("post"), "post");
+        push_use(&mut uses, system.child("post"), "post");
         push_checks(&mut uses, &system);
         let data = system.child("data");
         let Some((data, Value::Array(items))) = data.as_ref().map(|data| (data, data.value)) else {
@@ -201,73 +204,79 @@ pub(super) fn uses(root: &Node) -> Vec<Use> {
     uses
 }
 
-fn push_checks(uses: &mut Vec<Use>, of: &Node) {
+fn push_checks(uses: &mut Vec<ScriptUse>, of: &JsonNode) {
     let Some(checks) = of.child("checks") else { return };
     let Value::Array(elements) = checks.value else { return };
     for check in (0..elements.elements.len()).filter_map(|at| checks.child(&at.to_string())) {
-        let is_lua = |node: &Node| node.value.as_string_lit().is_some_and(|text| text.value == "lua");
+        let is_lua = |node: &JsonNode| node.value.as_string_lit().is_some_and(|text| text.value == "lua");
         if check.child("type").as_ref().is_some_and(is_lua) {
-            push(uses, check.child("script"), "check");
+            push_use(uses, check.child("script"), "check");
         }
     }
 }
 
-fn push(uses: &mut Vec<Use>, node: Option<Node>, function: &'static str) {
+fn push_use(uses: &mut Vec<ScriptUse>, node: Option<JsonNode>, function: &'static str) {
     let Some(node) = node else { return };
     if let Some(text) = node.value.as_string_lit() {
-        uses.push(Use { name: node.spanned(text.value.clone().into_owned()), function });
+        uses.push(ScriptUse { name: node.spanned(text.value.clone().into_owned()), function });
     }
 }
 
 /// Checks that every script exists and has the function for its job.
-pub(super) fn check_uses(uses: &[Use], scripts: &[Script], problems: &mut Problems) {
-    for Use { name, function } in uses {
+pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: &mut Problems) {
+    for ScriptUse { name, function } in uses {
         match find(&name.value, scripts) {
-            Some(ScriptFound::Body) => {}
-            Some(ScriptFound::Functions(functions)) if functions.iter().any(|given| given == function) => {}
-            Some(ScriptFound::Functions(functions)) => {
+            Some(ScriptFileStatus::Body) => {}
+            Some(ScriptFileStatus::Functions(functions))
+                if functions.iter().any(|given| given == function) => {}
+            Some(ScriptFileStatus::Functions(functions)) => {
                 let message = format!(
                     "script \"{}\" gives {}, expected a function `{function}`",
-                    clip(&name.value),
-                    raw::list(functions.iter().map(String::as_str)),
+                    abbreviate(&name.value),
+                    raw::format_names(functions.iter().map(String::as_str)),
                 );
                 problems.error(&name.at, message);
             }
-            other => refuse(name, other, problems),
+            other => reject_script(name, other, problems),
         }
     }
 }
 
-fn refuse(name: &Spanned<String>, found: Option<ScriptFound>, problems: &mut Problems) {
+fn reject_script(name: &LocatedValue<String>, found: Option<ScriptFileStatus>, problems: &mut Problems) {
     match found {
-        Some(ScriptFound::Wrong(why)) => problems.error(&name.at, why.to_owned()),
-        Some(ScriptFound::Missing(path)) => problems.error(
+        Some(ScriptFileStatus::Wrong(why)) => problems.error(&name.at, why.to_owned()),
+        Some(ScriptFileStatus::Missing(path)) => problems.error(
             &name.at,
-            format!("found \"{}\", expected the name of a script; there is no {path}", clip(&name.value)),
+            format!(
+                "found \"{}\", expected the name of a script; there is no {path}",
+                abbreviate(&name.value)
+            ),
         ),
-        Some(ScriptFound::Body | ScriptFound::Functions(_)) | None => {
-            problems
-                .error(&name.at, format!("found \"{}\", expected the name of a script", clip(&name.value)));
+        Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)) | None => {
+            problems.error(
+                &name.at,
+                format!("found \"{}\", expected the name of a script", abbreviate(&name.value)),
+            );
         }
     }
 }
 
 /// Returns the file that was found under a name.
-pub(super) fn find<'s>(name: &str, scripts: &[Script<'s>]) -> Option<ScriptFound<'s>> {
+pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<ScriptFileStatus<'s>> {
     scripts.iter().find(|script| script.name == name).map(|script| script.found)
 }
 
 /// Checks that every plugin exists.
-pub(super) fn check_plugins(lua: &WrittenLua, scripts: &[Script], problems: &mut Problems) {
+pub(super) fn check_plugins(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut Problems) {
     for (at, name) in lua.plugins.iter().enumerate() {
         if lua.plugins[..at].iter().any(|other| other.value == name.value) {
-            let message = format!("plugin \"{}\" is named twice", clip(&name.value));
-            problems.error_help(&name.at, message, "remove one of the two");
+            let message = format!("plugin \"{}\" is named twice", abbreviate(&name.value));
+            problems.error_with_help(&name.at, message, "remove one of the two");
             continue;
         }
         match find(&name.value, scripts) {
-            Some(ScriptFound::Body | ScriptFound::Functions(_)) => {}
-            other => refuse(name, other, problems),
+            Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)) => {}
+            other => reject_script(name, other, problems),
         }
     }
 }

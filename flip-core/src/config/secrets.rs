@@ -7,10 +7,10 @@ use jsonc_parser::ast::Value;
 use jsonc_parser::common::Ranged as _;
 
 use super::raw;
-use super::source::{Source, Span, is_secret};
+use super::source::{ConfigSource, Span, is_secret};
 
 /// The endings of the names of secrets, in lower case.
-const NAMES: [&str; 10] = [
+const SECRET_SUFFIXES: [&str; 10] = [
     "key",
     "secret",
     "pass",
@@ -25,7 +25,7 @@ const NAMES: [&str; 10] = [
 
 /// Returns the key paths of the values in a config that are secrets, in the order of the file.
 #[must_use]
-pub fn secret_paths(source: &Source) -> Vec<Vec<String>> {
+pub fn secret_paths(source: &ConfigSource) -> Vec<Vec<String>> {
     let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
     let Ok(Some(root)) = raw::parse(text) else { return Vec::new() };
     find(&root)
@@ -54,7 +54,7 @@ pub(super) fn find(root: &Value) -> Vec<(Vec<String>, Span)> {
 /// Adds the secrets in a value. `name` is its key, or the option before it in a list of arguments.
 fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Vec<String>, Span)>) {
     match value {
-        Value::StringLit(text) if is_named(name, &text.value) || contains_secret(&text.value) => {
+        Value::StringLit(text) if has_secret_name(name, &text.value) || contains_secret(&text.value) => {
             found.push((path.clone(), span(value)));
         }
         Value::Object(object) => {
@@ -81,12 +81,12 @@ fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Ve
 }
 
 /// Returns whether a text is a secret by its name. The path of a file is none.
-fn is_named(name: &str, text: &str) -> bool {
+fn has_secret_name(name: &str, text: &str) -> bool {
     let ends_with = |ending: &&str| {
         let start = name.len().checked_sub(ending.len());
         start.is_some_and(|start| name.as_bytes()[start..].eq_ignore_ascii_case(ending.as_bytes()))
     };
-    NAMES.iter().any(ends_with) && !text.is_empty() && !text.starts_with(['/', '$'])
+    SECRET_SUFFIXES.iter().any(ends_with) && !text.is_empty() && !text.starts_with(['/', '$'])
 }
 
 /// Returns whether a URL or a command has `USER:PASSWORD@`, or a secret as `NAME=VALUE`.
@@ -96,7 +96,7 @@ fn contains_secret(text: &str) -> bool {
         authority.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'))
     };
     text.split("://").skip(1).any(has_password)
-        || text.match_indices('=').any(|(at, _)| is_named(&text[..at], &text[at + 1..]))
+        || text.match_indices('=').any(|(at, _)| has_secret_name(&text[..at], &text[at + 1..]))
 }
 
 fn span(value: &Value) -> Span {
@@ -106,7 +106,7 @@ fn span(value: &Value) -> Span {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Problem, Severity};
+    use crate::config::{ConfigProblem, Severity};
 
     #[test]
     fn secrets_are_found_and_hidden_in_messages() {
@@ -123,10 +123,10 @@ mod tests {
             (r#"{"config": {"ssh_key": "/root/id", "password_file": "db", "url": "ssh://git@a/?x=1"}}"#, ""),
             (r#"{"data": ["token", "b"], "start": "TOKEN=$(cat /etc/token) run"}"#, ""),
         ] {
-            let source = Source { file: "", text };
+            let source = ConfigSource { file: "", text };
             let found: Vec<_> = secret_paths(&source).iter().map(|path| path.join(".")).collect();
             assert_eq!(found.join(" "), path, "{text}");
-            let message = Problem::at(&source, Severity::Warning, &[], "", None).to_string();
+            let message = ConfigProblem::at(&source, Severity::Warning, &[], "", None).to_string();
             assert!(!message.contains("SECRET"), "{message}");
         }
     }

@@ -12,10 +12,10 @@ use crate::base::id::ShortId;
 /// Clones share one list until one of them changes, because a simulation of 10,000 nodes has as
 /// many configs.
 #[derive(Clone, Debug, Default)]
-pub struct Servers(Arc<Listed>);
+pub struct Servers(Arc<IndexedServers>);
 
 #[derive(Debug, Default)]
-struct Listed {
+struct IndexedServers {
     servers: Vec<Server>,
     /// Positions by short id and by address, computed on first use.
     by_short: OnceLock<Vec<(ShortId, u32)>>,
@@ -24,7 +24,7 @@ struct Listed {
     by_id: OnceLock<Vec<u32>>,
 }
 
-impl Clone for Listed {
+impl Clone for IndexedServers {
     fn clone(&self) -> Self {
         Self { servers: self.servers.clone(), ..Self::default() }
     }
@@ -71,7 +71,7 @@ impl Servers {
     }
 
     /// Returns the positions of the servers whose host names were never found.
-    pub(crate) fn not_found(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn unresolved(&self) -> impl Iterator<Item = usize> {
         // The unspecified address is the lowest one.
         let first = self.by_addr().iter().take_while(|(addr, _)| addr.ip().is_unspecified());
         first.map(|(_, at)| *at as usize)
@@ -96,7 +96,7 @@ fn find<K: Ord + Copy>(sorted: &[(K, u32)], key: K) -> Option<usize> {
 
 impl From<Vec<Server>> for Servers {
     fn from(servers: Vec<Server>) -> Self {
-        Self(Arc::new(Listed { servers, ..Listed::default() }))
+        Self(Arc::new(IndexedServers { servers, ..IndexedServers::default() }))
     }
 }
 

@@ -1,11 +1,11 @@
 //! Places in a config file: turns byte offsets into lines, columns and excerpts that hide secrets.
 
 use super::nearest;
-use super::problem::{Problem, Severity};
+use super::problem::{ConfigProblem, Severity};
 
 /// The text of a config file.
 #[derive(Clone, Copy, Debug)]
-pub struct Source<'a> {
+pub struct ConfigSource<'a> {
     /// Its name, for messages only.
     pub file: &'a str,
     /// Its content.
@@ -27,7 +27,7 @@ impl Span {
 
 /// A place that a message can point at.
 #[derive(Clone, Debug)]
-pub(super) struct At {
+pub(super) struct SourceLocation {
     pub span: Span,
     /// Key path; empty for the whole file.
     pub path: String,
@@ -35,26 +35,26 @@ pub(super) struct At {
 
 /// A value and its place.
 #[derive(Clone, Debug)]
-pub(super) struct Spanned<T> {
+pub(super) struct LocatedValue<T> {
     pub value: T,
-    pub at: At,
+    pub at: SourceLocation,
 }
 
 /// Longest excerpt of a line, in characters.
-const EXCERPT: usize = 120;
+const MAX_EXCERPT_CHARS: usize = 120;
 /// Number of characters before the marked place in an excerpt of a longer line.
-const BEFORE: usize = 60;
+const EXCERPT_CONTEXT_CHARS: usize = 60;
 
 /// The text, with an index of its lines and a list of secrets to keep out of messages.
-pub(super) struct Text<'a> {
+pub(super) struct SourceText<'a> {
     file: &'a str,
     text: &'a str,
     line_starts: Vec<usize>,
     secrets: Vec<Span>,
 }
 
-impl<'a> Text<'a> {
-    pub(super) fn new(source: &Source<'a>) -> Self {
+impl<'a> SourceText<'a> {
+    pub(super) fn new(source: &ConfigSource<'a>) -> Self {
         // Some editors on Windows put a byte order mark first. It does not belong to the first
         // line.
         let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
@@ -67,13 +67,13 @@ impl<'a> Text<'a> {
     }
 
     /// Hides these ranges in every excerpt made from here on.
-    pub(super) fn hide(&mut self, secrets: impl IntoIterator<Item = Span>) {
+    pub(super) fn redact(&mut self, secrets: impl IntoIterator<Item = Span>) {
         self.secrets.extend(secrets);
     }
 
     /// Hides everything that looks like the key in a text that is not JSON, because a message about
     /// a syntax error must not print the secret either.
-    pub(super) fn hide_by_looks(&mut self) {
+    pub(super) fn redact_likely_secrets(&mut self) {
         self.secrets.extend(likely_secrets(self.text));
     }
 
@@ -85,10 +85,10 @@ impl<'a> Text<'a> {
     pub(super) fn problem(
         &self,
         severity: Severity,
-        at: &At,
+        at: &SourceLocation,
         message: impl Into<String>,
         help: Option<String>,
-    ) -> Problem {
+    ) -> ConfigProblem {
         let start = floor_boundary(self.text, at.span.start);
         let line = self.line(start);
         let line_start = self.line_starts[line - 1];
@@ -104,17 +104,17 @@ impl<'a> Text<'a> {
             self.secrets.iter().filter(|span| span.start < line_end && span.end > line_start).collect();
         let hidden = |offset: usize| secrets.iter().any(|span| (span.start..span.end).contains(&offset));
 
-        let first = if length > EXCERPT { before.saturating_sub(BEFORE) } else { 0 };
-        let shown = content.char_indices().skip(first).take(EXCERPT);
+        let first = if length > MAX_EXCERPT_CHARS { before.saturating_sub(EXCERPT_CONTEXT_CHARS) } else { 0 };
+        let shown = content.char_indices().skip(first).take(MAX_EXCERPT_CHARS);
         let mut excerpt = String::from(if first > 0 { "…" } else { "" });
         excerpt.extend(shown.map(|(at_char, c)| printable(c, hidden(line_start + at_char))));
-        let cut_off = length > first + EXCERPT;
+        let cut_off = length > first + MAX_EXCERPT_CHARS;
         if cut_off {
             excerpt.push('…');
         }
         let caret = before - first + usize::from(first > 0);
-        let room = (length.min(first + EXCERPT)).saturating_sub(before);
-        Problem {
+        let room = (length.min(first + MAX_EXCERPT_CHARS)).saturating_sub(before);
+        ConfigProblem {
             severity,
             file: self.file.to_owned(),
             line,
@@ -125,7 +125,7 @@ impl<'a> Text<'a> {
             excerpt,
             caret,
             width: covered.min(room).max(1),
-            stray: false,
+            is_dangling_reference: false,
         }
     }
 }
@@ -147,7 +147,7 @@ fn printable(c: char, hidden: bool) -> char {
 pub(super) fn is_secret(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     let named = ["key", "secret", "pass"].iter().any(|word| key.contains(word));
-    key != "key_file" && (named || nearest::distance(&key, "key") == 1 || key == "kye" || key == "eky")
+    key != "key_file" && (named || nearest::edit_distance(&key, "key") == 1 || key == "kye" || key == "eky")
 }
 
 /// Finds the texts that follow the word `key`, in a file that may not be JSON.

@@ -4,14 +4,14 @@ use jsonc_parser::ParseStringErrorKind;
 use jsonc_parser::errors::{ParseError, ParseErrorKind};
 
 use super::problem::Problems;
-use super::source::{At, Span};
+use super::source::{SourceLocation, Span};
 
 pub(super) fn report(error: &ParseError, problems: &mut Problems) {
     use ParseErrorKind as Kind;
     let range = error.range();
     let mut span = Span::new(range.start, range.end);
     let text = problems.text.text();
-    let found = found(text, &span);
+    let found = describe_first_char(text, &span);
     let (message, help) = match error.kind() {
         Kind::ExpectedComma => (
             "expected a comma after this value, before the next one".to_owned(),
@@ -85,12 +85,12 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
             (format!("found {found}, which is not JSON"), "remove it")
         }
     };
-    problems.error_help(&At { span, path: String::new() }, message, help);
+    problems.error_with_help(&SourceLocation { span, path: String::new() }, message, help);
 }
 
 /// Returns the first character of the refused part, and no more, because the part may contain the
 /// key.
-fn found(text: &str, span: &Span) -> String {
+fn describe_first_char(text: &str, span: &Span) -> String {
     match text.get(span.start..).and_then(|rest| rest.chars().next()) {
         None => "the end of the file".into(),
         Some(c) if c.is_control() => "a control character".into(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::rows::{Millis, WholeNumber, settings};
-use super::{LEASE, bounds};
+use super::{DEFAULT_LEASE_TTL, bounds};
 
 settings! {
     /// All timings of a node. A `profile` sets all of them, and single keys override it.
@@ -60,7 +60,7 @@ impl Timing {
     /// answer again soon after the verdict.
     #[must_use]
     pub fn lease(&self) -> Duration {
-        (self.ping_timeout * 8 / 5).clamp(Duration::from_millis(*bounds::LEASE.start()), LEASE)
+        (self.ping_timeout * 8 / 5).clamp(Duration::from_millis(*bounds::LEASE.start()), DEFAULT_LEASE_TTL)
     }
 
     /// Returns the time between two pings of a case.

@@ -7,7 +7,7 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::node::parts::NodeParts;
-use crate::sim::trace::Trace;
+use crate::sim::trace::TraceDigest;
 
 impl NodeParts {
     /// Returns the digest of the config that this node works with.
@@ -22,24 +22,24 @@ impl NodeParts {
     }
 
     /// Returns the keys of this node.
-    pub(crate) const fn ring(&self) -> &crate::wire::ring::Ring {
+    pub(crate) const fn ring(&self) -> &crate::wire::ring::KeyRing {
         self.base.cx.channel.seals.ring()
     }
 
     /// Returns whether a server is known to have all keys of this node.
     pub(crate) fn has_keys(&self, server: usize) -> bool {
-        server == self.base.cx.config.me || self.base.cx.has_present_ring(server)
+        server == self.base.cx.config.me || self.base.cx.has_current_ring(server)
     }
 
     /// Returns a digest of what this node knows and is about to do, to prove that something changed
     /// nothing.
     pub(crate) fn fingerprint(&self) -> u64 {
-        let mut trace = Trace::default();
+        let mut trace = TraceDigest::default();
         (
             self.base.cx.generation,
             self.base.members.has_quorum,
             &self.base.gossip.sync,
-            self.base.members.voices_and_verdicts(),
+            self.base.members.last_heard_and_broadcasts(),
         )
             .hash(&mut trace);
         (self.base.members.ballots(), &self.base.members.leaving, &self.base.members.cases).hash(&mut trace);
@@ -51,14 +51,14 @@ impl NodeParts {
 
     /// Makes this node believe that all servers have been up for long, in this generation. No
     /// session is known: two servers still prove themselves to each other when they first talk.
-    pub(crate) fn know_all(&mut self, generation: u64) {
+    pub(crate) fn assume_all_up(&mut self, generation: u64) {
         for server in self.base.cx.others() {
             self.base.members.view.alive(server, generation, self.base.cx.now);
         }
         let peers: Vec<_> =
             self.base.cx.others().map(|server| self.base.members.peer(&self.base.cx, server)).collect();
         self.base.members.swim.know(peers.into_iter(), self.base.cx.now);
-        self.base.gossip.sync.first_contact();
+        self.base.gossip.sync.take_first_contact();
     }
 
     /// Returns whether something of an earlier config is left.
@@ -68,13 +68,13 @@ impl NodeParts {
 
     /// Returns how long until all of these servers that are up may get items, and all checks that
     /// succeed again here count; none if that is so now.
-    pub(crate) fn matures_in(&self, servers: &[usize]) -> Option<Duration> {
+    pub(crate) fn hold_down_remaining(&self, servers: &[usize]) -> Option<Duration> {
         let known = servers.iter().filter(|server| **server < self.base.cx.config.servers.len());
         let up = known.filter(|server| self.base.members.view.is_up(**server));
         let cx = &self.base.cx;
-        let latest = up.map(|server| self.base.members.mature_at(cx, *server, cx.now)).max();
+        let latest = up.map(|server| self.base.members.hold_down_end(cx, *server, cx.now)).max();
         let mature = latest.filter(|latest| *latest > cx.now).map(|latest| latest.since(cx.now));
-        mature.max(self.items.returns_in(&self.base))
+        mature.max(self.items.hold_down_remaining(&self.base))
     }
 
     /// Returns whether an item is being taken or released here.
@@ -84,7 +84,7 @@ impl NodeParts {
     }
 
     /// Returns the tables that can grow: name, number of entries, and the limit.
-    pub(crate) fn sizes(&self) -> Vec<(&'static str, usize, usize)> {
+    pub(crate) fn table_sizes(&self) -> Vec<(&'static str, usize, usize)> {
         let servers = self.base.cx.config.servers.len();
         vec![
             ("open cases", self.base.members.cases.len(), servers),
@@ -96,7 +96,7 @@ impl NodeParts {
     }
 
     /// True if no item is here.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(crate) fn holds_nothing(&self) -> bool {
         self.base
             .cx
             .item_refs()
@@ -104,13 +104,13 @@ impl NodeParts {
     }
 
     /// Returns whether the cluster goes on without this server.
-    pub(crate) fn is_outside(&self) -> bool {
+    pub(crate) fn is_removed(&self) -> bool {
         self.base.members.is_removed()
     }
 
     /// Returns whether a server has to release all items, whatever its config says.
-    pub(crate) fn is_to_be_empty(&self, server: usize) -> bool {
-        self.base.gossip.is_to_be_empty(&self.base.cx, &self.base.members, server)
+    pub(crate) fn must_release_all(&self, server: usize) -> bool {
+        self.base.gossip.must_release_all(&self.base.cx, &self.base.members, server)
     }
 
     /// Returns the state of an item here and when it began.

@@ -14,34 +14,34 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::io::{CheckFault, Command, Input, Output};
-use crate::node::channel::ctx::Timer;
-use crate::node::channel::long::Arrived;
-use crate::node::channel::sessions::{Proof, SessionStanding};
-use crate::node::channel::ways::Came;
-use crate::node::cluster::Cluster;
-use crate::node::gossip::script_facts::Statement;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::channel::fragmentation::ReassembledMessage;
+use crate::node::channel::paths::DatagramArrival;
+use crate::node::channel::sessions::{ProofOutcome, SessionStatus};
+use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
-use crate::rules::loss::Purpose;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::rules::loss::PingPurpose;
 use crate::rules::swim::SwimOutput;
-use crate::rules::view::Sign;
+use crate::rules::view::AliveOutcome;
 use crate::wire::codec;
-use crate::wire::join::JOIN;
-use crate::wire::message::{self, About, Known, Message, State, decode_all};
-use crate::wire::seal::Header;
+use crate::wire::join::JOIN_MAGIC;
+use crate::wire::message::{self, FullState, MemberId, MemberSnapshot, Message, decode_all};
+use crate::wire::seal::PacketHeader;
 
 /// The parts of a node. Each one knows only those before it.
 pub(crate) struct NodeParts {
-    pub(crate) base: Base,
+    pub(crate) base: LowerLayers,
     pub(crate) items: Items,
-    pub(crate) cluster: Cluster,
+    pub(crate) replica: ReplicaManager,
 }
 
 impl NodeParts {
     /// Handles one input completely, as [`Node::handle`](crate::node::Node::handle) says.
     pub(crate) fn handle(&mut self, input: Input<'_>, now: Time) {
-        let late = self.begin_input(now);
-        let Self { base, items, cluster } = self;
+        let late = self.prepare_input(now);
+        let Self { base, items, replica: cluster } = self;
         match input {
             Input::Datagram { from, data } => {
                 // A refused datagram changes nothing, and must not cost as much as an accepted one.
@@ -51,18 +51,18 @@ impl NodeParts {
             }
             Input::Timeout => self.run_timers(),
             Input::Unreachable { addr } => {
-                let (addr, _) = base.cx.channel.ways.origin(addr);
+                let (addr, _) = base.cx.channel.paths.origin(addr);
                 base.members.on_unreachable(&mut base.cx, addr);
             }
             Input::HookDone { hook, result } => items.on_hook_done(base, hook, result),
             Input::Observed { item, present } => items.on_observed(base, item, present),
             Input::Usable { item, trouble } => items.on_usable(base, item, trouble),
             Input::Preparing { item, runs } => {
-                if let Some(at) = base.cx.find(item) {
+                if let Some(at) = base.cx.find_item(item) {
                     items.on_preparing(base, at, runs);
                 }
             }
-            Input::Quiet { item, on } => items.on_quiet(base, item, on),
+            Input::Quiet { item, on } => items.on_no_arp_link(base, item, on),
             Input::SameMac { item, with } => items.on_same_mac(base, item, with),
             Input::HostHas { item, found } => items.on_host_item(base, item, found),
             Input::OwnAddress { present } => items.on_own_address(base, present),
@@ -73,40 +73,40 @@ impl NodeParts {
             Input::Leave => items.leave(base),
             Input::Suspended { by } => items.on_suspended(base, by),
             Input::Refreshed { id, gone } => items.on_refreshed(base, id, &gone),
-            Input::WitnessAnswered { nonce } => base.members.witness.answered(nonce),
+            Input::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),
             Input::CheckDone { id, result } => {
                 items.on_check_done(base, id, result.map_err(CheckFault::Failed));
             }
             Input::Checked { id, result } => items.on_check_done(base, id, result),
             Input::Confirmed { item, by, answered } => items.on_confirmed_by(base, item, by, answered),
-            Input::Looked { item, answered } => items.on_looked(base, item, answered),
+            Input::Looked { item, answered } => items.on_probe_result(base, item, answered),
             Input::Say { to, topic, data } => base.members.relay(&mut base.cx, to, topic, data),
             Input::Command { asker, command } => self.on_command(asker, &command),
-            Input::Answered { id, text } => cluster.on_answered(id, text),
+            Input::Answered { id, text } => cluster.on_program_response(id, text),
             Input::LookedUp { name, result } => {
-                if let Some(config) = cluster.on_looked_up(base, &name, result) {
-                    items.take_news(base);
+                if let Some(config) = cluster.on_lookup_result(base, &name, result) {
+                    items.apply_pending_changes(base);
                     self.adopt(config, now);
                 }
             }
             Input::Stored { id, result } => {
-                if let Some(written) = cluster.take_stored(base, id, result) {
-                    if written.at_once {
-                        self.run_catalog();
+                if let Some(written) = cluster.on_stored(base, id, result) {
+                    if written.apply_now {
+                        self.adopt_due_config();
                     }
-                    self.cluster.share_written(&mut self.base, written);
+                    self.replica.replicate_batch(&mut self.base, written);
                 }
             }
         }
-        self.items.take_news(&mut self.base);
+        self.items.apply_pending_changes(&mut self.base);
         self.settle();
     }
 
     /// Continues with another config, as [`Node::adopt`](crate::node::Node::adopt) says.
     pub(crate) fn adopt(&mut self, config: Arc<Config>, now: Time) {
-        self.begin_input(now);
-        let what = self.cluster.take_config(config);
-        self.cluster.apply_config(&mut self.base, &mut self.items);
+        self.prepare_input(now);
+        let what = self.replica.set_wanted_config(config);
+        self.replica.apply_config(&mut self.base, &mut self.items);
         self.base.cx.event(Event::ConfigChanged { what });
         self.base.gossip.send_digest_to_all(&mut self.base.cx, &self.base.members);
         self.settle();
@@ -114,13 +114,13 @@ impl NodeParts {
 
     /// Sets the clock, and first of all ends leases that are over. Returns true if there were any,
     /// or if the loop was late.
-    fn begin_input(&mut self, now: Time) -> bool {
+    fn prepare_input(&mut self, now: Time) -> bool {
         self.base.cx.now = now;
-        let ended = self.items.check_leases_in_time(&mut self.base);
+        let ended = self.items.check_leases_if_due(&mut self.base);
         let stalled = self.base.members.detect_stall(&mut self.base.cx);
         self.base.cx.timers.begin(now);
         if stalled {
-            self.items.void_checks();
+            self.items.invalidate_running_checks();
         }
         ended || stalled
     }
@@ -129,11 +129,11 @@ impl NodeParts {
     /// items, and sends the messages.
     fn settle(&mut self) {
         self.drain_swim();
-        let Self { base, items, cluster } = self;
-        items.take_news(base);
+        let Self { base, items, replica: cluster } = self;
+        items.apply_pending_changes(base);
         loop {
             base.members.update_quorum(&mut base.cx);
-            items.take_news(base);
+            items.apply_pending_changes(base);
             if let Some(leaving) = &mut base.members.leaving {
                 leaving.awaits_edit = base.cx.config.my().retired && cluster.awaits_majority();
             }
@@ -153,73 +153,75 @@ impl NodeParts {
 impl NodeParts {
     /// Runs everything that is due.
     fn run_timers(&mut self) {
-        let Base { cx, members, .. } = &mut self.base;
+        let LowerLayers { cx, members, .. } = &mut self.base;
         members.renew_session(cx);
         members.swim.handle_timeout(cx.now);
         members.pings.give_up(cx.config.timing.open_after(), cx.now);
         while let Some((timer, _)) = self.base.cx.timers.pop_due(self.base.cx.now) {
             self.on_timer(timer);
-            self.items.take_news(&mut self.base);
+            self.items.apply_pending_changes(&mut self.base);
         }
     }
 
     /// Hands a timer to the part that set it.
-    fn on_timer(&mut self, timer: Timer) {
-        let Self { base, items, cluster } = self;
-        let Base { cx, members, gossip, .. } = base;
+    fn on_timer(&mut self, timer: NodeTimer) {
+        let Self { base, items, replica: cluster } = self;
+        let LowerLayers { cx, members, gossip, .. } = base;
         match timer {
-            Timer::Case(server) => members.case_turn(cx, server),
-            Timer::Answer(server) => members.look_for_answer(cx, server),
-            Timer::Witness => members.repeat_witness(cx),
-            Timer::Turn(server) => members.take_turn(cx, server),
-            Timer::Greet => {
-                members.greet(cx);
-                cluster.look_up(base);
+            NodeTimer::Case(server) => members.advance_case(cx, server),
+            NodeTimer::ProbeTimeout(server) => members.on_probe_timeout(cx, server),
+            NodeTimer::Witness => members.poll_witness(cx),
+            NodeTimer::ProbeTurn(server) => members.on_probe_timer(cx, server),
+            NodeTimer::Greet => {
+                members.discover_peers(cx);
+                cluster.start_due_lookups(base);
             }
-            Timer::Ask => members.ask_voters(cx),
-            Timer::NeverSeen => members.open_never_seen(cx),
-            Timer::Verdict(server) => members.repeat_verdict(cx, server),
-            Timer::Leave => members.repeat_goodbye(cx),
-            Timer::Facts => gossip.send_facts_to_all(cx, members),
-            Timer::Ways => cx.report_ways(),
-            Timer::Paths => gossip.run_path_timer(cx, members),
-            Timer::Flags => gossip.send_flags(cx, members),
-            Timer::ScriptFacts => gossip.send_script_facts_to_all(cx, members),
-            Timer::Keys => gossip.repeat_keys(cx, members),
-            Timer::RetireKeys => cx.retire_keys(),
-            Timer::LongMessages => cx.run_long_timer(),
-            Timer::Digest => {
-                if let Some(server) = gossip.due_digest(cx, members) {
+            NodeTimer::StallProbe => members.probe_voters_after_stall(cx),
+            NodeTimer::NeverSeen => members.open_never_seen_cases(cx),
+            NodeTimer::Verdict(server) => members.retransmit_verdict(cx, server),
+            NodeTimer::Leave => members.retransmit_leave(cx),
+            NodeTimer::Facts => gossip.send_facts_to_all(cx, members),
+            NodeTimer::PathReport => cx.send_path_reports(),
+            NodeTimer::TransportProbe => gossip.run_path_timer(cx, members),
+            NodeTimer::Flags => gossip.send_flags(cx, members),
+            NodeTimer::ScriptFacts => gossip.send_script_facts_to_all(cx, members),
+            NodeTimer::Keys => gossip.retransmit_ring(cx, members),
+            NodeTimer::RetireKeys => cx.retire_keys(),
+            NodeTimer::Fragments => cx.run_fragment_timer(),
+            NodeTimer::Digest => {
+                if let Some(server) = gossip.on_digest_timer(cx, members) {
                     self.send_digest(server);
                 }
             }
-            Timer::Settle | Timer::Mature => items.compute_placement(base),
+            NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
             // Facts are stated when all items have been looked at.
-            Timer::State | Timer::Handover | Timer::OwnAddress => items.table.look_at_all(),
-            Timer::Lease => items.lease_turn(base),
-            Timer::Item(item) => items.item_turn(item, base.cx.now),
-            Timer::Look => items.table.continue_look(),
-            Timer::Young => items.end_startup(),
-            Timer::Check(check) => items.check_turn(base, check),
-            Timer::LinkTroubles => items.run_link_timer(base),
-            Timer::Stay => {
-                let stays = items.new_stays(base);
+            NodeTimer::PublishFacts | NodeTimer::Handover | NodeTimer::OwnAddress => {
+                items.table.schedule_all()
+            }
+            NodeTimer::Lease => items.on_lease_timer(base),
+            NodeTimer::Item(item) => items.on_item_timer(item, base.cx.now),
+            NodeTimer::ContinueSteps => items.table.allow_next_batch(),
+            NodeTimer::WarmUpEnd => items.end_warm_up(),
+            NodeTimer::Check(check) => items.on_check_timer(base, check),
+            NodeTimer::LinkRecovery => items.run_link_timer(base),
+            NodeTimer::Stay => {
+                let stays = items.collect_stay_updates(base);
                 if !stays.is_empty() {
-                    cluster.change_stays(base, &stays);
+                    cluster.record_stays(base, &stays);
                 }
             }
-            Timer::Adopt => cluster.run_adoption_timer(base, items),
-            Timer::Catalog => {
-                cluster.repeat_catalog(base);
-                self.run_catalog();
-                self.cluster.continue_catalog(&mut self.base);
+            NodeTimer::DropLeftovers => cluster.run_adoption_timer(base, items),
+            NodeTimer::Catalog => {
+                cluster.retransmit_catalog(base);
+                self.adopt_due_config();
+                self.replica.continue_catalog(&mut self.base);
             }
         }
     }
 
     /// Continues with the config that follows from the catalog, once it is due.
-    fn run_catalog(&mut self) {
-        if let Some(config) = self.cluster.due_config(&mut self.base) {
+    fn adopt_due_config(&mut self) {
+        if let Some(config) = self.replica.due_config(&mut self.base) {
             self.adopt(config, self.base.cx.now);
         }
     }
@@ -227,20 +229,20 @@ impl NodeParts {
     /// Runs a command and answers it. Statements, key changes and edits are answered by their
     /// parts.
     fn on_command(&mut self, asker: u64, command: &Command) {
-        let Self { base, items, cluster } = self;
-        let Base { cx, members, gossip, .. } = base;
-        let (command, force) = command.with_force();
+        let Self { base, items, replica: cluster } = self;
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let (command, force) = command.split_force();
         let result = match command {
             Command::Drain { server } => gossip.drain(cx, members, server, true),
             Command::Undrain { server } => gossip.drain(cx, members, server, false),
             Command::ConfirmReleased { item } => gossip.confirm_released(cx, members, item),
             Command::SetFact { key, value } => {
-                let fact = Statement::Fact { key: key.clone(), value: value.clone() };
-                return gossip.on_statement(cx, members, asker, fact);
+                let fact = ScriptFactUpdate::Fact { key: key.clone(), value: value.clone() };
+                return gossip.on_script_fact_update(cx, members, asker, fact);
             }
             Command::SetActive { active, reason } => {
-                let active = Statement::Active { active: *active, reason: reason.clone() };
-                return gossip.on_statement(cx, members, asker, active);
+                let active = ScriptFactUpdate::Active { active: *active, reason: reason.clone() };
+                return gossip.on_script_fact_update(cx, members, asker, active);
             }
             Command::Retry { item } => items.retry(base, item),
             Command::Reloaded { result } => {
@@ -263,8 +265,8 @@ impl NodeParts {
                 return cluster.on_edit_command(base, asker, command, force);
             }
         };
-        items.take_news(base);
-        base.cx.done(asker, result);
+        items.apply_pending_changes(base);
+        base.cx.complete_command(asker, result);
     }
 }
 
@@ -272,34 +274,35 @@ impl NodeParts {
 impl NodeParts {
     /// Handles a datagram. Returns false if it was refused: then nothing has changed.
     fn on_datagram(&mut self, from: SocketAddr, data: &[u8]) -> bool {
-        let (from, way) = self.base.cx.channel.ways.origin(from);
-        let admitted = self.base.cx.admit(Some(from), data, limits::DATAGRAM);
+        let (from, way) = self.base.cx.channel.paths.origin(from);
+        let admitted = self.base.cx.admit(Some(from), data, limits::MAX_DATAGRAM_LEN);
         let done = admitted.and_then(|(header, standing, body)| {
-            let done = self.on_opened(from, data.len(), &header, standing, &body);
-            let kind = if message::is_ways(&body) { Came::Report } else { Came::First };
+            let done = self.on_decrypted(from, data.len(), &header, standing, &body);
+            let kind =
+                if message::is_path_report(&body) { DatagramArrival::Report } else { DatagramArrival::First };
             let done = done.map(|()| kind);
-            self.base.cx.channel.outbox.spare(body);
+            self.base.cx.channel.outbox.recycle_buffer(body);
             done
         });
         let cx = &mut self.base.cx;
         let came = match done {
             Ok(came) => Some(came),
             // It came by another way before.
-            Err(Refusal::Replay) => Some(Came::Again),
+            Err(Refusal::Replay) => Some(DatagramArrival::Duplicate),
             Err(_) => None,
         };
         if let (Some(way), Some(came)) = (way, came) {
-            if cx.channel.ways.heard((from, way), came, cx.now) {
-                cx.report_ways_to(from);
+            if cx.channel.paths.on_datagram((from, way), came, cx.now) {
+                cx.send_path_report(from);
             }
-            if came == Came::Again {
+            if came == DatagramArrival::Duplicate {
                 return false;
             }
         }
         if let Err(why) = done {
             cx.refuse(from, why);
-            if why == Refusal::Cluster && cx.channel.refused.is_hinted(&cx.config, from) {
-                cx.look_for_receiver(from, data);
+            if why == Refusal::Cluster && cx.channel.refused.exceeds_hint_threshold(&cx.config, from) {
+                cx.diagnose_seal_mismatch(from, data);
             }
         }
         done.is_ok()
@@ -307,16 +310,16 @@ impl NodeParts {
 
     /// Handles a datagram that was sealed with a valid key. It may be an old recording until its
     /// session has proven itself.
-    fn on_opened(
+    fn on_decrypted(
         &mut self,
         from: SocketAddr,
         len: usize,
-        header: &Header,
-        standing: SessionStanding,
+        header: &PacketHeader,
+        standing: SessionStatus,
         body: &[u8],
     ) -> Result<(), Refusal> {
         let server = header.server;
-        let Base { cx, members, gossip, .. } = &mut self.base;
+        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         if let Some(duplicate) = message::duplicate(body)
             && duplicate.session == cx.channel.seals.session()
         {
@@ -324,35 +327,35 @@ impl NodeParts {
             return Ok(());
         }
         let hello = message::hello(body);
-        let proof = match hello.filter(|_| standing != SessionStanding::Second) {
-            Some(hello) => cx.channel.sessions.prove(header, &hello, Some(from), cx.now),
-            None => Proof::Nothing,
+        let proof = match hello.filter(|_| standing != SessionStatus::Duplicate) {
+            Some(hello) => cx.channel.sessions.verify_proof(header, &hello, Some(from), cx.now),
+            None => ProofOutcome::Unchanged,
         };
-        let proved = !matches!(proof, Proof::Nothing);
+        let proved = !matches!(proof, ProofOutcome::Unchanged);
         if proved {
             cx.forget_keys(server);
-            self.cluster.forget_same_catalog(cx, server);
+            self.replica.clear_in_sync(cx, server);
         }
-        if let Proof::Both { second, from } = proof {
+        if let ProofOutcome::DuplicateDaemon { second, from } = proof {
             let at = from.unwrap_or(cx.addr_of(server));
             cx.report_duplicate(server, at);
             cx.report_second_daemon(server, second, at, header);
         }
-        if standing != SessionStanding::Live && !proved {
+        if standing != SessionStatus::Live && !proved {
             let vacant = members.may_have_moved(cx, server, from);
             if cx.challenge_sender(Some(from), header, standing, hello, vacant) {
                 // Nothing else follows from a refused datagram.
-                members.ping(cx, server, Purpose::Probe);
+                members.ping(cx, server, PingPurpose::Probe);
                 self.base.flush();
             }
             return Err(Refusal::Session);
         }
         let messages = decode_all(body).map_err(|_| Refusal::Malformed)?;
-        cx.note_source(server, from);
-        members.note_voice(server, cx.now);
-        cx.tally.datagrams.add(len);
+        cx.record_source(server, from);
+        members.note_heard(server, cx.now);
+        cx.counters.datagrams.add(len);
         for (kind, bytes) in message::parts(body) {
-            cx.tally.received.add(kind, bytes);
+            cx.counters.received.add(kind, bytes);
         }
         let challenge = hello.map(|hello| hello.challenge).filter(|challenge| *challenge != [0; 8]);
         let is_ping = |message: &Message| matches!(message, Message::Ping(_));
@@ -361,48 +364,48 @@ impl NodeParts {
             None => proved && !messages.iter().any(is_ping),
         };
         if ping {
-            members.ping(cx, server, Purpose::Probe);
+            members.ping(cx, server, PingPurpose::Probe);
         }
         if proved || challenge.is_some() {
-            gossip.request_again(cx, members, server);
+            gossip.retry_state_request(cx, members, server);
         }
         for message in messages {
             self.on_message(server, message);
-            self.items.take_news(&mut self.base);
+            self.items.apply_pending_changes(&mut self.base);
         }
         Ok(())
     }
 
     /// Hands a message to the part that it is for.
     fn on_message(&mut self, server: usize, message: Message) {
-        let Self { base, cluster, .. } = self;
-        let Base { cx, members, gossip, leases } = base;
+        let Self { base, replica: cluster, .. } = self;
+        let LowerLayers { cx, members, gossip, leases } = base;
         match message {
             Message::Swim(data) => {
                 let source = codec::swim_source(&data);
                 let source = source.filter(|peer| peer.id == cx.config.servers[server].short);
-                if source.is_some_and(|peer| !members.may_be_deaf(cx, server, peer.generation)) {
+                if source.is_some_and(|peer| !members.may_be_send_only(cx, server, peer.generation)) {
                     members.swim.handle_data(&data, cx.now);
                     self.drain_swim();
                 }
             }
             Message::Ping(ping) => {
-                let known = self.sign_of_life(server, ping.generation);
-                let Base { cx, members, gossip, .. } = &mut self.base;
+                let known = self.accept_sender(server, ping.generation);
+                let LowerLayers { cx, members, gossip, .. } = &mut self.base;
                 if known {
                     // The answer has the form of the question.
                     members.note_config(cx, server, ping.config);
                 }
-                cx.send(server, &Message::Pong(members.ping_of(cx, server, ping.nonce)));
-                cx.channel.outbox.pinged(server);
+                cx.send(server, &Message::Pong(members.build_ping(cx, server, ping.nonce)));
+                cx.channel.outbox.record_ping(server);
                 if known {
                     members.note_ping(cx, server);
                     gossip.compare_facts(cx, members, server, ping.generation, ping.facts);
                 }
             }
             Message::Pong(pong) => {
-                let known = self.is_alive(server, pong.generation);
-                let Base { cx, members, gossip, .. } = &mut self.base;
+                let known = self.note_alive(server, pong.generation);
+                let LowerLayers { cx, members, gossip, .. } = &mut self.base;
                 if known {
                     members.note_config(cx, server, pong.config);
                 }
@@ -412,19 +415,19 @@ impl NodeParts {
                 }
             }
             Message::Ballot(ballot) => members.on_ballot(cx, server, ballot),
-            Message::Hint(about) => members.on_hint(cx, about),
+            Message::Hint(about) => members.on_suspicion(cx, about),
             Message::Verdict(verdict) => members.on_verdict(cx, server, verdict),
             Message::VerdictAck(about) => members.on_verdict_ack(cx, server, about),
             Message::Leave(leave) => {
                 cx.send(server, &Message::LeaveAck(leave));
                 members.accept_leave(cx, server, leave.generation);
-                self.cluster.on_leave(&mut self.base, server);
+                self.replica.on_leave(&mut self.base, server);
             }
             Message::LeaveAck(leave) => members.on_leave_ack(cx, server, leave),
             Message::Flaps(flaps) => members.merge_flaps(cx, cx.config.me, &flaps),
             Message::Facts(facts) => {
-                let known = self.sign_of_life(server, facts.generation);
-                let Base { cx, members, gossip, .. } = &mut self.base;
+                let known = self.accept_sender(server, facts.generation);
+                let LowerLayers { cx, members, gossip, .. } = &mut self.base;
                 if known {
                     gossip.on_facts(cx, members, server, &facts);
                 }
@@ -444,22 +447,22 @@ impl NodeParts {
             Message::Renew(renew) => leases.on_renew(cx, members, server, &renew),
             Message::Renewed(renewed) => leases.on_renewed(cx, server, renewed),
             Message::Release(release) => leases.on_release(cx, server, &release),
-            Message::Catalog(brief) => cluster.on_brief(base, server, brief),
+            Message::Catalog(brief) => cluster.on_catalog_digest(base, server, brief),
             Message::Entries(entries) => cluster.on_entries(base, server, entries),
-            Message::Kept(kept) => cluster.on_kept(base, server, kept),
+            Message::Kept(kept) => cluster.on_entries_ack(base, server, kept),
             Message::Propose(propose) => cluster.on_propose(base, server, propose),
-            Message::Accepted(accepted) => cluster.on_accepted(base, server, accepted),
+            Message::Accepted(accepted) => cluster.on_proposal_response(base, server, accepted),
             Message::Aside(relayed) => cx.on_relayed(server, relayed),
-            Message::Piece(piece) => match cx.on_piece(server, piece) {
-                Some(Arrived::Question(conn, message)) => self.on_question(conn, server, message),
-                Some(Arrived::Answer(message)) => self.on_answer(server, message),
+            Message::Piece(piece) => match cx.on_fragment(server, piece) {
+                Some(ReassembledMessage::Request(conn, message)) => self.on_request(conn, server, message),
+                Some(ReassembledMessage::Response(message)) => self.on_response(server, message),
                 None => {}
             },
-            Message::MorePieces(more) => cx.on_more_pieces(server, more),
-            Message::Level(stated) => members.on_level(cx, server, stated),
+            Message::MorePieces(more) => cx.on_fragment_request(server, more),
+            Message::Level(stated) => members.on_feature_version(cx, server, stated),
             Message::Ways(heard) => {
                 let addr = cx.addr_of(server);
-                cx.channel.ways.reported(addr, heard);
+                cx.channel.paths.on_report(addr, heard);
             }
             // A datagram is too short for these.
             Message::State(_) | Message::Exchange(_) => {}
@@ -470,31 +473,32 @@ impl NodeParts {
 
     /// Handles the frame with which a peer, or a server that wants to join, opened a stream.
     fn on_stream_request(&mut self, conn: u64, data: &[u8]) {
-        let Self { base, items, cluster } = self;
-        if data.first() == Some(&JOIN) {
+        let Self { base, items, replica: cluster } = self;
+        if data.first() == Some(&JOIN_MAGIC) {
             return cluster.on_join(base, items, conn, data);
         }
-        let Ok(opened) = base.cx.admit(None, data, limits::FRAME) else { return };
+        let Ok(opened) = base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
         if !message::is_long(&opened.2) {
             // It is a datagram that finds no way by UDP.
             let (header, standing, body) = opened;
             let from = base.cx.addr_of(header.server);
-            let way = base.cx.open_stream_way(header.server);
-            if self.on_opened(from, data.len(), &header, standing, &body).is_ok() {
-                self.note_way((from, way), &body);
+            let way = base.cx.open_stream_path(header.server);
+            if self.on_decrypted(from, data.len(), &header, standing, &body).is_ok() {
+                self.note_arrival_path((from, way), &body);
             }
             self.base.cx.outputs.push_back(Output::StreamReply { conn, data: Vec::new() });
         } else if let Some((server, message)) = base.members.read_frame(&mut base.cx, &opened) {
-            self.on_question(conn, server, message);
+            self.on_request(conn, server, message);
         }
     }
 
     /// Notes by which way a datagram came for the first time.
-    fn note_way(&mut self, way: (SocketAddr, usize), body: &[u8]) {
-        let came = if message::is_ways(body) { Came::Report } else { Came::First };
+    fn note_arrival_path(&mut self, way: (SocketAddr, usize), body: &[u8]) {
+        let came =
+            if message::is_path_report(body) { DatagramArrival::Report } else { DatagramArrival::First };
         let cx = &mut self.base.cx;
-        if cx.channel.ways.heard(way, came, cx.now) {
-            cx.report_ways_to(way.0);
+        if cx.channel.paths.on_datagram(way, came, cx.now) {
+            cx.send_path_report(way.0);
         }
     }
 
@@ -504,52 +508,52 @@ impl NodeParts {
         if data.is_empty() {
             return;
         }
-        let Base { cx, members, .. } = &mut self.base;
-        if data.first() == Some(&JOIN) {
-            if let Some((by, page)) = members.on_removal_answer(cx, data)
-                && self.cluster.replica.as_ref().is_some_and(|own| own.was_removed(&cx.config.my().id, &page))
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        if data.first() == Some(&JOIN_MAGIC) {
+            if let Some((by, page)) = members.on_removal_response(cx, data)
+                && self.replica.replica.as_ref().is_some_and(|own| own.was_removed(&cx.config.my().id, &page))
             {
                 members.note_removal(cx, by);
             }
             return;
         }
         if let Some((server, message)) = members.open_frame(cx, data) {
-            members.stream_passed(cx, server, data.len());
-            cx.answered_by_stream(server, message.kind());
-            self.on_answer(server, message);
+            members.on_stream_succeeded(cx, server, data.len());
+            cx.on_stream_response(server, message.kind());
+            self.on_response(server, message);
         }
     }
 
     /// Handles a long message that may want an answer.
-    fn on_question(&mut self, conn: u64, server: usize, message: Message) {
+    fn on_request(&mut self, conn: u64, server: usize, message: Message) {
         match message {
             Message::State(state) => {
                 let answer = state.answer;
-                self.on_state(server, state);
+                self.on_full_state(server, state);
                 if answer {
-                    let Base { cx, members, gossip, .. } = &mut self.base;
-                    let state = gossip.state_for(cx, members, false, cx.now);
-                    cx.answer_long(conn, server, &state);
+                    let LowerLayers { cx, members, gossip, .. } = &mut self.base;
+                    let state = gossip.full_state_message(cx, members, false, cx.now);
+                    cx.send_long_response(conn, server, &state);
                 }
             }
             Message::Exchange(exchange) => {
-                self.cluster.on_exchange_request(&mut self.base, conn, server, exchange);
+                self.replica.on_exchange_request(&mut self.base, conn, server, exchange);
             }
             _ => {}
         }
     }
 
     /// Handles the answer to a long message.
-    fn on_answer(&mut self, server: usize, message: Message) {
+    fn on_response(&mut self, server: usize, message: Message) {
         match message {
             Message::State(state) => {
-                self.base.gossip.sync.answered(server);
-                self.on_state(server, state);
+                self.base.gossip.sync.on_state_response(server);
+                self.on_full_state(server, state);
             }
             Message::Exchange(exchange) => {
-                let is_due = self.cluster.on_exchange_reply(&mut self.base, server, exchange);
+                let is_due = self.replica.on_exchange_reply(&mut self.base, server, exchange);
                 if is_due {
-                    self.run_catalog();
+                    self.adopt_due_config();
                 }
             }
             _ => {}
@@ -557,24 +561,24 @@ impl NodeParts {
     }
 
     /// Merges everything that another server knows.
-    fn on_state(&mut self, from: usize, state: State) {
-        let Base { cx, members, .. } = &mut self.base;
+    fn on_full_state(&mut self, from: usize, state: FullState) {
+        let LowerLayers { cx, members, .. } = &mut self.base;
         // A stream proves only that TCP passes. Datagrams have to pass as well.
         if !members.view.is_up(from) || state.generation > members.view.get(from).generation {
-            return members.ping(cx, from, Purpose::Probe);
+            return members.ping(cx, from, PingPurpose::Probe);
         }
-        if !self.sign_of_life(from, state.generation) {
+        if !self.accept_sender(from, state.generation) {
             return;
         }
         reached!("state: exchanged by stream");
-        self.items.begin_list();
+        self.items.start_member_batch();
         for known in state.members {
-            self.on_known(from, known);
+            self.on_member_record(from, known);
         }
-        self.items.end_list(&mut self.base);
-        let Base { cx, gossip, .. } = &mut self.base;
+        self.items.finish_member_batch(&mut self.base);
+        let LowerLayers { cx, gossip, .. } = &mut self.base;
         for (id, facts) in state.facts {
-            let server = cx.server_of(About { id, generation: 0 });
+            let server = cx.server_of(MemberId { id, generation: 0 });
             if let Some(server) = server.filter(|server| *server != cx.config.me) {
                 gossip.merge_facts(cx, server, &facts);
             }
@@ -583,12 +587,12 @@ impl NodeParts {
     }
 
     /// Merges what another server knows of one member.
-    fn on_known(&mut self, from: usize, known: Known) {
-        let Base { cx, members, .. } = &mut self.base;
+    fn on_member_record(&mut self, from: usize, known: MemberSnapshot) {
+        let LowerLayers { cx, members, .. } = &mut self.base;
         let Some(server) = cx.server_of(known.about) else { return };
         members.merge_flaps(cx, server, &known.flaps);
         if let Some(verdict) = known.verdict
-            && members.is_valid(cx, &verdict)
+            && members.is_valid_verdict(cx, &verdict)
             && verdict.about.id == known.about.id
         {
             members.accept_verdict(cx, server, verdict);
@@ -596,63 +600,63 @@ impl NodeParts {
         if known.left > 0 {
             members.accept_leave(cx, server, known.left);
         }
-        self.items.take_news(&mut self.base);
-        let Base { cx, members, .. } = &mut self.base;
+        self.items.apply_pending_changes(&mut self.base);
+        let LowerLayers { cx, members, .. } = &mut self.base;
         if server == cx.config.me {
             return;
         }
         let generation = known.about.generation;
         let Some(up_ms) = known.up_ms else { return members.view.heard_of(server, generation) };
         if !members.view.is_up(server) {
-            members.forget_voice(server, cx.now);
+            members.clear_last_heard(server, cx.now);
         }
-        self.is_alive(server, generation);
-        let Base { cx, members, .. } = &mut self.base;
+        self.note_alive(server, generation);
+        let LowerLayers { cx, members, .. } = &mut self.base;
         let since = cx.now - Duration::from_millis(up_ms.into());
         // A server's statement about itself counts only for the time before this node could see it:
         // others may have heard it later than that.
-        if server != from || since < members.first_quorum.unwrap_or(cx.now) {
+        if server != from || since < members.first_quorum_at.unwrap_or(cx.now) {
             members.merge_up_since(cx, (server, generation), since);
-            self.items.take_news(&mut self.base);
+            self.items.apply_pending_changes(&mut self.base);
         }
     }
 
     /// Handles a message from a generation of a member. Returns false if that generation is over,
     /// or may not hear this node.
-    fn sign_of_life(&mut self, server: usize, generation: u64) -> bool {
-        let Base { cx, members, .. } = &mut self.base;
-        if members.may_be_deaf(cx, server, generation) {
+    fn accept_sender(&mut self, server: usize, generation: u64) -> bool {
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        if members.may_be_send_only(cx, server, generation) {
             reached!("view: a voice that has to answer first");
-            members.ping(cx, server, Purpose::Probe);
+            members.ping(cx, server, PingPurpose::Probe);
             return false;
         }
-        self.is_alive(server, generation)
+        self.note_alive(server, generation)
     }
 
     /// Notes that a generation of a member is alive, by its answer or the statement of another.
     /// Returns false if it is over.
-    fn is_alive(&mut self, server: usize, generation: u64) -> bool {
-        match self.base.members.take_sign_of_life(&mut self.base.cx, server, generation) {
-            Sign::Known => true,
-            Sign::NewlyUp => {
-                self.member_up(server);
+    fn note_alive(&mut self, server: usize, generation: u64) -> bool {
+        match self.base.members.record_alive(&mut self.base.cx, server, generation) {
+            AliveOutcome::Known => true,
+            AliveOutcome::NewlyUp => {
+                self.on_member_up(server);
                 true
             }
-            Sign::Over | Sign::Old => false,
+            AliveOutcome::Over | AliveOutcome::Old => false,
         }
     }
 
     /// Handles a member that is up in a new generation. It gets what this node knows, and may get
     /// items.
-    fn member_up(&mut self, server: usize) {
-        let Base { cx, members, gossip, .. } = &mut self.base;
+    fn on_member_up(&mut self, server: usize) {
+        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         members.note_up(cx, server);
-        if gossip.sync.first_contact() {
+        if gossip.sync.take_first_contact() {
             gossip.request_state(cx, members, server);
         }
         gossip.send_facts(cx, server);
         gossip.send_script_facts(cx, server, cx.config.me);
-        if let Some(brief) = self.cluster.brief_message() {
+        if let Some(brief) = self.replica.digest_message() {
             cx.send(server, &brief);
         }
         members.send_flaps(cx, server);
@@ -674,20 +678,20 @@ impl NodeParts {
 
     /// Handles one output of the SWIM layer.
     fn on_swim(&mut self, output: SwimOutput) {
-        let Base { cx, members, gossip, .. } = &mut self.base;
+        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         match output {
             SwimOutput::Send(peer, data) => {
                 let to = cx.config.server_index(peer.id).filter(|to| *to != cx.config.me);
                 if let Some(to) = to {
                     cx.send(to, &Message::Swim(data));
-                    if gossip.takes_digest(members, to) {
+                    if gossip.take_piggyback_digest(members, to) {
                         self.send_digest(to);
                     }
                 }
             }
             SwimOutput::Up(peer) => {
-                if let Some(server) = members.take_gossip(cx, peer) {
-                    self.member_up(server);
+                if let Some(server) = members.on_gossiped_up(cx, peer) {
+                    self.on_member_up(server);
                 }
             }
             SwimOutput::ProbeFailed(peer, sent) => {
@@ -706,8 +710,8 @@ impl NodeParts {
     /// Sends digests of everything that servers exchange. The digest of the catalog comes first: if
     /// it differs, the others will differ too.
     fn send_digest(&mut self, to: usize) {
-        let Base { cx, members, gossip, .. } = &mut self.base;
-        if let Some(brief) = self.cluster.brief_message() {
+        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
+        if let Some(brief) = self.replica.digest_message() {
             cx.send(to, &brief);
         }
         gossip.send_digest(cx, members, to);

@@ -16,15 +16,15 @@ use rand::{RngExt, SeedableRng};
 use crate::base::event::{Event, Refusal};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::{ClusterKey, Config, no_key};
+use crate::config::{ClusterKey, Config, default_key};
 use crate::io::{Command, Input, Output, StreamFault};
 use crate::node::{Node, Start};
-use crate::report::status::TROUBLES;
-use crate::rules::view::Life;
+use crate::report::status::PROBLEMS_FACT;
+use crate::rules::view::Liveness;
 use crate::testing;
-use crate::wire::message::Duplicate;
-use crate::wire::ring::{Ring, key_id};
-use crate::wire::seal::{HEADER, Seals, WIRE};
+use crate::wire::message::DuplicateNotice;
+use crate::wire::ring::{KeyRing, key_id};
+use crate::wire::seal::{HEADER_LEN, PacketSealer, WIRE_VERSION};
 use crate::wire::stored::StoredKeys;
 
 /// A datagram, or a frame of a stream.
@@ -93,7 +93,7 @@ impl RecordedLan {
         }
         lan.run(Duration::from_secs(2));
         for (_, node) in &lan.nodes {
-            assert!(node.parts.base.members.view.iter().all(|record| record.life == Life::Up));
+            assert!(node.parts.base.members.view.iter().all(|record| record.life == Liveness::Up));
         }
         lan
     }
@@ -323,7 +323,7 @@ fn what_was_recorded_before_a_restart_changes_nothing() {
     // other.
     lan.air.extend(recorded);
     lan.run(SECOND);
-    assert!(lan.nodes[1].1.parts.base.members.view.iter().all(|record| record.life == Life::Up));
+    assert!(lan.nodes[1].1.parts.base.members.view.iter().all(|record| record.life == Liveness::Up));
 }
 
 /// Neither packets of old sessions nor recorded ones of the live session can end the live session.
@@ -352,7 +352,7 @@ fn a_replay_of_former_lives_leaves_the_live_session_alone() {
     assert_eq!(lan.state(0).split('[').next(), before.split('[').next());
     assert!(
         lan.duplicates(0) == 0
-            && lan.nodes[0].1.parts.base.members.view.iter().all(|record| record.life == Life::Up)
+            && lan.nodes[0].1.parts.base.members.view.iter().all(|record| record.life == Liveness::Up)
     );
 }
 
@@ -364,7 +364,7 @@ fn a_start_costs_one_round_trip_more() {
     lan.restart(0, 99);
     lan.feed(0, Input::Timeout);
     let mut hops = 0;
-    while lan.nodes[0].1.parts.base.members.view.get(1).life != Life::Up {
+    while lan.nodes[0].1.parts.base.members.view.get(1).life != Liveness::Up {
         lan.hop();
         hops += 1;
         assert!(hops <= 4, "greeting, challenge, proof with the greeting again, answer");
@@ -404,14 +404,15 @@ fn answers_to_the_unproven_are_no_longer_than_what_was_sent() {
         for answer in lan.air.drain(..).filter(|answer| !answer.data.is_empty()) {
             answers += 1;
             let known = answer.to == lan.nodes[0].0 || answer.to == lan.nodes[2].0;
-            assert!(known || (answer.to == packet.from && answer.data.len() == limits::SHORTEST));
+            assert!(known || (answer.to == packet.from && answer.data.len() == limits::MIN_DATAGRAM_LEN));
             elsewhere += usize::from(!known);
         }
     }
     assert!(answers > 1_000, "{answers} answers");
     assert!(elsewhere > 100);
     assert!(
-        lan.nodes[1].1.parts.base.members.view.iter().filter(|record| record.life == Life::Up).count() <= 1
+        lan.nodes[1].1.parts.base.members.view.iter().filter(|record| record.life == Liveness::Up).count()
+            <= 1
     );
 }
 
@@ -427,17 +428,18 @@ fn a_flood_spends_its_own_budget() {
     lan.restart(0, 9);
     for n in 0..50_000 {
         let mut forged = real.data.clone();
-        rng.fill(&mut forged[HEADER..]);
+        rng.fill(&mut forged[HEADER_LEN..]);
         let from = if n % 2 == 0 { b } else { stranger };
         lan.feed(0, Input::Datagram { from, data: &forged });
     }
-    assert_eq!(lan.count(0, Refusal::Seal), 2 * u64::from(limits::BURST));
-    assert_eq!(lan.count(0, Refusal::Budget), 50_000 - 2 * u64::from(limits::BURST));
+    assert_eq!(lan.count(0, Refusal::Seal), 2 * u64::from(limits::DECRYPT_BURST));
+    assert_eq!(lan.count(0, Refusal::Budget), 50_000 - 2 * u64::from(limits::DECRYPT_BURST));
     let datagrams = lan.air.len();
     lan.feed(0, Input::Timeout);
     lan.run(3 * SECOND);
     assert!(
-        datagrams == 0 && lan.nodes[0].1.parts.base.members.view.iter().all(|record| record.life == Life::Up)
+        datagrams == 0
+            && lan.nodes[0].1.parts.base.members.view.iter().all(|record| record.life == Liveness::Up)
     );
     let events = lan.events.iter().filter(|(n, event)| *n == 0 && matches!(event, Event::Refused { .. }));
     assert!(events.count() < 20, "refusals are counted, not told one by one");
@@ -530,7 +532,7 @@ fn a_rewritten_port_is_heard_and_named() {
     }
     lan.run(5 * SECOND);
     for (_, node) in &lan.nodes {
-        assert!(node.parts.base.members.view.iter().all(|record| record.life == Life::Up));
+        assert!(node.parts.base.members.view.iter().all(|record| record.life == Liveness::Up));
     }
     assert!(lan.refused.is_empty() && (0..3).all(|n| lan.duplicates(n) == 0), "{:?}", lan.events);
     let hints = lan.nodes[1].1.status(lan.now).hints;
@@ -549,10 +551,10 @@ fn the_address_that_datagrams_were_sealed_for_is_found() {
     lan.now += MILLI;
     let mut seals = {
         let config = Arc::new(testing::config("abc", "b"));
-        Seals::new(Arc::clone(&config), Ring::new(config.key.clone()), 9)
+        PacketSealer::new(Arc::clone(&config), KeyRing::new(config.key.clone()), 9)
     };
     for random in 0..100 {
-        let data = seals.seal(SocketAddr::new(here.ip(), 40_000), WIRE, 0, &[0; 40], random);
+        let data = seals.seal(SocketAddr::new(here.ip(), 40_000), WIRE_VERSION, 0, &[0; 40], random);
         lan.feed(0, Input::Datagram { from: b, data: &data });
     }
     let hints = lan.nodes[0].1.status(lan.now).hints;
@@ -567,7 +569,7 @@ fn the_word_of_one_member_ends_no_server_that_others_accept() {
     let mut lan = RecordedLan::new("abc");
     let other = addr("127.0.0.1:2999");
     let node = &mut lan.nodes[0].1;
-    let word = Duplicate { session: 1, known_ms: 1_000_000, other };
+    let word = DuplicateNotice { session: 1, known_ms: 1_000_000, other };
     node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 1, word);
     assert!(!node.is_leaving(), "c accepts it");
     node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 2, word);
@@ -689,7 +691,7 @@ fn a_refused_stream_is_asked_again() {
     lan.restart(1, 88);
     let now = lan.now;
     let node = &mut lan.nodes[0].1;
-    node.parts.base.gossip.sync.forget_contact();
+    node.parts.base.gossip.sync.reset_first_contact();
     node.parts.base.cx.now = now + 10 * SECOND;
     node.parts.base.gossip.request_state(&mut node.parts.base.cx, &node.parts.base.members, 1);
     lan.now += 10 * SECOND;
@@ -742,10 +744,10 @@ fn refusals_come_in_the_order_of_the_work() {
     let b = lan.nodes[1].0;
     let real = lan.record.iter().rev().find(|p| p.from == b && p.to == lan.nodes[0].0).expect("one").clone();
     let mut fresh = lan.nodes[1].1.parts.seal_for(0, Vec::new());
-    fresh[HEADER] ^= 0x55;
+    fresh[HEADER_LEN] ^= 0x55;
     let stranger = Arc::new(testing::config("abcx", "x"));
-    let mut stranger = Seals::new(Arc::clone(&stranger), Ring::new(stranger.key.clone()), 9);
-    let stranger = stranger.seal(lan.nodes[0].0, WIRE, 0, &[0; 40], 1);
+    let mut stranger = PacketSealer::new(Arc::clone(&stranger), KeyRing::new(stranger.key.clone()), 9);
+    let stranger = stranger.seal(lan.nodes[0].0, WIRE_VERSION, 0, &[0; 40], 1);
     let mut seen = BTreeMap::new();
     let mut send = |data: &[u8]| {
         let before = lan.nodes[0].1.parts.base.cx.channel.refused.counts();
@@ -760,7 +762,7 @@ fn refusals_come_in_the_order_of_the_work() {
         data[at] ^= 0x55;
         data
     };
-    assert_eq!(send(&real.data[..limits::SHORTEST - 1]), "length");
+    assert_eq!(send(&real.data[..limits::MIN_DATAGRAM_LEN - 1]), "length");
     assert_eq!(send(&[0xF1; 1201]), "length");
     assert_eq!(send(&changed(0)), "version");
     assert_eq!(send(&changed(1)), "cluster");
@@ -768,7 +770,7 @@ fn refusals_come_in_the_order_of_the_work() {
     assert_eq!(send(&changed(8)), "cluster", "nobody else makes a header");
     assert_eq!(send(&stranger), "sender");
     assert_eq!(send(&real.data), "replay");
-    assert_eq!(send(&changed(HEADER)), "replay", "the window is asked before the cipher");
+    assert_eq!(send(&changed(HEADER_LEN)), "replay", "the window is asked before the cipher");
     assert_eq!(send(&fresh), "seal");
 }
 
@@ -790,7 +792,7 @@ fn a_rolling_upgrade_loses_nothing() {
         lan.feed(n, Input::Timeout);
         lan.run(3 * SECOND);
         assert!(lan.nodes.iter().all(|(_, node)| node.parts.base.members.has_quorum
-            && node.parts.base.members.view.iter().all(|r| r.life == Life::Up)));
+            && node.parts.base.members.view.iter().all(|r| r.life == Liveness::Up)));
     }
     lan.run(3 * SECOND);
     assert_eq!(versions(&lan), [0xF2].into());
@@ -854,11 +856,11 @@ fn what_scripts_tell_reaches_everybody_also_whoever_missed_it() {
 #[test]
 fn what_the_daemon_tells_gives_way_to_scripts() {
     let mut lan = RecordedLan::new("ab");
-    let long = "x".repeat(limits::TOLD_BYTES / 2);
-    lan.command(0, fact(TROUBLES, Some(&long))).expect("there is room");
+    let long = "x".repeat(limits::MAX_SCRIPT_FACTS_LEN / 2);
+    lan.command(0, fact(PROBLEMS_FACT, Some(&long))).expect("there is room");
     lan.command(0, fact("a", Some(&long[..200]))).expect("there is room");
     lan.command(0, fact("b", Some(&long))).expect("room is made");
-    assert!(lan.command(0, fact(TROUBLES, Some(&long))).is_err(), "scripts keep theirs");
+    assert!(lan.command(0, fact(PROBLEMS_FACT, Some(&long))).is_err(), "scripts keep theirs");
     lan.run(SECOND);
     let facts = |lan: &RecordedLan| {
         lan.nodes[1].1.status(lan.now).members[0].facts.keys().cloned().collect::<Vec<_>>()
@@ -885,22 +887,26 @@ fn what_an_earlier_life_told_is_void() {
 #[test]
 fn what_scripts_tell_has_limits() {
     let mut lan = RecordedLan::new("abc");
-    for name in ["", "a\nb", "ä", &"x".repeat(limits::TOLD_NAME + 1)] {
+    for name in ["", "a\nb", "ä", &"x".repeat(limits::MAX_SCRIPT_FACT_NAME_LEN + 1)] {
         let error = lan.command(0, fact(name, Some("1"))).expect_err("no name");
         assert!(error.contains("is not a valid name"), "{error}");
     }
-    for n in 0..limits::TOLD_FACTS {
+    for n in 0..limits::MAX_SCRIPT_FACTS {
         lan.command(0, fact(&n.to_string(), Some("1"))).expect("said");
     }
     assert!(lan.command(0, fact("one more", Some("1"))).is_err());
-    assert!(lan.command(0, fact("0", Some(&"x".repeat(limits::TOLD_BYTES)))).is_err());
-    assert_eq!(told_facts(&lan.nodes[0].1).len(), limits::TOLD_FACTS, "what was refused changes nothing");
+    assert!(lan.command(0, fact("0", Some(&"x".repeat(limits::MAX_SCRIPT_FACTS_LEN)))).is_err());
+    assert_eq!(
+        told_facts(&lan.nodes[0].1).len(),
+        limits::MAX_SCRIPT_FACTS,
+        "what was refused changes nothing"
+    );
     // The longest script facts that are allowed fit into one datagram.
-    let rest = limits::TOLD_BYTES
+    let rest = limits::MAX_SCRIPT_FACTS_LEN
         - told_facts(&lan.nodes[0].1).iter().map(|(k, v)| k.len() + v.len() + 4).sum::<usize>();
     lan.command(0, fact("0", Some(&"x".repeat(rest + 1)))).expect("said");
     lan.run(SECOND);
-    assert_eq!(told_facts(&lan.nodes[2].1).len(), limits::TOLD_FACTS);
+    assert_eq!(told_facts(&lan.nodes[2].1).len(), limits::MAX_SCRIPT_FACTS);
 }
 
 /// Returns the facts that the first server stated, as this node knows them.

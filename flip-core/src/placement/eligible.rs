@@ -12,10 +12,10 @@ use crate::placement::{self, Holders};
 
 /// What the rules have to know of the cluster. A node knows it from its members and their facts, a
 /// plan supposes some of it.
-pub(crate) trait ClusterLook {
+pub(crate) trait EligibilitySource {
     fn now(&self) -> Time;
     /// Returns from when on a server may get items; none if it may hold none at all.
-    fn mature_at(&self, server: usize) -> Option<Time>;
+    fn hold_down_end(&self, server: usize) -> Option<Time>;
     /// Returns whether a server may be unfit for an item that has no health checks.
     fn is_any_unfit(&self) -> bool;
     /// Returns the item's fitness on a server, by its checks and its link.
@@ -32,27 +32,28 @@ pub(crate) trait ClusterLook {
 pub(crate) struct SystemRules<'a, L> {
     config: &'a Config,
     system: usize,
-    look: L,
+    cluster: L,
     ready: Vec<bool>,
-    mature: Vec<bool>,
+    past_hold_down: Vec<bool>,
     /// When the next server may get items that has not been up for long enough.
-    pub(crate) next_mature: Option<Time>,
+    pub(crate) next_hold_down_end: Option<Time>,
     /// By item, which servers may hold it, if they differ in that. Empty if they do for no item.
-    fit: Vec<OnceCell<Option<Vec<bool>>>>,
+    candidates: Vec<OnceCell<Option<Vec<bool>>>>,
 }
 
-impl<'a, L: ClusterLook> SystemRules<'a, L> {
+impl<'a, L: EligibilitySource> SystemRules<'a, L> {
     pub(crate) fn new(config: &'a Config, system: usize, look: L) -> Self {
         let spec = &config.systems[system];
         let member = |server: usize| config.takes_part(server, system);
         let servers = 0..config.servers.len();
-        let times: Vec<_> = servers.map(|server| look.mature_at(server).filter(|_| member(server))).collect();
+        let times: Vec<_> =
+            servers.map(|server| look.hold_down_end(server).filter(|_| member(server))).collect();
         let ready: Vec<_> = times.iter().map(Option::is_some).collect();
         // Damping avoids moves. A replicated item does not move: it would only vanish for a while.
         let (mature, next_mature) = match spec.kind {
             SystemKind::Shard => {
                 let next = times.iter().flatten().filter(|at| **at > look.now()).min().copied();
-                (mature(&times, look.now(), config.timing.mature), next)
+                (servers_past_hold_down(&times, look.now(), config.timing.mature), next)
             }
             SystemKind::Replicate => (ready.clone(), None),
         };
@@ -60,40 +61,50 @@ impl<'a, L: ClusterLook> SystemRules<'a, L> {
             || !spec.checks.is_empty()
             || spec.items.iter().any(|item| !item.checks.is_empty());
         let fit = vec![OnceCell::new(); if differ { spec.items.len() } else { 0 }];
-        Self { config, system, look, ready, mature, next_mature, fit }
+        Self {
+            config,
+            system,
+            cluster: look,
+            ready,
+            past_hold_down: mature,
+            next_hold_down_end: next_mature,
+            candidates: fit,
+        }
     }
 
     /// Returns whether a server may hold an item, as far as the cluster's state matters.
     pub(crate) fn may_hold(&self, server: usize, item: usize) -> bool {
         let at = ItemRef { system: self.system, item };
-        if self.look.is_barred(server, at) {
+        if self.cluster.is_barred(server, at) {
             return false;
         }
-        let fit = self.fit.get(item).and_then(|fit| fit.get_or_init(|| self.fit_for(at)).as_ref());
+        let fit =
+            self.candidates.get(item).and_then(|fit| fit.get_or_init(|| self.candidates_for(at)).as_ref());
         match fit {
             Some(fit) => fit[server],
-            None => self.mature[server] && !self.look.is_failing(server, at),
+            None => self.past_hold_down[server] && !self.cluster.is_failing(server, at),
         }
     }
 
-    fn fit_for(&self, at: ItemRef) -> Option<Vec<bool>> {
+    fn candidates_for(&self, at: ItemRef) -> Option<Vec<bool>> {
         let spec = &self.config.systems[at.system];
         let item = &spec.items[at.item];
-        let look = Look {
+        let look = ItemEligibility {
             checked: !spec.checks.is_empty() || !item.checks.is_empty(),
             keep: item.policy.when_all_fail == WhenAllFail::Keep,
-            fitness: &|server| self.look.fitness(server, at),
-            failing: &|server| self.look.is_failing(server, at),
+            fitness: &|server| self.cluster.fitness(server, at),
+            failing: &|server| self.cluster.is_failing(server, at),
             // With "keep", all servers go on that have a replicated item, not only the last one.
             holds: &|server| {
-                self.look.holds(server, at)
-                    && (spec.kind == SystemKind::Shard || self.look.fitness(server, at) != Fitness::Unhealthy)
+                self.cluster.holds(server, at)
+                    && (spec.kind == SystemKind::Shard
+                        || self.cluster.fitness(server, at) != Fitness::Unhealthy)
             },
         };
         if item.placing.is_none() {
-            return look.fit(&self.ready, &self.mature);
+            return look.fit(&self.ready, &self.past_hold_down);
         }
-        look.fit(&item.among(&self.ready), &item.among(&self.mature))
+        look.fit(&item.filter_allowed(&self.ready), &item.filter_allowed(&self.past_hold_down))
     }
 
     /// Returns for each server whether it may hold an item.
@@ -109,27 +120,27 @@ impl<'a, L: ClusterLook> SystemRules<'a, L> {
         if !steady {
             return placement::place(self.config, self.system, may_hold);
         }
-        placement::place_steadily(self.config, self.system, may_hold, |server, item| {
-            self.look.holds(server, ItemRef { system: self.system, item })
+        placement::place_sticky(self.config, self.system, may_hold, |server, item| {
+            self.cluster.holds(server, ItemRef { system: self.system, item })
         })
     }
 }
 
 /// Returns which servers have been up for long enough to get items. `times` has, for each server
 /// that may hold items at all, when that is so. If none have, all of them may get items.
-fn mature(times: &[Option<Time>], now: Time, damping: Duration) -> Vec<bool> {
+fn servers_past_hold_down(times: &[Option<Time>], now: Time, damping: Duration) -> Vec<bool> {
     // If two servers declared each other down and met again, neither may take items from the other
     // because it has been up a moment longer.
     let first = times.iter().flatten().min().copied().unwrap_or(now);
     let until = if first <= now { now.max(first + damping / 4) } else { now };
     let mut mature: Vec<_> = times.iter().map(|at| at.is_some_and(|at| at <= until)).collect();
     let ready: Vec<_> = times.iter().map(Option::is_some).collect();
-    forgive(&mut mature, &ready);
+    waive_hold_down(&mut mature, &ready);
     mature
 }
 
 /// The state of one item on every server.
-pub struct Look<'a> {
+pub struct ItemEligibility<'a> {
     /// True if the item has health checks.
     pub checked: bool,
     /// True if a server may keep the item although its checks fail there, as long as they fail
@@ -143,7 +154,7 @@ pub struct Look<'a> {
     pub holds: &'a dyn Fn(usize) -> bool,
 }
 
-impl Look<'_> {
+impl ItemEligibility<'_> {
     /// Returns which servers may hold the item. `ready` has the servers that may hold items at all,
     /// and `mature` those of them that damping does not hold back. None if the servers do not
     /// differ, so that only the item's hooks count.
@@ -187,7 +198,7 @@ impl Look<'_> {
 
 /// Makes all ready servers mature if none of them is, because damping must not leave an item
 /// without a holder.
-pub fn forgive(mature: &mut [bool], ready: &[bool]) {
+pub fn waive_hold_down(mature: &mut [bool], ready: &[bool]) {
     if !mature.iter().zip(ready).any(|(mature, ready)| *mature && *ready) {
         for (mature, ready) in mature.iter_mut().zip(ready) {
             *mature |= ready;

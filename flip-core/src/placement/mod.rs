@@ -2,18 +2,19 @@
 //! servers, and the items that each of them may hold.
 //!
 //! It needs no messages: two nodes with the same config and the same live members compute the same
-//! holders. The present holder only decides whether an item stays there ([`place_steadily`]).
+//! holders. The present holder only decides whether an item stays there ([`place_sticky`]).
 
-pub mod eligible;
+pub(crate) mod eligible;
 pub mod plan;
-mod steady;
+mod sticky;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
+pub use crate::aliases::placement::*;
 use crate::base::id::{ItemId, ShortId};
 use crate::config::{Config, Item, System, SystemKind};
-pub use crate::placement::steady::place_steadily;
+pub use crate::placement::sticky::place_sticky;
 
 /// Positions of the servers that hold an item: one for a sharded item, any number for a replicated
 /// one, none if no server may hold it.
@@ -30,21 +31,21 @@ pub type Holders = Vec<usize>;
 #[must_use]
 pub fn homes(config: &Config, system: usize) -> Vec<usize> {
     if !config.rules.spread_systems {
-        return homes_of(config, system, members(config, system));
+        return assign_homes(config, system, members(config, system));
     }
     let mut loads = vec![0usize; config.servers.len()];
     let mut homes = Vec::new();
     for system in 0..=system {
         let mut members = members(config, system);
         members.sort_by_key(|member| loads[*member]);
-        homes = homes_of(config, system, members);
+        homes = assign_homes(config, system, members);
         homes.iter().for_each(|home| loads[*home] += 1);
     }
     homes
 }
 
 /// Returns the homes of a system whose items are dealt to `members` in this order.
-fn homes_of(config: &Config, system: usize, members: Vec<usize>) -> Vec<usize> {
+fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usize> {
     let spec = &config.systems[system];
     if members.is_empty() || spec.kind == SystemKind::Replicate {
         return Vec::new();
@@ -52,7 +53,7 @@ fn homes_of(config: &Config, system: usize, members: Vec<usize>) -> Vec<usize> {
     // Retired items come last.
     let items = &spec.items[..spec.items.iter().take_while(|item| !item.retired).count()];
     // This is called often, and without preferences it is simple.
-    if items.iter().all(is_plain) {
+    if items.iter().all(is_unconstrained) {
         return (0..items.len()).map(|item| members[item % members.len()]).collect();
     }
     let mut position = vec![None; config.servers.len()];
@@ -68,13 +69,14 @@ fn homes_of(config: &Config, system: usize, members: Vec<usize>) -> Vec<usize> {
     for member in homes.iter().flatten() {
         load[*member] += 1;
     }
-    let apart = Apart::new(items);
+    let apart = AntiAffinity::new(items);
     for (at, item) in items.iter().enumerate().filter(|(_, item)| item.placing.is_some()) {
         if homes[at].is_some() {
             continue;
         }
         let may = |member: &usize| item.may_be_on(members[*member]);
-        let alone = |member: &usize| apart.of(at).iter().all(|other| homes[*other] != Some(*member));
+        let alone =
+            |member: &usize| apart.conflicts_of(at).iter().all(|other| homes[*other] != Some(*member));
         let fewest = |member: &usize| (load[*member], *member);
         let home = (0..members.len())
             .filter(|member| may(member) && alone(member))
@@ -96,7 +98,7 @@ fn homes_of(config: &Config, system: usize, members: Vec<usize>) -> Vec<usize> {
 
 /// Returns the server with the most items, if `spread_systems` would give it fewer.
 #[must_use]
-pub fn crowded(config: &Config) -> Option<usize> {
+pub fn overloaded_server(config: &Config) -> Option<usize> {
     let most = |config: &Config| {
         let mut loads = vec![0usize; config.servers.len()];
         let systems = 0..config.systems.len();
@@ -113,7 +115,7 @@ pub fn crowded(config: &Config) -> Option<usize> {
 }
 
 /// Returns whether an item may be at home on any server of its system.
-pub(crate) const fn is_plain(item: &Item) -> bool {
+pub(crate) const fn is_unconstrained(item: &Item) -> bool {
     item.prefer.is_none() && item.home.is_none() && item.placing.is_none()
 }
 
@@ -139,12 +141,12 @@ pub fn members(config: &Config, system: usize) -> Vec<usize> {
 /// everywhere.
 #[must_use]
 pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
-    deal(config, system, eligible).0
+    assign_items(config, system, eligible).0
 }
 
 /// Places all items of a system. Also returns the orphans in listed order: the items that are not
 /// where they wish to be, but on the server with the fewest.
-fn deal(
+fn assign_items(
     config: &Config,
     system: usize,
     eligible: impl Fn(usize, usize) -> bool,
@@ -160,7 +162,7 @@ fn deal(
     let homes = homes(config, system);
     let mut load = vec![0usize; config.servers.len()];
     let mut placed: Vec<Holders> = vec![Vec::new(); spec.items.len()];
-    let apart = Apart::new(&spec.items);
+    let apart = AntiAffinity::new(&spec.items);
     for (item, home) in homes.iter().enumerate() {
         let next = spec.items[item].placing.iter().flat_map(|placing| &placing.next);
         let stay = spec.items[item].stay.iter();
@@ -172,14 +174,16 @@ fn deal(
             placed[item].push(server);
         }
     }
-    let mut fewest = Fewest::new(config, &members, &load);
+    let mut fewest = ServersByLoad::new(config, &members, &load);
     let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
     for &item in &orphans {
         // Many servers are asked about each item, so items without limits are not slowed down.
-        let found = if spec.items[item].placing.is_none() && apart.of(item).is_empty() {
-            fewest.take(spec, item, eligible)
+        let found = if spec.items[item].placing.is_none() && apart.conflicts_of(item).is_empty() {
+            fewest.assign_least_loaded(spec, item, eligible)
         } else {
-            fewest.take(spec, item, |server, item| may(server, item) && apart.allows(&placed, item, server))
+            fewest.assign_least_loaded(spec, item, |server, item| {
+                may(server, item) && apart.allows(&placed, item, server)
+            })
         };
         placed[item].extend(found);
     }
@@ -189,13 +193,13 @@ fn deal(
 /// Returns the positions of the items that are never on one server with this one.
 #[must_use]
 pub fn apart_from(items: &[Item], item: usize) -> Vec<usize> {
-    Apart::new(items).of(item).to_vec()
+    AntiAffinity::new(items).conflicts_of(item).to_vec()
 }
 
 /// The items of a system that are never on one server, for each of them the others.
-struct Apart(BTreeMap<usize, Vec<usize>>);
+struct AntiAffinity(BTreeMap<usize, Vec<usize>>);
 
-impl Apart {
+impl AntiAffinity {
     fn new(items: &[Item]) -> Self {
         let names = |item: &Item| item.placing.as_ref().is_some_and(|placing| !placing.apart.is_empty());
         let mut pairs: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
@@ -214,24 +218,24 @@ impl Apart {
     }
 
     /// Returns the items that are never on one server with this one.
-    fn of(&self, item: usize) -> &[usize] {
+    fn conflicts_of(&self, item: usize) -> &[usize] {
         self.0.get(&item).map_or(&[], Vec::as_slice)
     }
 
     /// Returns whether none of them is placed on a server.
     fn allows(&self, placed: &[Holders], item: usize, server: usize) -> bool {
-        self.of(item).iter().all(|other| !placed[*other].contains(&server))
+        self.conflicts_of(item).iter().all(|other| !placed[*other].contains(&server))
     }
 }
 
 /// The members of a system by their number of items, so that an orphan finds its server without a
 /// search through all of them.
-struct Fewest {
+struct ServersByLoad {
     /// By load and priority. The rendezvous hash decides between equal ones.
-    waiting: BTreeMap<(usize, u64), Vec<(usize, ShortId)>>,
+    buckets: BTreeMap<(usize, u64), Vec<(usize, ShortId)>>,
 }
 
-impl Fewest {
+impl ServersByLoad {
     /// Sorts these members by their load.
     fn new(config: &Config, members: &[usize], load: &[usize]) -> Self {
         let mut waiting: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -239,29 +243,29 @@ impl Fewest {
             let server = &config.servers[*index];
             waiting.entry((load[*index], server.priority)).or_default().push((*index, server.short));
         }
-        Self { waiting }
+        Self { buckets: waiting }
     }
 
     /// Returns the eligible server with the fewest items, and counts this item for it.
-    pub(crate) fn take(
+    pub(crate) fn assign_least_loaded(
         &mut self,
         spec: &System,
         item: usize,
         eligible: impl Fn(usize, usize) -> bool,
     ) -> Option<usize> {
         let id = spec.items[item].id;
-        let found = self.waiting.iter().find_map(|(key, servers)| {
+        let found = self.buckets.iter().find_map(|(key, servers)| {
             let fit = servers.iter().enumerate().filter(|(_, (server, _))| eligible(*server, item));
-            let (at, _) = fit.min_by_key(|(_, (_, short))| weight(id, *short))?;
+            let (at, _) = fit.min_by_key(|(_, (_, short))| rendezvous_weight(id, *short))?;
             Some((*key, at))
         });
         let ((load, priority), at) = found?;
-        let servers = self.waiting.get_mut(&(load, priority))?;
+        let servers = self.buckets.get_mut(&(load, priority))?;
         let taken = servers.swap_remove(at);
         if servers.is_empty() {
-            self.waiting.remove(&(load, priority));
+            self.buckets.remove(&(load, priority));
         }
-        self.waiting.entry((load + 1, priority)).or_default().push(taken);
+        self.buckets.entry((load + 1, priority)).or_default().push(taken);
         Some(taken.0)
     }
 }
@@ -272,7 +276,7 @@ impl Fewest {
 /// The id of an item is the hash of its name. It is the seed of a generator (SplitMix64: Steele,
 /// Lea and Flood 2014), and the number of the server picks one of the outputs. No two servers get
 /// the same.
-const fn weight(ItemId(item): ItemId, ShortId(server): ShortId) -> u64 {
+const fn rendezvous_weight(ItemId(item): ItemId, ShortId(server): ShortId) -> u64 {
     let state = item.wrapping_add((server as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let state = (state ^ state >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let state = (state ^ state >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
@@ -284,7 +288,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::config::Placing;
+    use crate::config::PlacementConstraints;
     use crate::testing;
 
     /// Returns the config of a cluster with that many nodes and items.
@@ -384,7 +388,7 @@ mod tests {
         }
     }
 
-    fn limit(config: &mut Config, item: usize, placing: Placing) {
+    fn limit(config: &mut Config, item: usize, placing: PlacementConstraints) {
         config.systems[0].items[item].placing = Some(Arc::new(placing));
     }
 
@@ -401,7 +405,11 @@ mod tests {
                 let servers = (0..3).filter(|server| mask & (1 << server) != 0).collect();
                 // The first item is apart from the next ones, or from none.
                 let apart = if item == 0 { ids[1..=choice % 4 % 3].to_vec() } else { Vec::new() };
-                limit(&mut config, item, Placing { servers: Some(servers), next: Vec::new(), apart });
+                limit(
+                    &mut config,
+                    item,
+                    PlacementConstraints { servers: Some(servers), next: Vec::new(), apart },
+                );
             }
             let homes = homes(&config, 0);
             assert_eq!(homes.len(), if masks.contains(&0) { homes.len() } else { 4 });
@@ -431,7 +439,7 @@ mod tests {
     fn an_item_follows_the_order_of_its_servers() {
         let mut config = cluster(4, 3);
         config.systems[0].items[1].prefer = Some(2);
-        limit(&mut config, 1, Placing { next: vec![0], ..Placing::default() });
+        limit(&mut config, 1, PlacementConstraints { next: vec![0], ..PlacementConstraints::default() });
         let on = |up: &[usize]| place(&config, 0, |server, _| up.contains(&server))[1].clone();
         assert_eq!(
             [on(&[0, 1, 2, 3]), on(&[0, 1, 3]), on(&[1]), on(&[])],

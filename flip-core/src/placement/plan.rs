@@ -14,12 +14,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::aliases::placement_plan::*;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::{Check, Config, Isolated, Item, SystemKind};
+use crate::config::{Check, Config, IsolationPolicy, Item, SystemKind};
 use crate::placement::Holders;
-use crate::placement::eligible::{ClusterLook, SystemRules};
+use crate::placement::eligible::{EligibilitySource, SystemRules};
 
 /// A hypothetical event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,16 +49,16 @@ pub enum WhatIf {
 
 /// A node's knowledge of the cluster, as far as placement depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Present {
+pub struct ClusterSnapshot {
     /// The servers, in listed order.
-    pub servers: Vec<Standing>,
+    pub servers: Vec<ServerCondition>,
     /// Items that some server holds, or that are not equally fit on all servers.
-    pub items: BTreeMap<ItemId, Known>,
+    pub items: BTreeMap<ItemId, ItemCondition>,
 }
 
 /// The condition of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct ServerCondition {
     /// True if it is up, or if nothing speaks against that.
     pub live: bool,
     /// True if an operator keeps items away from it.
@@ -70,18 +71,18 @@ pub struct Standing {
     pub mature: bool,
 }
 
-impl Standing {
+impl ServerCondition {
     /// The condition of a server without any restrictions.
     pub const WELL: Self = Self { live: true, drained: false, inactive: false, leaving: false, mature: true };
 
-    const fn ready(self) -> bool {
+    const fn is_ready(self) -> bool {
         self.live && !self.drained && !self.inactive && !self.leaving
     }
 }
 
 /// The condition of an item. Servers are given by their positions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Known {
+pub struct ItemCondition {
     /// Servers whose checks of it, or whose link for it, are not all well.
     pub unfit: BTreeMap<usize, Fitness>,
     /// Servers on which its hooks failed too often.
@@ -96,46 +97,46 @@ pub struct Known {
 #[derive(Clone, Debug)]
 pub struct ClusterState {
     /// The servers and items.
-    pub present: Present,
+    pub present: ClusterSnapshot,
     /// The time that it is.
     pub now: Time,
-    /// From when on each server may get items. This counts, and not [`Standing::mature`].
+    /// From when on each server may get items. This counts, and not [`ServerCondition::mature`].
     pub mature: Vec<Time>,
     /// False while a server runs a release that deals all items anew with each change.
     pub steady: bool,
 }
 
-impl From<&Present> for ClusterState {
-    fn from(present: &Present) -> Self {
+impl From<&ClusterSnapshot> for ClusterState {
+    fn from(present: &ClusterSnapshot) -> Self {
         let now = Time::ZERO;
-        let at = |server: &Standing| if server.mature { now } else { now + Duration::MAX / 2 };
+        let at = |server: &ServerCondition| if server.mature { now } else { now + Duration::MAX / 2 };
         let mature = present.servers.iter().map(at).collect();
         Self { now, mature, steady: true, present: present.clone() }
     }
 }
 
 /// A cluster state, perhaps without one of its servers.
-struct Supposed<'a> {
+struct HypotheticalCluster<'a> {
     config: &'a Config,
     state: &'a ClusterState,
-    gone: Option<usize>,
+    failed_server: Option<usize>,
 }
 
-impl Supposed<'_> {
-    fn known(&self, at: ItemRef) -> Option<&Known> {
+impl HypotheticalCluster<'_> {
+    fn item_condition(&self, at: ItemRef) -> Option<&ItemCondition> {
         self.state.present.items.get(&self.config.systems[at.system].items[at.item].id)
     }
 }
 
-impl ClusterLook for Supposed<'_> {
+impl EligibilitySource for HypotheticalCluster<'_> {
     fn now(&self) -> Time {
         self.state.now
     }
 
-    fn mature_at(&self, server: usize) -> Option<Time> {
-        let standing = self.state.present.servers.get(server).copied().unwrap_or(Standing::WELL);
+    fn hold_down_end(&self, server: usize) -> Option<Time> {
+        let standing = self.state.present.servers.get(server).copied().unwrap_or(ServerCondition::WELL);
         let mature = self.state.mature.get(server).copied().unwrap_or(self.state.now);
-        (standing.ready() && self.gone != Some(server)).then_some(mature)
+        (standing.is_ready() && self.failed_server != Some(server)).then_some(mature)
     }
 
     fn is_any_unfit(&self) -> bool {
@@ -143,19 +144,19 @@ impl ClusterLook for Supposed<'_> {
     }
 
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
-        self.known(at).and_then(|known| known.unfit.get(&server)).copied().unwrap_or_default()
+        self.item_condition(at).and_then(|known| known.unfit.get(&server)).copied().unwrap_or_default()
     }
 
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {
-        self.known(at).is_some_and(|known| known.failing.contains(&server))
+        self.item_condition(at).is_some_and(|known| known.failing.contains(&server))
     }
 
     fn holds(&self, server: usize, at: ItemRef) -> bool {
-        self.known(at).is_some_and(|known| known.holds.contains(&server))
+        self.item_condition(at).is_some_and(|known| known.holds.contains(&server))
     }
 
     fn is_barred(&self, _: usize, at: ItemRef) -> bool {
-        self.known(at).is_some_and(|known| known.unclean)
+        self.item_condition(at).is_some_and(|known| known.unclean)
     }
 }
 
@@ -168,11 +169,11 @@ pub struct Plan {
     /// The quorum after the events.
     pub quorum: QuorumAfter,
     /// The items that move, in listed order.
-    pub moves: Vec<Move>,
+    pub moves: Vec<PlannedMove>,
     /// The items that no server holds after the events, in listed order.
     pub unheld: Vec<ItemName>,
     /// The number of items of each server, in listed order.
-    pub loads: Vec<Load>,
+    pub loads: Vec<ServerLoad>,
     /// Further notes for the operator, one sentence each.
     pub notes: Vec<String>,
     /// For each server that would `stop`: why it should not, because some items would be on no
@@ -196,7 +197,8 @@ pub struct QuorumAfter {
 /// One item that moves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Move {
+#[cfg_attr(feature = "schema", schema(as = Move))]
+pub struct PlannedMove {
     /// The item.
     #[serde(flatten)]
     pub item: ItemName,
@@ -220,7 +222,8 @@ pub struct ItemName {
 /// The number of items on one server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Load {
+#[cfg_attr(feature = "schema", schema(as = Load))]
+pub struct ServerLoad {
     /// Id of the server.
     pub server: String,
     /// Number at present.
@@ -240,10 +243,10 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     let mut grown = config.clone();
     let mut notes = Vec::new();
     for one in &what_if {
-        apply(one, &mut grown, &mut after, &mut notes)?;
+        apply_what_if(one, &mut grown, &mut after, &mut notes)?;
     }
     let before = place_all(config, &cluster);
-    let quorum = quorum(config, &after.present);
+    let quorum = quorum_after(config, &after.present);
     let placed = place_all(&grown, &after);
     let mut answer = Plan {
         what_if,
@@ -262,7 +265,7 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
             let was = before[system].get(item).unwrap_or(&none);
             let is = match answer.quorum.seen {
                 true => placed[system][item].clone(),
-                false => without_quorum(each, was, &placed[system][item], &after.present),
+                false => holders_without_quorum(each, was, &placed[system][item], &after.present),
             };
             let named = || ItemName { system: spec.name.clone(), item: each.name.clone() };
             was.iter().for_each(|server| loads[*server].0 += 1);
@@ -273,7 +276,7 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
             let set = |holders: &Holders| holders.iter().copied().collect::<BTreeSet<_>>();
             if set(was) != set(&is) {
                 let (from, to) = (was.iter().map(name).collect(), is.iter().map(name).collect());
-                answer.moves.push(Move { item: named(), from, to });
+                answer.moves.push(PlannedMove { item: named(), from, to });
             }
         }
     }
@@ -284,8 +287,11 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
              \"isolated\": keep stays where it is, take goes to a server that is left, drop is released"
         ));
     }
-    let load =
-        |(server, (before, after)): (usize, (usize, usize))| Load { server: name(&server), before, after };
+    let load = |(server, (before, after)): (usize, (usize, usize))| ServerLoad {
+        server: name(&server),
+        before,
+        after,
+    };
     answer.loads = loads.into_iter().enumerate().map(load).collect();
     Ok(answer)
 }
@@ -297,7 +303,8 @@ pub fn place(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Vec<Holde
 }
 
 fn place_all(config: &Config, state: &ClusterState) -> Vec<Vec<Holders>> {
-    let rules = |system| SystemRules::new(config, system, Supposed { config, state, gone: None });
+    let rules =
+        |system| SystemRules::new(config, system, HypotheticalCluster { config, state, failed_server: None });
     (0..config.systems.len()).map(|system| rules(system).place(state.steady)).collect()
 }
 
@@ -305,23 +312,24 @@ fn place_all(config: &Config, state: &ClusterState) -> Vec<Vec<Holders>> {
 #[must_use]
 pub fn eligible(config: &Config, cluster: impl Into<ClusterState>, at: ItemRef) -> Vec<bool> {
     let state = cluster.into();
-    SystemRules::new(config, at.system, Supposed { config, state: &state, gone: None }).eligible(at.item)
+    SystemRules::new(config, at.system, HypotheticalCluster { config, state: &state, failed_server: None })
+        .eligible(at.item)
 }
 
 /// An item that no server could take if its holder died.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExposedItem {
+pub struct UnprotectedItem {
     /// The item.
     pub item: ItemRef,
     /// Position of its holder.
     pub holder: usize,
     /// The reason against a takeover.
-    pub because: NoTakeover,
+    pub because: TakeoverBlocker,
 }
 
 /// The reason that keeps all others from taking an item over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoTakeover {
+pub enum TakeoverBlocker {
     /// The config gives it to no other server, or lets no quorum outvote a dead one.
     Config,
     /// Voters are gone, so there would be no quorum.
@@ -334,7 +342,7 @@ pub enum NoTakeover {
 /// follow a role, such as that of a primary, are left out: other servers may have them once they
 /// get it.
 #[must_use]
-pub fn exposed(config: &Config, cluster: impl Into<ClusterState>) -> Vec<ExposedItem> {
+pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
     let state = cluster.into();
     let mut exposed = Vec::new();
     let systems = config.systems.iter().enumerate();
@@ -350,10 +358,10 @@ pub fn exposed(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Exposed
                 continue;
             }
             let item = ItemRef { system, item };
-            let left = Supposed { config, state: &state, gone: Some(holder) };
+            let left = HypotheticalCluster { config, state: &state, failed_server: Some(holder) };
             let rules = without.entry(holder).or_insert_with(|| SystemRules::new(config, system, left));
-            let because = no_takeover(config, &state.present, (item, holder), rules);
-            exposed.extend(because.map(|because| ExposedItem { item, holder, because }));
+            let because = takeover_blocker(config, &state.present, (item, holder), rules);
+            exposed.extend(because.map(|because| UnprotectedItem { item, holder, because }));
         }
     }
     exposed
@@ -361,30 +369,30 @@ pub fn exposed(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Exposed
 
 /// Returns what would keep all others from taking an item if its holder died; none if one could.
 /// `rules` are those without the holder.
-fn no_takeover(
+fn takeover_blocker(
     config: &Config,
-    present: &Present,
+    present: &ClusterSnapshot,
     (at, holder): (ItemRef, usize),
-    rules: &SystemRules<Supposed>,
-) -> Option<NoTakeover> {
+    rules: &SystemRules<HypotheticalCluster>,
+) -> Option<TakeoverBlocker> {
     let item = &config.systems[at.system].items[at.item];
     let voters = || config.voters.iter().filter(|voter| **voter != holder);
     let live = |voter: &&usize| present.servers.get(**voter).is_none_or(|server| server.live);
     let other = |server: &usize| {
         *server != holder && config.takes_part(*server, at.system) && item.may_be_on(*server)
     };
-    let needed = if item.policy.isolated == Isolated::Take { 0 } else { config.quorum };
+    let needed = if item.policy.isolated == IsolationPolicy::Take { 0 } else { config.quorum };
     let mut others = (0..config.servers.len()).filter(other).peekable();
     if voters().count() < needed || others.peek().is_none() {
-        return Some(NoTakeover::Config);
+        return Some(TakeoverBlocker::Config);
     }
     if voters().filter(live).count() < needed {
-        return Some(NoTakeover::Quorum);
+        return Some(TakeoverBlocker::Quorum);
     }
-    (!others.any(|server| rules.may_hold(server, at.item))).then_some(NoTakeover::Servers)
+    (!others.any(|server| rules.may_hold(server, at.item))).then_some(TakeoverBlocker::Servers)
 }
 
-fn apply(
+fn apply_what_if(
     one: &WhatIf,
     config: &mut Config,
     state: &mut ClusterState,
@@ -404,7 +412,7 @@ fn apply(
                 notes.push(format!("{id} is not there now"));
             }
             present.servers[server].live = false;
-            forget(present, server);
+            clear_server_facts(present, server);
         }
         WhatIf::Up(id) => {
             let server = find(id)?;
@@ -412,9 +420,9 @@ fn apply(
                 notes.push(format!("{id} is there now"));
             } else {
                 // The server starts a new life, in which only an operator's flag still applies.
-                forget(present, server);
+                clear_server_facts(present, server);
                 let drained = present.servers[server].drained;
-                present.servers[server] = Standing { drained, ..Standing::WELL };
+                present.servers[server] = ServerCondition { drained, ..ServerCondition::WELL };
                 state.mature[server] = state.now;
                 if drained {
                     notes.push(format!("{id} is drained: it gets nothing until flip undrain {id}"));
@@ -422,9 +430,9 @@ fn apply(
             }
         }
         WhatIf::Stop(id) => {
-            for server in stop::lost_by_stop(config, state, find(id)?).gone {
+            for server in stop::impact_of_stop(config, state, find(id)?).stopped_servers {
                 state.present.servers[server].live = false;
-                forget(&mut state.present, server);
+                clear_server_facts(&mut state.present, server);
             }
         }
         WhatIf::Drain(id) => present.servers[find(id)?].drained = true,
@@ -437,7 +445,7 @@ fn apply(
             if spec.items.iter().any(|item| item.is_called(name)) {
                 return Err(format!("{name} is an item of {system} already"));
             }
-            let like = spec.items.last().map_or(Isolated::default(), |item| item.policy.isolated);
+            let like = spec.items.last().map_or(IsolationPolicy::default(), |item| item.policy.isolated);
             let mut item = Item::plain(system, name);
             item.policy.isolated = like;
             spec.items.push(item);
@@ -447,7 +455,7 @@ fn apply(
 }
 
 /// Removes everything that a server reported about items, because that ends with its life.
-fn forget(present: &mut Present, server: usize) {
+fn clear_server_facts(present: &mut ClusterSnapshot, server: usize) {
     for known in present.items.values_mut() {
         known.unfit.remove(&server);
         known.failing.remove(&server);
@@ -455,17 +463,17 @@ fn forget(present: &mut Present, server: usize) {
     }
 }
 
-fn quorum(config: &Config, present: &Present) -> QuorumAfter {
+fn quorum_after(config: &Config, present: &ClusterSnapshot) -> QuorumAfter {
     let live = |voter: &&usize| present.servers.get(**voter).is_none_or(|server| server.live);
     let live_voters = config.voters.iter().filter(live).count();
     QuorumAfter { live_voters, needed: config.quorum, seen: live_voters >= config.quorum }
 }
 
 /// Returns the servers of an item after the events if there is no quorum.
-fn without_quorum(item: &Item, was: &Holders, placed: &Holders, after: &Present) -> Holders {
+fn holders_without_quorum(item: &Item, was: &Holders, placed: &Holders, after: &ClusterSnapshot) -> Holders {
     match item.policy.isolated {
-        Isolated::Keep => was.iter().copied().filter(|server| after.servers[*server].live).collect(),
-        Isolated::Take => placed.clone(),
-        Isolated::Drop => Holders::new(),
+        IsolationPolicy::Keep => was.iter().copied().filter(|server| after.servers[*server].live).collect(),
+        IsolationPolicy::Take => placed.clone(),
+        IsolationPolicy::Drop => Holders::new(),
     }
 }

@@ -1,8 +1,8 @@
 //! The health of a whole cluster, with the reasons if it is not healthy.
 
 use crate::base::event::ItemState;
-use crate::report::hint::{by_number, listed, named};
-use crate::report::status::{CheckHealth, ExposedBy, ItemStatus, MemberState, MemberStatus, Status};
+use crate::report::hint::{join_first_names, join_names, pluralize};
+use crate::report::status::{CheckHealth, ExposureCause, ItemStatus, MemberState, MemberStatus, Status};
 
 impl Status {
     /// Returns true if the cluster is healthy: every member is up (or left on purpose) and has been
@@ -11,14 +11,14 @@ impl Status {
     /// And no trouble keeps all other servers from taking an item over.
     #[must_use]
     pub fn healthy(&self) -> bool {
-        self.troubles().next().is_none()
+        self.problems().next().is_none()
     }
 
     /// Returns the reasons why the cluster is not healthy, one line each, the worst first.
-    pub fn troubles(&self) -> impl Iterator<Item = String> + '_ {
+    pub fn problems(&self) -> impl Iterator<Item = String> + '_ {
         let quorum = (!self.has_quorum).then(|| "this server sees no quorum".to_owned());
         let (nowhere, items): (Vec<_>, Vec<_>) =
-            self.items.iter().filter(|item| !is_where_it_belongs(item)).partition(|item| is_nowhere(item));
+            self.items.iter().filter(|item| !is_correctly_placed(item)).partition(|item| is_unheld(item));
         let items = items.into_iter().map(|item| {
             let name = &item.item;
             match item.silent_on.is_empty() || is_active(item) {
@@ -26,31 +26,35 @@ impl Status {
                 false => format!("{name} was on {}, which does not answer", item.silent_on.join(", ")),
             }
         });
-        let items = active_nowhere(&nowhere).into_iter().chain(items);
-        let unhealthy = self.items.iter().filter(|item| is_where_it_belongs(item)).filter_map(works_nowhere);
+        let items = describe_unheld_items(&nowhere).into_iter().chain(items);
+        let unhealthy =
+            self.items.iter().filter(|item| is_correctly_placed(item)).filter_map(describe_unhealthy_holders);
         let conflicts = self.conflicts();
         let leases = self.grants_in_ms.map(|left| {
             format!("this server has just started, and grants leases in {} s", left.div_ceil(1000))
         });
-        let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposedBy::Trouble);
+        let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposureCause::Trouble);
         let exposed = exposed.map(|exposed| exposed.text.clone());
-        let members = self.members.iter().filter_map(of_member);
+        let members = self.members.iter().filter_map(member_problem);
         quorum
             .into_iter()
             .chain(members)
             .chain(items)
             .chain(unhealthy)
             .chain(conflicts)
-            .chain(self.unwatched())
+            .chain(self.unmonitored_items())
             .chain(exposed)
             .chain(leases)
     }
 
     /// Returns which items nobody watches here, because their checks cannot be asked.
-    fn unwatched(&self) -> impl Iterator<Item = String> + '_ {
+    fn unmonitored_items(&self) -> impl Iterator<Item = String> + '_ {
         let is_here = |item: &&ItemStatus| is_active_on(item, &self.node);
         self.items.iter().filter(is_here).filter_map(|item| {
-            let check = item.checks.iter().find(|check| check.unanswered && check.failures >= UNWATCHED)?;
+            let check = item
+                .checks
+                .iter()
+                .find(|check| check.unanswered && check.failures >= UNMONITORED_AFTER_FAILURES)?;
             let why = check.error.as_deref().unwrap_or("it cannot be asked");
             Some(format!("{} is not checked on {}: {why}", item.item, self.node))
         })
@@ -72,12 +76,12 @@ impl Status {
     }
 
     /// Returns what becomes of the items if one more server dies, in one line. None if nobody can
-    /// say so, or if [`Self::troubles`] does.
+    /// say so, or if [`Self::problems`] does.
     #[must_use]
     pub fn if_one_more_dies(&self) -> Option<String> {
         // Nobody takes what is nowhere already.
-        let exposed = self.exposed.as_ref().filter(|_| !self.items.iter().all(is_nowhere))?;
-        if exposed.iter().any(|exposed| exposed.by == ExposedBy::Trouble) {
+        let exposed = self.exposed.as_ref().filter(|_| !self.items.iter().all(is_unheld))?;
+        if exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble) {
             return None;
         }
         let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
@@ -86,16 +90,16 @@ impl Status {
 }
 
 /// After so many runs in vain, nobody watches a service any more.
-const UNWATCHED: u32 = 10;
+const UNMONITORED_AFTER_FAILURES: u32 = 10;
 /// The number of troubles that one line names.
-const NAMED: usize = 3;
+const MAX_LISTED_PROBLEMS: usize = 3;
 
 impl Status {
     /// Returns in one line whether all is well, and whether it still would be if one more server
     /// died.
     #[must_use]
     pub fn in_one_line(&self) -> String {
-        match (self.named_troubles(), self.if_one_more_dies()) {
+        match (self.problem_summary(), self.if_one_more_dies()) {
             (Some(troubles), _) => format!("degraded: {troubles}"),
             (None, Some(then)) => format!("healthy; if one more server dies: {then}"),
             (None, None) => "healthy".to_owned(),
@@ -104,9 +108,9 @@ impl Status {
 
     /// Returns the worst troubles, and how many more there are; none if the cluster is healthy.
     #[must_use]
-    pub fn named_troubles(&self) -> Option<String> {
-        let mut troubles = self.troubles();
-        let first: Vec<_> = troubles.by_ref().take(NAMED).collect();
+    pub fn problem_summary(&self) -> Option<String> {
+        let mut troubles = self.problems();
+        let first: Vec<_> = troubles.by_ref().take(MAX_LISTED_PROBLEMS).collect();
         let more = match troubles.count() {
             0 => String::new(),
             more => format!("; and {more} more"),
@@ -128,7 +132,7 @@ impl ItemStatus {
     /// Returns why the answering node cannot hold the item: its link, its checks and its hooks.
     /// None if nothing is known against it.
     #[must_use]
-    pub fn trouble_here(&self) -> Option<String> {
+    pub fn local_problem(&self) -> Option<String> {
         let link = self.unusable.iter().filter(|unusable| unusable.returns_in_ms.is_none());
         let checks = self.checks.iter().filter(|check| check.health == CheckHealth::Unhealthy);
         let checks = checks.map(|check| match &check.error {
@@ -145,7 +149,7 @@ impl ItemStatus {
     }
 }
 
-fn of_member(member: &MemberStatus) -> Option<String> {
+fn member_problem(member: &MemberStatus) -> Option<String> {
     let id = &member.id;
     match member.state {
         MemberState::Unknown => Some(format!("{id} was not heard yet")),
@@ -162,12 +166,12 @@ fn of_member(member: &MemberStatus) -> Option<String> {
 }
 
 /// Says which items are nowhere. Those with the same cause are one line.
-fn active_nowhere(items: &[&ItemStatus]) -> Vec<String> {
+fn describe_unheld_items(items: &[&ItemStatus]) -> Vec<String> {
     let mut causes: Vec<(String, Vec<&str>)> = Vec::new();
     for item in items {
         let cause = match &item.unclean_on {
             Some(server) => format!(": may still be on {server}"),
-            None if item.wanted.is_empty() => no_server_is_fit(item),
+            None if item.wanted.is_empty() => describe_unfit_servers(item),
             None => String::new(),
         };
         match causes.iter_mut().find(|(known, _)| *known == cause) {
@@ -176,52 +180,52 @@ fn active_nowhere(items: &[&ItemStatus]) -> Vec<String> {
         }
     }
     let line = |(cause, names): (String, Vec<&str>)| {
-        format!("{} {} active nowhere{cause}", named(&names), by_number(names.len(), "is", "are"))
+        format!("{} {} active nowhere{cause}", join_first_names(&names), pluralize(names.len(), "is", "are"))
     };
     causes.into_iter().map(line).collect()
 }
 
 /// Says on which servers an item failed: its hooks, or its checks.
-fn no_server_is_fit(item: &ItemStatus) -> String {
-    let gave_up = servers_in(item, ItemState::Failing);
+fn describe_unfit_servers(item: &ItemStatus) -> String {
+    let gave_up = servers_in_state(item, ItemState::Failing);
     let hooks: Vec<_> = gave_up.filter(|server| !item.unhealthy_on.contains(server)).collect();
-    let hooks = (!hooks.is_empty()).then(|| format!("hooks fail on {}", listed(&hooks)));
+    let hooks = (!hooks.is_empty()).then(|| format!("hooks fail on {}", join_names(&hooks)));
     let checks =
-        (!item.unhealthy_on.is_empty()).then(|| format!("unhealthy on {}", listed(&item.unhealthy_on)));
+        (!item.unhealthy_on.is_empty()).then(|| format!("unhealthy on {}", join_names(&item.unhealthy_on)));
     let causes: Vec<_> = hooks.into_iter().chain(checks).collect();
     if causes.is_empty() { String::new() } else { format!(": {}", causes.join(", ")) }
 }
 
 /// Says where an item is although its checks fail there, because they fail everywhere
 /// (`when_all_fail`).
-fn works_nowhere(item: &ItemStatus) -> Option<String> {
-    let active = servers_in(item, ItemState::Active);
+fn describe_unhealthy_holders(item: &ItemStatus) -> Option<String> {
+    let active = servers_in_state(item, ItemState::Active);
     let servers: Vec<_> = active.filter(|server| item.unhealthy_on.contains(server)).collect();
     (!servers.is_empty()).then(|| {
-        let has = by_number(servers.len(), "has", "have");
-        format!("{} is unhealthy on {}, which {has} it", item.item, listed(&servers))
+        let has = pluralize(servers.len(), "has", "have");
+        format!("{} is unhealthy on {}, which {has} it", item.item, join_names(&servers))
     })
 }
 
 /// Returns the servers on which an item is in this state.
-fn servers_in(item: &ItemStatus, state: ItemState) -> impl Iterator<Item = &String> {
+fn servers_in_state(item: &ItemStatus, state: ItemState) -> impl Iterator<Item = &String> {
     item.holders.iter().filter(move |holder| holder.state == state).map(|holder| &holder.server)
 }
 
 fn is_active(item: &ItemStatus) -> bool {
-    servers_in(item, ItemState::Active).next().is_some()
+    servers_in_state(item, ItemState::Active).next().is_some()
 }
 
 fn is_active_on(item: &ItemStatus, server: &str) -> bool {
-    servers_in(item, ItemState::Active).any(|holder| holder == server)
+    servers_in_state(item, ItemState::Active).any(|holder| holder == server)
 }
 
 /// Returns whether no server has an item that one should have, also none that does not answer.
-fn is_nowhere(item: &ItemStatus) -> bool {
-    !is_where_it_belongs(item) && !is_active(item) && item.silent_on.is_empty()
+fn is_unheld(item: &ItemStatus) -> bool {
+    !is_correctly_placed(item) && !is_active(item) && item.silent_on.is_empty()
 }
 
-fn is_where_it_belongs(item: &ItemStatus) -> bool {
+fn is_correctly_placed(item: &ItemStatus) -> bool {
     if item.trial {
         return true;
     }
@@ -232,7 +236,7 @@ fn is_where_it_belongs(item: &ItemStatus) -> bool {
     if item.parked {
         return item.holders.is_empty();
     }
-    let mut active: Vec<_> = servers_in(item, ItemState::Active).collect();
+    let mut active: Vec<_> = servers_in_state(item, ItemState::Active).collect();
     let mut wanted: Vec<_> = item.wanted.iter().collect();
     active.sort();
     wanted.sort();

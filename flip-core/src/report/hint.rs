@@ -5,6 +5,7 @@ use std::fmt::{self, Write};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+pub use crate::aliases::report_hint::*;
 use crate::catalog::Edit;
 use crate::io::Command;
 use crate::report::status::{HintDetail, Status, StepDetail};
@@ -44,7 +45,7 @@ pub enum HintStep {
         /// The command.
         command: Command,
         /// When to type it.
-        premise: StepPremise,
+        premise: StepPrecondition,
         /// Ids of the servers on any of which to type it; empty for the server that gives the hint.
         on: Vec<String>,
     },
@@ -52,7 +53,7 @@ pub enum HintStep {
 
 /// What must be true in the world, and only the operator can know, before a step is taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StepPremise {
+pub enum StepPrecondition {
     /// Nothing.
     Always,
     /// These servers never come back. Otherwise the step does harm.
@@ -78,27 +79,27 @@ impl OperatorHint {
 
     /// Adds a command to type on this server.
     #[must_use]
-    pub fn run(self, premise: StepPremise, command: Command) -> Self {
+    pub fn run(self, premise: StepPrecondition, command: Command) -> Self {
         self.step(HintStep::Type { command, premise, on: Vec::new() })
     }
 
     /// Adds a command to type on any of these servers.
     #[must_use]
-    pub fn run_on(self, on: Vec<String>, premise: StepPremise, command: Command) -> Self {
+    pub fn run_on(self, on: Vec<String>, premise: StepPrecondition, command: Command) -> Self {
         self.step(HintStep::Type { command, premise, on })
     }
 
     /// Adds a command to type if these servers are gone for good: it removes them.
-    pub(crate) fn remove_gone(self, ids: &[String], force: bool) -> Self {
+    pub(crate) fn with_removal_step(self, ids: &[String], force: bool) -> Self {
         let edits = ids.iter().map(|id| Edit::RemoveServer { id: id.clone() }).collect();
-        self.run(StepPremise::Gone(ids.to_vec()), Command::of_edits(edits, force))
+        self.run(StepPrecondition::Gone(ids.to_vec()), Command::from_edits(edits, force))
     }
 
     /// Returns a hint about servers that do not answer; `before` is the beginning of its trouble.
-    pub(crate) fn silent(before: &str, ids: &[String]) -> Self {
-        let verb = by_number(ids.len(), "does", "do");
-        Self::new(format!("{before}{} {verb} not answer", listed(ids)))
-            .act(format!("start {}, or mend the network", by_number(ids.len(), "it", "them")))
+    pub(crate) fn unreachable_servers(before: &str, ids: &[String]) -> Self {
+        let verb = pluralize(ids.len(), "does", "do");
+        Self::new(format!("{before}{} {verb} not answer", join_names(ids)))
+            .act(format!("start {}, or mend the network", pluralize(ids.len(), "it", "them")))
     }
 
     /// Adds a step.
@@ -129,7 +130,7 @@ impl HintStep {
             Self::Restart(server) => return format!("restart the daemon on {server}"),
             Self::Type { command, premise, on } => (command, premise, on),
         };
-        let comma = if *premise == StepPremise::Always { "" } else { ", " };
+        let comma = if *premise == StepPrecondition::Always { "" } else { ", " };
         let what = match shell_line(command, global) {
             Some(line) => format!("run `{line}`"),
             None => command.to_string(),
@@ -144,7 +145,7 @@ impl HintStep {
         match self {
             Self::Act(_) | Self::Restart(_) => StepDetail { text, ..StepDetail::default() },
             Self::Type { command, premise, on } => {
-                let only_if = (*premise != StepPremise::Always).then(|| premise.to_string());
+                let only_if = (*premise != StepPrecondition::Always).then(|| premise.to_string());
                 StepDetail { text, command: shell_line(command, global), on: on.clone(), only_if }
             }
         }
@@ -191,12 +192,12 @@ fn shell_line(command: &Command, global: bool) -> Option<String> {
 }
 
 /// The premise as the beginning of a sentence; empty if there is none.
-impl fmt::Display for StepPremise {
+impl fmt::Display for StepPrecondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Always => Ok(()),
             Self::Gone(ids) => {
-                write!(f, "if {} {} gone for good", listed(ids), by_number(ids.len(), "is", "are"))
+                write!(f, "if {} {} gone for good", join_names(ids), pluralize(ids.len(), "is", "are"))
             }
             Self::Moved(id, to) => write!(f, "if {id} is at {to} now"),
             Self::Wish(what) => f.write_str(what),
@@ -205,13 +206,13 @@ impl fmt::Display for StepPremise {
 }
 
 /// Returns the word that fits this number of things.
-pub(crate) const fn by_number(count: usize, one: &'static str, more: &'static str) -> &'static str {
+pub(crate) const fn pluralize(count: usize, one: &'static str, more: &'static str) -> &'static str {
     if count == 1 { one } else { more }
 }
 
 /// Returns names as a person lists them: `a`, `a and b`, or `a, b and c`.
 #[must_use]
-pub fn listed(names: &[impl AsRef<str>]) -> String {
+pub fn join_names(names: &[impl AsRef<str>]) -> String {
     let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
     match names.split_last() {
         None => String::new(),
@@ -221,14 +222,14 @@ pub fn listed(names: &[impl AsRef<str>]) -> String {
 }
 
 /// Number of names that a hint has of one kind.
-const NAMED: usize = 3;
+const MAX_LISTED_NAMES: usize = 3;
 
 /// Returns the first names of a list, and how many more there are.
 #[must_use]
-pub(crate) fn named(names: &[&str]) -> String {
-    match names.len().saturating_sub(NAMED) {
-        0 => listed(names),
-        more => format!("{} and {more} more", names[..NAMED].join(", ")),
+pub(crate) fn join_first_names(names: &[&str]) -> String {
+    match names.len().saturating_sub(MAX_LISTED_NAMES) {
+        0 => join_names(names),
+        more => format!("{} and {more} more", names[..MAX_LISTED_NAMES].join(", ")),
     }
 }
 
@@ -242,7 +243,7 @@ mod tests {
         let edits = ids.iter().map(|id| Edit::RemoveServer { id: id.clone() }).collect();
         let mut hint = OperatorHint::new("web2 and vote do not answer")
             .act("start them")
-            .run(StepPremise::Gone(ids.to_vec()), Command::of_edits(edits, true));
+            .run(StepPrecondition::Gone(ids.to_vec()), Command::from_edits(edits, true));
         let text = "web2 and vote do not answer. Start them. If web2 and vote are gone for good, run `flip server \
                     remove web2 vote --force`";
         assert_eq!(hint.to_string(), text);
@@ -254,7 +255,7 @@ mod tests {
         assert_eq!(hint.to_string(), format!("{} --global`", text.trim_end_matches('`')));
         hint = OperatorHint { ends: Some(Duration::from_secs(90)), ..OperatorHint::new("frozen") }.run_on(
             vec!["a".into()],
-            StepPremise::Always,
+            StepPrecondition::Always,
             Command::Undrain { server: "b".into() },
         );
         assert_eq!(
@@ -265,8 +266,8 @@ mod tests {
 
     #[test]
     fn long_lists_of_names_are_cut() {
-        assert_eq!(named(&["a"]), "a");
-        assert_eq!(named(&["a", "b", "c"]), "a, b and c");
-        assert_eq!(named(&["a", "b", "c", "d", "e"]), "a, b, c and 2 more");
+        assert_eq!(join_first_names(&["a"]), "a");
+        assert_eq!(join_first_names(&["a", "b", "c"]), "a, b and c");
+        assert_eq!(join_first_names(&["a", "b", "c", "d", "e"]), "a, b, c and 2 more");
     }
 }

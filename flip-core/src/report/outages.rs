@@ -1,5 +1,5 @@
 //! Outages: for how long nobody reached an address, and for how long two hosts had it, from what
-//! each server has recorded ([`Span`]). It believes kernels and answers, never flip's item states.
+//! each server has recorded ([`ObservedSpan`]). It believes kernels and answers, never flip's item states.
 //!
 //! ```text
 //!  spans of all servers ─► facts ─► slices in which nothing changes ─► verdict of each ─► outages
@@ -15,18 +15,18 @@
 //! A missing answer does not count while the server that asks sees no quorum. For the items of a
 //! trial, the same rules say what flip would have had.
 
-mod facts;
-mod verdicts;
+mod classify;
+mod evidence;
 
 use serde::{Deserialize, Serialize};
 
-use facts::Facts;
-use verdicts::{ItemFacts, Subject, Trouble, Verdict};
+use classify::{ItemEvidence, OutageInterval, OutageKind, OutageView};
+use evidence::OutageEvidence;
 
 /// What a server can record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Seen {
+pub enum SpanKind {
     /// It was recording. Concerns no item.
     Watched,
     /// It saw no quorum, or stood still. With an item: that one was not in its config.
@@ -43,15 +43,15 @@ pub enum Seen {
     Flip,
 }
 
-/// Stands in place of the item of [`Seen::Watched`] for a time in which the host was up, and its
+/// Stands in place of the item of [`SpanKind::Watched`] for a time in which the host was up, and its
 /// daemon was not.
-pub const HOST: &str = "host";
+pub const HOST_ONLY_SUBJECT: &str = "host";
 
-/// What a server records about another one. It stands in place of the item of [`Seen::Watched`],
+/// What a server records about another one. It stands in place of the item of [`SpanKind::Watched`],
 /// where older releases ignore it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Peer {
+pub enum PeerObservation {
     /// The config allows it to have addresses. A server also records this of itself.
     Member,
     /// It stopped in order.
@@ -64,21 +64,21 @@ pub enum Peer {
     SameHost,
 }
 
-impl Peer {
+impl PeerObservation {
     const ALL: [Self; 5] = [Self::Member, Self::Left, Self::NeverSeen, Self::HostAnswers, Self::SameHost];
 
     /// Returns the item of a span that says this of a server.
     #[must_use]
-    pub fn of(self, server: &str) -> String {
-        format!("{} {server}", self.word())
+    pub fn subject_for(self, server: &str) -> String {
+        format!("{} {server}", self.keyword())
     }
 
     fn parse(item: &str) -> Option<(Self, &str)> {
         let (word, server) = item.split_once(' ')?;
-        Some((Self::ALL.into_iter().find(|peer| peer.word() == word)?, server))
+        Some((Self::ALL.into_iter().find(|peer| peer.keyword() == word)?, server))
     }
 
-    const fn word(self) -> &'static str {
+    const fn keyword(self) -> &'static str {
         match self {
             Self::Member => "member",
             Self::Left => "left",
@@ -91,9 +91,9 @@ impl Peer {
 
 /// A time in which a server saw something.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct ObservedSpan {
     /// What it saw.
-    pub what: Seen,
+    pub what: SpanKind,
     /// The item as `system/name`; empty if it concerns none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub item: String,
@@ -105,17 +105,18 @@ pub struct Span {
 
 /// The record of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recorded {
+pub struct ServerSpans {
     /// Id of the server.
     pub server: String,
     /// Its spans, by the clock of the server that compares them.
-    pub spans: Vec<Span>,
+    pub spans: Vec<ObservedSpan>,
 }
 
 /// For how long something was wrong, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Times {
+#[cfg_attr(feature = "schema", schema(as = Times))]
+pub struct OutageDurations {
     /// Nobody reached the address.
     pub nobody_ms: u64,
     /// Two servers had it.
@@ -133,9 +134,9 @@ pub struct Outage {
     /// Its start, in milliseconds since 1970.
     pub from_ms: u64,
     /// What clients had.
-    pub had: Times,
+    pub had: OutageDurations,
     /// What they would have had with flip, if the item is in a trial.
-    pub flip: Option<Times>,
+    pub flip: Option<OutageDurations>,
     /// What happened to servers at that time, one entry each.
     pub saw: Vec<String>,
 }
@@ -143,7 +144,8 @@ pub struct Outage {
 /// The outages of a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Report {
+#[cfg_attr(feature = "schema", schema(as = Report))]
+pub struct OutageReport {
     /// Since when some server has recorded, in milliseconds since 1970.
     pub from_ms: u64,
     /// The time of the report.
@@ -160,7 +162,8 @@ pub struct Report {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[non_exhaustive]
-pub struct UnknownTime {
+#[cfg_attr(feature = "schema", schema(as = UnknownTime))]
+pub struct EvidenceGap {
     /// The item as `system/name`.
     pub item: String,
     /// Its start, in milliseconds since 1970.
@@ -173,40 +176,43 @@ pub struct UnknownTime {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[non_exhaustive]
-pub struct FullReport {
+#[cfg_attr(feature = "schema", schema(as = FullReport))]
+pub struct FullOutageReport {
     /// The outages.
     #[serde(flatten)]
-    pub report: Report,
+    pub report: OutageReport,
     /// The times without evidence, oldest first.
     #[serde(default)]
-    pub unknown: Vec<UnknownTime>,
+    pub unknown: Vec<EvidenceGap>,
 }
 
-impl FullReport {
+impl FullOutageReport {
     /// Judges these items between two times. Each item is `system/name`, with whether it is in a
     /// trial. A server whose record is missing has one without spans. The caller fills in
-    /// [`Report::servers`] and [`Report::missing`].
+    /// [`OutageReport::servers`] and [`OutageReport::missing`].
     #[must_use]
-    pub fn new(records: &[Recorded], items: &[(String, bool)], from_ms: u64, to_ms: u64) -> Self {
-        let facts = Facts::new(records);
+    pub fn new(records: &[ServerSpans], items: &[(String, bool)], from_ms: u64, to_ms: u64) -> Self {
+        let facts = OutageEvidence::new(records);
         let (mut outages, mut unknown) = (Vec::new(), Vec::new());
         for (item, trial) in items {
-            let own = facts.of_items.get(item.as_str()).map_or(&[][..], Vec::as_slice);
-            let troubles = ItemFacts { facts: &facts, own, trial: *trial }.troubles(from_ms, to_ms);
-            let gaps =
-                troubles.iter().filter(|one| (one.subject, one.verdict) == (Subject::Had, Verdict::Unknown));
-            unknown.extend(gaps.map(|gap| UnknownTime {
+            let own = facts.item_spans.get(item.as_str()).map_or(&[][..], Vec::as_slice);
+            let troubles =
+                ItemEvidence { evidence: &facts, item_spans: own, trial: *trial }.intervals(from_ms, to_ms);
+            let gaps = troubles
+                .iter()
+                .filter(|one| (one.view, one.kind) == (OutageView::Actual, OutageKind::Unknown));
+            unknown.extend(gaps.map(|gap| EvidenceGap {
                 item: item.clone(),
                 from_ms: gap.from,
                 to_ms: gap.to,
             }));
-            for (outage, end) in merged(item, *trial, &troubles) {
+            for (outage, end) in merge_into_outages(item, *trial, &troubles) {
                 outages.push(Outage { saw: facts.causes((outage.from_ms, end), to_ms), ..outage });
             }
         }
         outages.sort_by(|a, b| (a.from_ms, &a.item).cmp(&(b.from_ms, &b.item)));
         unknown.sort_by_key(|gap| gap.from_ms);
-        Self { report: Report { from_ms, to_ms, outages, ..Report::default() }, unknown }
+        Self { report: OutageReport { from_ms, to_ms, outages, ..OutageReport::default() }, unknown }
     }
 }
 
@@ -218,20 +224,20 @@ impl FullReport {
 ///     └───────answered───────┴──────────────────answered────────────────────┘
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Questions {
+pub struct ReachabilityTracker {
     /// Somebody has answered, so a missing answer means something.
-    known: bool,
+    ever_answered: bool,
     /// Questions without an answer since the last answer.
     missed: u32,
     /// The time of the first one.
-    first: u64,
+    first_missed_ms: u64,
     /// Running estimate of the loss, from 0 to 1.
     loss: f64,
 }
 
-/// A change in what [`Questions`] show, with its time.
+/// A change in what [`ReachabilityTracker`] show, with its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum ReachabilityChange {
     /// The first answer: from here on, the questions count.
     First(u64),
     /// There has been no answer since.
@@ -242,30 +248,35 @@ pub enum Heard {
 
 /// Accepted probability that the silence which one server hears is bad luck. Two servers make that
 /// one in a million.
-const BAD_LUCK: f64 = 1e-3;
+const FALSE_POSITIVE_RATE: f64 = 1e-3;
 
-impl Questions {
+impl ReachabilityTracker {
     /// Takes in whether a question was answered that was asked at this time.
-    pub fn take(&mut self, answered: bool, at: u64) -> Option<Heard> {
+    pub fn take(&mut self, answered: bool, at: u64) -> Option<ReachabilityChange> {
         if !answered {
             if self.missed == 0 {
-                self.first = at;
+                self.first_missed_ms = at;
             }
             self.missed = self.missed.saturating_add(1);
-            return (self.known && self.missed == self.enough()).then_some(Heard::Silent(self.first));
+            return (self.ever_answered && self.missed == self.miss_threshold())
+                .then_some(ReachabilityChange::Silent(self.first_missed_ms));
         }
-        let was_silent = self.missed >= self.enough();
-        let was_known = std::mem::replace(&mut self.known, true);
+        let was_silent = self.missed >= self.miss_threshold();
+        let was_known = std::mem::replace(&mut self.ever_answered, true);
         // A longer silence was an outage, and says nothing about single questions.
-        let lost = if was_known && self.missed <= crate::rules::loss::OUTAGE { self.missed } else { 0 };
+        let lost = if was_known && self.missed <= crate::rules::loss::MAX_CONSECUTIVE_LOSSES {
+            self.missed
+        } else {
+            0
+        };
         for lost in std::iter::repeat_n(1.0, lost as usize).chain([0.0]) {
-            self.loss += (lost - self.loss) * crate::rules::loss::WEIGHT;
+            self.loss += (lost - self.loss) * crate::rules::loss::LOSS_EWMA_WEIGHT;
         }
         self.missed = 0;
         if !was_known {
-            return Some(Heard::First(at));
+            return Some(ReachabilityChange::First(at));
         }
-        was_silent.then_some(Heard::Again(at))
+        was_silent.then_some(ReachabilityChange::Again(at))
     }
 
     /// Returns whether the last question was in vain. Then the next one is asked sooner.
@@ -275,47 +286,47 @@ impl Questions {
     }
 
     /// Returns how many questions in vain are no bad luck.
-    fn enough(&self) -> u32 {
-        let needed = BAD_LUCK.ln() / self.loss.clamp(0.03, 0.9).ln();
+    fn miss_threshold(&self) -> u32 {
+        let needed = FALSE_POSITIVE_RATE.ln() / self.loss.clamp(0.03, 0.9).ln();
         // At most 66.
         (needed.ceil() as u32).max(2)
     }
 }
 
 /// Troubles of an item with less time in between are one outage.
-const TOGETHER: u64 = 5_000;
+const OUTAGE_MERGE_WINDOW_MS: u64 = 5_000;
 /// How long a host keeps its addresses without a daemon, unless `on_daemon_death` says otherwise,
 /// in milliseconds. A report needs the records from so much earlier on.
-pub const KEPT: u64 = 60_000;
+pub const ORPHAN_TTL_MS: u64 = 60_000;
 /// A cause may be recorded this much before its effect, or after it.
-const NEAR: u64 = 2_000;
+const CORRELATION_WINDOW_MS: u64 = 2_000;
 
 /// Returns the outages of these items, oldest first. Each item is `system/name`, with whether it is
 /// in a trial.
 #[must_use]
-pub fn outages(records: &[Recorded], items: &[(String, bool)], from: u64, to: u64) -> Vec<Outage> {
-    FullReport::new(records, items, from, to).report.outages
+pub fn outages(records: &[ServerSpans], items: &[(String, bool)], from: u64, to: u64) -> Vec<Outage> {
+    FullOutageReport::new(records, items, from, to).report.outages
 }
 
 /// Merges the troubles of an item into outages, and returns each with its end.
-fn merged(item: &str, trial: bool, troubles: &[Trouble]) -> Vec<(Outage, u64)> {
+fn merge_into_outages(item: &str, trial: bool, troubles: &[OutageInterval]) -> Vec<(Outage, u64)> {
     let mut outages: Vec<(Outage, u64)> = Vec::new();
-    for &Trouble { from, to, subject, verdict } in troubles {
-        let part: fn(&mut Times) -> &mut u64 = match verdict {
-            Verdict::Nobody => |times| &mut times.nobody_ms,
-            Verdict::Two => |times| &mut times.two_ms,
-            Verdict::Partly => |times| &mut times.partly_ms,
-            Verdict::Unknown => continue,
+    for &OutageInterval { from, to, view: subject, kind: verdict } in troubles {
+        let part: fn(&mut OutageDurations) -> &mut u64 = match verdict {
+            OutageKind::Unreachable => |times| &mut times.nobody_ms,
+            OutageKind::HeldTwice => |times| &mut times.two_ms,
+            OutageKind::PartlyReachable => |times| &mut times.partly_ms,
+            OutageKind::Unknown => continue,
         };
-        if outages.last().is_none_or(|(_, end)| from > end + TOGETHER) {
-            let (had, flip) = (Times::default(), trial.then(Times::default));
+        if outages.last().is_none_or(|(_, end)| from > end + OUTAGE_MERGE_WINDOW_MS) {
+            let (had, flip) = (OutageDurations::default(), trial.then(OutageDurations::default));
             outages.push((Outage { item: item.to_owned(), from_ms: from, had, flip, saw: Vec::new() }, to));
         }
         let Some((outage, end)) = outages.last_mut() else { continue };
         *end = to.max(*end);
         *part(match subject {
-            Subject::Had => &mut outage.had,
-            Subject::Flip => outage.flip.get_or_insert_default(),
+            OutageView::Actual => &mut outage.had,
+            OutageView::WithFlip => outage.flip.get_or_insert_default(),
         }) += to - from;
     }
     outages
@@ -329,47 +340,50 @@ mod tests {
 
     /// Reads one record per line: `a: watched 0-100, has 0-50, left b 20-30`. Times are in tenths
     /// of a second. `lost` is about a, unless it names a server, and `members ab` about both.
-    fn records(text: &str) -> Vec<Recorded> {
+    fn records(text: &str) -> Vec<ServerSpans> {
         let words: BTreeMap<_, _> = [
-            ("watched", Seen::Watched),
-            ("host", Seen::Watched),
-            ("blind", Seen::Blind),
-            ("unknown", Seen::Blind),
-            ("lost", Seen::Lost),
-            ("has", Seen::Has),
-            ("asks", Seen::Asks),
-            ("silent", Seen::Silent),
-            ("flip", Seen::Flip),
+            ("watched", SpanKind::Watched),
+            ("host", SpanKind::Watched),
+            ("blind", SpanKind::Blind),
+            ("unknown", SpanKind::Blind),
+            ("lost", SpanKind::Lost),
+            ("has", SpanKind::Has),
+            ("asks", SpanKind::Asks),
+            ("silent", SpanKind::Silent),
+            ("flip", SpanKind::Flip),
         ]
         .into();
         let span = |text: &str| {
             let (word, times) = text.trim().rsplit_once(' ').expect("what, when");
             let (from, to) = times.split_once('-').expect("from, to");
             let at = |text: &str| text.parse::<u64>().expect("a number") * 100;
-            let span = |what, item: &str| Span { what, item: item.to_owned(), from: at(from), to: at(to) };
+            let span =
+                |what, item: &str| ObservedSpan { what, item: item.to_owned(), from: at(from), to: at(to) };
             let what = match word.split_once(' ') {
                 Some(("members", ids)) => {
                     return ids
                         .chars()
-                        .map(|id| span(Seen::Watched, &Peer::Member.of(&id.to_string())))
+                        .map(|id| {
+                            span(SpanKind::Watched, &PeerObservation::Member.subject_for(&id.to_string()))
+                        })
                         .collect();
                 }
-                Some(("lost", server)) => return vec![span(Seen::Lost, server)],
-                Some(_) => return vec![span(Seen::Watched, word)],
+                Some(("lost", server)) => return vec![span(SpanKind::Lost, server)],
+                Some(_) => return vec![span(SpanKind::Watched, word)],
                 None => words[word],
             };
             let item = match what {
-                Seen::Watched if word == "host" => HOST,
-                Seen::Blind if word == "unknown" => "ip/x",
-                Seen::Watched | Seen::Blind => "",
-                Seen::Lost => "a",
+                SpanKind::Watched if word == "host" => HOST_ONLY_SUBJECT,
+                SpanKind::Blind if word == "unknown" => "ip/x",
+                SpanKind::Watched | SpanKind::Blind => "",
+                SpanKind::Lost => "a",
                 _ => "ip/x",
             };
             vec![span(what, item)]
         };
         let record = |line: &str| {
             let (server, spans) = line.trim().split_once(':').expect("a server");
-            Recorded {
+            ServerSpans {
                 server: server.to_owned(),
                 spans: spans.split_terminator(", ").flat_map(span).collect(),
             }
@@ -377,11 +391,11 @@ mod tests {
         text.lines().filter(|line| !line.trim().is_empty()).map(record).collect()
     }
 
-    fn times(nobody: u64, two: u64, partly: u64) -> Times {
-        Times { nobody_ms: nobody * 100, two_ms: two * 100, partly_ms: partly * 100 }
+    fn times(nobody: u64, two: u64, partly: u64) -> OutageDurations {
+        OutageDurations { nobody_ms: nobody * 100, two_ms: two * 100, partly_ms: partly * 100 }
     }
 
-    fn judged(text: &str, trial: bool) -> Vec<(u64, Times, Option<Times>)> {
+    fn judged(text: &str, trial: bool) -> Vec<(u64, OutageDurations, Option<OutageDurations>)> {
         let all = outages(&records(text), &[("ip/x".to_owned(), trial)], 0, 100_000);
         all.into_iter().map(|one| (one.from_ms / 100, one.had, one.flip)).collect()
     }
@@ -461,7 +475,7 @@ mod tests {
 
     /// Returns a report in words, with times in tenths of a second.
     fn told(text: &str, trial: bool) -> String {
-        let full = FullReport::new(&records(text), &[("ip/x".to_owned(), trial)], 0, 100_000);
+        let full = FullOutageReport::new(&records(text), &[("ip/x".to_owned(), trial)], 0, 100_000);
         let mut words = Vec::new();
         for outage in &full.report.outages {
             let (had, flip) = (outage.had, outage.flip.unwrap_or_default());
@@ -595,22 +609,22 @@ mod tests {
     #[test]
     fn older_releases_read_a_full_report_and_the_other_way_round() {
         let text = "b: watched 0-1000, lost 500-1000, has 507-1000";
-        let full = FullReport::new(&records(text), &[("ip/x".to_owned(), false)], 0, 100_000);
-        let old: Report = serde_json::from_value(serde_json::to_value(&full).unwrap()).unwrap();
+        let full = FullOutageReport::new(&records(text), &[("ip/x".to_owned(), false)], 0, 100_000);
+        let old: OutageReport = serde_json::from_value(serde_json::to_value(&full).unwrap()).unwrap();
         assert_eq!(old, full.report);
-        let new: FullReport = serde_json::from_value(serde_json::to_value(&old).unwrap()).unwrap();
-        assert_eq!(new, FullReport { unknown: Vec::new(), ..full });
+        let new: FullOutageReport = serde_json::from_value(serde_json::to_value(&old).unwrap()).unwrap();
+        assert_eq!(new, FullOutageReport { unknown: Vec::new(), ..full });
     }
 
     #[test]
     fn a_lost_answer_is_no_silence() {
-        let mut questions = Questions::default();
+        let mut questions = ReachabilityTracker::default();
         assert_eq!(questions.take(false, 1), None, "perhaps pings are filtered");
-        assert_eq!(questions.take(true, 2), Some(Heard::First(2)));
+        assert_eq!(questions.take(true, 2), Some(ReachabilityChange::First(2)));
         assert_eq!((questions.take(false, 3), questions.is_in_doubt()), (None, true));
-        assert_eq!(questions.take(false, 4), Some(Heard::Silent(3)));
+        assert_eq!(questions.take(false, 4), Some(ReachabilityChange::Silent(3)));
         assert_eq!(questions.take(false, 5), None);
-        assert_eq!(questions.take(true, 6), Some(Heard::Again(6)));
+        assert_eq!(questions.take(true, 6), Some(ReachabilityChange::Again(6)));
         // Every second answer is lost for a while: now more silence is needed.
         let heard = (0..200).filter_map(|at| questions.take(at % 2 == 0, at)).count();
         assert_eq!(heard, 0);

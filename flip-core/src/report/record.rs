@@ -4,18 +4,19 @@
 //! Only this module turns an [`Event`] into words. `docs/events.md` has a table of all kinds.
 
 mod causes;
+mod describe;
 #[cfg(test)]
 mod tests;
-mod words;
 
-pub use causes::Causes;
-pub(crate) use words::speed;
+pub use causes::MoveCauses;
+pub(crate) use describe::describe_clock_drift;
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::aliases::report_record::*;
 use crate::base::event::{Event, ItemState};
 use crate::base::id::{CheckRef, ItemRef};
 use crate::config::Config;
@@ -31,7 +32,7 @@ pub struct Record {
     /// Kind of the event. Its name does not change between releases: `member_down`.
     pub kind: Cow<'static, str>,
     /// Importance for the operator.
-    pub level: Level,
+    pub level: EventLevel,
     /// The event in plain words, without the names and numbers in the other fields.
     pub text: Cow<'static, str>,
     /// Id of the server to which the event refers.
@@ -130,7 +131,8 @@ pub struct Record {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum Level {
+#[cfg_attr(feature = "schema", schema(as = Level))]
+pub enum EventLevel {
     /// Useful when looking for the cause of a problem.
     Debug,
     /// A change that matters to a user.
@@ -146,7 +148,7 @@ impl Record {
     /// `config` is the config that the node ran when the event happened.
     #[must_use]
     pub fn new(event: &Event, config: &Config, seq: u64, wall_ms: u64) -> Self {
-        let mut record = words::of(event, config);
+        let mut record = describe::event_record(event, config);
         (record.seq, record.wall_ms) = (seq, wall_ms);
         record
     }
@@ -155,7 +157,7 @@ impl Record {
     /// number and time.
     #[must_use]
     pub fn site(name: &str, up: bool) -> Self {
-        words::site(name, up)
+        describe::site_record(name, up)
     }
 
     /// Creates the record that no server could take some items if their holder died, with the items
@@ -164,11 +166,11 @@ impl Record {
     /// time.
     #[must_use]
     pub fn standby(text: String, trouble: bool) -> Self {
-        words::standby(text, trouble)
+        describe::standby_record(text, trouble)
     }
 
     /// Returns a record with a kind, a level and a text only.
-    fn plain(kind: &'static str, level: Level, text: &'static str) -> Self {
+    fn with_text(kind: &'static str, level: EventLevel, text: &'static str) -> Self {
         Self {
             seq: 0,
             wall_ms: 0,
@@ -207,12 +209,12 @@ impl Record {
         }
     }
 
-    fn server(mut self, config: &Config, server: usize) -> Self {
+    fn with_server(mut self, config: &Config, server: usize) -> Self {
         self.server = Some(config.servers[server].id.clone());
         self
     }
 
-    fn item(mut self, config: &Config, at: ItemRef) -> Self {
+    fn with_item(mut self, config: &Config, at: ItemRef) -> Self {
         let system = &config.systems[at.system];
         self.system = Some(system.name.clone());
         self.item = Some(system.items[at.item].name.clone());
@@ -220,7 +222,7 @@ impl Record {
     }
 
     /// Adds a check, with its system and its item. A check of a whole system has no item.
-    fn check(mut self, config: &Config, at: CheckRef) -> Self {
+    fn with_check(mut self, config: &Config, at: CheckRef) -> Self {
         let system = &config.systems[at.system];
         self.system = Some(system.name.clone());
         self.item = at.item.map(|item| system.items[item].name.clone());
@@ -264,7 +266,7 @@ impl Record {
                 continue;
             }
             let value = match value {
-                serde_json::Value::String(text) if is_word(&text) => text,
+                serde_json::Value::String(text) if needs_no_quotes(&text) => text,
                 serde_json::Value::Array(list) => {
                     let texts: Vec<_> = list.iter().filter_map(serde_json::Value::as_str).collect();
                     texts.join(",")
@@ -278,11 +280,11 @@ impl Record {
 }
 
 /// Returns whether a text needs no quotes.
-fn is_word(text: &str) -> bool {
+fn needs_no_quotes(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"' && byte != b'=')
 }
 
 /// Converts a duration to milliseconds, rounded to microseconds.
-fn ms(span: Duration) -> f64 {
+fn fractional_millis(span: Duration) -> f64 {
     (span.as_secs_f64() * 1_000_000.0).round() / 1_000.0
 }

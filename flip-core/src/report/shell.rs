@@ -17,7 +17,7 @@ impl Command {
     /// Returns the command of these edits as an operator gives it: it waits until a majority of the
     /// voters has saved them.
     #[must_use]
-    pub const fn of_edits(edits: Vec<Edit>, force: bool) -> Self {
+    pub const fn from_edits(edits: Vec<Edit>, force: bool) -> Self {
         Self::Edit { edits, local: false, force, timeout: EDIT_TIMEOUT }
     }
 
@@ -41,7 +41,7 @@ impl Command {
             Self::KeyRemove { id } => add(&["key", "remove", &format!("{id:02x}")]),
             Self::File { .. } => add(&["reload"]),
             Self::Edit { edits, local, force, timeout } => {
-                words.extend(edit_words(edits)?);
+                words.extend(edit_args(edits)?);
                 words.extend(local.then(|| "--local".to_owned()));
                 words.extend(force.then(|| "--force".to_owned()));
                 if *timeout != EDIT_TIMEOUT {
@@ -55,13 +55,13 @@ impl Command {
             | Self::Asked { .. }
             | Self::KeyAdd { .. } => return None,
         }
-        let quoted: Vec<_> = words.iter().map(|word| quoted(word)).collect();
+        let quoted: Vec<_> = words.iter().map(|word| shell_quote(word)).collect();
         Some(quoted.join(" "))
     }
 }
 
 /// Returns the words for edits that one command makes together.
-fn edit_words(edits: &[Edit]) -> Option<Vec<String>> {
+fn edit_args(edits: &[Edit]) -> Option<Vec<String>> {
     let removed = |edit: &Edit| match edit {
         Edit::RemoveServer { id } => Some(id.clone()),
         _ => None,
@@ -73,20 +73,22 @@ fn edit_words(edits: &[Edit]) -> Option<Vec<String>> {
     let [edit] = edits else { return None };
     Some(match edit {
         Edit::SetServer { id, value, new: true } => {
-            [words(&["server", "add", id, &address(value)?]), entry(value)].concat()
+            [words(&["server", "add", id, &server_address_arg(value)?]), server_option_args(value)].concat()
         }
-        Edit::ChangeServer { id, change } => [words(&["server", "set", id]), settings(change)].concat(),
+        Edit::ChangeServer { id, change } => [words(&["server", "set", id]), setting_args(change)].concat(),
         Edit::SetSystem { name, value, new: true } => {
-            [words(&["system", "add", name]), settings(value)].concat()
+            [words(&["system", "add", name]), setting_args(value)].concat()
         }
-        Edit::ChangeSystem { name, change } => [words(&["system", "set", name]), settings(change)].concat(),
+        Edit::ChangeSystem { name, change } => {
+            [words(&["system", "set", name]), setting_args(change)].concat()
+        }
         Edit::RemoveSystem { name } => words(&["system", "remove", name]),
         Edit::SetItem { system, value, new: true } => {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             words(&["item", "add", system, &value])
         }
         Edit::ChangeItem { system, item, change } => {
-            [words(&["item", "set", system, item]), settings(change)].concat()
+            [words(&["item", "set", system, item]), setting_args(change)].concat()
         }
         Edit::RemoveItem { system, item } => words(&["item", "remove", system, item]),
         Edit::MoveItem { system, item, to } => words(&["move", &format!("{system}/{item}"), to]),
@@ -103,7 +105,7 @@ fn edit_words(edits: &[Edit]) -> Option<Vec<String>> {
 }
 
 /// Returns the address in the entry of a server: `10.0.0.4` or `10.0.0.4:2201`.
-fn address(value: &Map<String, Value>) -> Option<String> {
+fn server_address_arg(value: &Map<String, Value>) -> Option<String> {
     let ip: IpAddr = value.get("ip")?.as_str()?.parse().ok()?;
     Some(match value.get("port") {
         Some(port) => SocketAddr::new(ip, u16::try_from(port.as_u64()?).ok()?).to_string(),
@@ -112,32 +114,32 @@ fn address(value: &Map<String, Value>) -> Option<String> {
 }
 
 /// Returns the options for the other settings of a server that is added.
-fn entry(value: &Map<String, Value>) -> Vec<String> {
+fn server_option_args(value: &Map<String, Value>) -> Vec<String> {
     let rest = value.iter().filter(|(key, _)| !matches!(key.as_str(), "ip" | "port"));
     let option = |(key, value): (&String, &Value)| {
         let names: Option<Vec<&str>> =
             value.as_array().and_then(|names| names.iter().map(Value::as_str).collect());
         match names {
             Some(names) if key == "systems" && !names.is_empty() => ["--systems".to_owned(), names.join(",")],
-            _ => ["--set".to_owned(), setting(key, value)],
+            _ => ["--set".to_owned(), setting_arg(key, value)],
         }
     };
     rest.flat_map(option).collect()
 }
 
 /// Returns a change as the words `KEY=VALUE`.
-fn settings(change: &Map<String, Value>) -> Vec<String> {
+fn setting_args(change: &Map<String, Value>) -> Vec<String> {
     let words = |(key, value): (&String, &Value)| match value {
         Value::Object(config) if key == "config" && !config.is_empty() => {
-            config.iter().map(|(name, value)| setting(&format!("config.{name}"), value)).collect()
+            config.iter().map(|(name, value)| setting_arg(&format!("config.{name}"), value)).collect()
         }
-        value => vec![setting(key, value)],
+        value => vec![setting_arg(key, value)],
     };
     change.iter().flat_map(words).collect()
 }
 
 /// Returns `KEY=VALUE`. The value is JSON, or plain text if it could not be taken for JSON.
-fn setting(key: &str, value: &Value) -> String {
+fn setting_arg(key: &str, value: &Value) -> String {
     match value.as_str() {
         Some(text) if serde_json::from_str::<Value>(text).is_err() => format!("{key}={text}"),
         _ => format!("{key}={value}"),
@@ -145,7 +147,7 @@ fn setting(key: &str, value: &Value) -> String {
 }
 
 /// Returns a word as a shell needs it.
-fn quoted(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-/:=,@%+".contains(letter);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
@@ -166,7 +168,7 @@ mod tests {
     fn a_command_is_written_as_an_operator_types_it() {
         let edit = |text: &str| {
             let edits = serde_json::from_str(text).expect("edits");
-            Command::of_edits(edits, true).shell_line()
+            Command::from_edits(edits, true).shell_line()
         };
         for (text, line) in [
             (

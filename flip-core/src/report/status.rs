@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::aliases::report_status::*;
 use crate::base::event::ItemState;
-use crate::config::Frozen;
+use crate::config::ClusterFreeze;
 
 /// The whole answer. Ages and remaining times are in milliseconds, counted from the request.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
@@ -39,13 +40,13 @@ pub struct Status {
     /// The items that no server could take if their holder died, grouped by the reasons. None
     /// without a quorum.
     #[serde(default)]
-    pub exposed: Option<Vec<ExposedStatus>>,
+    pub exposed: Option<Vec<ExposureStatus>>,
     /// The freeze of the cluster; none if items move by themselves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub frozen: Option<Frozen>,
+    pub frozen: Option<ClusterFreeze>,
     /// The federation, if the cluster is a site of one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub federation: Option<Sites>,
+    pub federation: Option<FederationStatus>,
     /// Problems of the last minute that need the operator, in one sentence each.
     #[serde(default)]
     pub hints: Vec<String>,
@@ -74,11 +75,12 @@ pub struct Status {
 /// Items that no server could take if their holder died, all for the same reasons.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct ExposedStatus {
+#[cfg_attr(feature = "schema", schema(as = ExposedStatus))]
+pub struct ExposureStatus {
     /// Their names.
     pub items: Vec<String>,
     /// The kind of the reasons.
-    pub by: ExposedBy,
+    pub by: ExposureCause,
     /// The items and the reasons in one line: `no other server could take 10.0.0.50 (web2: there is
     /// no interface eth0)`.
     pub text: String,
@@ -89,7 +91,8 @@ pub struct ExposedStatus {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum ExposedBy {
+#[cfg_attr(feature = "schema", schema(as = ExposedBy))]
+pub enum ExposureCause {
     /// Something is wrong on a server that should be able to take them.
     Trouble,
     /// All servers that could take them were drained or stopped, have just started, or fail a check
@@ -99,7 +102,7 @@ pub enum ExposedBy {
     Config,
 }
 
-impl ExposedBy {
+impl ExposureCause {
     /// All kinds.
     pub const ALL: [Self; 3] = [Self::Trouble, Self::Operator, Self::Config];
 
@@ -116,7 +119,7 @@ impl ExposedBy {
 
 /// The script fact under which a daemon tells the others what is wrong on its host: a JSON object
 /// of texts, by system or `system/item`.
-pub const TROUBLES: &str = "flip/troubles";
+pub const PROBLEMS_FACT: &str = "flip/troubles";
 
 /// A hint as data: what is wrong, and the way out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +152,8 @@ pub struct StepDetail {
 /// The sites of a federation, as the site that answers sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Sites {
+#[cfg_attr(feature = "schema", schema(as = Sites))]
+pub struct FederationStatus {
     /// The name of the answering site.
     pub site: String,
     /// Its state: `standalone`, `invited`, `member`, `candidate-review` or `leaving`.
@@ -371,13 +375,13 @@ pub struct ItemStatus {
     pub unusable: Option<UnusableStatus>,
     /// The result of its announcements, if it is an address that the answering node holds.
     #[serde(default)]
-    pub announced: Option<AnnouncedStatus>,
+    pub announced: Option<AnnouncementStatus>,
     /// Number of commands of `flip run` that belong to it and run on the answering node.
     #[serde(default)]
     pub commands: usize,
     /// The open connections that stayed with former holders when it moved.
     #[serde(default)]
-    pub older: Vec<OlderStatus>,
+    pub older: Vec<DrainingStatus>,
     /// Ids of the servers on which placement puts it.
     pub wanted: Vec<String>,
     /// True if the config lets no server have it.
@@ -391,7 +395,7 @@ pub struct ItemStatus {
     pub unhealthy_on: Vec<String>,
     /// Its state on the answering node, in the terms of LINK.
     #[serde(default)]
-    pub link: Option<crate::report::link::LinkState>,
+    pub link: Option<crate::report::link_compat::LinkCompatState>,
     /// The servers that report that they hold it, take it or release it.
     pub holders: Vec<HolderStatus>,
     /// Ids of the servers that held it when they were last heard, and do not answer.
@@ -415,7 +419,8 @@ pub struct ItemStatus {
 /// Open connections of an item that a former holder still serves.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct OlderStatus {
+#[cfg_attr(feature = "schema", schema(as = OlderStatus))]
+pub struct DrainingStatus {
     /// Id of that server.
     pub server: String,
     /// Their number.
@@ -485,7 +490,8 @@ pub struct FailureStatus {
 /// The result of an item's announcements by the answering node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct AnnouncedStatus {
+#[cfg_attr(feature = "schema", schema(as = AnnouncedStatus))]
+pub struct AnnouncementStatus {
     /// Id of the server that confirmed that the answering node, and no other host, answers for the
     /// item.
     pub confirmed_by: Option<String>,

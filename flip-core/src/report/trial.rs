@@ -15,12 +15,12 @@ use crate::report::status::{ItemStatus, MemberState, MemberStatus, Status};
 
 /// The items of the systems that change from one tool to the other.
 #[derive(Clone, Debug)]
-pub struct Changing<'a> {
+pub struct TrialSwitchover<'a> {
     status: &'a Status,
     items: Vec<&'a ItemStatus>,
 }
 
-impl<'a> Changing<'a> {
+impl<'a> TrialSwitchover<'a> {
     /// Selects the items with addresses for which `is_one` is true.
     #[must_use]
     pub fn new(status: &'a Status, is_one: impl Fn(&ItemStatus) -> bool) -> Self {
@@ -73,7 +73,7 @@ impl<'a> Changing<'a> {
     #[must_use]
     pub fn against_servers(&self) -> Vec<String> {
         let members = self.status.members.iter().filter(|member| !member.retired);
-        let mut against: Vec<_> = members.clone().filter_map(wrong_with).collect();
+        let mut against: Vec<_> = members.clone().filter_map(member_problem).collect();
         for member in members {
             let concerns = |(at, _): &(&String, &String)| {
                 let system = at.split('/').next().unwrap_or_default();
@@ -103,14 +103,15 @@ impl<'a> Changing<'a> {
     /// Returns the items that flip does not have on exactly one server.
     #[must_use]
     pub fn against_flip(&self) -> Vec<String> {
-        let wrong = |item: &&&ItemStatus| active(item).count() != 1;
+        let wrong = |item: &&&ItemStatus| active_holders(item).count() != 1;
         self.items.iter().filter(wrong).map(|item| format!("flip has {} on no server", item.item)).collect()
     }
 
     /// Returns the items of which flip has no copy beside that of the other tool.
     #[must_use]
     pub fn without_copy(&self) -> Vec<&'a str> {
-        let has_copy = |item: &ItemStatus| active(item).eq(item.outside_on.iter().map(String::as_str));
+        let has_copy =
+            |item: &ItemStatus| active_holders(item).eq(item.outside_on.iter().map(String::as_str));
         self.items.iter().filter(|item| !has_copy(item)).map(|item| item.item.as_str()).collect()
     }
 
@@ -126,14 +127,14 @@ impl<'a> Changing<'a> {
 }
 
 /// Returns the servers on which flip has an item.
-fn active(item: &ItemStatus) -> impl Iterator<Item = &str> {
+fn active_holders(item: &ItemStatus) -> impl Iterator<Item = &str> {
     item.holders
         .iter()
         .filter(|holder| holder.state == ItemState::Active)
         .map(|holder| holder.server.as_str())
 }
 
-fn wrong_with(member: &MemberStatus) -> Option<String> {
+fn member_problem(member: &MemberStatus) -> Option<String> {
     let id = &member.id;
     match member.state {
         MemberState::Up if member.config_differs => Some(format!("{id} runs another config")),

@@ -5,13 +5,15 @@
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::aliases::report_why::*;
 use crate::base::event::ItemState;
 use crate::report::status::{CheckStatus, FailureStatus, HolderStatus};
 
 /// The whole answer. Ages are in milliseconds; `…_in_ms` and `for_ms` are times still to come.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Why {
+#[cfg_attr(feature = "schema", schema(as = Why))]
+pub struct ItemExplanation {
     /// Id of the answering node.
     pub node: String,
     /// The system's name.
@@ -26,27 +28,27 @@ pub struct Why {
     pub holders: Vec<HolderStatus>,
     /// Its server when all are up; none if it is replicated, or if no server takes part in its
     /// system.
-    pub home: Option<Home>,
+    pub home: Option<HomeExplanation>,
     /// The server where it stays away from home; none if it goes home as soon as it may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stay: Option<Stay>,
+    pub stay: Option<StayExplanation>,
     /// Every server in listed order, with the reasons against it.
-    pub servers: Vec<Candidate>,
+    pub servers: Vec<CandidateServer>,
     /// True if flip only says what it would do with it (`trial`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trial: bool,
     /// Ids of the servers on which placement puts it.
     pub wanted: Vec<String>,
     /// The reason for that choice.
-    pub because: Because,
+    pub because: PlacementReason,
     /// Everything it waits for; empty when it is where it belongs.
-    pub waits: Vec<Wait>,
+    pub waits: Vec<WaitReason>,
     /// The lease, for an item with `"isolated": "drop"`.
-    pub lease: Option<LeaseWhy>,
+    pub lease: Option<LeaseExplanation>,
     /// Open cases about servers that matter for it, with their ballots.
-    pub cases: Vec<CaseWhy>,
+    pub cases: Vec<CaseExplanation>,
     /// Its last moves, oldest first, as far as this node remembers.
-    pub moves: Vec<Moved>,
+    pub moves: Vec<MoveSummary>,
     /// Its health checks on the answering node.
     pub checks: Vec<CheckStatus>,
     /// The last failure of its hooks on the answering node.
@@ -56,7 +58,8 @@ pub struct Why {
 /// A server on which an item stays away from home, and the end of that.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Stay {
+#[cfg_attr(feature = "schema", schema(as = Stay))]
+pub struct StayExplanation {
     /// Id of the server.
     pub server: String,
     /// `failback` as the config says it: `"never"`, `"manual"` or a time in milliseconds.
@@ -69,7 +72,8 @@ pub struct Stay {
 /// The home of an item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Home {
+#[cfg_attr(feature = "schema", schema(as = Home))]
+pub struct HomeExplanation {
     /// Id of the server.
     pub server: String,
     /// True if the config names it (`prefer`).
@@ -86,13 +90,14 @@ pub struct Home {
 /// One server as a place for the item.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Candidate {
+#[cfg_attr(feature = "schema", schema(as = Candidate))]
+pub struct CandidateServer {
     /// Its id.
     pub server: String,
     /// True if it may have the item now.
     pub eligible: bool,
     /// Reasons against it. It may be eligible all the same, if no server is in better health.
-    pub against: Vec<Obstacle>,
+    pub against: Vec<PlacementObstacle>,
     /// Number of items of the system that placement puts there.
     pub items: usize,
 }
@@ -102,7 +107,8 @@ pub struct Candidate {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Obstacle {
+#[cfg_attr(feature = "schema", schema(as = Obstacle))]
+pub enum PlacementObstacle {
     /// It takes no part in the item's system, or is an arbiter.
     NotInSystem,
     /// The config does not let it hold the item (`servers`).
@@ -189,7 +195,8 @@ pub struct FailedCheck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum Because {
+#[cfg_attr(feature = "schema", schema(as = Because))]
+pub enum PlacementReason {
     /// Its home may have it.
     Home,
     /// Its home may not have it; of the servers that may, this one has the fewest items.
@@ -207,7 +214,8 @@ pub enum Because {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Wait {
+#[cfg_attr(feature = "schema", schema(as = Wait))]
+pub enum WaitReason {
     /// The answering node sees no quorum: it takes nothing.
     NoQuorum {
         /// Number of live members that it sees.
@@ -342,7 +350,8 @@ pub enum Wait {
 /// The lease of an item, as the answering node knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct LeaseWhy {
+#[cfg_attr(feature = "schema", schema(as = LeaseWhy))]
+pub struct LeaseExplanation {
     /// True if the answering node asks for it.
     pub claimed: bool,
     /// Time for which the answering node may still hold the item, ms.
@@ -373,7 +382,8 @@ pub struct RefusedLease {
 /// An open case.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct CaseWhy {
+#[cfg_attr(feature = "schema", schema(as = CaseWhy))]
+pub struct CaseExplanation {
     /// Id of the server that is examined.
     pub server: String,
     /// The event that opened it.
@@ -392,13 +402,14 @@ pub struct CaseWhy {
 /// One move of the item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct Moved {
+#[cfg_attr(feature = "schema", schema(as = Moved))]
+pub struct MoveSummary {
     /// Age, ms.
     pub ago_ms: u64,
     /// Id of the server.
     pub server: String,
     /// The kind of move.
-    pub what: What,
+    pub what: MoveKind,
     /// The cause, as `reason` in events; none if the answering node cannot know it.
     pub trigger: Option<String>,
 }
@@ -406,7 +417,8 @@ pub struct Moved {
 /// One move of any item that the answering node remembers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct ItemMoved {
+#[cfg_attr(feature = "schema", schema(as = ItemMoved))]
+pub struct ItemMoveSummary {
     /// The system's name.
     pub system: String,
     /// The item's name.
@@ -416,8 +428,8 @@ pub struct ItemMoved {
     /// Id of the server.
     pub server: String,
     /// The kind of move.
-    pub what: What,
-    /// As in [`Moved`].
+    pub what: MoveKind,
+    /// As in [`MoveSummary`].
     pub trigger: Option<String>,
 }
 
@@ -425,7 +437,8 @@ pub struct ItemMoved {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum What {
+#[cfg_attr(feature = "schema", schema(as = What))]
+pub enum MoveKind {
     /// It was active there from then on.
     Came,
     /// It was released there.

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::time::Time;
-use crate::config::translation::{Translation, rekey};
-use crate::wire::message::{About, Ballot};
+use crate::config::index_map::{IndexMap, rekey};
+use crate::wire::message::{Ballot, MemberId};
 
 /// The newest ballot of each voter about each server.
 #[derive(Debug, Default, Hash)]
-pub struct Ballots {
+pub struct BallotBox {
     /// By subject and voter, both as positions in the config.
     newest: BTreeMap<(usize, usize), BallotEntry>,
 }
@@ -24,7 +24,7 @@ struct BallotEntry {
     received: Time,
 }
 
-impl Ballots {
+impl BallotBox {
     /// Keeps a ballot, unless a newer one of the same voter is known. Returns false if it came too
     /// late.
     pub fn record(&mut self, subject: usize, voter: usize, ballot: &Ballot, now: Time) -> bool {
@@ -97,7 +97,7 @@ impl Ballots {
 
     /// Translates the positions to another config. Ballots of or about servers that are gone are
     /// dropped.
-    pub fn translate(&mut self, to: &Translation) {
+    pub fn reindex(&mut self, to: &IndexMap) {
         let Self { newest } = self;
         rekey(newest, |(subject, voter)| Some((to.server(subject)?, to.server(voter)?)));
     }
@@ -116,8 +116,8 @@ impl Ballots {
 
 /// Returns the ballots of a verdict in the form of its message.
 #[must_use]
-pub fn evidence(voters: impl Iterator<Item = (u16, u64)>) -> Vec<About> {
-    voters.map(|(id, generation)| About { id, generation }).collect()
+pub fn evidence(voters: impl Iterator<Item = (u16, u64)>) -> Vec<MemberId> {
+    voters.map(|(id, generation)| MemberId { id, generation }).collect()
 }
 
 #[cfg(test)]
@@ -125,15 +125,15 @@ mod tests {
     use super::*;
 
     fn ballot(generation: u64, seq: u32, down: bool) -> Ballot {
-        Ballot { electorate: 0, voter_generation: 1, about: About { id: 9, generation }, seq, down }
+        Ballot { electorate: 0, voter_generation: 1, about: MemberId { id: 9, generation }, seq, down }
     }
 
     #[test]
     fn they_expire_and_the_newest_counts() {
-        let mut ballots = Ballots::default();
+        let mut ballots = BallotBox::default();
         let validity = Duration::from_millis(300);
         let at = Time::from_millis;
-        let count = |ballots: &Ballots, now| ballots.standing(0, 5, at(now), validity).count();
+        let count = |ballots: &BallotBox, now| ballots.standing(0, 5, at(now), validity).count();
         assert!(ballots.record(0, 1, &ballot(5, 1, true), at(0)));
         assert!(ballots.record(0, 1, &ballot(5, 2, true), at(10)));
         assert!(ballots.record(0, 2, &ballot(4, 1, true), at(10)));

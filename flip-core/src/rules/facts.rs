@@ -7,27 +7,27 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 pub use crate::base::fitness::Fitness;
-use crate::base::hash::word;
+use crate::base::hash::finalize_u64;
 use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
-use crate::wire::message::{self, Held, STATES};
+use crate::config::index_map::IndexMap;
+use crate::wire::message::{self, ItemFact, STATES};
 
 /// The newest facts of each server.
 #[derive(Debug)]
-pub struct Facts {
-    count: usize,
+pub struct FactStore {
+    server_count: usize,
     /// Number of servers that the config names. They come first.
-    named: usize,
+    configured_count: usize,
     /// The servers that have stated something.
-    servers: BTreeMap<usize, Stated>,
+    servers: BTreeMap<usize, MemberFacts>,
     /// The digest, cached until something changes.
     digest: OnceLock<u64>,
 }
 
 /// The facts of a server that has not stated any.
-static NOTHING: Stated = Stated {
+static EMPTY_FACTS: MemberFacts = MemberFacts {
     generation: 0,
     seq: 0,
     departing: false,
@@ -38,7 +38,7 @@ static NOTHING: Stated = Stated {
 
 /// The last facts of one server.
 #[derive(Clone, Debug, Default)]
-pub struct Stated {
+pub struct MemberFacts {
     /// The generation that stated them.
     pub generation: u64,
     /// A number that grows with each change within the generation.
@@ -54,27 +54,27 @@ pub struct Stated {
 }
 
 /// Stands for standby on the wire. The other states are sent as positions in [`STATES`].
-const STANDBY: u8 = 0x0f;
+const WIRE_STANDBY: u8 = 0x0f;
 /// Means that the host has the item by itself. Servers of the first release ignore it.
-const HOST_HAS: u8 = 0x1f;
+const WIRE_HOST_OWNED: u8 = 0x1f;
 /// Added if the checks have not ended.
-const UNPROVEN: u8 = 0x40;
+const WIRE_UNPROVEN: u8 = 0x40;
 /// Added if checks fail.
-const UNHEALTHY: u8 = 0x80;
+const WIRE_UNHEALTHY: u8 = 0x80;
 /// Added if the checks have not ended but will in a moment.
-const YOUNG: u8 = 0x20;
+const WIRE_WARMING_UP: u8 = 0x20;
 
 /// Returns state and fitness from the wire; none for a value of a newer version.
 fn unpack(byte: u8) -> Option<(Option<ItemState>, Fitness)> {
-    let state = match byte & STANDBY {
-        STANDBY => None,
+    let state = match byte & WIRE_STANDBY {
+        WIRE_STANDBY => None,
         at => Some(*STATES.get(usize::from(at))?),
     };
-    let fitness = match byte & !STANDBY {
+    let fitness = match byte & !WIRE_STANDBY {
         0 => Fitness::Fit,
-        YOUNG => Fitness::Young,
-        UNPROVEN => Fitness::Unproven,
-        UNHEALTHY => Fitness::Unhealthy,
+        WIRE_WARMING_UP => Fitness::Young,
+        WIRE_UNPROVEN => Fitness::Unproven,
+        WIRE_UNHEALTHY => Fitness::Unhealthy,
         _ => return None,
     };
     Some((state, fitness))
@@ -83,30 +83,35 @@ fn unpack(byte: u8) -> Option<(Option<ItemState>, Fitness)> {
 /// Returns state and fitness in the form that [`unpack`] reads.
 fn pack(state: Option<ItemState>, fitness: Fitness) -> Option<u8> {
     let at = match state {
-        None | Some(ItemState::Standby) => STANDBY,
+        None | Some(ItemState::Standby) => WIRE_STANDBY,
         Some(state) => u8::try_from(STATES.iter().position(|known| *known == state)?).ok()?,
     };
     Some(match fitness {
         Fitness::Fit => at,
-        Fitness::Young => at | YOUNG,
-        Fitness::Unproven => at | UNPROVEN,
-        Fitness::Unhealthy => at | UNHEALTHY,
+        Fitness::Young => at | WIRE_WARMING_UP,
+        Fitness::Unproven => at | WIRE_UNPROVEN,
+        Fitness::Unhealthy => at | WIRE_UNHEALTHY,
     })
 }
 
 /// The items that an update changed, with their states before and after.
-pub type Changes = Vec<(ItemId, Option<ItemState>, Option<ItemState>)>;
+pub type ItemStateChanges = Vec<(ItemId, Option<ItemState>, Option<ItemState>)>;
 
-impl Facts {
+impl FactStore {
     /// Returns empty facts for that many servers.
     #[must_use]
     pub fn new(servers: usize) -> Self {
-        Self { count: servers, named: servers, servers: BTreeMap::new(), digest: OnceLock::new() }
+        Self {
+            server_count: servers,
+            configured_count: servers,
+            servers: BTreeMap::new(),
+            digest: OnceLock::new(),
+        }
     }
 
     /// Translates the positions to another config.
-    pub fn translate(&mut self, to: &Translation) {
-        let Self { count, named, servers, digest } = self;
+    pub fn reindex(&mut self, to: &IndexMap) {
+        let Self { server_count: count, configured_count: named, servers, digest } = self;
         to.by_server(servers);
         (*count, *named) = (to.servers(), to.named_servers());
         *digest = OnceLock::new();
@@ -114,9 +119,9 @@ impl Facts {
 
     /// Returns the last facts of a server.
     #[must_use]
-    pub fn of(&self, server: usize) -> &Stated {
-        debug_assert!(server < self.count, "server {server} of {}", self.count);
-        self.servers.get(&server).unwrap_or(&NOTHING)
+    pub fn of(&self, server: usize) -> &MemberFacts {
+        debug_assert!(server < self.server_count, "server {server} of {}", self.server_count);
+        self.servers.get(&server).unwrap_or(&EMPTY_FACTS)
     }
 
     /// Returns whether `(generation, seq)` is newer than the known facts of the server.
@@ -128,15 +133,20 @@ impl Facts {
 
     /// Takes in facts from the wire if they are newer. Returns what changed; none if they are old
     /// or are sent by stream.
-    pub fn update(&mut self, server: usize, facts: &message::Facts, now: Time) -> Option<Changes> {
+    pub fn update(
+        &mut self,
+        server: usize,
+        facts: &message::FactsMessage,
+        now: Time,
+    ) -> Option<ItemStateChanges> {
         let held = facts.held.as_ref()?;
-        if !self.is_newer(server, facts.generation, facts.seq) || held.len() > limits::FACTS {
+        if !self.is_newer(server, facts.generation, facts.seq) || held.len() > limits::MAX_FACTS_PER_MEMBER {
             return None;
         }
         let (generation, seq, departing) = (facts.generation, facts.seq, facts.departing);
-        let mut new = Stated { generation, seq, departing, ..Stated::default() };
+        let mut new = MemberFacts { generation, seq, departing, ..MemberFacts::default() };
         for held in held {
-            if held.state == HOST_HAS {
+            if held.state == WIRE_HOST_OWNED {
                 new.host_has.insert(ItemId(held.item));
                 continue;
             }
@@ -153,18 +163,18 @@ impl Facts {
     }
 
     /// Replaces the facts of a server without comparing them.
-    pub fn put(&mut self, server: usize, stated: Stated) {
+    pub fn put(&mut self, server: usize, stated: MemberFacts) {
         self.digest = OnceLock::new();
         self.servers.insert(server, stated);
     }
 
     /// Replaces the facts of a server. Returns what changed.
-    pub fn replace(&mut self, server: usize, stated: Stated) -> Changes {
+    pub fn replace(&mut self, server: usize, stated: MemberFacts) -> ItemStateChanges {
         self.digest = OnceLock::new();
         let old = self.servers.insert(server, stated).unwrap_or_default();
         let new = &self.of(server).held;
         let state = |map: &BTreeMap<ItemId, (ItemState, Time)>, item| map.get(item).map(|(state, _)| *state);
-        let mut changes: Changes = old
+        let mut changes: ItemStateChanges = old
             .held
             .iter()
             .filter(|(item, (was, _))| state(new, item) != Some(*was))
@@ -181,7 +191,7 @@ impl Facts {
     /// Returns the facts of a server for the wire. The list of items is missing if it is too long
     /// for a datagram and `by_stream` is false.
     #[must_use]
-    pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> message::Facts {
+    pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> message::FactsMessage {
         let stated = self.of(server);
         let standby = stated.unfit.keys().filter(|item| !stated.held.contains_key(item));
         let count = stated.held.len() + standby.clone().count() + stated.host_has.len();
@@ -189,31 +199,44 @@ impl Facts {
             let age = |since: Time| u32::try_from(now.since(since).as_millis()).unwrap_or(u32::MAX);
             let fitness = |item| stated.unfit.get(item).copied().unwrap_or_default();
             let held = stated.held.iter().filter_map(|(item, (state, since))| {
-                Some(Held { item: item.0, state: pack(Some(*state), fitness(item))?, age_ms: age(*since) })
+                Some(ItemFact {
+                    item: item.0,
+                    state: pack(Some(*state), fitness(item))?,
+                    age_ms: age(*since),
+                })
             });
-            let standby = standby
-                .filter_map(|item| Some(Held { item: item.0, state: pack(None, fitness(item))?, age_ms: 0 }));
-            let of_host =
-                stated.host_has.iter().map(|item| Held { item: item.0, state: HOST_HAS, age_ms: 0 });
+            let standby = standby.filter_map(|item| {
+                Some(ItemFact { item: item.0, state: pack(None, fitness(item))?, age_ms: 0 })
+            });
+            let of_host = stated.host_has.iter().map(|item| ItemFact {
+                item: item.0,
+                state: WIRE_HOST_OWNED,
+                age_ms: 0,
+            });
             held.chain(standby).chain(of_host).collect()
         });
-        message::Facts { generation: stated.generation, seq: stated.seq, departing: stated.departing, held }
+        message::FactsMessage {
+            generation: stated.generation,
+            seq: stated.seq,
+            departing: stated.departing,
+            held,
+        }
     }
 
     /// Returns a digest of the versions of all facts.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        *self.digest.get_or_init(|| self.digest_anew())
+        *self.digest.get_or_init(|| self.compute_digest())
     }
 
     /// Computes the digest.
-    fn digest_anew(&self) -> u64 {
+    fn compute_digest(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip facts v1");
-        for stated in (0..self.named).map(|server| self.of(server)) {
+        for stated in (0..self.configured_count).map(|server| self.of(server)) {
             hasher.update(&stated.generation.to_be_bytes());
             hasher.update(&stated.seq.to_be_bytes());
         }
-        word(&hasher)
+        finalize_u64(&hasher)
     }
 }
 
@@ -225,7 +248,7 @@ mod tests {
     fn fitness_travels_with_the_state_and_without_one() {
         let now = Time::from_millis(100);
         let item = ItemId;
-        let stated = Stated {
+        let stated = MemberFacts {
             generation: 3,
             seq: 9,
             departing: false,
@@ -238,14 +261,14 @@ mod tests {
             .into(),
             host_has: [item(3), item(4)].into(),
         };
-        let mut here = Facts::new(1);
+        let mut here = FactStore::new(1);
         here.replace(0, stated.clone());
         let wire = here.to_wire(0, now, false);
-        let mut there = Facts::new(1);
+        let mut there = FactStore::new(1);
         assert_eq!(there.update(0, &wire, now).expect("newer").len(), 2, "what is held");
         assert_eq!((&there.of(0).held, &there.of(0).unfit), (&stated.held, &stated.unfit));
         assert_eq!(there.of(0).host_has, stated.host_has);
-        assert_eq!(unpack(HOST_HAS), None, "the first release passes over it");
+        assert_eq!(unpack(WIRE_HOST_OWNED), None, "the first release passes over it");
         for byte in 0..=u8::MAX {
             if let Some((state, fitness)) = unpack(byte) {
                 assert_eq!(pack(state, fitness), Some(byte), "{byte:#x}");
@@ -258,13 +281,13 @@ mod tests {
 
     #[test]
     fn newer_facts_replace_older_ones_and_name_the_changes() {
-        let mut facts = Facts::new(2);
-        let wire = |generation, seq, held: &[(u64, u8)]| message::Facts {
+        let mut facts = FactStore::new(2);
+        let wire = |generation, seq, held: &[(u64, u8)]| message::FactsMessage {
             generation,
             seq,
             departing: false,
             held: Some(
-                held.iter().map(|(item, state)| Held { item: *item, state: *state, age_ms: 5 }).collect(),
+                held.iter().map(|(item, state)| ItemFact { item: *item, state: *state, age_ms: 5 }).collect(),
             ),
         };
         let now = Time::from_millis(100);
@@ -282,7 +305,7 @@ mod tests {
                 (ItemId(9), None, Some(ItemState::Active)),
             ]
         );
-        assert_eq!(facts.digest(), facts.digest_anew());
+        assert_eq!(facts.digest(), facts.compute_digest());
         assert_ne!(facts.digest(), before);
         assert_eq!(facts.update(0, &wire(2, 0, &[]), now).expect("a new generation").len(), 2);
         assert_eq!(facts.update(0, &wire(1, 9, &[(7, 1)]), now), None, "an old generation");

@@ -21,13 +21,13 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::Edit;
 
 /// The time that the addition of a site may take, in milliseconds.
-pub const ADDITION_MS: u64 = 60_000;
+pub const ADDITION_TIMEOUT_MS: u64 = 60_000;
 
 /// The state of one site. Times are in milliseconds since 1970, because the state outlives the
 /// server that speaks for the site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "kebab-case")]
-pub enum Site {
+pub enum SiteMembership {
     /// It belongs to no federation.
     #[default]
     Standalone,
@@ -56,7 +56,7 @@ pub enum Site {
 /// A step of a site to another state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Step {
+pub enum SiteTransition {
     /// It declares a federation of itself.
     Found,
     /// A federation wants to take it in.
@@ -90,7 +90,7 @@ pub enum Step {
     Left,
 }
 
-impl Site {
+impl SiteMembership {
     /// Returns the name of the state.
     #[must_use]
     pub const fn name(&self) -> &'static str {
@@ -117,30 +117,34 @@ impl Site {
     ///
     /// # Errors
     /// If the state does not allow the step: one line for the operator.
-    pub fn after(self, step: &Step, own: &str, now_ms: u64) -> Result<Self, String> {
+    pub fn after(self, step: &SiteTransition, own: &str, now_ms: u64) -> Result<Self, String> {
         let state = self.at(now_ms);
         match (state, step) {
-            (Self::Standalone, Step::Invite { name, .. }) if name != own => {
+            (Self::Standalone, SiteTransition::Invite { name, .. }) if name != own => {
                 Err(format!("the site there is called {own}, not {name}"))
             }
-            (Self::Standalone, Step::Invite { by, members, until_ms, .. }) => {
+            (Self::Standalone, SiteTransition::Invite { by, members, until_ms, .. }) => {
                 Ok(Self::Invited { by: by.clone(), members: members.clone(), until_ms: *until_ms })
             }
-            (Self::Standalone | Self::Member, Step::Found)
-            | (Self::Invited { .. } | Self::Member | Self::Leaving, Step::Admitted) => Ok(Self::Member),
-            (Self::Member, Step::Review { candidate, until_ms }) => {
+            (Self::Standalone | Self::Member, SiteTransition::Found)
+            | (Self::Invited { .. } | Self::Member | Self::Leaving, SiteTransition::Admitted) => {
+                Ok(Self::Member)
+            }
+            (Self::Member, SiteTransition::Review { candidate, until_ms }) => {
                 Ok(Self::CandidateReview { candidate: candidate.clone(), until_ms: *until_ms })
             }
-            (Self::Invited { .. }, Step::Over { candidate }) if candidate == own => Ok(Self::Standalone),
-            (Self::CandidateReview { candidate: known, .. }, Step::Over { candidate })
+            (Self::Invited { .. }, SiteTransition::Over { candidate }) if candidate == own => {
+                Ok(Self::Standalone)
+            }
+            (Self::CandidateReview { candidate: known, .. }, SiteTransition::Over { candidate })
                 if known == *candidate =>
             {
                 Ok(Self::Member)
             }
             // The end of an addition that is over already changes nothing.
-            (state, Step::Over { .. }) => Ok(state),
-            (Self::Member | Self::Leaving, Step::Leave) => Ok(Self::Leaving),
-            (_, Step::Left) => Ok(Self::Standalone),
+            (state, SiteTransition::Over { .. }) => Ok(state),
+            (Self::Member | Self::Leaving, SiteTransition::Leave) => Ok(Self::Leaving),
+            (_, SiteTransition::Left) => Ok(Self::Standalone),
             (state, _) => Err(format!("site {own} {}", state.reason())),
         }
     }
@@ -183,37 +187,37 @@ impl Site {
 /// The addition of a site, as the site that was asked for it carries it out. All its steps can fail,
 /// and it can end at any point: what it has done so far ends by itself.
 #[derive(Debug)]
-pub struct Addition {
+pub struct SiteAddition {
     /// The end of the addition.
     pub until_ms: u64,
     candidate: String,
     /// The sites that review the candidate, this one first.
     members: Vec<String>,
-    phase: Phase,
+    phase: AdditionPhase,
     failure: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum AdditionPhase {
     Invite,
     Review(usize),
-    Enter,
-    Arrive,
+    AddToConfig,
+    AwaitMember,
     Remove,
     /// Ends the addition on this member; after the last of them, on the candidate if it failed.
     End(usize),
     Done,
 }
 
-/// The next action of an [`Addition`]. Its result goes to [`Addition::done`].
+/// The next action of an [`SiteAddition`]. Its result goes to [`SiteAddition::done`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum AdditionAction {
     /// Ask the candidate to take the step `Invite`.
     Invite,
     /// Ask a member to take this step.
-    Tell(String, Step),
+    Tell(String, SiteTransition),
     /// Tell the candidate that the addition is undone.
-    Dismiss(Step),
+    Dismiss(SiteTransition),
     /// Add the candidate to the config of the federation.
     Enter,
     /// Wait until the candidate is up as a member.
@@ -224,35 +228,35 @@ pub enum Action {
     End(Result<(), String>),
 }
 
-impl Addition {
+impl SiteAddition {
     /// Begins to add a site. `members` are all sites of the federation, this one first.
     #[must_use]
     pub const fn new(candidate: String, members: Vec<String>, now_ms: u64) -> Self {
-        let until_ms = now_ms + ADDITION_MS;
-        Self { until_ms, candidate, members, phase: Phase::Invite, failure: None }
+        let until_ms = now_ms + ADDITION_TIMEOUT_MS;
+        Self { until_ms, candidate, members, phase: AdditionPhase::Invite, failure: None }
     }
 
     /// Returns what is to be done now.
     #[must_use]
-    pub fn next(&self) -> Action {
+    pub fn next(&self) -> AdditionAction {
         let candidate = || self.candidate.clone();
         match self.phase {
-            Phase::Invite => Action::Invite,
-            Phase::Review(at) => {
-                let step = Step::Review { candidate: candidate(), until_ms: self.until_ms };
-                Action::Tell(self.members[at].clone(), step)
+            AdditionPhase::Invite => AdditionAction::Invite,
+            AdditionPhase::Review(at) => {
+                let step = SiteTransition::Review { candidate: candidate(), until_ms: self.until_ms };
+                AdditionAction::Tell(self.members[at].clone(), step)
             }
-            Phase::Enter => Action::Enter,
-            Phase::Arrive => Action::Arrive,
-            Phase::Remove => Action::Remove,
-            Phase::End(at) => {
-                let step = Step::Over { candidate: candidate() };
+            AdditionPhase::AddToConfig => AdditionAction::Enter,
+            AdditionPhase::AwaitMember => AdditionAction::Arrive,
+            AdditionPhase::Remove => AdditionAction::Remove,
+            AdditionPhase::End(at) => {
+                let step = SiteTransition::Over { candidate: candidate() };
                 match self.members.get(at) {
-                    Some(member) => Action::Tell(member.clone(), step),
-                    None => Action::Dismiss(step),
+                    Some(member) => AdditionAction::Tell(member.clone(), step),
+                    None => AdditionAction::Dismiss(step),
                 }
             }
-            Phase::Done => Action::End(self.failure.clone().map_or(Ok(()), Err)),
+            AdditionPhase::Done => AdditionAction::End(self.failure.clone().map_or(Ok(()), Err)),
         }
     }
 
@@ -260,24 +264,26 @@ impl Addition {
     pub fn done(&mut self, result: Result<(), String>) {
         let members = self.members.len();
         let failed = result.is_err();
-        if !matches!(self.phase, Phase::End(_) | Phase::Remove)
+        if !matches!(self.phase, AdditionPhase::End(_) | AdditionPhase::Remove)
             && let Err(why) = result
         {
             self.failure = Some(why);
         }
         self.phase = match self.phase {
-            Phase::Invite if failed => Phase::Done,
-            Phase::Invite => Phase::Review(0),
-            Phase::Review(_) if failed => Phase::End(0),
-            Phase::Review(at) if at + 1 < members => Phase::Review(at + 1),
-            Phase::Review(_) => Phase::Enter,
-            Phase::Enter if failed => Phase::End(0),
-            Phase::Enter => Phase::Arrive,
-            Phase::Arrive if failed => Phase::Remove,
-            Phase::Arrive | Phase::Remove => Phase::End(0),
-            Phase::End(at) if at + 1 < members => Phase::End(at + 1),
-            Phase::End(at) if at + 1 == members && self.failure.is_some() => Phase::End(members),
-            Phase::End(_) | Phase::Done => Phase::Done,
+            AdditionPhase::Invite if failed => AdditionPhase::Done,
+            AdditionPhase::Invite => AdditionPhase::Review(0),
+            AdditionPhase::Review(_) if failed => AdditionPhase::End(0),
+            AdditionPhase::Review(at) if at + 1 < members => AdditionPhase::Review(at + 1),
+            AdditionPhase::Review(_) => AdditionPhase::AddToConfig,
+            AdditionPhase::AddToConfig if failed => AdditionPhase::End(0),
+            AdditionPhase::AddToConfig => AdditionPhase::AwaitMember,
+            AdditionPhase::AwaitMember if failed => AdditionPhase::Remove,
+            AdditionPhase::AwaitMember | AdditionPhase::Remove => AdditionPhase::End(0),
+            AdditionPhase::End(at) if at + 1 < members => AdditionPhase::End(at + 1),
+            AdditionPhase::End(at) if at + 1 == members && self.failure.is_some() => {
+                AdditionPhase::End(members)
+            }
+            AdditionPhase::End(_) | AdditionPhase::Done => AdditionPhase::Done,
         };
     }
 }
@@ -293,31 +299,35 @@ mod tests {
 
     const NOW: u64 = 1_000;
 
-    fn states() -> [Site; 5] {
+    fn states() -> [SiteMembership; 5] {
         let until_ms = NOW + 10;
         [
-            Site::Standalone,
-            Site::Invited { by: "a".into(), members: Vec::new(), until_ms },
-            Site::Member,
-            Site::CandidateReview { candidate: "c".into(), until_ms },
-            Site::Leaving,
+            SiteMembership::Standalone,
+            SiteMembership::Invited { by: "a".into(), members: Vec::new(), until_ms },
+            SiteMembership::Member,
+            SiteMembership::CandidateReview { candidate: "c".into(), until_ms },
+            SiteMembership::Leaving,
         ]
     }
 
     /// The table of all states and steps: a name is the next state, and a dash a refusal.
     #[test]
     fn each_state_takes_its_steps_and_refuses_others() {
-        let invite =
-            Step::Invite { name: "b".into(), by: "a".into(), members: Vec::new(), until_ms: NOW + 10 };
+        let invite = SiteTransition::Invite {
+            name: "b".into(),
+            by: "a".into(),
+            members: Vec::new(),
+            until_ms: NOW + 10,
+        };
         let steps = [
-            Step::Found,
+            SiteTransition::Found,
             invite,
-            Step::Review { candidate: "c".into(), until_ms: NOW + 10 },
-            Step::Admitted,
-            Step::Over { candidate: "c".into() },
-            Step::Over { candidate: "b".into() },
-            Step::Leave,
-            Step::Left,
+            SiteTransition::Review { candidate: "c".into(), until_ms: NOW + 10 },
+            SiteTransition::Admitted,
+            SiteTransition::Over { candidate: "c".into() },
+            SiteTransition::Over { candidate: "b".into() },
+            SiteTransition::Leave,
+            SiteTransition::Left,
         ];
         let expected = [
             "member invited - - standalone standalone - standalone",
@@ -360,8 +370,9 @@ mod tests {
 
     #[test]
     fn a_site_of_another_name_is_not_invited() {
-        let step = Step::Invite { name: "x".into(), by: "a".into(), members: Vec::new(), until_ms: NOW };
-        let why = Site::Standalone.after(&step, "b", NOW).unwrap_err();
+        let step =
+            SiteTransition::Invite { name: "x".into(), by: "a".into(), members: Vec::new(), until_ms: NOW };
+        let why = SiteMembership::Standalone.after(&step, "b", NOW).unwrap_err();
         assert_eq!(why, "the site there is called b, not x");
     }
 
@@ -369,11 +380,11 @@ mod tests {
     struct World {
         now: u64,
         config: Vec<String>,
-        sites: BTreeMap<String, Site>,
+        sites: BTreeMap<String, SiteMembership>,
     }
 
     impl World {
-        fn step(&mut self, site: &str, step: &Step) -> Result<(), String> {
+        fn step(&mut self, site: &str, step: &SiteTransition) -> Result<(), String> {
             let state = self.sites.get(site).cloned().unwrap_or_default();
             let next = state.after(step, site, self.now)?;
             self.sites.insert(site.to_owned(), next);
@@ -386,17 +397,19 @@ mod tests {
             for name in names {
                 let state = self.sites[&name].clone();
                 // An invited site looks whether the config names it.
-                if matches!(state.clone().at(self.now), Site::Invited { .. }) && self.config.contains(&name) {
-                    self.step(&name, &Step::Admitted).unwrap();
+                if matches!(state.clone().at(self.now), SiteMembership::Invited { .. })
+                    && self.config.contains(&name)
+                {
+                    self.step(&name, &SiteTransition::Admitted).unwrap();
                 }
                 // A node that the config no longer names leaves.
-                if state == Site::Member && !self.config.contains(&name) {
-                    self.step(&name, &Step::Left).unwrap();
+                if state == SiteMembership::Member && !self.config.contains(&name) {
+                    self.step(&name, &SiteTransition::Left).unwrap();
                 }
                 // Members remove a candidate that did not arrive in time.
-                if let Site::CandidateReview { candidate, until_ms } = &state
+                if let SiteMembership::CandidateReview { candidate, until_ms } = &state
                     && *until_ms <= self.now
-                    && self.sites[candidate].clone().at(self.now) != Site::Member
+                    && self.sites[candidate].clone().at(self.now) != SiteMembership::Member
                 {
                     self.config.retain(|other| other != candidate);
                 }
@@ -414,10 +427,11 @@ mod tests {
         for seed in 0..3_000 {
             let mut rng = StdRng::seed_from_u64(seed);
             let members = ["a", "b", "c"].map(str::to_owned).to_vec();
-            let mut sites: BTreeMap<_, _> = members.iter().map(|name| (name.clone(), Site::Member)).collect();
-            sites.insert("d".to_owned(), Site::Standalone);
+            let mut sites: BTreeMap<_, _> =
+                members.iter().map(|name| (name.clone(), SiteMembership::Member)).collect();
+            sites.insert("d".to_owned(), SiteMembership::Standalone);
             let mut world = World { now: NOW, config: members.clone(), sites };
-            let mut addition = Addition::new("d".to_owned(), members, world.now);
+            let mut addition = SiteAddition::new("d".to_owned(), members, world.now);
             let (loss, death) = (rng.random_range(0..40), rng.random_range(0..10));
             let end = loop {
                 world.now += rng.random_range(0..5_000);
@@ -428,33 +442,34 @@ mod tests {
                 let lost = rng.random_range(0..100) < loss;
                 let reach = |result: Result<(), String>| if lost { Err("lost".to_owned()) } else { result };
                 let result = match addition.next() {
-                    Action::End(result) => break Some(result),
-                    Action::Invite => {
+                    AdditionAction::End(result) => break Some(result),
+                    AdditionAction::Invite => {
                         let (by, until_ms) = ("a".to_owned(), addition.until_ms);
-                        let step = Step::Invite { name: "d".into(), by, members: Vec::new(), until_ms };
+                        let step =
+                            SiteTransition::Invite { name: "d".into(), by, members: Vec::new(), until_ms };
                         // The step may be taken and only its answer lost.
                         let result = if rng.random() || !lost { world.step("d", &step) } else { Ok(()) };
                         reach(result)
                     }
-                    Action::Tell(site, step) => {
+                    AdditionAction::Tell(site, step) => {
                         let result = if rng.random() || !lost { world.step(&site, &step) } else { Ok(()) };
                         reach(result)
                     }
-                    Action::Dismiss(_) if lost => reach(Ok(())),
-                    Action::Dismiss(step) => world.step("d", &step),
-                    Action::Enter if lost => reach(Ok(())),
-                    Action::Enter => {
+                    AdditionAction::Dismiss(_) if lost => reach(Ok(())),
+                    AdditionAction::Dismiss(step) => world.step("d", &step),
+                    AdditionAction::Enter if lost => reach(Ok(())),
+                    AdditionAction::Enter => {
                         world.config.push("d".to_owned());
                         Ok(())
                     }
-                    Action::Arrive => {
+                    AdditionAction::Arrive => {
                         if !lost {
                             world.turn();
                         }
-                        let here = world.sites["d"] == Site::Member;
+                        let here = world.sites["d"] == SiteMembership::Member;
                         if here { Ok(()) } else { Err("it did not arrive".to_owned()) }
                     }
-                    Action::Remove => {
+                    AdditionAction::Remove => {
                         world.config.retain(|name| name != "d");
                         Ok(())
                     }
@@ -462,10 +477,10 @@ mod tests {
                 addition.done(result);
             };
             for _ in 0..3 {
-                world.now += ADDITION_MS;
+                world.now += ADDITION_TIMEOUT_MS;
                 world.turn();
             }
-            let is_member = world.sites["d"] == Site::Member;
+            let is_member = world.sites["d"] == SiteMembership::Member;
             assert_eq!(
                 is_member,
                 world.config.iter().any(|name| name == "d"),
@@ -473,7 +488,7 @@ mod tests {
                 world.sites
             );
             for name in ["a", "b", "c"] {
-                assert_eq!(world.sites[name].clone().at(world.now), Site::Member, "seed {seed}");
+                assert_eq!(world.sites[name].clone().at(world.now), SiteMembership::Member, "seed {seed}");
             }
             match end {
                 Some(Ok(())) => {

@@ -1,7 +1,7 @@
 //! Checks of a host that is to hold items. They are pure rules on data that a program reads from
 //! the host.
 //!
-//! A program reads the [`Host`] (`flip_systems::host`) and shows the [`findings`], as `flip check`,
+//! A program reads the [`HostNetwork`] (`flip_systems::host`) and shows the [`findings`], as `flip check`,
 //! the daemon's log and `flip status` do.
 
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
-use crate::config::{Config, HANDLERS, Interface, IpPart, System, SystemKind, unfit};
+use crate::config::{Config, HANDLERS, Interface, IpItemAddress, System, SystemKind, reserved_address_kind};
 
 /// An interface, as far as it matters to items.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Nic {
     /// True if it is up and has neighbours that ask for addresses.
     pub has_neighbours: bool,
     /// Its addresses.
-    pub addresses: Vec<Address>,
+    pub addresses: Vec<NicAddress>,
     /// The effective value of `arp_ignore`. With 0, the interface answers for the addresses of all
     /// interfaces.
     pub arp_ignore: u8,
@@ -36,7 +36,7 @@ pub struct Nic {
 
 /// The settings that a new link gets on a host where flip cannot change them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FixedSettings {
+pub struct ReadOnlySysctls {
     /// As in [`Nic`].
     pub arp_ignore: u8,
     /// As in [`Nic`].
@@ -49,16 +49,16 @@ pub struct FixedSettings {
 
 /// An address of an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct NicAddress {
     /// The address with its network.
     pub net: IpNet,
     /// The state of the kernel's search for duplicates.
-    pub duplicate: Duplicate,
+    pub duplicate: DadState,
 }
 
 /// The state of the kernel's search for other hosts with an IPv6 address (RFC 4862 §5.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Duplicate {
+pub enum DadState {
     /// No other host has it.
     #[default]
     None,
@@ -70,14 +70,14 @@ pub enum Duplicate {
 
 /// The interfaces of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Host {
+pub struct HostNetwork {
     /// All interfaces.
     pub nics: Vec<Nic>,
     /// Set if `/proc/sys` is read-only, as in a container.
-    pub fixed: Option<FixedSettings>,
+    pub fixed: Option<ReadOnlySysctls>,
 }
 
-impl Host {
+impl HostNetwork {
     /// Returns the interface with this name or alternative name.
     #[must_use]
     pub fn nic(&self, name: &str) -> Option<&Nic> {
@@ -87,7 +87,7 @@ impl Host {
 
 /// A problem that makes an item, or the server itself, unreachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct HostFinding {
     /// Position of the system and position of the item in its list; none if the problem is the
     /// server's own address.
     pub item: Option<(usize, usize)>,
@@ -99,18 +99,18 @@ pub struct Finding {
 
 /// Number of findings that are reported at a time. If one item has a problem, mostly all items have
 /// it.
-const FINDINGS: usize = 10;
+const MAX_FINDINGS: usize = 10;
 
 /// Returns the problems of this host with the items that may come here; only the first ones if
 /// there are many.
 #[must_use]
-pub fn findings(host: &Host, config: &Config) -> Vec<Finding> {
+pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
     let items: BTreeSet<IpAddr> = (config.systems.iter().flat_map(|system| &system.items))
         .flat_map(|item| item.ip.iter().flat_map(|ip| &ip.parts))
         .map(|part| part.net.addr())
         .collect();
     let mut found = Vec::new();
-    own_address(host, config, &mut found);
+    check_own_address(host, config, &mut found);
     let (mut nics, mut says_fixed) = (BTreeSet::new(), false);
     for at in config.my().systems.iter().copied() {
         let Some(system) = config.systems.get(at).filter(|system| system.alive == HANDLERS[0].0) else {
@@ -123,29 +123,33 @@ pub fn findings(host: &Host, config: &Config) -> Vec<Finding> {
                     Interface::Auto => host
                         .nics
                         .iter()
-                        .find(|nic| networks(nic, &items).any(|net| net.contains(&part.net.addr()))),
+                        .find(|nic| own_networks(nic, &items).any(|net| net.contains(&part.net.addr()))),
                 };
                 let Some(nic) = named else { continue };
                 let mut tell = |problem: Option<(String, String)>| {
-                    found.extend(problem.map(|(text, help)| Finding { item: Some((at, place)), text, help }));
+                    found.extend(problem.map(|(text, help)| HostFinding {
+                        item: Some((at, place)),
+                        text,
+                        help,
+                    }));
                 };
                 let has_way = !part.routes.is_empty() || !part.rules.is_empty();
-                tell(place_in_network(host, nic, part.net, &items, system, has_way));
-                tell(duplicate(nic, part.net.addr()));
-                tell(ipv6_off(nic, part));
+                tell(check_subnet(host, nic, part.net, &items, system, has_way));
+                tell(check_dad(nic, part.net.addr()));
+                tell(check_ipv6_enabled(nic, part));
                 if part.mac.is_some() && !says_fixed {
-                    let lacking = lacking(host, nic, part.net.addr());
+                    let lacking = check_macvlan_sysctls(host, nic, part.net.addr());
                     says_fixed = lacking.is_some();
                     tell(lacking);
                 }
                 if nics.insert(nic.name.as_str()) {
-                    tell(second_answer(host, nic, part.net.addr(), &items));
-                    tell(proxy(nic));
+                    tell(check_arp_flux(host, nic, part.net.addr(), &items));
+                    tell(check_proxy_arp(nic));
                 }
             }
         }
     }
-    found.truncate(FINDINGS);
+    found.truncate(MAX_FINDINGS);
     found
 }
 
@@ -153,7 +157,11 @@ pub fn findings(host: &Host, config: &Config) -> Vec<Finding> {
 /// interface below it and none for that link. `named` returns the interfaces in its rules, and is
 /// called only if there is such an item. A name that ends with `*` stands for all that begin so.
 #[must_use]
-pub fn shut_out(host: &Host, config: &Config, named: impl FnOnce() -> BTreeSet<String>) -> Option<Finding> {
+pub fn check_firewall(
+    host: &HostNetwork,
+    config: &Config,
+    named: impl FnOnce() -> BTreeSet<String>,
+) -> Option<HostFinding> {
     let systems = config.my().systems.iter().filter_map(|at| Some((*at, config.systems.get(*at)?)));
     let items = systems.flat_map(|(at, system)| {
         system.items.iter().enumerate().map(move |(place, item)| ((at, place), item))
@@ -171,45 +179,45 @@ pub fn shut_out(host: &Host, config: &Config, named: impl FnOnce() -> BTreeSet<S
     };
     let below = below.name.as_str();
     let is_own = |name: &String| match name.strip_suffix('*') {
-        Some(begin) => OWN_LINKS.starts_with(begin) || begin.starts_with(OWN_LINKS),
-        None => name.starts_with(OWN_LINKS),
+        Some(begin) => MACVLAN_NAME_PREFIX.starts_with(begin) || begin.starts_with(MACVLAN_NAME_PREFIX),
+        None => name.starts_with(MACVLAN_NAME_PREFIX),
     };
     let named = named();
-    (named.contains(below) && !named.iter().any(is_own)).then(|| Finding {
+    (named.contains(below) && !named.iter().any(is_own)).then(|| HostFinding {
         item: Some(at),
         text: format!(
             "the firewall of this host has rules for {below}, but packets for {} come in by a link of its own \
              (\"mac\"), so it drops them",
             part.net.addr()
         ),
-        help: format!("repeat the rules of {below} for the links {OWN_LINKS}* (docs/addresses.md)"),
+        help: format!("repeat the rules of {below} for the links {MACVLAN_NAME_PREFIX}* (docs/addresses.md)"),
     })
 }
 
 /// The links that flip makes for items with a hardware address of their own have names that begin
 /// so.
-pub const OWN_LINKS: &str = "flip";
+pub const MACVLAN_NAME_PREFIX: &str = "flip";
 
 /// Returns the networks of an interface. Only the host's own addresses count, because items come
 /// and go.
-fn networks<'a>(nic: &'a Nic, items: &'a BTreeSet<IpAddr>) -> impl Iterator<Item = IpNet> + 'a {
+fn own_networks<'a>(nic: &'a Nic, items: &'a BTreeSet<IpAddr>) -> impl Iterator<Item = IpNet> + 'a {
     let own = nic.addresses.iter().map(|address| address.net);
     own.filter(|net| !items.contains(&net.addr()) && net.prefix_len() < net.max_prefix_len())
 }
 
 /// Checks the address of this server itself.
-fn own_address(host: &Host, config: &Config, found: &mut Vec<Finding>) {
+fn check_own_address(host: &HostNetwork, config: &Config, found: &mut Vec<HostFinding>) {
     let own = config.my().addr.ip();
-    found.extend(translated(host, own).map(|help| Finding {
+    found.extend(nat_hint(host, own).map(|help| HostFinding {
         item: None,
         text: format!("{own} is not an address of this host"),
         help,
     }));
     for nic in &host.nics {
-        for (text, help) in config.my().ips().filter_map(|own| duplicate(nic, own)) {
+        for (text, help) in config.my().ips().filter_map(|own| check_dad(nic, own)) {
             let there = if config.my().more.is_empty() { "" } else { " there" };
             let text = format!("{text}; the other servers cannot reach {}{there}", config.my().id);
-            found.push(Finding { item: None, text, help });
+            found.push(HostFinding { item: None, text, help });
         }
     }
 }
@@ -217,7 +225,7 @@ fn own_address(host: &Host, config: &Config, found: &mut Vec<Finding>) {
 /// Returns what to do if this host lacks a public address and has only private ones: most likely, a
 /// cloud translates it.
 #[must_use]
-pub fn translated(host: &Host, own: IpAddr) -> Option<String> {
+pub fn nat_hint(host: &HostNetwork, own: IpAddr) -> Option<String> {
     let is_local = |ip: &Ipv4Addr| ip.is_loopback() || ip.is_link_local() || ip.is_unspecified();
     // 100.64.0.0/10 is for networks behind a translation, too (RFC 6598).
     let is_private =
@@ -234,18 +242,18 @@ pub fn translated(host: &Host, own: IpAddr) -> Option<String> {
 }
 
 /// Reports an IPv6 address that is set up but cannot be used.
-fn duplicate(nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
-    let Address { net, duplicate } = nic.addresses.iter().find(|address| address.net.addr() == ip)?;
+fn check_dad(nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
+    let NicAddress { net, duplicate } = nic.addresses.iter().find(|address| address.net.addr() == ip)?;
     let name = &nic.name;
     match duplicate {
-        Duplicate::None => None,
-        Duplicate::Tentative => Some((
+        DadState::None => None,
+        DadState::Tentative => Some((
             format!("{ip} on {name} is tentative: the kernel still looks for another host that has it"),
             format!(
                 "wait a second; if it stays so, look whether {name} has a carrier: ip -6 addr show dev {name}"
             ),
         )),
-        Duplicate::Failed => Some((
+        DadState::Failed => Some((
             format!("{ip} on {name} failed its duplicate check: another host has this address"),
             format!(
                 "take it off the other host, then run: ip addr del {net} dev {name}; ip addr add {net} dev {name}"
@@ -256,7 +264,7 @@ fn duplicate(nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
 
 /// Reports an IPv6 address for an interface that takes none. An item's own link is switched on by
 /// flip.
-fn ipv6_off(nic: &Nic, part: &IpPart) -> Option<(String, String)> {
+fn check_ipv6_enabled(nic: &Nic, part: &IpItemAddress) -> Option<(String, String)> {
     let (ip, name) = (part.net.addr(), &nic.name);
     (nic.ipv6_off && ip.is_ipv6() && part.mac.is_none()).then(|| {
         (
@@ -268,7 +276,7 @@ fn ipv6_off(nic: &Nic, part: &IpPart) -> Option<(String, String)> {
 
 /// Reports the settings that an item with a hardware address of its own lacks, if flip cannot make
 /// them.
-fn lacking(host: &Host, nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
+fn check_macvlan_sysctls(host: &HostNetwork, nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
     let new = host.fixed?;
     let ipv4 = [
         ("ipv4.conf.all.arp_ignore=1", new.arp_ignore.min(nic.arp_ignore) < 1),
@@ -291,8 +299,8 @@ fn lacking(host: &Host, nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
 }
 
 /// Reports an address that hosts on the network of its interface cannot find.
-fn place_in_network(
-    host: &Host,
+fn check_subnet(
+    host: &HostNetwork,
     nic: &Nic,
     item: IpNet,
     items: &BTreeSet<IpAddr>,
@@ -301,16 +309,16 @@ fn place_in_network(
 ) -> Option<(String, String)> {
     let (ip, name) = (item.addr(), &nic.name);
     let same_family = |net: &IpNet| net.addr().is_ipv4() == ip.is_ipv4();
-    if let Some(net) = networks(nic, items).find(|net| net.contains(&ip)) {
+    if let Some(net) = own_networks(nic, items).find(|net| net.contains(&ip)) {
         // Errors in the address's own prefix were reported when the config was read.
-        return unfit(ip, net.trunc()).filter(|_| item.trunc() != net.trunc()).map(|what| {
+        return reserved_address_kind(ip, net.trunc()).filter(|_| item.trunc() != net.trunc()).map(|what| {
             (
                 format!("{ip} is {what} {} on {name}, not the address of a host", net.trunc()),
                 "choose another address".into(),
             )
         });
     }
-    let other = host.nics.iter().find(|other| networks(other, items).any(|net| net.contains(&ip)));
+    let other = host.nics.iter().find(|other| own_networks(other, items).any(|net| net.contains(&ip)));
     if let Some(other) = other.filter(|other| other.has_neighbours && !nic.has_neighbours && !has_way) {
         let text = format!(
             "{ip} is on {name}, and its clients are on {}: they learn of a move only after half a minute",
@@ -318,7 +326,8 @@ fn place_in_network(
         );
         return Some((text, format!("set \"interface\": \"{}\"", other.name)));
     }
-    let there: Vec<_> = networks(nic, items).filter(same_family).map(|net| net.trunc().to_string()).collect();
+    let there: Vec<_> =
+        own_networks(nic, items).filter(same_family).map(|net| net.trunc().to_string()).collect();
     let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let alone = item.prefix_len() == item.max_prefix_len();
     if there.is_empty()
@@ -346,8 +355,13 @@ fn place_in_network(
 }
 
 /// Reports another interface in the same network that also answers for the items of the first one.
-fn second_answer(host: &Host, nic: &Nic, ip: IpAddr, items: &BTreeSet<IpAddr>) -> Option<(String, String)> {
-    let holds = |nic: &Nic| nic.has_neighbours && networks(nic, items).any(|net| net.contains(&ip));
+fn check_arp_flux(
+    host: &HostNetwork,
+    nic: &Nic,
+    ip: IpAddr,
+    items: &BTreeSet<IpAddr>,
+) -> Option<(String, String)> {
+    let holds = |nic: &Nic| nic.has_neighbours && own_networks(nic, items).any(|net| net.contains(&ip));
     if !ip.is_ipv4() || !holds(nic) {
         return None;
     }
@@ -362,7 +376,7 @@ fn second_answer(host: &Host, nic: &Nic, ip: IpAddr, items: &BTreeSet<IpAddr>) -
 }
 
 /// Reports an interface that answers for addresses of other hosts.
-fn proxy(nic: &Nic) -> Option<(String, String)> {
+fn check_proxy_arp(nic: &Nic) -> Option<(String, String)> {
     let name = &nic.name;
     nic.proxy_arp.then(|| {
         (

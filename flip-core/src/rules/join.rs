@@ -13,9 +13,11 @@
 
 use serde_json::{Map, Value};
 
-use crate::catalog::{Catalog, File};
+use crate::catalog::{Catalog, FileLayer};
 use crate::config::{ClusterKey, Config};
-use crate::wire::join::{Answer, Question, Said, Way, Wish, open, seal};
+use crate::wire::join::{
+    JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
+};
 
 /// An attempt to join.
 #[derive(Debug)]
@@ -27,9 +29,9 @@ pub struct Joiner {
     attempt: [u8; 16],
     challenge: [u8; 16],
     /// True if the server is in the cluster and only needs the catalog.
-    known: bool,
-    entered: bool,
-    after: Option<(u16, Option<crate::catalog::Key>)>,
+    is_member: bool,
+    admitted: bool,
+    cursor: Option<(u16, Option<crate::catalog::CatalogKey>)>,
     catalog: Catalog,
     /// None before the first page; then true if the catalogs of all senders were complete.
     complete: Option<bool>,
@@ -37,7 +39,7 @@ pub struct Joiner {
 
 /// The next step after an answer.
 #[derive(Debug)]
-pub enum Next {
+pub enum JoinStep {
     /// Send the next question at once.
     Ask,
     /// Send the same question again in a moment.
@@ -56,10 +58,10 @@ pub enum Next {
 /// The frame is not an answer: it was not sealed with the cluster's key, or answers another
 /// question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NoAnswer;
+pub struct InvalidResponse;
 
 impl Joiner {
-    /// Starts an attempt of a server to join. [`config::Joining`](crate::config::Joining) has the
+    /// Starts an attempt of a server to join. [`config::JoinConfig`](crate::config::JoinConfig) has the
     /// config and the entry. `attempt` must be random.
     #[must_use]
     pub fn new(config: &Config, entry: &Map<String, Value>, attempt: [u8; 16]) -> Self {
@@ -70,9 +72,9 @@ impl Joiner {
             entry: Value::from(entry.clone()).to_string(),
             attempt,
             challenge: [0; 16],
-            known: false,
-            entered: false,
-            after: None,
+            is_member: false,
+            admitted: false,
+            cursor: None,
             catalog: Catalog::default(),
             complete: None,
         }
@@ -81,69 +83,69 @@ impl Joiner {
     /// Starts an attempt of a member to get the present catalog. `attempt` must be random.
     #[must_use]
     pub fn of_member(config: &Config, attempt: [u8; 16]) -> Self {
-        Self { known: true, entered: true, ..Self::new(config, &Map::new(), attempt) }
+        Self { is_member: true, admitted: true, ..Self::new(config, &Map::new(), attempt) }
     }
 
     /// Starts again after a refusal or a lost answer. `attempt` must be random.
     pub fn again(&mut self, attempt: [u8; 16]) {
-        (self.attempt, self.challenge, self.entered) = (attempt, [0; 16], self.known);
-        (self.after, self.catalog, self.complete) = (None, Catalog::default(), None);
+        (self.attempt, self.challenge, self.admitted) = (attempt, [0; 16], self.is_member);
+        (self.cursor, self.catalog, self.complete) = (None, Catalog::default(), None);
     }
 
     /// Returns the next frame to send to a member. `random` must be fresh.
     #[must_use]
     pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        let wish = match self.entered {
-            false => Wish::Enter { id: self.id.clone(), entry: self.entry.clone() },
-            true => Wish::Page(self.after.clone()),
+        let wish = match self.admitted {
+            false => JoinRequest::Enter { id: self.id.clone(), entry: self.entry.clone() },
+            true => JoinRequest::Page(self.cursor.clone()),
         };
-        let question = Question { attempt: self.attempt, challenge: self.challenge, wish };
-        seal(&self.key, &self.cluster_id, Way::Question, &question, random)
+        let question = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish };
+        seal(&self.key, &self.cluster_id, JoinDirection::Question, &question, random)
     }
 
     /// Processes the frame that a member sent back.
     ///
     /// # Errors
     /// If the frame is not an answer to the question. Then nothing has changed.
-    pub fn answer(&mut self, frame: &[u8]) -> Result<Next, NoAnswer> {
-        let opened = open::<Answer>([&self.key], &self.cluster_id, Way::Answer, frame);
+    pub fn answer(&mut self, frame: &[u8]) -> Result<JoinStep, InvalidResponse> {
+        let opened = open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame);
         let answer = opened.map(|(_, answer)| answer).filter(|answer| answer.attempt == self.attempt);
-        Ok(match answer.ok_or(NoAnswer)?.said {
-            Said::Challenge(challenge) => {
+        Ok(match answer.ok_or(InvalidResponse)?.said {
+            JoinResponse::Challenge(challenge) => {
                 self.challenge = challenge;
-                Next::Ask
+                JoinStep::Ask
             }
-            Said::Wait => Next::Wait,
-            Said::Refused { why, again } => Next::Refused { why, again },
-            Said::Unknown { .. } | Said::Answered(_) => return Err(NoAnswer),
-            Said::Entered => {
-                self.entered = true;
-                Next::Ask
+            JoinResponse::Wait => JoinStep::Wait,
+            JoinResponse::Refused { why, again } => JoinStep::Refused { why, again },
+            JoinResponse::Unknown { .. } | JoinResponse::Answered(_) => return Err(InvalidResponse),
+            JoinResponse::Entered => {
+                self.admitted = true;
+                JoinStep::Ask
             }
-            Said::Page(page) => {
+            JoinResponse::Page(page) => {
                 if page.entries.iter().any(|entry| !Catalog::is_sound(entry)) {
-                    return Err(NoAnswer);
+                    return Err(InvalidResponse);
                 }
                 if let Some((version, text)) = page.file {
-                    self.catalog.set_file(File::from_text(version, &text).ok_or(NoAnswer)?);
+                    self.catalog.set_file(FileLayer::from_text(version, &text).ok_or(InvalidResponse)?);
                 }
                 // Removals that happen during the transfer are remembered by all servers until this
                 // one knows them too.
                 let first = self.complete.is_none();
                 self.complete = Some(self.complete.unwrap_or(true) && page.brief.complete);
                 for (key, record) in page.entries {
-                    self.catalog.merge_of_floor(key, record);
+                    self.catalog.merge_from_snapshot(key, record);
                 }
                 if first {
                     self.catalog.raise_floor(page.brief.floor);
                 }
-                self.after = page.after;
-                if self.after.is_some() {
-                    return Ok(Next::Ask);
+                self.cursor = page.after;
+                if self.cursor.is_some() {
+                    return Ok(JoinStep::Ask);
                 }
                 let mut catalog = std::mem::take(&mut self.catalog);
                 catalog.set_complete(self.complete == Some(true));
-                Next::Joined(Box::new(catalog))
+                JoinStep::Joined(Box::new(catalog))
             }
         })
     }
@@ -152,7 +154,7 @@ impl Joiner {
 /// A question to the program that runs a node, from a holder of the cluster's key. Its sender need
 /// not be in the cluster.
 #[derive(Debug)]
-pub struct Asking {
+pub struct ProgramQuery {
     key: ClusterKey,
     cluster_id: String,
     attempt: [u8; 16],
@@ -160,9 +162,9 @@ pub struct Asking {
     text: String,
 }
 
-/// The next step after the answer to an [`Asking`].
+/// The next step after the answer to an [`ProgramQuery`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum ProgramQueryStep {
     /// Send the question again at once.
     Ask,
     /// Send it again in a moment.
@@ -173,7 +175,7 @@ pub enum Heard {
     Refused(String),
 }
 
-impl Asking {
+impl ProgramQuery {
     /// Prepares a question. `attempt` must be random.
     #[must_use]
     pub fn new(key: &ClusterKey, cluster_id: &str, text: &str, attempt: [u8; 16]) -> Self {
@@ -184,27 +186,29 @@ impl Asking {
     /// Returns the next frame to send. `random` must be fresh.
     #[must_use]
     pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        let wish = Wish::Ask(self.text.clone());
-        let question = Question { attempt: self.attempt, challenge: self.challenge, wish };
-        seal(&self.key, &self.cluster_id, Way::Question, &question, random)
+        let wish = JoinRequest::Ask(self.text.clone());
+        let question = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish };
+        seal(&self.key, &self.cluster_id, JoinDirection::Question, &question, random)
     }
 
     /// Processes the frame that came back.
     ///
     /// # Errors
     /// If the frame is not an answer to this question.
-    pub fn answer(&mut self, frame: &[u8]) -> Result<Heard, NoAnswer> {
-        let opened = open::<Answer>([&self.key], &self.cluster_id, Way::Answer, frame);
+    pub fn answer(&mut self, frame: &[u8]) -> Result<ProgramQueryStep, InvalidResponse> {
+        let opened = open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame);
         let answer = opened.map(|(_, answer)| answer).filter(|answer| answer.attempt == self.attempt);
-        match answer.ok_or(NoAnswer)?.said {
-            Said::Challenge(challenge) => {
+        match answer.ok_or(InvalidResponse)?.said {
+            JoinResponse::Challenge(challenge) => {
                 self.challenge = challenge;
-                Ok(Heard::Ask)
+                Ok(ProgramQueryStep::Ask)
             }
-            Said::Wait => Ok(Heard::Wait),
-            Said::Answered(text) => Ok(Heard::Answer(text)),
-            Said::Refused { why, .. } => Ok(Heard::Refused(why)),
-            Said::Entered | Said::Page(_) | Said::Unknown { .. } => Err(NoAnswer),
+            JoinResponse::Wait => Ok(ProgramQueryStep::Wait),
+            JoinResponse::Answered(text) => Ok(ProgramQueryStep::Answer(text)),
+            JoinResponse::Refused { why, .. } => Ok(ProgramQueryStep::Refused(why)),
+            JoinResponse::Entered | JoinResponse::Page(_) | JoinResponse::Unknown { .. } => {
+                Err(InvalidResponse)
+            }
         }
     }
 }

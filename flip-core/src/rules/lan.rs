@@ -32,33 +32,33 @@ use std::time::Duration;
 use crate::base::time::Time;
 
 /// The pause between two questions while all is well and items are here.
-const PAUSE: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The same without items. Only a takeover would need the network then.
-const LONG_PAUSE: Duration = Duration::from_secs(10);
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a neighbour may take to answer.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause between two rounds while an item gets no answers.
-const UNHEARD_PAUSE: Duration = Duration::from_secs(1);
+const UNANSWERED_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two rounds after a long silence, and between two questions to other servers.
-const SILENT_PAUSE: Duration = Duration::from_secs(3);
+const SILENT_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// How many rounds in a row get no answer before that counts as silence.
 const SILENT_ROUNDS: u32 = 3;
 /// How many more rounds the host that answers another server has to answer this one.
-const LAST_ROUNDS: u32 = 2;
+const CUT_OFF_ROUNDS: u32 = 2;
 /// How many neighbours are asked in a round, unless all is well.
-const NEIGHBOURS: usize = 2;
+const NEIGHBOURS_PER_ROUND: usize = 2;
 /// How many neighbours the other servers are asked for.
-const ELSEWHERE: usize = 8;
+const MAX_INDIRECT_TARGETS: usize = 8;
 /// How long an item gets no answers before it counts as dropped. Some clouds take a while to move
 /// an address.
-const UNHEARD: Duration = Duration::from_secs(15);
+const UNANSWERED_ITEM_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often it is asked for meanwhile, at least.
-const UNHEARD_ROUNDS: u32 = 4;
+const MIN_UNANSWERED_ROUNDS: u32 = 4;
 /// How long nobody has to answer for an item that was dropped here before it may come back: no
 /// other server has it, or its clients cannot reach it there either. Doubles each time.
-const DROPPED: Duration = Duration::from_secs(60);
+const INITIAL_DROPPED_BACKOFF: Duration = Duration::from_secs(60);
 /// The longest such time.
-const LONGEST_DROPPED: Duration = Duration::from_secs(3600);
+const MAX_DROPPED_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// The answers of the hosts on one network.
 #[derive(Debug, Default)]
@@ -66,58 +66,58 @@ pub struct LanWatch {
     /// When the present round ends, and the next one begins.
     due: Time,
     /// When the first round began, or would have.
-    began: Option<Time>,
+    started_at: Option<Time>,
     /// Items are here.
-    holds: bool,
+    holds_items: bool,
     /// A neighbour has answered since the link got its carrier.
-    heard: bool,
-    round: Option<Round>,
+    answered_since_link_up: bool,
+    round: Option<LanProbeRound>,
     /// The neighbour that answered last, and its hardware address.
-    known: Option<(IpAddr, [u8; 6])>,
+    last_responder: Option<(IpAddr, [u8; 6])>,
     /// The number of rounds in a row without an answer.
-    silent: u32,
+    silent_rounds: u32,
     /// The neighbours that were asked in these rounds.
-    tried: Vec<IpAddr>,
+    silent_neighbours: Vec<IpAddr>,
     /// The position of the next neighbour to ask.
-    next: usize,
+    neighbour_cursor: usize,
     /// When the other servers were last asked.
-    consulted: Option<Time>,
-    elsewhere: Option<Elsewhere>,
+    last_indirect_probe: Option<Time>,
+    indirect_neighbour: Option<IndirectNeighbour>,
     /// The items that had their turn.
-    asked: BTreeSet<IpAddr>,
+    probed_items: BTreeSet<IpAddr>,
     /// The items that get no answers although this server does.
-    unheard: BTreeMap<IpAddr, Unheard>,
+    unanswered_items: BTreeMap<IpAddr, UnansweredItem>,
 }
 
 /// The questions that were sent together.
 #[derive(Debug)]
-struct Round {
-    began: Time,
+struct LanProbeRound {
+    started_at: Time,
     /// Addresses of this server, and whether a neighbour answered them.
-    askers: Vec<(IpAddr, bool)>,
+    sources: Vec<(IpAddr, bool)>,
     neighbours: Vec<IpAddr>,
 }
 
 /// A host that answers another server, but not this one.
 #[derive(Debug)]
-struct Elsewhere {
+struct IndirectNeighbour {
     neighbour: IpAddr,
     /// How often it has not answered this server since.
-    rounds: u32,
+    silent_rounds: u32,
 }
 
 /// An item that gets no answers although this server does.
 #[derive(Debug)]
-struct Unheard {
+struct UnansweredItem {
     since: Time,
     rounds: u32,
     /// Another server sees it, so it is not dropped.
-    seen: bool,
+    seen_by_peer: bool,
     dropped: bool,
     /// How often it was dropped here in a row.
-    times: u32,
+    drop_count: u32,
     /// When it left this server, or when another server last answered for it since.
-    left: Option<Time>,
+    left_at: Option<Time>,
 }
 
 /// The addresses of this server on a network.
@@ -131,7 +131,7 @@ pub struct LanAddresses<'a> {
 
 /// A question for the hardware address of `neighbour`, in the name of `asker`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LanQuestion {
+pub struct LanProbe {
     /// The address of this server to which the answer goes.
     pub asker: IpAddr,
     /// The host that has to answer.
@@ -142,9 +142,9 @@ pub struct LanQuestion {
 
 /// The work of the driver now.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct LanWork {
+pub struct LanActions {
     /// The questions to send.
-    pub questions: Vec<LanQuestion>,
+    pub questions: Vec<LanProbe>,
     /// Hosts for which the other servers have to look ([`LanWatch::seen_elsewhere`]).
     pub look_for: Vec<IpAddr>,
     /// An item that another server has to look for ([`LanWatch::seen`]).
@@ -153,7 +153,7 @@ pub struct LanWork {
 
 /// The troubles that keep clients from the items on this server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LanTroubles {
+pub struct LanProblems {
     /// No host answers this server, but one answers another server.
     pub cut_off: bool,
     /// Items that get no answers, although this server does.
@@ -173,25 +173,37 @@ impl LanWatch {
 
     /// The link has its carrier again: what was heard before proves nothing.
     pub fn begin_anew(&mut self) {
-        let unheard = std::mem::take(&mut self.unheard);
-        *self = Self { known: self.known, next: self.next, unheard, ..Self::default() };
+        let unheard = std::mem::take(&mut self.unanswered_items);
+        *self = Self {
+            last_responder: self.last_responder,
+            neighbour_cursor: self.neighbour_cursor,
+            unanswered_items: unheard,
+            ..Self::default()
+        };
     }
 
     /// An item has come to this server, so its turn is soon.
     pub fn hurry(&mut self, now: Time) {
-        self.due = self.due.min(now + PAUSE);
+        self.due = self.due.min(now + PROBE_INTERVAL);
     }
 
     /// Returns what keeps clients from the items here; nothing without proof.
     #[must_use]
-    pub fn troubles(&self) -> LanTroubles {
-        let dropped = self.unheard.iter().filter(|(_, unheard)| unheard.dropped);
-        let cut_off = self.elsewhere.as_ref().is_some_and(|elsewhere| elsewhere.rounds >= LAST_ROUNDS);
-        let silent = self.silent > 3 * SILENT_ROUNDS && self.elsewhere.is_none();
-        LanTroubles {
+    pub fn problems(&self) -> LanProblems {
+        let dropped = self.unanswered_items.iter().filter(|(_, unheard)| unheard.dropped);
+        let cut_off = self
+            .indirect_neighbour
+            .as_ref()
+            .is_some_and(|elsewhere| elsewhere.silent_rounds >= CUT_OFF_ROUNDS);
+        let silent = self.silent_rounds > 3 * SILENT_ROUNDS && self.indirect_neighbour.is_none();
+        LanProblems {
             cut_off,
             dropped: dropped.map(|(item, _)| *item).collect(),
-            new: !self.heard && !self.holds && self.silent > 0 && !cut_off && !silent,
+            new: !self.answered_since_link_up
+                && !self.holds_items
+                && self.silent_rounds > 0
+                && !cut_off
+                && !silent,
             silent,
         }
     }
@@ -203,28 +215,28 @@ impl LanWatch {
         here: LanAddresses<'_>,
         neighbours: impl FnOnce() -> Vec<IpAddr>,
         now: Time,
-    ) -> LanWork {
-        let mut work = LanWork::default();
+    ) -> LanActions {
+        let mut work = LanActions::default();
         if now < self.due {
             return work;
         }
-        self.holds = !here.items.is_empty();
-        self.compare(here.items, now);
+        self.holds_items = !here.items.is_empty();
+        self.update_held_items(here.items, now);
         // If this server is late itself, answers may still wait in its socket.
-        let is_late = now.since(self.due) > PATIENCE;
+        let is_late = now.since(self.due) > PROBE_TIMEOUT;
         if let Some(round) = self.round.take().filter(|_| !is_late) {
-            work.confirm = self.end(&round, now);
+            work.confirm = self.finish_round(&round, now);
             if now < self.due {
                 return work;
             }
         }
         // After a start, the other servers soon say which hosts are there.
-        let young = now.since(*self.began.get_or_insert(now)) < LONG_PAUSE;
-        self.due = now + if young { PATIENCE } else { LONG_PAUSE };
+        let young = now.since(*self.started_at.get_or_insert(now)) < IDLE_PROBE_INTERVAL;
+        self.due = now + if young { PROBE_TIMEOUT } else { IDLE_PROBE_INTERVAL };
         let item = self.next_item(here.items);
         let Some(asker) = item.or(here.own) else { return work };
-        let calm = self.silent == 0 && !self.unheard.contains_key(&asker);
-        let (asked, at) = match self.known.filter(|_| self.silent == 0) {
+        let calm = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&asker);
+        let (asked, at) = match self.last_responder.filter(|_| self.silent_rounds == 0) {
             Some((known, mac)) => (vec![known], Some(mac)),
             None => (self.next_neighbours(&neighbours()), None),
         };
@@ -238,156 +250,180 @@ impl LanWatch {
             [Some(asker), second].into_iter().flatten().map(|asker| (asker, false)).collect();
         // Two questions at most: each packet delays the announcements that can wait. The first
         // neighbour hears the addresses in turn.
-        let turns = askers.iter().cycle().skip(self.silent as usize % 2);
+        let turns = askers.iter().cycle().skip(self.silent_rounds as usize % 2);
         let pairs = turns.zip(asked.iter().cycle()).take(askers.len().max(asked.len()));
-        let question = |(asker, neighbour): (&(IpAddr, bool), &IpAddr)| LanQuestion {
+        let question = |(asker, neighbour): (&(IpAddr, bool), &IpAddr)| LanProbe {
             asker: asker.0,
             neighbour: *neighbour,
             at,
         };
         work.questions.extend(pairs.map(question));
-        let dropped = self.unheard.iter().filter(|(_, unheard)| unheard.dropped && unheard.left.is_some());
-        if let Some((item, _)) = dropped.min_by_key(|(_, unheard)| unheard.left) {
-            work.questions.push(LanQuestion { asker: here.own.unwrap_or(asker), neighbour: *item, at: None });
+        let dropped =
+            self.unanswered_items.iter().filter(|(_, unheard)| unheard.dropped && unheard.left_at.is_some());
+        if let Some((item, _)) = dropped.min_by_key(|(_, unheard)| unheard.left_at) {
+            work.questions.push(LanProbe { asker: here.own.unwrap_or(asker), neighbour: *item, at: None });
         }
-        if self.has_to_look_elsewhere() && self.consulted.is_none_or(|at| now.since(at) >= SILENT_PAUSE) {
-            self.consulted = Some(now);
-            work.look_for.clone_from(&self.tried);
+        if self.needs_indirect_probe()
+            && self.last_indirect_probe.is_none_or(|at| now.since(at) >= SILENT_PROBE_INTERVAL)
+        {
+            self.last_indirect_probe = Some(now);
+            work.look_for.clone_from(&self.silent_neighbours);
         }
-        self.round = Some(Round { began: now, askers, neighbours: asked });
-        let is_open = self.elsewhere.as_ref().is_some_and(|elsewhere| elsewhere.rounds < LAST_ROUNDS);
-        let long = self.silent > 3 * SILENT_ROUNDS && !is_open;
-        self.due = now + if long { SILENT_PAUSE } else { PATIENCE };
+        self.round = Some(LanProbeRound { started_at: now, sources: askers, neighbours: asked });
+        let is_open = self
+            .indirect_neighbour
+            .as_ref()
+            .is_some_and(|elsewhere| elsewhere.silent_rounds < CUT_OFF_ROUNDS);
+        let long = self.silent_rounds > 3 * SILENT_ROUNDS && !is_open;
+        self.due = now + if long { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT };
         work
     }
 
     /// Takes the answer of a neighbour to an address of this server.
     pub fn answered(&mut self, asker: IpAddr, neighbour: IpAddr, mac: [u8; 6], now: Time) {
-        if let Some(left) = self.unheard.get_mut(&neighbour).and_then(|unheard| unheard.left.as_mut()) {
+        if let Some(left) =
+            self.unanswered_items.get_mut(&neighbour).and_then(|unheard| unheard.left_at.as_mut())
+        {
             *left = now;
         }
         let Some(round) = self.round.as_mut().filter(|round| round.neighbours.contains(&neighbour)) else {
             return;
         };
-        let Some((_, answered)) = round.askers.iter_mut().find(|(ip, _)| *ip == asker) else { return };
+        let Some((_, answered)) = round.sources.iter_mut().find(|(ip, _)| *ip == asker) else { return };
         *answered = true;
-        self.known = Some((neighbour, mac));
-        if round.askers.iter().all(|(_, answered)| *answered)
+        self.last_responder = Some((neighbour, mac));
+        if round.sources.iter().all(|(_, answered)| *answered)
             && let Some(round) = self.round.take()
         {
-            self.end(&round, now);
+            self.finish_round(&round, now);
         }
     }
 
     /// Another server gets an answer from a host for which it was asked to look.
     pub fn seen_elsewhere(&mut self, neighbour: IpAddr) {
-        if self.has_to_look_elsewhere() && self.tried.contains(&neighbour) {
-            self.elsewhere = Some(Elsewhere { neighbour, rounds: 0 });
+        if self.needs_indirect_probe() && self.silent_neighbours.contains(&neighbour) {
+            self.indirect_neighbour = Some(IndirectNeighbour { neighbour, silent_rounds: 0 });
         }
     }
 
     /// Another server sees an item that is here. Then the network does not drop it.
     pub fn seen(&mut self, item: IpAddr) {
-        if let Some(unheard) = self.unheard.get_mut(&item) {
-            (unheard.seen, unheard.dropped) = (true, false);
+        if let Some(unheard) = self.unanswered_items.get_mut(&item) {
+            (unheard.seen_by_peer, unheard.dropped) = (true, false);
         }
     }
 
     /// Draws the conclusions from a round, and sets the time of the next one. Returns an item for
     /// which another server has to look.
-    fn end(&mut self, round: &Round, now: Time) -> Option<IpAddr> {
-        if !round.askers.iter().any(|(_, answered)| *answered) {
-            self.silent = self.silent.saturating_add(1);
+    fn finish_round(&mut self, round: &LanProbeRound, now: Time) -> Option<IpAddr> {
+        if !round.sources.iter().any(|(_, answered)| *answered) {
+            self.silent_rounds = self.silent_rounds.saturating_add(1);
             for neighbour in &round.neighbours {
-                if self.tried.len() < ELSEWHERE && !self.tried.contains(neighbour) {
-                    self.tried.push(*neighbour);
+                if self.silent_neighbours.len() < MAX_INDIRECT_TARGETS
+                    && !self.silent_neighbours.contains(neighbour)
+                {
+                    self.silent_neighbours.push(*neighbour);
                 }
             }
-            if let Some(elsewhere) = &mut self.elsewhere
+            if let Some(elsewhere) = &mut self.indirect_neighbour
                 && round.neighbours.contains(&elsewhere.neighbour)
             {
-                elsewhere.rounds = elsewhere.rounds.saturating_add(1);
+                elsewhere.silent_rounds = elsewhere.silent_rounds.saturating_add(1);
             }
             return None;
         }
-        (self.heard, self.silent, self.consulted, self.elsewhere) = (true, 0, None, None);
-        self.tried.clear();
-        self.due = round.began + if self.holds { PAUSE } else { LONG_PAUSE };
+        (
+            self.answered_since_link_up,
+            self.silent_rounds,
+            self.last_indirect_probe,
+            self.indirect_neighbour,
+        ) = (true, 0, None, None);
+        self.silent_neighbours.clear();
+        self.due = round.started_at + if self.holds_items { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
         // The first address is the one whose turn it is; the second only helps to judge.
-        let (item, answered) = *round.askers.first()?;
+        let (item, answered) = *round.sources.first()?;
         if answered {
-            self.asked.insert(item);
-            self.unheard.remove(&item);
+            self.probed_items.insert(item);
+            self.unanswered_items.remove(&item);
             return None;
         }
-        let new = Unheard { since: now, rounds: 0, seen: false, dropped: false, times: 0, left: None };
-        let unheard = self.unheard.entry(item).or_insert(new);
+        let new = UnansweredItem {
+            since: now,
+            rounds: 0,
+            seen_by_peer: false,
+            dropped: false,
+            drop_count: 0,
+            left_at: None,
+        };
+        let unheard = self.unanswered_items.entry(item).or_insert(new);
         unheard.rounds = unheard.rounds.saturating_add(1);
         let was_dropped = unheard.dropped;
-        unheard.dropped =
-            !unheard.seen && unheard.rounds >= UNHEARD_ROUNDS && now.since(unheard.since) >= UNHEARD;
-        unheard.times += u32::from(unheard.dropped && !was_dropped);
-        if unheard.dropped || unheard.seen {
-            self.asked.insert(item);
+        unheard.dropped = !unheard.seen_by_peer
+            && unheard.rounds >= MIN_UNANSWERED_ROUNDS
+            && now.since(unheard.since) >= UNANSWERED_ITEM_TIMEOUT;
+        unheard.drop_count += u32::from(unheard.dropped && !was_dropped);
+        if unheard.dropped || unheard.seen_by_peer {
+            self.probed_items.insert(item);
         } else {
-            self.due = round.began + UNHEARD_PAUSE;
+            self.due = round.started_at + UNANSWERED_PROBE_INTERVAL;
         }
         (unheard.rounds == 1).then_some(item)
     }
 
     /// Returns whether the answers of other servers would say more.
-    const fn has_to_look_elsewhere(&self) -> bool {
-        self.silent >= SILENT_ROUNDS && self.elsewhere.is_none()
+    const fn needs_indirect_probe(&self) -> bool {
+        self.silent_rounds >= SILENT_ROUNDS && self.indirect_neighbour.is_none()
     }
 
     /// Takes in which items are here now.
-    fn compare(&mut self, items: &[IpAddr], now: Time) {
+    fn update_held_items(&mut self, items: &[IpAddr], now: Time) {
         let is_here = |item: &IpAddr| items.binary_search(item).is_ok();
-        self.asked.retain(is_here);
-        self.unheard.retain(|item, unheard| {
-            let left = unheard.left;
+        self.probed_items.retain(is_here);
+        self.unanswered_items.retain(|item, unheard| {
+            let left = unheard.left_at;
             if is_here(item) {
                 if left.is_some() {
                     // It is back, and gets as much time as before.
-                    *unheard = Unheard {
+                    *unheard = UnansweredItem {
                         since: now,
                         rounds: 0,
-                        seen: false,
+                        seen_by_peer: false,
                         dropped: false,
-                        left: None,
+                        left_at: None,
                         ..*unheard
                     };
                 }
                 return true;
             }
-            let away = now.since(*unheard.left.get_or_insert(now));
-            let pause = DROPPED * 2u32.saturating_pow(unheard.times.saturating_sub(1).min(6));
-            unheard.dropped &= away < pause.min(LONGEST_DROPPED);
-            unheard.dropped || away < 2 * LONGEST_DROPPED && unheard.times > 0
+            let away = now.since(*unheard.left_at.get_or_insert(now));
+            let pause =
+                INITIAL_DROPPED_BACKOFF * 2u32.saturating_pow(unheard.drop_count.saturating_sub(1).min(6));
+            unheard.dropped &= away < pause.min(MAX_DROPPED_BACKOFF);
+            unheard.dropped || away < 2 * MAX_DROPPED_BACKOFF && unheard.drop_count > 0
         });
     }
 
     /// Returns the item whose turn it is.
     fn next_item(&mut self, items: &[IpAddr]) -> Option<IpAddr> {
-        if self.asked.len() >= items.len() {
-            self.asked.clear();
+        if self.probed_items.len() >= items.len() {
+            self.probed_items.clear();
         }
-        let rounds = |item: &IpAddr| self.unheard.get(item).map_or(0, |unheard| unheard.rounds);
-        items.iter().copied().filter(|item| !self.asked.contains(item)).min_by_key(rounds)
+        let rounds = |item: &IpAddr| self.unanswered_items.get(item).map_or(0, |unheard| unheard.rounds);
+        items.iter().copied().filter(|item| !self.probed_items.contains(item)).min_by_key(rounds)
     }
 
     /// Returns the neighbours to ask if nobody has answered: the one that did before, and others in
     /// turn.
     fn next_neighbours(&mut self, all: &[IpAddr]) -> Vec<IpAddr> {
-        let seen = self.elsewhere.as_ref().map(|elsewhere| elsewhere.neighbour);
-        let first = seen.or(self.known.map(|(known, _)| known));
+        let seen = self.indirect_neighbour.as_ref().map(|elsewhere| elsewhere.neighbour);
+        let first = seen.or(self.last_responder.map(|(known, _)| known));
         let mut chosen: Vec<_> = first.into_iter().collect();
         for _ in 0..all.len() {
-            if chosen.len() >= NEIGHBOURS {
+            if chosen.len() >= NEIGHBOURS_PER_ROUND {
                 break;
             }
-            let neighbour = all[self.next % all.len()];
-            self.next = (self.next + 1) % all.len();
+            let neighbour = all[self.neighbour_cursor % all.len()];
+            self.neighbour_cursor = (self.neighbour_cursor + 1) % all.len();
             if !chosen.contains(&neighbour) {
                 chosen.push(neighbour);
             }

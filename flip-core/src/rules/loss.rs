@@ -11,23 +11,23 @@ use std::time::Duration;
 use crate::base::coverage::reached;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 
 /// Weight of one sample in the running estimate of the loss.
-pub(crate) const WEIGHT: f64 = 1.0 / 24.0;
+pub(crate) const LOSS_EWMA_WEIGHT: f64 = 1.0 / 24.0;
 /// One part in this many is the weight of a sample of the round trip (RFC 6298 §2.3).
-const ROUND_TRIP: u32 = 8;
+const RTT_EWMA_DIVISOR: u32 = 8;
 /// Accepted probability that the silence of a whole window is bad luck, per voter.
-const BAD_LUCK: f64 = 1e-6;
+const MAX_FALSE_POSITIVE_RATE: f64 = 1e-6;
 
 /// Loss below which a case needs no additional pings.
-const NEGLIGIBLE: f64 = 0.02;
+const NEGLIGIBLE_LOSS: f64 = 0.02;
 /// If more pings in a row are lost than this, that is an outage and not loss.
-pub const OUTAGE: u32 = 24;
+pub const MAX_CONSECUTIVE_LOSSES: u32 = 24;
 
 /// The reason for a ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum PingPurpose {
     /// To find a server that is not up, or to probe one that is.
     Probe,
     /// To examine the subject of a case.
@@ -38,50 +38,50 @@ pub enum Purpose {
 
 /// A ping without a pong so far.
 #[derive(Clone, Copy, Debug)]
-pub struct InFlight {
+pub struct PendingPing {
     /// The receiver.
     pub to: usize,
     /// When it was sent.
     pub sent: Time,
     /// The reason for it.
-    pub purpose: Purpose,
+    pub purpose: PingPurpose,
 }
 
 /// All pings in flight, and the state of each path.
 #[derive(Debug, Default)]
-pub struct Pings {
-    in_flight: BTreeMap<u32, InFlight>,
+pub struct PingTracker {
+    in_flight: BTreeMap<u32, PendingPing>,
     /// Nonces in the order in which they were sent.
     order: std::collections::VecDeque<(Time, u32)>,
     /// The paths to all servers that were pinged. In a large cluster, those are few.
-    paths: BTreeMap<usize, Path>,
+    paths: BTreeMap<usize, PeerPingStats>,
     /// Paths with a loss that counts. A large cluster has few of them.
     lossy: BTreeSet<usize>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Path {
+struct PeerPingStats {
     /// Running estimate of the round-trip loss, from 0 to 1.
     loss: f64,
     /// Pings that were given up since the last pong. They count as lost only if a pong follows,
     /// because a dead peer is not a bad path.
-    given_up: u32,
+    timed_out: u32,
     /// When the last pong came.
-    pong: Option<Time>,
+    last_pong: Option<Time>,
     /// Running estimate of the round trip.
     round_trip: Option<Duration>,
 }
 
-impl Pings {
+impl PingTracker {
     /// Notes that a ping is sent.
-    pub fn sent(&mut self, nonce: u32, ping: InFlight) {
+    pub fn sent(&mut self, nonce: u32, ping: PendingPing) {
         self.in_flight.insert(nonce, ping);
         self.order.push_back((ping.sent, nonce));
     }
 
     /// Takes in a pong. Returns the ping that it answers, if this node sent that one to the same
     /// server.
-    pub fn answered(&mut self, nonce: u32, from: usize, now: Time) -> Option<InFlight> {
+    pub fn answered(&mut self, nonce: u32, from: usize, now: Time) -> Option<PendingPing> {
         if self.in_flight.get(&nonce)?.to != from {
             return None;
         }
@@ -89,16 +89,18 @@ impl Pings {
         let path = self.paths.entry(from).or_default();
         // Silence before the first pong means that the peer was absent, and a longer one was an
         // outage. Neither tells anything about single pings.
-        let was_there = path.pong.replace(now).is_some();
-        let lost = if was_there && path.given_up <= OUTAGE { path.given_up } else { 0 };
+        let was_there = path.last_pong.replace(now).is_some();
+        let lost = if was_there && path.timed_out <= MAX_CONSECUTIVE_LOSSES { path.timed_out } else { 0 };
         for lost in std::iter::repeat_n(1.0, lost as usize).chain([0.0]) {
-            path.loss += (lost - path.loss) * WEIGHT;
+            path.loss += (lost - path.loss) * LOSS_EWMA_WEIGHT;
         }
-        path.given_up = 0;
+        path.timed_out = 0;
         let took = now.since(ping.sent);
-        path.round_trip =
-            Some(path.round_trip.map_or(took, |before| (before * (ROUND_TRIP - 1) + took) / ROUND_TRIP));
-        if path.loss < NEGLIGIBLE {
+        path.round_trip = Some(
+            path.round_trip
+                .map_or(took, |before| (before * (RTT_EWMA_DIVISOR - 1) + took) / RTT_EWMA_DIVISOR),
+        );
+        if path.loss < NEGLIGIBLE_LOSS {
             self.lossy.remove(&from);
         } else {
             self.lossy.insert(from);
@@ -115,7 +117,7 @@ impl Pings {
             self.order.pop_front();
             if let Some(ping) = self.in_flight.remove(&nonce) {
                 let path = self.paths.entry(ping.to).or_default();
-                path.given_up = path.given_up.saturating_add(1);
+                path.timed_out = path.timed_out.saturating_add(1);
             }
         }
     }
@@ -130,19 +132,19 @@ impl Pings {
     /// loss.
     pub fn gone(&mut self, server: usize) {
         if let Some(path) = self.paths.get_mut(&server) {
-            path.pong = None;
+            path.last_pong = None;
         }
     }
 
     /// Translates the positions to another config. Pings to servers that are gone, or because of
     /// them, are forgotten.
-    pub fn translate(&mut self, to: &Translation) {
-        let known = |ping: InFlight| {
+    pub fn reindex(&mut self, to: &IndexMap) {
+        let known = |ping: PendingPing| {
             let purpose = match ping.purpose {
-                Purpose::Contact(subject) => Purpose::Contact(to.server(subject)?),
-                purpose @ (Purpose::Probe | Purpose::Case) => purpose,
+                PingPurpose::Contact(subject) => PingPurpose::Contact(to.server(subject)?),
+                purpose @ (PingPurpose::Probe | PingPurpose::Case) => purpose,
             };
-            Some(InFlight { to: to.server(ping.to)?, sent: ping.sent, purpose })
+            Some(PendingPing { to: to.server(ping.to)?, sent: ping.sent, purpose })
         };
         let Self { in_flight, order: _, paths, lossy } = self;
         let pings = std::mem::take(in_flight).into_iter();
@@ -160,7 +162,7 @@ impl Pings {
     /// Returns when the last pong of a server came.
     #[must_use]
     pub fn last_pong(&self, server: usize) -> Option<Time> {
-        self.paths.get(&server)?.pong
+        self.paths.get(&server)?.last_pong
     }
 
     /// Returns the estimated round-trip loss to a server, from 0 to 1.
@@ -179,8 +181,8 @@ impl Pings {
         self.in_flight.clear();
         self.order.clear();
         for path in self.paths.values_mut() {
-            path.given_up = 0;
-            path.pong = None;
+            path.timed_out = 0;
+            path.last_pong = None;
         }
     }
 }
@@ -189,14 +191,14 @@ impl Pings {
 /// round-trip loss.
 #[must_use]
 pub fn pings_needed(loss: f64, at_least: u32) -> u32 {
-    if loss < NEGLIGIBLE {
+    if loss < NEGLIGIBLE_LOSS {
         return at_least;
     }
     reached!("case: window stretched by loss");
     // The estimate lags behind a growing loss, so it gets a margin.
     let assumed = (loss * 1.1 + 0.03).min(0.9);
-    let needed = (BAD_LUCK.ln() / assumed.ln()).ceil();
-    (needed as u32).clamp(at_least, limits::CASE_PINGS)
+    let needed = (MAX_FALSE_POSITIVE_RATE.ln() / assumed.ln()).ceil();
+    (needed as u32).clamp(at_least, limits::MAX_CASE_PINGS)
 }
 
 #[cfg(test)]
@@ -213,14 +215,14 @@ mod tests {
 
     #[test]
     fn a_dead_peer_is_not_a_bad_path() {
-        let mut pings = Pings::default();
+        let mut pings = PingTracker::default();
         let at = Time::from_millis;
         let mut now = 0;
         let mut nonce = 0;
-        let mut ping = |pings: &mut Pings, answer: bool| {
+        let mut ping = |pings: &mut PingTracker, answer: bool| {
             now += 10;
             nonce += 1;
-            pings.sent(nonce, InFlight { to: 0, sent: at(now), purpose: Purpose::Probe });
+            pings.sent(nonce, PendingPing { to: 0, sent: at(now), purpose: PingPurpose::Probe });
             if answer {
                 assert!(pings.answered(nonce, 0, at(now + 1)).is_some());
             }

@@ -20,13 +20,13 @@ use std::time::Duration;
 use crate::base::time::Time;
 
 /// Time between two updates of the status line: while the node starts, and afterwards.
-const LOOK: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const STATUS_UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The additional time that each request during a stop asks for.
-const EXTEND: Duration = Duration::from_secs(15);
+const STOP_EXTENSION_PERIOD: Duration = Duration::from_secs(15);
 
 /// The state of a node in a few numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct NodeSummary {
     /// True if it has looked around and has taken the items that it gets at once.
     pub ready: bool,
     /// True if it was asked to leave.
@@ -45,7 +45,7 @@ pub struct Seen {
     pub failing: usize,
 }
 
-impl Seen {
+impl NodeSummary {
     /// Returns the state as one line for the operator.
     #[must_use]
     pub fn line(&self) -> String {
@@ -69,7 +69,7 @@ impl Seen {
 
 /// A notice to the service manager (sd_notify(3)).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice {
+pub enum SupervisorNotice {
     /// READY=1.
     Ready,
     /// STATUS=…
@@ -96,14 +96,14 @@ pub struct Supervisor {
     watchdog: Option<Duration>,
     phase: SupervisorPhase,
     /// The node's next deadline, as of the last turn.
-    promised: Option<Time>,
+    node_deadline: Option<Time>,
     /// Time of the next watchdog notice.
-    feed: Time,
+    next_watchdog: Time,
     /// Time of the next look at the node.
-    look: Time,
+    next_status_update: Time,
     /// Time of the next request for more time.
-    extend: Time,
-    line: String,
+    next_extension: Time,
+    status_line: String,
 }
 
 impl Supervisor {
@@ -116,41 +116,41 @@ impl Supervisor {
         Self {
             watchdog,
             phase: SupervisorPhase::Starting,
-            promised: None,
-            feed: now,
-            look: now,
-            extend: now,
-            line,
+            node_deadline: None,
+            next_watchdog: now,
+            next_status_update: now,
+            next_extension: now,
+            status_line: line,
         }
     }
 
     /// Returns the notices after a turn of the loop. All due work is done, and `due` is the node's
-    /// next deadline. `seen` is called only if its result matters. `leaving` is as in [`Seen`].
+    /// next deadline. `seen` is called only if its result matters. `leaving` is as in [`NodeSummary`].
     pub fn turn(
         &mut self,
         now: Time,
         due: Option<Time>,
         leaving: bool,
-        seen: impl FnOnce() -> Seen,
-    ) -> Vec<Notice> {
+        seen: impl FnOnce() -> NodeSummary,
+    ) -> Vec<SupervisorNotice> {
         let mut notices = Vec::new();
-        let promised = std::mem::replace(&mut self.promised, due);
+        let promised = std::mem::replace(&mut self.node_deadline, due);
         if let Some(watchdog) = self.watchdog
-            && now >= self.feed
+            && now >= self.next_watchdog
             && promised.is_none_or(|promised| now.since(promised) <= watchdog / 3)
             // Work that is still due after the turn was not done.
             && due.is_none_or(|due| now.since(due) <= watchdog / 3)
         {
-            notices.push(Notice::Watchdog);
-            self.feed = now + watchdog / 3;
+            notices.push(SupervisorNotice::Watchdog);
+            self.next_watchdog = now + watchdog / 3;
         }
         // The node may be gone before the next look.
-        if now >= self.look || (leaving && self.phase != SupervisorPhase::Stopping) {
-            self.look(now, &seen(), &mut notices);
+        if now >= self.next_status_update || (leaving && self.phase != SupervisorPhase::Stopping) {
+            self.update_status(now, &seen(), &mut notices);
         }
-        if self.phase == SupervisorPhase::Stopping && now >= self.extend {
-            notices.push(Notice::Extend(EXTEND));
-            self.extend = now + EXTEND / 3;
+        if self.phase == SupervisorPhase::Stopping && now >= self.next_extension {
+            notices.push(SupervisorNotice::Extend(STOP_EXTENSION_PERIOD));
+            self.next_extension = now + STOP_EXTENSION_PERIOD / 3;
         }
         notices
     }
@@ -158,26 +158,31 @@ impl Supervisor {
     /// Returns the time at which a turn must happen, even if the node has nothing to do.
     #[must_use]
     pub fn due(&self) -> Time {
-        let feed = self.watchdog.map(|_| self.feed);
-        let extend = (self.phase == SupervisorPhase::Stopping).then_some(self.extend);
-        [feed, extend].into_iter().flatten().fold(self.look, Time::min)
+        let feed = self.watchdog.map(|_| self.next_watchdog);
+        let extend = (self.phase == SupervisorPhase::Stopping).then_some(self.next_extension);
+        [feed, extend].into_iter().flatten().fold(self.next_status_update, Time::min)
     }
 
-    fn look(&mut self, now: Time, seen: &Seen, notices: &mut Vec<Notice>) {
+    fn update_status(&mut self, now: Time, seen: &NodeSummary, notices: &mut Vec<SupervisorNotice>) {
         let line = seen.line();
         if self.phase != SupervisorPhase::Stopping && seen.leaving {
             self.phase = SupervisorPhase::Stopping;
-            notices.push(Notice::Stopping);
+            notices.push(SupervisorNotice::Stopping);
         }
         if self.phase == SupervisorPhase::Starting && seen.ready {
             self.phase = SupervisorPhase::Running;
-            notices.push(Notice::Ready);
+            notices.push(SupervisorNotice::Ready);
         }
-        if self.line != line {
-            notices.push(Notice::Status(line.clone()));
-            self.line = line;
+        if self.status_line != line {
+            notices.push(SupervisorNotice::Status(line.clone()));
+            self.status_line = line;
         }
-        self.look = now + if self.phase == SupervisorPhase::Starting { LOOK.0 } else { LOOK.1 };
+        self.next_status_update = now
+            + if self.phase == SupervisorPhase::Starting {
+                STATUS_UPDATE_INTERVAL.0
+            } else {
+                STATUS_UPDATE_INTERVAL.1
+            };
     }
 }
 
@@ -189,12 +194,12 @@ mod tests {
         Time::from_millis(millis)
     }
 
-    fn up(held: usize) -> Seen {
-        Seen { ready: true, up: 2, servers: 3, quorum: 2, held, ..Seen::default() }
+    fn up(held: usize) -> NodeSummary {
+        NodeSummary { ready: true, up: 2, servers: 3, quorum: 2, held, ..NodeSummary::default() }
     }
 
-    fn fed(notices: &[Notice]) -> bool {
-        notices.contains(&Notice::Watchdog)
+    fn fed(notices: &[SupervisorNotice]) -> bool {
+        notices.contains(&SupervisorNotice::Watchdog)
     }
 
     const WATCHDOG: Duration = Duration::from_secs(3);
@@ -202,38 +207,51 @@ mod tests {
     #[test]
     fn each_phase_says_what_it_has_to_say_once() {
         let mut supervisor = Supervisor::new(None);
-        let starting = Seen { ready: false, isolated: true, up: 1, held: 0, ..up(0) };
+        let starting = NodeSummary { ready: false, isolated: true, up: 1, held: 0, ..up(0) };
         let line = "holds 0 items; 1 of 3 servers up, NO QUORUM (needs 2)".to_owned();
-        assert_eq!(supervisor.turn(at(0), None, false, || starting.clone()), [Notice::Status(line)]);
+        assert_eq!(
+            supervisor.turn(at(0), None, false, || starting.clone()),
+            [SupervisorNotice::Status(line)]
+        );
         assert_eq!(supervisor.due(), at(50));
         assert_eq!(supervisor.turn(at(10), None, false, || panic!("not asked so soon")), []);
         let line = "holds 1 item; 2 of 3 servers up".to_owned();
-        assert_eq!(supervisor.turn(at(60), None, false, || up(1)), [Notice::Ready, Notice::Status(line)]);
+        assert_eq!(
+            supervisor.turn(at(60), None, false, || up(1)),
+            [SupervisorNotice::Ready, SupervisorNotice::Status(line)]
+        );
         assert_eq!(supervisor.due(), at(1060));
         assert_eq!(supervisor.turn(at(1060), None, false, || up(1)), [], "nothing is new");
         // Readiness is reported once and never withdrawn.
-        assert_eq!(supervisor.turn(at(2060), None, false, || Seen { ready: false, ..up(1) }), []);
+        assert_eq!(supervisor.turn(at(2060), None, false, || NodeSummary { ready: false, ..up(1) }), []);
         let line = "holds 1 item, 2 failing; 2 of 3 servers up".to_owned();
-        let notices = supervisor.turn(at(3060), None, false, || Seen { failing: 2, ..up(1) });
-        assert_eq!(notices, [Notice::Status(line)]);
-        let leaving = Seen { leaving: true, ..up(1) };
+        let notices = supervisor.turn(at(3060), None, false, || NodeSummary { failing: 2, ..up(1) });
+        assert_eq!(notices, [SupervisorNotice::Status(line)]);
+        let leaving = NodeSummary { leaving: true, ..up(1) };
         let line = "leaving: 1 item to hand over or let go; 2 of 3 servers up".to_owned();
         assert_eq!(
             supervisor.turn(at(3100), None, true, || leaving.clone()),
-            [Notice::Stopping, Notice::Status(line), Notice::Extend(EXTEND)]
+            [
+                SupervisorNotice::Stopping,
+                SupervisorNotice::Status(line),
+                SupervisorNotice::Extend(STOP_EXTENSION_PERIOD)
+            ]
         );
         // There is more time as long as turns continue, and READY is not sent again.
         assert_eq!(supervisor.turn(at(8099), None, true, || leaving.clone()), []);
         assert_eq!(supervisor.due(), at(8100));
-        assert_eq!(supervisor.turn(at(8100), None, true, || leaving.clone()), [Notice::Extend(EXTEND)]);
+        assert_eq!(
+            supervisor.turn(at(8100), None, true, || leaving.clone()),
+            [SupervisorNotice::Extend(STOP_EXTENSION_PERIOD)]
+        );
     }
 
     #[test]
     fn who_leaves_before_it_was_ready_never_says_that_it_is() {
         let mut supervisor = Supervisor::new(None);
-        let notices = supervisor.turn(at(0), None, true, || Seen { leaving: true, ..up(0) });
-        assert_eq!(notices.first(), Some(&Notice::Stopping));
-        assert!(!notices.contains(&Notice::Ready), "{notices:?}");
+        let notices = supervisor.turn(at(0), None, true, || NodeSummary { leaving: true, ..up(0) });
+        assert_eq!(notices.first(), Some(&SupervisorNotice::Stopping));
+        assert!(!notices.contains(&SupervisorNotice::Ready), "{notices:?}");
     }
 
     #[test]

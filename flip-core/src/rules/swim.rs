@@ -20,7 +20,7 @@ use crate::base::id::Peer;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Timing;
-use crate::wire::codec::{Codec, Gate};
+use crate::wire::codec::{SwimCodec, VerdictGate};
 use crate::wire::seal::OVERHEAD;
 
 impl foca::Identity for Peer {
@@ -56,13 +56,13 @@ pub enum SwimOutput {
 
 /// foca with its timers and its gate.
 pub struct Swim {
-    foca: Foca<Peer, Codec, StdRng, NoCustomBroadcast>,
-    gate: Gate,
-    runtime: Gated,
+    foca: Foca<Peer, SwimCodec, StdRng, NoCustomBroadcast>,
+    gate: VerdictGate,
+    runtime: GatedRuntime,
 }
 
 #[derive(Default)]
-struct Gated {
+struct GatedRuntime {
     now: Time,
     /// Sorted by time, then by order of submission.
     timers: BTreeMap<(Time, u64), (Timer<Peer>, Time)>,
@@ -73,7 +73,7 @@ struct Gated {
     outputs: Vec<SwimOutput>,
 }
 
-impl Runtime<Peer> for &mut Gated {
+impl Runtime<Peer> for &mut GatedRuntime {
     fn notify(&mut self, notification: Notification<'_, Peer>) {
         match notification {
             Notification::MemberUp(peer) | Notification::Rename(_, peer) => {
@@ -105,7 +105,7 @@ impl Runtime<Peer> for &mut Gated {
     }
 }
 
-impl Gated {
+impl GatedRuntime {
     fn schedule(&mut self, event: Timer<Peer>, at: Time) {
         self.submitted += 1;
         self.timers.insert((at, self.submitted), (event, self.now));
@@ -124,9 +124,9 @@ impl Swim {
     /// Returns the SWIM layer for `me` in a cluster with these timings.
     #[must_use]
     pub fn new(me: Peer, timing: &Timing, everybody_probed: bool, rng: StdRng) -> Self {
-        let gate = Gate::default();
-        let foca = Foca::new(me, foca_config(timing, everybody_probed), rng, Codec(gate.clone()));
-        Self { foca, gate, runtime: Gated::default() }
+        let gate = VerdictGate::default();
+        let foca = Foca::new(me, foca_config(timing, everybody_probed), rng, SwimCodec(gate.clone()));
+        Self { foca, gate, runtime: GatedRuntime::default() }
     }
 
     /// Returns when [`Swim::handle_timeout`] is due.
@@ -150,7 +150,7 @@ impl Swim {
             // itself.
             let _ = self.foca.handle_timer(timer, &mut self.runtime);
         }
-        self.collect();
+        self.collect_outputs();
     }
 
     /// Handles a datagram of the SWIM layer. Returns false if it is malformed. Then nothing has
@@ -158,7 +158,7 @@ impl Swim {
     pub fn handle_data(&mut self, data: &[u8], now: Time) -> bool {
         self.runtime.now = now;
         let understood = self.foca.handle_data(data, &mut self.runtime).is_ok();
-        self.collect();
+        self.collect_outputs();
         understood
     }
 
@@ -173,7 +173,7 @@ impl Swim {
 
     /// Begins again with other members. Those in `up` are alive, and those in `over` are down.
     /// Nothing is sent about them, because all servers begin with the same ones.
-    pub fn begin_anew(
+    pub fn restart(
         &mut self,
         (timing, everybody_probed): (&Timing, bool),
         up: impl Iterator<Item = Peer>,
@@ -184,9 +184,9 @@ impl Swim {
         let me = *self.foca.identity();
         let outputs = std::mem::take(&mut self.runtime.outputs);
         *self = Self {
-            foca: Foca::new(me, foca_config(timing, everybody_probed), rng, Codec(self.gate.clone())),
+            foca: Foca::new(me, foca_config(timing, everybody_probed), rng, SwimCodec(self.gate.clone())),
             gate: self.gate.clone(),
-            runtime: Gated { now, ..Gated::default() },
+            runtime: GatedRuntime { now, ..GatedRuntime::default() },
         };
         let over: Vec<_> = over.collect();
         over.iter().for_each(|peer| self.gate.agree(*peer));
@@ -203,7 +203,7 @@ impl Swim {
         self.runtime.now = now;
         let member = Member::new(peer, 0, State::Down);
         let _ = self.foca.apply_many(std::iter::once(member), false, &mut self.runtime);
-        self.collect();
+        self.collect_outputs();
     }
 
     /// Notes that this member is alive, which the node knows first-hand.
@@ -218,11 +218,11 @@ impl Swim {
     }
 
     /// Continues with a new generation of this node.
-    pub fn rebirth(&mut self, me: Peer, now: Time) {
+    pub fn change_identity(&mut self, me: Peer, now: Time) {
         self.runtime.now = now;
         self.gate.agree(*self.foca.identity());
         let _ = self.foca.change_identity(me, &mut self.runtime);
-        self.collect();
+        self.collect_outputs();
     }
 
     /// Returns and clears the outputs.
@@ -233,10 +233,10 @@ impl Swim {
     fn apply(&mut self, member: Member<Peer>, now: Time) {
         self.runtime.now = now;
         let _ = self.foca.apply_many(std::iter::once(member), true, &mut self.runtime);
-        self.collect();
+        self.collect_outputs();
     }
 
-    fn collect(&mut self) {
+    fn collect_outputs(&mut self) {
         if self.foca.updates_backlog() > 0 {
             self.runtime.resume_gossip();
         }
@@ -262,7 +262,8 @@ fn foca_config(timing: &Timing, everybody_probed: bool) -> foca::Config {
         max_transmissions: NonZeroU8::MIN.saturating_add(9),
         suspect_to_down_after: period * 3,
         remove_down_after: None,
-        max_packet_size: NonZeroUsize::new(limits::DATAGRAM - OVERHEAD - 3).unwrap_or(NonZeroUsize::MIN),
+        max_packet_size: NonZeroUsize::new(limits::MAX_DATAGRAM_LEN - OVERHEAD - 3)
+            .unwrap_or(NonZeroUsize::MIN),
         notify_down_members: false,
         periodic_announce: None,
         periodic_announce_to_down_members: None,
@@ -309,7 +310,7 @@ mod tests {
 
     /// A codec that lets `TurnUndead` through, as kind 99.
     #[derive(Clone)]
-    struct Ungated(Codec);
+    struct Ungated(SwimCodec);
 
     impl foca::Codec<Peer> for Ungated {
         type Error = crate::wire::codec::DecodeError;
@@ -345,8 +346,8 @@ mod tests {
     fn plain_foca_kills_a_member_that_refuted_in_time() {
         let timing = Profile::Fast.timing(3);
         let config = foca::Config { notify_down_members: true, ..foca_config(&timing, false) };
-        let gate = Gate::default();
-        let mut foca = Foca::new(peer(1), config, StdRng::seed_from_u64(1), Ungated(Codec(gate)));
+        let gate = VerdictGate::default();
+        let mut foca = Foca::new(peer(1), config, StdRng::seed_from_u64(1), Ungated(SwimCodec(gate)));
         let mut bare = Bare::default();
         foca.apply_many([Member::new(peer(2), 0, State::Alive)].into_iter(), true, &mut bare)
             .expect("applies");

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use crate::base::time::Time;
-use crate::config::translation::rekey;
+use crate::config::index_map::rekey;
 
 /// A set of deadlines.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl<K: Ord + Copy> Timers<K> {
         }
         self.by_time.push(Reverse((at, key)));
         if old.is_some() {
-            self.tidy();
+            self.prune_stale();
         }
     }
 
@@ -52,7 +52,7 @@ impl<K: Ord + Copy> Timers<K> {
     /// Removes the deadline of `key`.
     pub fn cancel(&mut self, key: K) {
         if self.by_key.remove(&key).is_some() {
-            self.tidy();
+            self.prune_stale();
         }
     }
 
@@ -85,7 +85,7 @@ impl<K: Ord + Copy> Timers<K> {
     }
 
     /// Drops outdated deadlines: at the front at once, others when there are too many.
-    fn tidy(&mut self) {
+    fn prune_stale(&mut self) {
         let by_key = &self.by_key;
         while self.by_time.peek().is_some_and(|Reverse((at, key))| by_key.get(key) != Some(at)) {
             self.by_time.pop();

@@ -14,15 +14,15 @@
 
 use std::sync::OnceLock;
 
-use crate::base::hash::word;
+use crate::base::hash::finalize_u64;
 use crate::base::id::ShortId;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::wire::message::Verdict;
 
 /// The state of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
+pub enum Liveness {
     /// It was not seen since this node started.
     Unknown,
     /// It is alive.
@@ -35,9 +35,9 @@ pub enum Life {
 
 /// Everything that is known of one server.
 #[derive(Clone, Debug)]
-pub struct Record {
+pub struct ViewEntry {
     /// Its state.
-    pub life: Life,
+    pub life: Liveness,
     /// Its newest known generation; zero if there is none.
     pub generation: u64,
     /// When it got into this state.
@@ -49,16 +49,16 @@ pub struct Record {
     pub left: u64,
 }
 
-impl Record {
+impl ViewEntry {
     /// Returns the newest generation that cannot come back.
-    fn over(&self) -> u64 {
+    fn last_ended_generation(&self) -> u64 {
         self.left.max(self.verdict.as_ref().map_or(0, |verdict| verdict.about.generation))
     }
 }
 
 /// The meaning of a sign of life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sign {
+pub enum AliveOutcome {
     /// It is nothing new.
     Known,
     /// The server was not up in this generation before.
@@ -71,38 +71,43 @@ pub enum Sign {
 
 /// The view: one record for each server of the config, in listed order.
 #[derive(Clone, Debug)]
-pub struct View {
-    records: Vec<Record>,
+pub struct MembershipView {
+    records: Vec<ViewEntry>,
     /// Number of servers that are up.
-    up: usize,
+    up_count: usize,
     /// Number of servers that the config names. They come first. The digest contains only them,
     /// because other nodes may not have the rest.
-    named: usize,
+    configured_count: usize,
     /// The digest, cached until something changes.
     digest: OnceLock<u64>,
 }
 
-impl View {
+impl MembershipView {
     /// Returns a view of that many unknown servers.
     #[must_use]
     pub fn new(servers: usize, now: Time) -> Self {
-        let record = Record { life: Life::Unknown, generation: 0, since: now, verdict: None, left: 0 };
-        Self { records: vec![record; servers], up: 0, named: servers, digest: OnceLock::new() }
+        let record = ViewEntry { life: Liveness::Unknown, generation: 0, since: now, verdict: None, left: 0 };
+        Self {
+            records: vec![record; servers],
+            up_count: 0,
+            configured_count: servers,
+            digest: OnceLock::new(),
+        }
     }
 
     /// Translates the positions to another config. New servers are unknown.
-    pub fn translate(&mut self, to: &Translation, now: Time) {
-        let Self { records, up, named, digest } = self;
-        let fresh = Record { life: Life::Unknown, generation: 0, since: now, verdict: None, left: 0 };
+    pub fn reindex(&mut self, to: &IndexMap, now: Time) {
+        let Self { records, up_count: up, configured_count: named, digest } = self;
+        let fresh = ViewEntry { life: Liveness::Unknown, generation: 0, since: now, verdict: None, left: 0 };
         to.row_of_servers(records, || fresh.clone());
-        *up = records.iter().filter(|record| record.life == Life::Up).count();
+        *up = records.iter().filter(|record| record.life == Liveness::Up).count();
         *named = to.named_servers();
         *digest = OnceLock::new();
     }
 
     /// Returns everything that is known of a server.
     #[must_use]
-    pub fn get(&self, server: usize) -> &Record {
+    pub fn get(&self, server: usize) -> &ViewEntry {
         &self.records[server]
     }
 
@@ -110,63 +115,63 @@ impl View {
     /// retired.
     #[must_use]
     pub const fn named(&self) -> usize {
-        self.named
+        self.configured_count
     }
 
     /// Returns all records in listed order.
-    pub fn iter(&self) -> impl Iterator<Item = &Record> {
+    pub fn iter(&self) -> impl Iterator<Item = &ViewEntry> {
         self.records.iter()
     }
 
     /// Returns whether the server keeps its items, because it is up or nothing is known against it.
     #[must_use]
     pub fn is_live(&self, server: usize) -> bool {
-        matches!(self.records[server].life, Life::Unknown | Life::Up)
+        matches!(self.records[server].life, Liveness::Unknown | Liveness::Up)
     }
 
     /// Returns whether the server was seen alive, and has neither left nor been declared down
     /// since.
     #[must_use]
     pub fn is_up(&self, server: usize) -> bool {
-        self.records[server].life == Life::Up
+        self.records[server].life == Liveness::Up
     }
 
     /// Returns whether all servers are up.
     #[must_use]
     pub const fn all_up(&self) -> bool {
-        self.up == self.records.len()
+        self.up_count == self.records.len()
     }
 
     /// Changes the state of a server.
-    fn change(&mut self, server: usize, life: Life, generation: u64, now: Time) {
+    fn set_liveness(&mut self, server: usize, life: Liveness, generation: u64, now: Time) {
         let record = &mut self.records[server];
-        self.up -= usize::from(record.life == Life::Up);
-        self.up += usize::from(life == Life::Up);
+        self.up_count -= usize::from(record.life == Liveness::Up);
+        self.up_count += usize::from(life == Liveness::Up);
         (record.life, record.generation, record.since) = (life, generation, now);
         self.digest = OnceLock::new();
     }
 
     /// Takes in a sign of life from `generation`, and returns what it means.
-    pub fn alive(&mut self, server: usize, generation: u64, now: Time) -> Sign {
+    pub fn alive(&mut self, server: usize, generation: u64, now: Time) -> AliveOutcome {
         let record = &self.records[server];
-        if generation == 0 || generation < record.generation && generation > record.over() {
-            return Sign::Old;
+        if generation == 0 || generation < record.generation && generation > record.last_ended_generation() {
+            return AliveOutcome::Old;
         }
-        if generation <= record.over() {
-            return Sign::Over;
+        if generation <= record.last_ended_generation() {
+            return AliveOutcome::Over;
         }
-        if record.life == Life::Up && generation == record.generation {
-            return Sign::Known;
+        if record.life == Liveness::Up && generation == record.generation {
+            return AliveOutcome::Known;
         }
-        self.change(server, Life::Up, generation, now);
-        Sign::NewlyUp
+        self.set_liveness(server, Liveness::Up, generation, now);
+        AliveOutcome::NewlyUp
     }
 
     /// Notes that others saw this generation of a server before this node did, at `at`. Returns
     /// true if that is new.
     pub fn seen_before(&mut self, server: usize, generation: u64, at: Time) -> bool {
         let record = &mut self.records[server];
-        let news = record.life == Life::Up && record.generation == generation && at < record.since;
+        let news = record.life == Liveness::Up && record.generation == generation && at < record.since;
         if news {
             record.since = at;
         }
@@ -186,12 +191,14 @@ impl View {
     pub fn verdict(&mut self, server: usize, verdict: Verdict, now: Time) -> bool {
         let record = &mut self.records[server];
         let generation = verdict.about.generation;
-        let first = record.life == Life::Unknown && record.verdict.is_none() && record.left == 0;
-        if generation < record.generation || generation <= record.over() && !(first && generation == 0) {
+        let first = record.life == Liveness::Unknown && record.verdict.is_none() && record.left == 0;
+        if generation < record.generation
+            || generation <= record.last_ended_generation() && !(first && generation == 0)
+        {
             return false;
         }
         record.verdict = Some(Box::new(verdict));
-        self.change(server, Life::Down, generation, now);
+        self.set_liveness(server, Liveness::Down, generation, now);
         true
     }
 
@@ -205,8 +212,8 @@ impl View {
         if generation < record.generation {
             return false;
         }
-        let changed = record.life != Life::Left;
-        self.change(server, Life::Left, generation, now);
+        let changed = record.life != Liveness::Left;
+        self.set_liveness(server, Liveness::Left, generation, now);
         changed
     }
 
@@ -214,22 +221,22 @@ impl View {
     /// nothing to exchange.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        *self.digest.get_or_init(|| self.digest_anew())
+        *self.digest.get_or_init(|| self.compute_digest())
     }
 
     /// Computes the digest.
-    fn digest_anew(&self) -> u64 {
+    fn compute_digest(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip members v1");
-        for record in &self.records[..self.named] {
+        for record in &self.records[..self.configured_count] {
             hasher.update(&record.generation.to_be_bytes());
             hasher.update(&[match record.life {
-                Life::Unknown => 0,
-                Life::Up => 1,
-                Life::Down => 2,
-                Life::Left => 3,
+                Liveness::Unknown => 0,
+                Liveness::Up => 1,
+                Liveness::Down => 2,
+                Liveness::Left => 3,
             }]);
         }
-        word(&hasher)
+        finalize_u64(&hasher)
     }
 
     /// Returns the view id: a digest of the live servers. Nodes with equal view ids and configs
@@ -242,17 +249,17 @@ impl View {
                 hasher.update(&id.0.to_be_bytes());
             }
         }
-        word(&hasher)
+        finalize_u64(&hasher)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::message::About;
+    use crate::wire::message::MemberId;
 
     fn verdict(generation: u64) -> Verdict {
-        Verdict { electorate: 0, about: About { id: 0, generation }, ballots: Vec::new(), ack: false }
+        Verdict { electorate: 0, about: MemberId { id: 0, generation }, ballots: Vec::new(), ack: false }
     }
 
     /// Every transition: a state, an input, and the resulting state.
@@ -294,8 +301,8 @@ mod tests {
                 let (name, number) = word.split_once(':').expect("name:number");
                 (name.to_string(), number.parse::<u64>().expect("number"))
             };
-            let mut view = View::new(1, Time::ZERO);
-            let apply = |view: &mut View, (name, generation): (String, u64)| match name.as_str() {
+            let mut view = MembershipView::new(1, Time::ZERO);
+            let apply = |view: &mut MembershipView, (name, generation): (String, u64)| match name.as_str() {
                 "unknown" => {}
                 "alive" | "up" => {
                     view.alive(0, generation, Time::ZERO);
@@ -308,16 +315,16 @@ mod tests {
                 }
             };
             apply(&mut view, split(words[0]));
-            assert_eq!(view.digest(), view.digest_anew());
+            assert_eq!(view.digest(), view.compute_digest());
             apply(&mut view, split(words[1]));
-            assert_eq!(view.digest(), view.digest_anew(), "{line}: a digest of before");
+            assert_eq!(view.digest(), view.compute_digest(), "{line}: a digest of before");
             assert_eq!(view.all_up(), view.is_up(0), "{line}");
             let record = view.get(0);
             let name = match record.life {
-                Life::Unknown => "unknown",
-                Life::Up => "up",
-                Life::Down => "down",
-                Life::Left => "left",
+                Liveness::Unknown => "unknown",
+                Liveness::Up => "up",
+                Liveness::Down => "down",
+                Liveness::Left => "left",
             };
             assert_eq!(format!("{name}:{}", record.generation), words[2], "{line}");
         }
@@ -325,7 +332,7 @@ mod tests {
 
     #[test]
     fn the_order_of_arrival_does_not_matter() {
-        let inputs: [&dyn Fn(&mut View); 4] = [
+        let inputs: [&dyn Fn(&mut MembershipView); 4] = [
             &|view| {
                 let _ = view.verdict(0, verdict(5), Time::ZERO);
             },
@@ -342,14 +349,14 @@ mod tests {
         let mut digests = std::collections::BTreeSet::new();
         for order in 0..24usize {
             let mut left: Vec<usize> = (0..4).collect();
-            let mut view = View::new(1, Time::ZERO);
+            let mut view = MembershipView::new(1, Time::ZERO);
             let mut code = order;
             while !left.is_empty() {
                 let pick = left.remove(code % left.len());
                 code /= left.len() + 1;
                 inputs[pick](&mut view);
             }
-            assert_eq!((view.get(0).life, view.get(0).generation), (Life::Up, 8));
+            assert_eq!((view.get(0).life, view.get(0).generation), (Liveness::Up, 8));
             digests.insert(view.digest());
         }
         assert_eq!(digests.len(), 1, "whatever the order, nothing is left to exchange");

@@ -6,10 +6,10 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use super::happening::{Happening, Kind};
-use super::second::ELSEWHERE;
+use super::duplicate_daemon::ATTACKER_HOST;
 use super::world::SimWorld;
-use crate::wire::message::{About, Message};
+use super::world_event::{DatagramOrigin, WorldEvent};
+use crate::wire::message::{MemberId, Message};
 
 impl SimWorld {
     /// Sends this host again what it has received, and sometimes what another host has received,
@@ -24,10 +24,11 @@ impl SimWorld {
             };
             let recorded: Vec<_> = self.recorded.get(to).into_iter().flatten().filter(of_life).collect();
             let Some((sender, data, _)) = recorded.choose(&mut self.rng) else { continue };
-            let from = if self.rng.random_ratio(1, 3) { ELSEWHERE } else { *sender };
+            let from = if self.rng.random_ratio(1, 3) { ATTACKER_HOST } else { *sender };
             let at = self.now + Duration::from_micros(u64::from(n) * 50);
             let data = data.clone();
-            self.queue.push(at, Happening::Datagram { from, to: host, data, kind: Kind::Replayed });
+            self.queue
+                .push(at, WorldEvent::Datagram { from, to: host, data, kind: DatagramOrigin::Replayed });
         }
     }
 
@@ -53,7 +54,7 @@ impl SimWorld {
                 }
             }
             let at = self.now + span * n / count.max(1);
-            self.queue.push(at, Happening::Datagram { from, to: host, data, kind: Kind::Forged });
+            self.queue.push(at, WorldEvent::Datagram { from, to: host, data, kind: DatagramOrigin::Forged });
         }
     }
 
@@ -63,7 +64,7 @@ impl SimWorld {
         for n in 0..count {
             let mut body = Vec::new();
             if self.rng.random_bool(0.5) {
-                let about = About { id: self.rng.random(), generation: self.rng.random() };
+                let about = MemberId { id: self.rng.random(), generation: self.rng.random() };
                 Message::Hint(about).encode(&mut body);
             }
             // Kind 13 has no length of its own, and the front looks at kinds from 32 on.
@@ -75,7 +76,7 @@ impl SimWorld {
             let Some(node) = self.hosts[from].node.as_mut().filter(knows) else { return };
             let data = node.parts.seal_for(to, body);
             let at = self.now + Duration::from_micros(u64::from(n) * 50);
-            self.queue.push(at, Happening::Datagram { from, to, data, kind: Kind::Garbled });
+            self.queue.push(at, WorldEvent::Datagram { from, to, data, kind: DatagramOrigin::Garbled });
         }
     }
 }

@@ -8,7 +8,7 @@ use super::world::SimWorld;
 use crate::base::event::{Event, Reason};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::{Config, Isolated, Release, SystemKind, Timing};
+use crate::config::{Config, IsolationPolicy, ReleaseMechanism, SystemKind, Timing};
 use crate::io::{HookAction, HookCall, PostCall};
 
 /// A broken promise.
@@ -24,7 +24,7 @@ pub struct Violation {
 
 /// Two servers hold an item that only one may have, but an exception excuses it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Overlap {
+pub(super) struct ExcusedOverlap {
     pub(super) since: Time,
     /// The server that is excused, and the exception.
     pub(super) host: usize,
@@ -33,7 +33,7 @@ pub(super) struct Overlap {
 
 /// A Down ballot.
 #[derive(Clone, Copy, Debug)]
-struct Cast {
+struct DownBallotRecord {
     /// The generation that it is about.
     about: u64,
     /// When it was taken back.
@@ -46,12 +46,12 @@ struct Cast {
 
 /// The memory of the checks.
 #[derive(Debug)]
-pub(super) struct Checker {
+pub(super) struct InvariantChecker {
     timing: Timing,
     /// True if every server probes all others.
     all_probe: bool,
     /// The newest Down ballot of each voter about each server: (voter, subject).
-    cast: BTreeMap<(usize, usize), Cast>,
+    cast: BTreeMap<(usize, usize), DownBallotRecord>,
     /// When each server opened its newest case about each other server.
     opened: BTreeMap<(usize, usize), Time>,
     /// When the witness was silent last. None if it never was.
@@ -79,7 +79,7 @@ pub(super) struct Checker {
     /// When the last alive hook of each item began at each host. Zero if the item was found there.
     started: BTreeMap<(usize, usize), Time>,
     /// The last result of each host's look at the wire for each item.
-    pub(super) seen: BTreeMap<(usize, usize), super::lan::LookResult>,
+    pub(super) seen: BTreeMap<(usize, usize), super::lan::SimProbeResult>,
     /// Items that moved in a total partition because of their health checks.
     pub(super) unfit: BTreeSet<(usize, usize)>,
     /// When each server was drained.
@@ -98,10 +98,10 @@ pub(super) struct Checker {
     /// Longest overlap that each exception excused.
     pub(super) excused: BTreeMap<&'static str, Duration>,
     /// Items that two hosts hold by an exception.
-    pub(super) overlaps: BTreeMap<usize, Overlap>,
+    pub(super) overlaps: BTreeMap<usize, ExcusedOverlap>,
 }
 
-impl Checker {
+impl InvariantChecker {
     pub(super) fn new(config: &Config) -> Self {
         Self {
             timing: config.timing.clone(),
@@ -223,7 +223,7 @@ impl SimWorld {
                 let node = self.hosts[host].node.as_ref();
                 let about = node.filter(|node| *server < node.config().servers.len());
                 let about = about.map_or(0, |node| node.view().get(*server).generation);
-                let cast = Cast { about, back: None, abstained: false, former_to: None };
+                let cast = DownBallotRecord { about, back: None, abstained: false, former_to: None };
                 let before = self.checker.cast.insert((host, *server), cast);
                 // A ballot that stands is cast again for a generation that another voter knew of.
                 if before.is_none_or(|before| before.back.is_some() || before.abstained) {
@@ -243,7 +243,7 @@ impl SimWorld {
             Event::MemberDown { server, voters, generation } => {
                 self.verdict(host, *server, *generation, voters);
             }
-            Event::MemberLeft { server, generation } => self.goodbye(host, *server, *generation),
+            Event::MemberLeft { server, generation } => self.check_leave(host, *server, *generation),
             Event::Health { check, healthy } => self.health_changed(host, *check, *healthy),
             Event::DuplicateId { server, .. } => self.check_duplicate(host, *server),
             Event::ClockDiffers { server, ppm } => {
@@ -259,7 +259,7 @@ impl SimWorld {
             }
             _ => {}
         }
-        self.mark_event(event);
+        self.cover_event(event);
     }
 
     /// Returns when a host could have known that a ballot was taken back. If the news arrived
@@ -299,12 +299,12 @@ impl SimWorld {
             let limit = self.checker.timing.window() * 4 + self.checker.slowest;
             let stands = match cast {
                 // A ballot says nothing about a generation that its voter has seen later.
-                Some(Cast { former_to: Some(life), .. }) if generation >= life => {
+                Some(DownBallotRecord { former_to: Some(life), .. }) if generation >= life => {
                     self.is_old(server, generation)
                 }
-                Some(Cast { back: None, .. }) => true,
+                Some(DownBallotRecord { back: None, .. }) => true,
                 // It was taken back, but the ballot itself may still be under way.
-                Some(Cast { back: Some(back), .. }) => {
+                Some(DownBallotRecord { back: Some(back), .. }) => {
                     let back = self.heard_back(host, back);
                     now.since(back) <= limit || generation == 0 || self.is_old(server, generation)
                 }
@@ -321,7 +321,7 @@ impl SimWorld {
             }
         }
         self.check_reach(host, server, generation);
-        self.expect_all_told(host, server, generation);
+        self.expect_verdict_propagation(host, server, generation);
     }
 
     /// P1: a voter must have been in contact with a quorum since it suspects the subject.
@@ -339,7 +339,7 @@ impl SimWorld {
         if self.hosts[host].heard.is_empty() {
             return;
         }
-        let (voters, quorum) = self.electorate(host);
+        let (voters, quorum) = self.voter_set(host);
         let others = voters.iter().filter(|voter| **voter != host && **voter != server);
         let seen = others.filter(|voter| self.has_heard(host, **voter, since)).count();
         if seen + 1 < quorum {
@@ -351,7 +351,7 @@ impl SimWorld {
     }
 
     /// P11: a server leaves only by its own word.
-    fn goodbye(&mut self, host: usize, server: usize, generation: u64) {
+    fn check_leave(&mut self, host: usize, server: usize, generation: u64) {
         if !self.is_old(server, generation) && !self.hosts[server].leaving {
             let what = format!("n{host} says that n{server}@{generation} left, which it did not");
             self.broken("P11", what);
@@ -377,7 +377,7 @@ impl SimWorld {
         if !sound(server) {
             return;
         }
-        let voters = self.electorate(host).0;
+        let voters = self.voter_set(host).0;
         let quorum = self.quorum_of(host, &[]);
         let voters = voters.into_iter().filter(|voter| *voter != server);
         let (able, all) = voters.fold((0, 0), |(able, all), voter| {
@@ -399,7 +399,7 @@ impl SimWorld {
         }
         self.checker.deleted.remove(&(index, item));
         let policy = self.things[item].policy;
-        let urgent = policy == Isolated::Drop && call.action == HookAction::Down;
+        let urgent = policy == IsolationPolicy::Drop && call.action == HookAction::Down;
         if call.action != HookAction::Announce && !urgent {
             self.check_parallel(index, call.item.system);
         }
@@ -416,7 +416,7 @@ impl SimWorld {
                 self.check_unclean(index, call);
                 // A retry counts as a new move if the item is not there yet.
                 let again = call.reason == Reason::HookFailed && self.hosts[index].addresses[item].is_none();
-                if (planned(call.reason) || again) && policy == Isolated::Keep {
+                if (planned(call.reason) || again) && policy == IsolationPolicy::Keep {
                     self.check_contact(index, item);
                     self.check_configs(index, item);
                 }
@@ -427,10 +427,12 @@ impl SimWorld {
                 {
                     self.broken("P7", format!("n{index} releases item {item}, which it never acquired"));
                 }
-                if planned(call.reason) && policy != Isolated::Drop {
+                if planned(call.reason) && policy != IsolationPolicy::Drop {
                     self.check_successor(index, item, call.reason);
                 }
-                if (planned(call.reason) || call.reason == Reason::OtherConfig) && policy != Isolated::Drop {
+                if (planned(call.reason) || call.reason == Reason::OtherConfig)
+                    && policy != IsolationPolicy::Drop
+                {
                     self.check_who_stays(index, item);
                 }
             }
@@ -447,7 +449,7 @@ impl SimWorld {
         let unfit = self.checker.unfit.contains(&(index, item));
         // If two hosts held it before the cut, one may release it for the other, which it knows of.
         let doubled = call.action == HookAction::Down && self.truth.holders(item).len() > 1;
-        if self.checker.nothing_may_move && moves && !unfit && !doubled && policy == Isolated::Keep {
+        if self.checker.nothing_may_move && moves && !unfit && !doubled && policy == IsolationPolicy::Keep {
             let what = format!("{:?} of item {item} on n{index} in a total partition", call.action);
             self.broken("P2", what);
         }
@@ -491,7 +493,7 @@ impl SimWorld {
             return;
         }
         let since = self.now - self.checker.patience();
-        let (voters, quorum) = self.electorate(index);
+        let (voters, quorum) = self.voter_set(index);
         let voters = voters.iter().filter(|voter| **voter != index);
         let seen = voters.filter(|voter| self.has_heard(index, **voter, since)).count();
         if seen + 1 < quorum {
@@ -521,7 +523,7 @@ impl SimWorld {
                 && *other < named
                 // The taker may still take a server for down that was heard again a moment ago.
                 && node.view().is_up(*other)
-                && !node.parts.is_to_be_empty(*other)
+                && !node.parts.must_release_all(*other)
                 && calm(*other)
                 && self.checker.configured.get(other).is_none_or(|at| *at < since)
                 && self.network.was_good(index, *other, since)
@@ -546,7 +548,7 @@ impl SimWorld {
     /// P8 and K3: if several hosts have an item, one keeps it.
     fn check_who_stays(&mut self, index: usize, item: usize) {
         self.checker.given_up.insert((index, item));
-        let since = self.now - limits::LINGER;
+        let since = self.now - limits::HANDOVER_LINGER_PERIOD;
         // When many daemons start again, not all know who fell before. They place items by
         // different views until they have met.
         let known = self.now - (self.checker.timing.mature + self.checker.patience());
@@ -567,7 +569,7 @@ impl SimWorld {
                 && self.network.was_good(index, *other, since)
         };
         // A third host that took it from all of them may have died a moment ago.
-        let lately = self.now - limits::LINGER * 2;
+        let lately = self.now - limits::HANDOVER_LINGER_PERIOD * 2;
         let third = self.truth.others_since(item, index, lately).any(|host| !others.contains(&host))
             || self.was_deleted_elsewhere(index, item);
         // In a large cluster, not all hear of each verdict at once, and place items by different
@@ -603,7 +605,7 @@ impl SimWorld {
             });
             if reason == Reason::Drain
                 && moved
-                && thing.release == Release::Kernel
+                && thing.release == ReleaseMechanism::Kernel
                 && let Some(what) = self.left_behind(index, item)
             {
                 self.broken("P8", what);
@@ -644,7 +646,7 @@ impl SimWorld {
                 continue;
             }
             let Some(node) = self.hosts[index].node.as_ref() else { continue };
-            let over = node.parts.sizes().into_iter().find(|(_, len, most)| len > most);
+            let over = node.parts.table_sizes().into_iter().find(|(_, len, most)| len > most);
             if let Some((name, len, most)) = over {
                 self.broken("limits", format!("n{index} has {len} {name}, the limit is {most}"));
             }

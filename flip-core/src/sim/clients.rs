@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::happening::Happening;
 use super::world::SimWorld;
+use super::world_event::WorldEvent;
 use crate::base::time::Time;
 use crate::config::SystemKind;
 
 /// Two clients, on the segments of the first and the last host.
-pub(super) struct Clients {
+pub(super) struct SimClients {
     beside: [usize; 2],
     /// Per client and item: the host that it sends to.
     cache: [Vec<Option<usize>>; 2],
@@ -19,7 +19,7 @@ pub(super) struct Clients {
     away: [Option<Time>; 2],
 }
 
-impl Clients {
+impl SimClients {
     pub(super) fn new(hosts: usize, items: usize) -> Self {
         Self {
             beside: [0, hosts - 1],
@@ -50,7 +50,7 @@ impl SimWorld {
         let burst = self.token();
         self.hosts[index].bursts[item] = Some(burst);
         let at = self.now + Duration::from_millis(BURST_MS[0]);
-        self.queue.push(at, Happening::Announce { host: index, item, burst, n: 0 });
+        self.queue.push(at, WorldEvent::Announce { host: index, item, burst, n: 0 });
     }
 
     pub(super) fn announce_again(&mut self, index: usize, item: usize, burst: u64, n: usize) {
@@ -66,7 +66,8 @@ impl SimWorld {
             None => REFRESH_MS,
         };
         let at = self.now + Duration::from_millis(pause);
-        self.queue.push(at, Happening::Announce { host: index, item, burst, n: (n + 1).min(BURST_MS.len()) });
+        self.queue
+            .push(at, WorldEvent::Announce { host: index, item, burst, n: (n + 1).min(BURST_MS.len()) });
     }
 
     /// Rule K3: when a drained server releases an item, no client that could hear of the successor
@@ -114,7 +115,7 @@ impl SimWorld {
     pub(super) fn stale_client(&self) -> Option<String> {
         for (item, thing) in self.things.iter().enumerate() {
             let [holder] = self.truth.holders(item) else { continue };
-            if thing.kind == SystemKind::Replicate || thing.release == crate::config::Release::Hook {
+            if thing.kind == SystemKind::Replicate || thing.release == crate::config::ReleaseMechanism::Hook {
                 continue;
             }
             for client in 0..2 {

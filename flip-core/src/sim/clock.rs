@@ -7,7 +7,7 @@ use crate::base::time::Time;
 
 /// Maps the time of the world to the time that a host reads.
 #[derive(Clone, Debug)]
-pub(super) struct Clock {
+pub(super) struct SimClock {
     world: Time,
     local: u64,
     /// Parts per million that it is fast.
@@ -18,7 +18,7 @@ pub(super) struct Clock {
 
 const MILLION: i128 = 1_000_000;
 
-impl Clock {
+impl SimClock {
     pub(super) const fn new(world: Time, local: Time, ppm: i64) -> Self {
         Self { world, local: local.as_nanos(), ppm, before: Vec::new() }
     }
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn there_and_back() {
         for ppm in [-300_000, -10_000, -1, 0, 1, 9_999, 100_000] {
-            let mut clock = Clock::new(Time::from_millis(1000), Time::from_millis(77), ppm);
+            let mut clock = SimClock::new(Time::from_millis(1000), Time::from_millis(77), ppm);
             for step in 0..100u64 {
                 let local = Time::from_nanos(77_000_000 + step * 1_234_567_891);
                 let world = clock.world(local);
@@ -136,7 +136,7 @@ mod tests {
     fn a_span_that_was_slow_for_a_while() {
         let second = Duration::from_secs(1);
         let slow = Time::from_millis(10_000);
-        let mut clock = Clock::new(Time::from_millis(0), Time::from_millis(5_000), 0);
+        let mut clock = SimClock::new(Time::from_millis(0), Time::from_millis(5_000), 0);
         clock.set_rate(slow, -500_000);
         let right = slow + second * 2;
         clock.set_rate(right, 0);

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::Links;
-use super::network::NetworkTrouble;
+use super::FaultLinks;
+use super::network::NetworkFault;
 use super::plan::SimPlan;
-use super::rest::AtRest;
+use super::steady_state::SteadyCluster;
 use crate::config::Timing;
-use crate::rules::view::Life;
+use crate::rules::view::Liveness;
 
 /// Tokens of the network troubles of this module.
-const LOSS: u64 = 1 << 60;
-const END: u64 = LOSS + 1;
+const LOSS_FAULT_TOKEN: u64 = 1 << 60;
+const CUT_FAULT_TOKEN: u64 = LOSS_FAULT_TOKEN + 1;
 
 /// The way in which the last server ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum ServerFailure {
     /// Datagrams pass in neither direction, as with a server without power.
     Cut,
     /// It hears nothing.
@@ -30,16 +30,16 @@ pub enum End {
 }
 
 /// A cluster in which all servers are up, at some moment between two probes.
-pub struct Detection {
-    cluster: AtRest,
+pub struct DetectionBench {
+    cluster: SteadyCluster,
 }
 
-impl Detection {
+impl DetectionBench {
     /// Creates a cluster of so many servers with these timings.
     #[must_use]
     pub fn new(servers: usize, timing: &Timing, seed: u64) -> Self {
         let plan = SimPlan::simple(servers, "balanced", Vec::new());
-        let mut cluster = AtRest::with_timing(&plan, timing, seed);
+        let mut cluster = SteadyCluster::with_timing(&plan, timing, seed);
         // Long enough for the turns to spread.
         let part = cluster.world.rng.random_range(0.0..1.0);
         cluster.run_for(timing.probe_interval.mul_f64(60.0 + part));
@@ -57,8 +57,8 @@ impl Detection {
     /// Loses this part of all datagrams from now on.
     pub fn lose(&mut self, part: f64) {
         let world = &mut self.cluster.world;
-        world.network.end(LOSS, world.now);
-        world.network.begin(LOSS, NetworkTrouble::Loss(Links::All, part), world.now);
+        world.network.end(LOSS_FAULT_TOKEN, world.now);
+        world.network.begin(LOSS_FAULT_TOKEN, NetworkFault::Loss(FaultLinks::All, part), world.now);
     }
 
     /// The number of verdicts so far.
@@ -69,20 +69,26 @@ impl Detection {
 
     /// Ends the last server, and returns how long it took until all others had declared it down.
     /// None if they had not after `most`.
-    pub fn end(&mut self, end: End, most: Duration) -> Option<Duration> {
+    pub fn end(&mut self, end: ServerFailure, most: Duration) -> Option<Duration> {
         let world = &mut self.cluster.world;
         let (last, begun) = (world.hosts.len() - 1, world.now);
         match end {
-            End::Cut => world.network.begin(END, NetworkTrouble::Cut(Links::Of(last)), begun),
-            End::Deaf => world.network.begin(END, NetworkTrouble::Cut(Links::To(last)), begun),
-            End::Mute => world.network.begin(END, NetworkTrouble::Cut(Links::From(last)), begun),
-            End::Away(span) => world.freeze(last, span),
+            ServerFailure::Cut => {
+                world.network.begin(CUT_FAULT_TOKEN, NetworkFault::Cut(FaultLinks::Of(last)), begun)
+            }
+            ServerFailure::Deaf => {
+                world.network.begin(CUT_FAULT_TOKEN, NetworkFault::Cut(FaultLinks::To(last)), begun)
+            }
+            ServerFailure::Mute => {
+                world.network.begin(CUT_FAULT_TOKEN, NetworkFault::Cut(FaultLinks::From(last)), begun)
+            }
+            ServerFailure::Away(span) => world.freeze(last, span),
         }
         while world.now.since(begun) < most {
             world.run_for(Duration::from_micros(250));
             let is_down = |host: usize| {
                 let node = world.hosts[host].node.as_ref();
-                node.is_some_and(|node| matches!(node.view().get(last).life, Life::Down))
+                node.is_some_and(|node| matches!(node.view().get(last).life, Liveness::Down))
             };
             if (0..last).all(is_down) {
                 return Some(world.now.since(begun));

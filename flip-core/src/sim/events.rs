@@ -5,7 +5,7 @@ use super::world::SimWorld;
 use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
 
 impl SimWorld {
-    pub(super) fn mark_event(&self, event: &Event) {
+    pub(super) fn cover_event(&self, event: &Event) {
         match event {
             Event::Started { .. } => {}
             Event::MemberUp { server, .. } => {
@@ -37,7 +37,7 @@ impl SimWorld {
             Event::ConfigDiffers { .. } => reached!("config: differs"),
             Event::ConfigChanged { .. } => reached!("adopt: a config was adopted"),
             Event::Outcast | Event::Outside => {}
-            Event::Item { to, reason, .. } => mark_item(*to, *reason),
+            Event::Item { to, reason, .. } => cover_item(*to, *reason),
             Event::HookFailed { failures, .. } => {
                 reached!("hook: failed");
                 if *failures >= 3 {
@@ -73,12 +73,12 @@ impl SimWorld {
             Event::Unclean { unclean: false, .. } => reached!("item: confirmed released"),
             Event::KeysChanged { .. } => reached!("keys: changed"),
             Event::CheckFailed { .. } | Event::Health { .. } | Event::Inactive { .. } => {}
-            Event::Refused { why, .. } => mark_refusal(*why),
+            Event::Refused { why, .. } => cover_refusal(*why),
         }
     }
 }
 
-fn mark_item(to: ItemState, reason: Reason) {
+fn cover_item(to: ItemState, reason: Reason) {
     match to {
         ItemState::Failing => reached!("item: failing"),
         ItemState::Unclean => reached!("item: unclean"),
@@ -108,7 +108,7 @@ fn mark_item(to: ItemState, reason: Reason) {
     }
 }
 
-fn mark_refusal(why: Refusal) {
+fn cover_refusal(why: Refusal) {
     match why {
         Refusal::Length => reached!("refused: length"),
         Refusal::Version => reached!("refused: version"),

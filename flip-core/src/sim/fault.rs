@@ -11,7 +11,7 @@ pub enum Fault {
     /// Datagrams are lost one by one with this probability.
     Loss {
         /// The links.
-        on: Links,
+        on: FaultLinks,
         /// One-way probability.
         p: f64,
         /// For how long.
@@ -21,7 +21,7 @@ pub enum Fault {
     /// Elliott 1963).
     Burst {
         /// The links.
-        on: Links,
+        on: FaultLinks,
         /// Share of the time in the bad state.
         bad: f64,
         /// Mean length of a burst.
@@ -32,7 +32,7 @@ pub enum Fault {
     /// Every datagram takes longer, by up to `by_ms`.
     Delay {
         /// The links.
-        on: Links,
+        on: FaultLinks,
         /// Longest added delay.
         by_ms: u64,
         /// For how long.
@@ -64,7 +64,7 @@ pub enum Fault {
     /// Datagrams larger than this disappear.
     Mtu {
         /// The links.
-        on: Links,
+        on: FaultLinks,
         /// Size of the largest datagram that passes, in bytes of payload.
         bytes: usize,
         /// For how long.
@@ -73,21 +73,21 @@ pub enum Fault {
     /// Datagrams pass, but streams do not.
     Streams {
         /// The links.
-        on: Links,
+        on: FaultLinks,
         /// For how long.
         ms: u64,
     },
     /// Streams pass, but datagrams do not.
     Datagrams {
         /// The links.
-        on: Links,
+        on: FaultLinks,
         /// For how long.
         ms: u64,
     },
     /// Nothing passes.
     Cut {
         /// The links.
-        on: Links,
+        on: FaultLinks,
         /// For how long.
         ms: u64,
     },
@@ -112,7 +112,7 @@ pub enum Fault {
         /// The host.
         host: usize,
         /// The state of its disk afterwards.
-        disk: Disk,
+        disk: DiskAfterCrash,
         /// How long it is down.
         ms: u64,
     },
@@ -121,7 +121,7 @@ pub enum Fault {
         /// The host.
         host: usize,
         /// The state of its disk afterwards.
-        disk: Disk,
+        disk: DiskAfterCrash,
         /// How long it is down.
         ms: u64,
     },
@@ -145,7 +145,7 @@ pub enum Fault {
         /// The host.
         host: usize,
         /// The stage of the call at which it stops.
-        point: Point,
+        point: StallPoint,
         /// For how long.
         ms: u64,
     },
@@ -284,7 +284,7 @@ pub enum Fault {
     /// The config changes, and every daemon goes on under the new one at its own moment.
     Adopt {
         /// The change.
-        change: super::adopt::ConfigChange,
+        change: super::config_change::ConfigChange,
         /// The time within which all have heard of it.
         ms: u64,
     },
@@ -293,7 +293,7 @@ pub enum Fault {
         /// The host that is asked. If it does not run, the next one is.
         at: usize,
         /// The edits.
-        edits: Vec<super::catalog::Ask>,
+        edits: Vec<super::catalog::SimEdit>,
         /// True if the answer waits for this host's disk only.
         local: bool,
     },
@@ -350,7 +350,7 @@ pub enum Fault {
 /// The links that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Links {
+pub enum FaultLinks {
     /// All links.
     All,
     /// From one host to all.
@@ -365,7 +365,7 @@ pub enum Links {
     Both(usize, usize),
 }
 
-impl Links {
+impl FaultLinks {
     /// Returns whether the link from `from` to `to` is one of them.
     #[must_use]
     pub const fn has(self, from: usize, to: usize) -> bool {
@@ -391,7 +391,7 @@ impl Links {
 /// The state of a host's disk after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Disk {
+pub enum DiskAfterCrash {
     /// Everything that was written.
     Kept,
     /// Everything but the last write of the generation.
@@ -405,7 +405,7 @@ pub enum Disk {
 /// The stage of giving an address a lifetime at which a process stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Point {
+pub enum StallPoint {
     /// The node has decided, but nothing was checked yet.
     BeforeCheck,
     /// The clock was read, but the kernel was not asked yet (exception X1).
@@ -446,7 +446,7 @@ pub enum CheckMode {
 
 impl Fault {
     /// The state in which it leaves the disk, if it ends a daemon.
-    pub(super) const fn disk(&self) -> Option<Disk> {
+    pub(super) const fn disk(&self) -> Option<DiskAfterCrash> {
         match self {
             Self::Kill { disk, .. } | Self::PowerOff { disk, .. } => Some(*disk),
             _ => None,
@@ -600,7 +600,7 @@ impl Fault {
 
 /// A fault and when it begins.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Timed {
+pub struct ScheduledFault {
     /// When it begins, in milliseconds after the cluster has settled.
     pub at_ms: u64,
     /// The fault.

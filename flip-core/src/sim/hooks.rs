@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::fault::{HookMode, Point};
-use super::happening::{Happening, Mail};
-use super::host::{Doing, Running, Work};
-use super::kernel::LATENESS;
+use super::fault::{HookMode, StallPoint};
+use super::host::{LifetimeCallKind, PendingLifetimeCall, SimRunningHook};
+use super::kernel::MAX_BUSY_EXPIRY_DELAY;
 use super::world::SimWorld;
+use super::world_event::{QueuedInput, WorldEvent};
 use crate::base::event::Reason;
-use crate::config::Release;
+use crate::config::ReleaseMechanism;
 use crate::io::{HookAction, HookCall, RefreshCall};
 use crate::rules::lease;
 
 impl SimWorld {
     /// Starts a hook for a daemon.
     pub(super) fn begin_hook(&mut self, index: usize, call: HookCall) {
-        let Some(item) = self.thing_at(index, call.item) else {
+        let Some(item) = self.item_at(index, call.item) else {
             self.broken("P7", format!("n{index} runs a hook of an item that it does not have"));
             return;
         };
@@ -31,7 +31,8 @@ impl SimWorld {
         });
         self.check_hook(index, item, &call);
         let host = &mut self.hosts[index];
-        host.hooks[item] = Some(Running { id: call.id, announces: call.action == HookAction::Announce });
+        host.hooks[item] =
+            Some(SimRunningHook { id: call.id, announces: call.action == HookAction::Announce });
         let mode = host.hook_trouble.filter(|(_, p)| self.rng.random_bool(*p)).map(|(mode, _)| mode);
         let quick = self.rng.random_range(Duration::from_micros(100)..Duration::from_millis(3));
         let host = &self.hosts[index];
@@ -45,8 +46,8 @@ impl SimWorld {
             self.hosts[index].unanswered[item] = true;
         }
         match self.things[item].release {
-            Release::Kernel => self.begin_inside(index, item, call, mode, after),
-            Release::Hook => self.begin_program(index, item, &call, mode, after),
+            ReleaseMechanism::Kernel => self.begin_inside(index, item, call, mode, after),
+            ReleaseMechanism::Hook => self.begin_program(index, item, &call, mode, after),
         }
     }
 
@@ -60,15 +61,15 @@ impl SimWorld {
     ) {
         let (at, life, id) = (self.now + after, self.hosts[index].life, call.id);
         if call.action == HookAction::Alive && !self.hosts[index].interface {
-            let mail = Mail::HookDone { item, id, result: Err("no such device") };
-            self.queue.push(at, Happening::Mail { host: index, life, mail });
+            let mail = QueuedInput::HookDone { item, id, result: Err("no such device") };
+            self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
             return;
         }
         let mail = match mode {
-            None | Some(HookMode::Slow) => Mail::HookCall(call),
-            Some(mode) => Mail::HookEnds { call, mode },
+            None | Some(HookMode::Slow) => QueuedInput::HookCall(call),
+            Some(mode) => QueuedInput::HookEnds { call, mode },
         };
-        self.queue.push(at, Happening::Mail { host: index, life, mail });
+        self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
     }
 
     fn begin_program(
@@ -89,10 +90,10 @@ impl SimWorld {
         };
         if works && call.action != HookAction::Announce {
             let up = call.action == HookAction::Alive;
-            self.queue.push(at, Happening::Effect { host: index, id: (life, id), item, up });
+            self.queue.push(at, WorldEvent::Effect { host: index, id: (life, id), item, up });
         }
-        let mail = Mail::HookDone { item, id, result };
-        self.queue.push(at, Happening::Mail { host: index, life, mail });
+        let mail = QueuedInput::HookDone { item, id, result };
+        self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
     }
 
     /// Lets a program bring an item up or down.
@@ -130,7 +131,7 @@ impl SimWorld {
                 HookAction::Announce => {}
             }
         }
-        self.hosts[index].inbox.push_front(Mail::HookDone {
+        self.hosts[index].inbox.push_front(QueuedInput::HookDone {
             item,
             id: call.id,
             result: Err(if matches!(mode, HookMode::Hangs | HookMode::HangsDone) {
@@ -146,9 +147,9 @@ impl SimWorld {
         let Some(item) = self.of_hook(index, call.id) else { return };
         match call.action {
             HookAction::Alive => {
-                self.hosts[index].doing = Some(Doing {
-                    work: Work::Alive(call),
-                    stage: Point::BeforeCheck,
+                self.hosts[index].doing = Some(PendingLifetimeCall {
+                    work: LifetimeCallKind::Alive(call),
+                    stage: StallPoint::BeforeCheck,
                     items: vec![item],
                     gone: Vec::new(),
                     recreated: Vec::new(),
@@ -163,7 +164,7 @@ impl SimWorld {
             }
             HookAction::Announce => self.announce(index, item),
         }
-        let mail = Mail::HookDone { item, id: call.id, result: Ok(()) };
+        let mail = QueuedInput::HookDone { item, id: call.id, result: Ok(()) };
         self.hosts[index].inbox.push_front(mail);
     }
 
@@ -179,18 +180,18 @@ impl SimWorld {
         super::reached!("hook: ended early");
         // The hook changes nothing, and its end is reported like any other.
         let ended = u64::MAX - id;
-        hooks[item] = hooks[item].map(|hook| Running { id: ended, ..hook });
+        hooks[item] = hooks[item].map(|hook| SimRunningHook { id: ended, ..hook });
         self.note(Some(index), || format!("ends the hook of item {item}"));
         // The driver reads the ends of hooks before datagrams.
-        self.hosts[index].inbox.push_front(Mail::HookEnded { item, ended, id });
+        self.hosts[index].inbox.push_front(QueuedInput::HookEnded { item, ended, id });
     }
 
     pub(super) fn begin_refresh(&mut self, index: usize, call: RefreshCall) {
         let at = |item: &usize| crate::base::id::ItemRef { system: call.system, item: *item };
-        let items = call.items.iter().filter_map(|item| self.thing_at(index, at(item))).collect();
-        self.hosts[index].doing = Some(Doing {
-            work: Work::Refresh(call),
-            stage: Point::BeforeCheck,
+        let items = call.items.iter().filter_map(|item| self.item_at(index, at(item))).collect();
+        self.hosts[index].doing = Some(PendingLifetimeCall {
+            work: LifetimeCallKind::Refresh(call),
+            stage: StallPoint::BeforeCheck,
             items,
             gone: Vec::new(),
             recreated: Vec::new(),
@@ -204,12 +205,12 @@ impl SimWorld {
     pub(super) fn stops_again(&mut self, index: usize) {
         let Some(doing) = self.hosts[index].doing.as_ref().filter(|doing| doing.raced) else { return };
         let lifetime = doing.work.lifetime();
-        let lasts = Duration::from_secs(u64::from(lifetime.kernel_seconds().min(60))) + LATENESS;
+        let lasts = Duration::from_secs(u64::from(lifetime.kernel_seconds().min(60))) + MAX_BUSY_EXPIRY_DELAY;
         self.excuse(index, lasts, "X1");
     }
 
     /// Takes one step of giving addresses a lifetime, as the driver does it.
-    pub(super) fn step(&mut self, index: usize, mut doing: Doing) {
+    pub(super) fn step(&mut self, index: usize, mut doing: PendingLifetimeCall) {
         let finite = doing.work.lifetime().latest.is_some();
         if let Some((point, pause)) = self.hosts[index].trap
             && point == doing.stage
@@ -221,15 +222,15 @@ impl SimWorld {
             return;
         }
         let now = self.local(index);
-        if let Work::Alive(call) = &mut doing.work
-            && doing.stage == Point::BeforeCheck
+        if let LifetimeCallKind::Alive(call) = &mut doing.work
+            && doing.stage == StallPoint::BeforeCheck
         {
-            call.lifetime = lease::later(call.lifetime, now);
+            call.lifetime = lease::adjust_for_delay(call.lifetime, now);
         }
         let lifetime = doing.work.lifetime();
         let items = doing.items.clone();
         match doing.stage {
-            Point::BeforeCheck => {
+            StallPoint::BeforeCheck => {
                 if lifetime.is_late(now) {
                     super::reached!("world: a lifetime came too late before the call");
                     doing.gone.clone_from(&items);
@@ -239,14 +240,14 @@ impl SimWorld {
                     self.finish(index, doing);
                     return;
                 }
-                doing.stage = Point::BeforeCall;
+                doing.stage = StallPoint::BeforeCall;
             }
-            Point::BeforeCall if !self.hosts[index].interface => {
+            StallPoint::BeforeCall if !self.hosts[index].interface => {
                 doing.gone.clone_from(&items);
                 self.finish(index, doing);
                 return;
             }
-            Point::BeforeCall => {
+            StallPoint::BeforeCall => {
                 if doing.interrupted {
                     // Exception X1: the address exists, unannounced, until the next check.
                     super::reached!("world: stopped between the clock and the kernel (X1)");
@@ -254,14 +255,16 @@ impl SimWorld {
                     doing.raced = true;
                 }
                 for item in items {
-                    if self.hosts[index].addresses[item].is_none() && matches!(doing.work, Work::Refresh(_)) {
+                    if self.hosts[index].addresses[item].is_none()
+                        && matches!(doing.work, LifetimeCallKind::Refresh(_))
+                    {
                         doing.recreated.push(item);
                     }
                     self.install(index, item, Some(lifetime));
                 }
-                doing.stage = Point::AfterCall;
+                doing.stage = StallPoint::AfterCall;
             }
-            Point::AfterCall => {
+            StallPoint::AfterCall => {
                 if lifetime.is_late(now) {
                     super::reached!("world: a lifetime came too late after the call");
                 }
@@ -280,15 +283,15 @@ impl SimWorld {
         self.hosts[index].doing = Some(doing);
     }
 
-    fn finish(&mut self, index: usize, doing: Doing) {
+    fn finish(&mut self, index: usize, doing: PendingLifetimeCall) {
         match doing.work {
-            Work::Refresh(call) => {
+            LifetimeCallKind::Refresh(call) => {
                 let called = doing.items.iter().zip(&call.items);
                 let gone = called.filter(|(item, _)| doing.gone.contains(item)).map(|(_, called)| *called);
                 let gone = gone.collect();
                 self.hosts[index].refreshed.push_back((call.id, gone));
             }
-            Work::Alive(call) => {
+            LifetimeCallKind::Alive(call) => {
                 let Some(item) = doing.items.first().copied() else { return };
                 let result = if doing.gone.is_empty() {
                     if call.reason != Reason::Adopted {
@@ -298,7 +301,7 @@ impl SimWorld {
                 } else {
                     Err("the address could not be added in time")
                 };
-                self.hosts[index].inbox.push_front(Mail::HookDone { item, id: call.id, result });
+                self.hosts[index].inbox.push_front(QueuedInput::HookDone { item, id: call.id, result });
             }
         }
     }

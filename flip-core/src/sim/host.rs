@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::clock::Clock;
-use super::fault::{CheckMode, HookMode, Point};
-use super::happening::Mail;
+use super::clock::SimClock;
+use super::fault::{CheckMode, HookMode, StallPoint};
+use super::world_event::QueuedInput;
 use crate::base::time::Time;
-use crate::config::{Config, Release};
+use crate::config::{Config, ReleaseMechanism};
 use crate::io::{HookCall, Lifetime, RefreshCall};
 use crate::node::Node;
-use crate::wire::seal::WIRE;
+use crate::wire::seal::WIRE_VERSION;
 
 /// An address in a kernel, or whatever else a hook brought up.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl KernelAddress {
 
 /// A hook that has not reported yet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Running {
+pub(super) struct SimRunningHook {
     pub(super) id: u64,
     /// True if it only announces, and changes nothing on the host.
     pub(super) announces: bool,
@@ -48,7 +48,7 @@ pub(super) struct Running {
 
 /// A machine that is asleep or paused.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sleep {
+pub(super) struct HostSuspension {
     pub(super) since: Time,
     /// True if its clocks stand still as well.
     pub(super) hidden: bool,
@@ -56,9 +56,9 @@ pub(super) struct Sleep {
 
 /// A call that gives addresses a lifetime, and is not done yet.
 #[derive(Clone, Debug)]
-pub(super) struct Doing {
-    pub(super) work: Work,
-    pub(super) stage: Point,
+pub(super) struct PendingLifetimeCall {
+    pub(super) work: LifetimeCallKind,
+    pub(super) stage: StallPoint,
     /// Items of the call, as positions in the world's list.
     pub(super) items: Vec<usize>,
     /// Items that are gone after the call, as positions in the world's list.
@@ -72,12 +72,12 @@ pub(super) struct Doing {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Work {
+pub(super) enum LifetimeCallKind {
     Refresh(RefreshCall),
     Alive(HookCall),
 }
 
-impl Work {
+impl LifetimeCallKind {
     pub(super) const fn lifetime(&self) -> Lifetime {
         match self {
             Self::Refresh(call) => call.lifetime,
@@ -93,11 +93,11 @@ pub(super) struct SimHost {
     pub(super) own: Option<crate::config::Server>,
     /// The daemon, if it runs.
     pub(super) node: Option<Box<Node>>,
-    pub(super) clock: Clock,
+    pub(super) clock: SimClock,
     /// Counts the lives of the daemon, so that late events of an earlier life are dropped.
     pub(super) life: u64,
     pub(super) powered: bool,
-    pub(super) asleep: Option<Sleep>,
+    pub(super) asleep: Option<HostSuspension>,
     /// The newest SIGSTOP, while the process is stopped. The end of an older one does not continue
     /// it.
     pub(super) frozen: Option<u64>,
@@ -108,8 +108,8 @@ pub(super) struct SimHost {
     pub(super) fed: Time,
     /// How long each input takes.
     pub(super) each: Duration,
-    pub(super) inbox: VecDeque<Mail>,
-    pub(super) doing: Option<Doing>,
+    pub(super) inbox: VecDeque<QueuedInput>,
+    pub(super) doing: Option<PendingLifetimeCall>,
     pub(super) refreshed: VecDeque<(u64, Vec<usize>)>,
     /// Time asleep that the daemon does not know of yet.
     pub(super) slept: Option<Duration>,
@@ -123,7 +123,7 @@ pub(super) struct SimHost {
     /// The earliest wake-up that is planned.
     pub(super) wake_at: Option<Time>,
     /// The stage at which the next system call stops, and for how long.
-    pub(super) trap: Option<(Point, Duration)>,
+    pub(super) trap: Option<(StallPoint, Duration)>,
     /// By item of the world.
     pub(super) addresses: Vec<Option<KernelAddress>>,
     /// By item, the burst of announcements that is on.
@@ -135,7 +135,7 @@ pub(super) struct SimHost {
     pub(super) belongings: BTreeMap<usize, Option<Time>>,
     /// How many troubles have removed the address from which its daemon sends.
     pub(super) speechless: usize,
-    pub(super) hooks: Vec<Option<Running>>,
+    pub(super) hooks: Vec<Option<SimRunningHook>>,
     pub(super) hook_trouble: Option<(HookMode, f64)>,
     pub(super) check_trouble: Option<(CheckMode, f64)>,
     /// Since when its checks work as they should. None while they do not.
@@ -148,7 +148,7 @@ pub(super) struct SimHost {
     /// The key ring on disk.
     pub(super) keys: Option<crate::wire::stored::StoredKeys>,
     /// Drained servers and unclean items, as stored on disk.
-    pub(super) marks: Option<crate::wire::stored::StoredMarks>,
+    pub(super) marks: Option<crate::wire::stored::StoredFlags>,
     pub(super) disk_full: bool,
     /// True if something ends its addresses exactly when their lease ends.
     pub(super) fenced: bool,
@@ -188,7 +188,7 @@ pub(super) struct SimHost {
 }
 
 impl SimHost {
-    pub(super) fn new(config: Config, items: usize, clock: Clock) -> Self {
+    pub(super) fn new(config: Config, items: usize, clock: SimClock) -> Self {
         let servers = config.servers.len();
         Self {
             own: config.servers.get(config.me).cloned(),
@@ -230,7 +230,7 @@ impl SimHost {
             fenced: true,
             unwitnessed: 0,
             next_release: false,
-            speaks: WIRE,
+            speaks: WIRE_VERSION,
             was_ill: false,
             wall_off: 0,
             leaving: false,
@@ -269,8 +269,8 @@ impl SimHost {
     }
 
     /// True if this host answers clients that ask for this item. Programs need no interface.
-    pub(super) fn answers(&self, item: usize, release: Release, now: Time) -> bool {
-        let interface = self.interface || release == Release::Hook;
+    pub(super) fn answers(&self, item: usize, release: ReleaseMechanism, now: Time) -> bool {
+        let interface = self.interface || release == ReleaseMechanism::Hook;
         let open = |address: KernelAddress| address.fenced.is_none_or(|fenced| fenced > now);
         self.powered && self.asleep.is_none() && interface && self.addresses[item].is_some_and(open)
     }

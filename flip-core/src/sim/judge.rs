@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::check::Overlap;
-use super::happening::Happening;
+use super::check::ExcusedOverlap;
 use super::world::SimWorld;
+use super::world_event::WorldEvent;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::{Isolated, Release, SystemKind};
+use crate::config::{IsolationPolicy, ReleaseMechanism, SystemKind};
 
 impl SimWorld {
     /// Excuses overlaps at this host for `span`, by an exception of `docs/internals/guarantees.md`.
@@ -18,8 +18,8 @@ impl SimWorld {
             host.excuse = Some((until, by));
         }
         for item in 0..self.things.len() {
-            if self.things[item].policy == Isolated::Drop {
-                self.queue.push(until + Duration::from_nanos(1), Happening::Look { item });
+            if self.things[item].policy == IsolationPolicy::Drop {
+                self.queue.push(until + Duration::from_nanos(1), WorldEvent::Look { item });
             }
         }
     }
@@ -35,23 +35,23 @@ impl SimWorld {
         if self.truth.none_since(item).is_some() {
             super::reached!("world: no holder of an item");
         }
-        if self.truth.holders(item).len() > 1 && self.things[item].policy == Isolated::Keep {
+        if self.truth.holders(item).len() > 1 && self.things[item].policy == IsolationPolicy::Keep {
             super::reached!("world: two holders of an item that is kept");
         }
         let thing = &self.things[item];
         if let Some(since) = self.truth.two_since(item)
-            && thing.policy != Isolated::Drop
+            && thing.policy != IsolationPolicy::Drop
             && thing.kind == SystemKind::Shard
         {
-            self.queue.push(since + self.settlement(), Happening::Doubled { item, since });
+            self.queue.push(since + self.settlement(), WorldEvent::Doubled { item, since });
         }
         if let Some(since) = self.truth.none_since(item) {
             match self.things[item].policy {
-                Isolated::Take => {
+                IsolationPolicy::Take => {
                     let at = self.now + self.takeover();
-                    self.queue.push(at, Happening::Missing { item, since });
+                    self.queue.push(at, WorldEvent::Missing { item, since });
                 }
-                Isolated::Keep | Isolated::Drop => self.expect_a_holder(item, since),
+                IsolationPolicy::Keep | IsolationPolicy::Drop => self.expect_a_holder(item, since),
             }
         }
     }
@@ -59,7 +59,7 @@ impl SimWorld {
     /// P3: an item that is dropped in isolation never has two holders, except by the exceptions.
     pub(super) fn judge(&mut self, item: usize) {
         let thing = &self.things[item];
-        if thing.policy != Isolated::Drop || thing.kind == SystemKind::Replicate {
+        if thing.policy != IsolationPolicy::Drop || thing.kind == SystemKind::Replicate {
             return;
         }
         let holders = self.truth.holders(item);
@@ -78,7 +78,7 @@ impl SimWorld {
                 && until >= now
             {
                 excuses.push((holder, by));
-            } else if thing.release == Release::Hook && host.unanswered[item] {
+            } else if thing.release == ReleaseMechanism::Hook && host.unanswered[item] {
                 excuses.push((holder, "R10"));
             } else if self.clock_is_bad(holder) {
                 excuses.push((holder, "A1"));
@@ -91,13 +91,13 @@ impl SimWorld {
         }
         if let Some((host, by)) = excuses.first().copied() {
             super::reached!("world: two holders of an item that is dropped, excused");
-            self.checker.overlaps.entry(item).or_insert(Overlap { since: now, host, by });
+            self.checker.overlaps.entry(item).or_insert(ExcusedOverlap { since: now, host, by });
         }
     }
 
     /// Records an overlap that has ended. An item that a dead or stopped daemon left running lasts
     /// until somebody looks (X6), so rule R10 excuses it only from when that daemon runs.
-    fn note_overlap(&mut self, Overlap { since, host, by }: Overlap) {
+    fn note_overlap(&mut self, ExcusedOverlap { since, host, by }: ExcusedOverlap) {
         let mut note = |by, span: Duration| {
             let longest = self.checker.excused.entry(by).or_default();
             *longest = span.max(*longest);
@@ -140,7 +140,7 @@ impl SimWorld {
     /// How long two hosts that hear each other may have the same item until one of them releases
     /// it, whatever their configs are.
     fn settlement(&self) -> Duration {
-        self.takeover() + limits::APART_PAUSE * 4 + self.checker.hook_patience
+        self.takeover() + limits::CONFIG_SKEW_DELAY * 4 + self.checker.hook_patience
     }
 
     /// P5: on one side of a cut no item has two holders for long.
@@ -149,7 +149,7 @@ impl SimWorld {
             return;
         }
         let span = self.settlement();
-        self.queue.push(self.now + span, Happening::Doubled { item, since });
+        self.queue.push(self.now + span, WorldEvent::Doubled { item, since });
         let then = self.now - span;
         let sound = |index: usize| {
             let host = &self.hosts[index];
@@ -169,7 +169,7 @@ impl SimWorld {
         else {
             return;
         };
-        let (voters, quorum) = self.electorate(a);
+        let (voters, quorum) = self.voter_set(a);
         let seen = voters.iter().filter(|voter| sound(**voter) && hear(a, **voter) && hear(b, **voter));
         if seen.count() >= quorum {
             let what = format!("n{a} and n{b} hear each other, and both have item {item} since {since}");
@@ -183,19 +183,19 @@ impl SimWorld {
             return;
         }
         if self.is_changing() || self.is_left_to_a_host(item, self.takeover()) {
-            self.queue.push(self.now + self.takeover(), Happening::Missing { item, since });
+            self.queue.push(self.now + self.takeover(), WorldEvent::Missing { item, since });
             return;
         }
-        if self.things[item].policy != Isolated::Take {
+        if self.things[item].policy != IsolationPolicy::Take {
             self.judge_with_quorum(item, since);
             return;
         }
         let mut bound = self.takeover();
         if self.configs_differ() {
             // The server to which the item belongs may not know that.
-            bound += limits::APART_PAUSE * 5;
+            bound += limits::CONFIG_SKEW_DELAY * 5;
             if self.now.since(since) < bound {
-                self.queue.push(since + bound, Happening::Missing { item, since });
+                self.queue.push(since + bound, WorldEvent::Missing { item, since });
                 return;
             }
         }
@@ -223,7 +223,7 @@ impl SimWorld {
                 format!("item {item} has no holder since {since}, and n{host} is healthy all the time");
             self.broken("P4", what);
         } else {
-            self.queue.push(self.now + bound / 2, Happening::Missing { item, since });
+            self.queue.push(self.now + bound / 2, WorldEvent::Missing { item, since });
         }
     }
 
@@ -231,7 +231,7 @@ impl SimWorld {
     /// other. None if all may have some now.
     pub(super) fn matures_in(&self, core: &[usize]) -> Option<Duration> {
         let nodes = core.iter().filter_map(|host| self.hosts[*host].node.as_ref());
-        nodes.filter_map(|node| node.parts.matures_in(core)).max()
+        nodes.filter_map(|node| node.parts.hold_down_remaining(core)).max()
     }
 
     /// P6: among the healed hosts all views are equal, and every item has exactly its holders.
@@ -266,13 +266,12 @@ impl SimWorld {
         for system in 0..config.systems.len() {
             let eligible = |server: usize, _| any.view().is_up(server) && !self.hosts[server].drained;
             let holds = |server: usize, item: usize| {
-                let thing = self.thing_at(any_host, crate::base::id::ItemRef { system, item });
+                let thing = self.item_at(any_host, crate::base::id::ItemRef { system, item });
                 thing.is_some_and(|thing| self.truth.holders(thing).contains(&server))
             };
-            let placed = crate::placement::place_steadily(config, system, eligible, holds);
+            let placed = crate::placement::place_sticky(config, system, eligible, holds);
             for (at, wanted) in placed.into_iter().enumerate() {
-                let Some(item) = self.thing_at(any_host, crate::base::id::ItemRef { system, item: at })
-                else {
+                let Some(item) = self.item_at(any_host, crate::base::id::ItemRef { system, item: at }) else {
                     continue;
                 };
                 let mut wanted = wanted;

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::fault::Disk;
-use super::happening::{Happening, Mail};
-use super::host::{KernelAddress, Sleep};
+use super::fault::DiskAfterCrash;
+use super::host::{HostSuspension, KernelAddress};
 use super::planted;
 use super::world::SimWorld;
-use crate::config::Release;
+use super::world_event::{QueuedInput, WorldEvent};
+use crate::config::ReleaseMechanism;
 use crate::io::Lifetime;
 
 /// How late a busy kernel removes an address at most (assumption A2).
-pub(super) const LATENESS: Duration = Duration::from_millis(1250);
+pub(super) const MAX_BUSY_EXPIRY_DELAY: Duration = Duration::from_millis(1250);
 
 /// How late an idle kernel may be: nothing wakes it, unless an address is added.
-const IDLE: Duration = Duration::from_secs(120);
+const MAX_IDLE_EXPIRY_DELAY: Duration = Duration::from_secs(120);
 
 impl SimWorld {
     /// Adds an address to a kernel, or gives it a new lifetime.
@@ -26,7 +26,9 @@ impl SimWorld {
         // right.
         let idle = leased.is_some() && self.rng.random_bool(0.1);
         let exact = lifetime.is_some_and(|lifetime| lifetime.seconds == 0);
-        let lateness = self.rng.random_range(Duration::ZERO..=if idle { IDLE } else { LATENESS });
+        let lateness = self
+            .rng
+            .random_range(Duration::ZERO..=if idle { MAX_IDLE_EXPIRY_DELAY } else { MAX_BUSY_EXPIRY_DELAY });
         self.notice_ends(index);
         let now = self.now;
         let token = self.token();
@@ -54,10 +56,10 @@ impl SimWorld {
             stamp,
         });
         if let Some(at) = fence_sooner {
-            self.queue.push(at, Happening::Fence { host: index, item });
+            self.queue.push(at, WorldEvent::Fence { host: index, item });
         }
         if let Some(at) = sooner {
-            self.queue.push(at, Happening::Expire { host: index, item });
+            self.queue.push(at, WorldEvent::Expire { host: index, item });
         }
         if before.is_none_or(|address| address.fenced.is_some_and(|fenced| fenced <= now)) {
             self.changed(index, item);
@@ -74,7 +76,7 @@ impl SimWorld {
                 && address.expires.is_some_and(|expires| expires > now)
             {
                 (address.expires, address.look) = (Some(now), Some(now));
-                self.queue.push(now, Happening::Expire { host: index, item });
+                self.queue.push(now, WorldEvent::Expire { host: index, item });
             }
         }
     }
@@ -88,7 +90,7 @@ impl SimWorld {
         match address.fenced {
             Some(at) if at > now => {
                 address.fence_look = Some(at);
-                self.queue.push(at, Happening::Fence { host: index, item });
+                self.queue.push(at, WorldEvent::Fence { host: index, item });
             }
             Some(_) => {
                 super::reached!("world: the fence ended an address that the kernel still had");
@@ -117,7 +119,7 @@ impl SimWorld {
         let Some(at) = address.expires.filter(|_| host.asleep.is_none()) else { return };
         if at > now {
             address.look = Some(at);
-            self.queue.push(at, Happening::Expire { host: index, item });
+            self.queue.push(at, WorldEvent::Expire { host: index, item });
             return;
         }
         super::reached!("world: the kernel removed an address by itself");
@@ -128,11 +130,11 @@ impl SimWorld {
 
     /// Reports a change in the kernel to the daemon.
     pub(super) fn observe(&mut self, index: usize, item: usize, present: bool) {
-        if self.things[item].release == Release::Kernel {
+        if self.things[item].release == ReleaseMechanism::Kernel {
             let at = self.now + Duration::from_micros(200);
             let life = self.hosts[index].life;
-            let mail = Mail::Observed { item, present };
-            self.queue.push(at, Happening::Mail { host: index, life, mail });
+            let mail = QueuedInput::Observed { item, present };
+            self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
         }
     }
 
@@ -142,12 +144,12 @@ impl SimWorld {
         self.note(Some(index), || format!("interface {}", if up { "up" } else { "gone" }));
         self.hosts[index].interface = up;
         for item in 0..self.things.len() {
-            if self.hosts[index].interface_told && self.things[item].release == Release::Kernel {
+            if self.hosts[index].interface_told && self.things[item].release == ReleaseMechanism::Kernel {
                 let (at, life) = (self.now + Duration::from_micros(200), self.hosts[index].life);
-                let mail = Mail::Usable { item, well: up };
-                self.queue.push(at, Happening::Mail { host: index, life, mail });
+                let mail = QueuedInput::Usable { item, well: up };
+                self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
             }
-            if self.things[item].release == Release::Kernel && !up {
+            if self.things[item].release == ReleaseMechanism::Kernel && !up {
                 self.remove(index, item);
                 self.observe(index, item, false);
             } else {
@@ -156,7 +158,7 @@ impl SimWorld {
         }
     }
 
-    pub(super) fn power_off(&mut self, index: usize, disk: Disk) {
+    pub(super) fn power_off(&mut self, index: usize, disk: DiskAfterCrash) {
         self.kill(index, disk);
         self.note(Some(index), || "power off".into());
         self.hosts[index].powered = false;
@@ -171,7 +173,7 @@ impl SimWorld {
             return;
         }
         self.note(Some(index), || format!("sleeps{}", if hidden { ", hidden from its clocks" } else { "" }));
-        self.hosts[index].asleep = Some(Sleep { since: self.now, hidden });
+        self.hosts[index].asleep = Some(HostSuspension { since: self.now, hidden });
         for item in 0..self.things.len() {
             self.changed(index, item);
         }
@@ -191,13 +193,13 @@ impl SimWorld {
             if let Some(fenced) = &mut address.fenced {
                 *fenced += slept;
                 address.fence_look = Some(*fenced);
-                self.queue.push(*fenced, Happening::Fence { host: index, item });
+                self.queue.push(*fenced, WorldEvent::Fence { host: index, item });
             }
             address.ends = address.ends.map(|ends| ends + slept);
             if let Some(expires) = &mut address.expires {
                 *expires += slept;
                 address.look = Some(*expires);
-                self.queue.push(*expires, Happening::Expire { host: index, item });
+                self.queue.push(*expires, WorldEvent::Expire { host: index, item });
             }
             latest = latest.max(address.falls_silent().unwrap_or(latest));
         }
@@ -207,8 +209,8 @@ impl SimWorld {
             host.clock.lose(now, slept);
             // Exception X4: no clock of this machine knows of the pause.
             self.hosts[index].unaware = Some((sleep.since, now));
-            self.hosts[index].unaware_until = Some(now + self.lease + LATENESS);
-            self.excuse(index, self.lease + LATENESS, "X4");
+            self.hosts[index].unaware_until = Some(now + self.lease + MAX_BUSY_EXPIRY_DELAY);
+            self.excuse(index, self.lease + MAX_BUSY_EXPIRY_DELAY, "X4");
         } else {
             let known = host.clock.local(now).since(host.clock.local(sleep.since));
             host.slept = Some(host.slept.unwrap_or_default() + known);
@@ -218,7 +220,7 @@ impl SimWorld {
         // Wake-ups that were planned before the sleep may be lost.
         host.wake_at = None;
         if dies {
-            self.kill(index, Disk::Kept);
+            self.kill(index, DiskAfterCrash::Kept);
         }
         let runs = self.hosts[index].node.is_some() && self.hosts[index].frozen.is_none();
         if runs && !sleep.hidden {
@@ -241,7 +243,7 @@ impl SimWorld {
             let token = self.token();
             self.hosts[index].kept_down = Some(token);
             let at = now + Duration::from_millis(300);
-            self.queue.push(at, Happening::Start { host: index, token });
+            self.queue.push(at, WorldEvent::Start { host: index, token });
         }
         // Programs continue before their daemon hears that they have ended.
         for (id, item, up) in std::mem::take(&mut self.hosts[index].held_up) {

@@ -7,21 +7,21 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::happening::{Happening, Mail};
 use super::plan::SimCase;
 use super::world::SimWorld;
+use super::world_event::{QueuedInput, WorldEvent};
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{Isolated, SystemKind};
+use crate::config::{IsolationPolicy, SystemKind};
 use crate::io::{HookCall, Input, Neighbour};
 
 /// How long a look at the network takes.
-const LOOK: Duration = Duration::from_millis(100);
+const ARP_PROBE_DELAY: Duration = Duration::from_millis(100);
 
 /// The last result of a host's look for an item.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LookResult {
+pub(super) struct SimProbeResult {
     at: Time,
     /// Since when a host answers. None if no host does.
     answers: Option<Time>,
@@ -39,14 +39,17 @@ pub(super) fn draw(case: &mut SimCase) {
 
 impl SimWorld {
     /// Begins to look for the host that answers for an item.
-    pub(super) fn look(&mut self, index: usize, at: ItemRef) {
-        let Some(item) = self.thing_at(index, at) else { return };
+    pub(super) fn start_arp_probe(&mut self, index: usize, at: ItemRef) {
+        let Some(item) = self.item_at(index, at) else { return };
         let life = self.hosts[index].life;
-        self.queue.push(self.now + LOOK, Happening::Mail { host: index, life, mail: Mail::Looked { item } });
+        self.queue.push(
+            self.now + ARP_PROBE_DELAY,
+            WorldEvent::Mail { host: index, life, mail: QueuedInput::Looked { item } },
+        );
     }
 
     /// Reports the result of a look.
-    pub(super) fn looked(&mut self, index: usize, item: usize) {
+    pub(super) fn finish_arp_probe(&mut self, index: usize, item: usize) {
         let Some(at) = self.place_at(index, item) else { return };
         let holder = self.truth.holders(item).iter().copied().find(|host| *host != index);
         let holder = holder.or_else(|| self.has_by_itself(item).find(|host| *host != index));
@@ -55,7 +58,7 @@ impl SimWorld {
         let since = before.and_then(|seen| seen.answers);
         let missed = holder.is_none() && before.is_some_and(|seen| !seen.missed);
         let answers = if holder.is_some() { since.or(Some(now)) } else { since.filter(|_| missed) };
-        self.checker.seen.insert((index, item), LookResult { at: now, answers, missed });
+        self.checker.seen.insert((index, item), SimProbeResult { at: now, answers, missed });
         let neighbour = |server| Neighbour {
             server: (server < self.hosts[index].config.servers.len()).then_some(server),
             mac: [2, 0, 0, 0, 0, u8::try_from(server % 256).unwrap_or_default()],
@@ -72,7 +75,7 @@ impl SimWorld {
         let Some(patience) = system.arp_witness.filter(|_| system.kind == SystemKind::Shard) else { return };
         let taken = matches!(call.reason, Reason::Home | Reason::Failover | Reason::Isolated);
         let Some(node) = host.node.as_ref().filter(|_| taken) else { return };
-        if self.things[item].policy == Isolated::Drop {
+        if self.things[item].policy == IsolationPolicy::Drop {
             return;
         }
         let holders: Vec<_> =
@@ -87,15 +90,15 @@ impl SimWorld {
         };
         let believers = (0..self.hosts.len()).filter(believes);
         let known = || self.truth.others_since(item, index, lately).chain(believers);
-        if holders.is_empty() || known().any(|other| super::adopt::sees(node, other)) {
+        if holders.is_empty() || known().any(|other| super::config_change::sees(node, other)) {
             return;
         }
         // Clocks are read to the nanosecond, and rounded.
         let long_ago = host.clock.ago(self.now, patience) + Duration::from_micros(1);
         let may = match self.checker.seen.get(&(index, item)) {
-            Some(LookResult { answers: Some(since), .. }) => *since <= long_ago,
+            Some(SimProbeResult { answers: Some(since), .. }) => *since <= long_ago,
             // A host that took the item since then could not answer yet.
-            Some(LookResult { at, answers: None, .. }) => *at >= lately,
+            Some(SimProbeResult { at, answers: None, .. }) => *at >= lately,
             None => false,
         };
         if !may {

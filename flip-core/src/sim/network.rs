@@ -5,31 +5,31 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::fault::Links;
+use super::fault::FaultLinks;
 use crate::base::time::Time;
 
 /// A trouble of the network that is on.
 #[derive(Clone, Debug)]
-pub(super) enum NetworkTrouble {
-    Loss(Links, f64),
-    Burst(Links, f64, Duration),
-    Delay(Links, Duration),
+pub(super) enum NetworkFault {
+    Loss(FaultLinks, f64),
+    Burst(FaultLinks, f64, Duration),
+    Delay(FaultLinks, Duration),
     Duplicate(f64),
     Late(f64, Duration),
     Corrupt(f64),
-    Mtu(Links, usize),
+    Mtu(FaultLinks, usize),
     /// No stream is established.
-    Streams(Links),
+    Streams(FaultLinks),
     /// No datagram passes, but streams do.
-    Datagrams(Links),
-    Cut(Links),
+    Datagrams(FaultLinks),
+    Cut(FaultLinks),
     Split(Vec<u8>),
     Bridge(usize, Vec<u8>),
 }
 
 /// The fate of one datagram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Fate {
+pub(super) struct DatagramFate {
     /// How long it takes. None if it is lost.
     pub(super) after: Option<Duration>,
     /// How long its copy takes.
@@ -40,7 +40,7 @@ pub(super) struct Fate {
 
 /// The state of one direction of a link.
 #[derive(Clone, Debug, Default)]
-struct Link {
+struct SimLink {
     /// State of the burst model, and until when it lasts.
     bad: bool,
     until: Time,
@@ -53,23 +53,23 @@ struct Link {
 }
 
 /// All links.
-pub(super) struct Network {
+pub(super) struct SimNetwork {
     hosts: usize,
-    links: Vec<Link>,
-    troubles: Vec<(u64, NetworkTrouble)>,
+    links: Vec<SimLink>,
+    troubles: Vec<(u64, NetworkFault)>,
     latency: (Duration, Duration),
     rng: StdRng,
 }
 
-impl Network {
+impl SimNetwork {
     pub(super) fn new(hosts: usize, latency: (Duration, Duration), rng: StdRng) -> Self {
         // In large clusters, links have no state: there are cuts and losses, but no bursts.
-        let links = if hosts <= 128 { vec![Link::default(); hosts * hosts] } else { Vec::new() };
+        let links = if hosts <= 128 { vec![SimLink::default(); hosts * hosts] } else { Vec::new() };
         Self { hosts, links, troubles: Vec::new(), latency, rng }
     }
 
     /// Begins a trouble; `token` ends it.
-    pub(super) fn begin(&mut self, token: u64, trouble: NetworkTrouble, now: Time) {
+    pub(super) fn begin(&mut self, token: u64, trouble: NetworkFault, now: Time) {
         self.troubles.push((token, trouble));
         self.update(now);
     }
@@ -134,7 +134,7 @@ impl Network {
     fn loss(&self, from: usize, to: usize) -> f64 {
         let mut pass = 1.0;
         for (_, trouble) in &self.troubles {
-            if let NetworkTrouble::Loss(on, p) = trouble
+            if let NetworkFault::Loss(on, p) = trouble
                 && on.has(from, to)
             {
                 pass *= 1.0 - p;
@@ -169,8 +169,8 @@ impl Network {
     /// Returns whether no stream passes between two hosts for now.
     pub(super) fn stops_streams(&self, a: usize, b: usize) -> bool {
         self.troubles.iter().any(|(_, trouble)| match trouble {
-            NetworkTrouble::Datagrams(_) => false,
-            NetworkTrouble::Streams(on) => on.has(a, b),
+            NetworkFault::Datagrams(_) => false,
+            NetworkFault::Streams(on) => on.has(a, b),
             trouble => is_cut(trouble, a, b) || is_cut(trouble, b, a),
         })
     }
@@ -179,41 +179,43 @@ impl Network {
     pub(super) fn refuses_streams(&self, from: usize, to: usize) -> bool {
         self.troubles
             .iter()
-            .any(|(_, trouble)| matches!(trouble, NetworkTrouble::Streams(on) if on.has(from, to)))
+            .any(|(_, trouble)| matches!(trouble, NetworkFault::Streams(on) if on.has(from, to)))
     }
 
     /// Draws the fate of a datagram of `bytes` bytes.
-    pub(super) fn send(&mut self, from: usize, to: usize, bytes: usize, now: Time) -> Fate {
-        let mut fate = Fate { after: Some(self.latency()), ..Fate::default() };
+    pub(super) fn send(&mut self, from: usize, to: usize, bytes: usize, now: Time) -> DatagramFate {
+        let mut fate = DatagramFate { after: Some(self.latency()), ..DatagramFate::default() };
         if self.troubles.is_empty() {
             return fate;
         }
         if self.is_cut(from, to) {
-            return Fate::default();
+            return DatagramFate::default();
         }
         for at in 0..self.troubles.len() {
             match self.troubles[at].1 {
-                NetworkTrouble::Loss(on, p) if on.has(from, to) && self.rng.random_bool(p) => {
-                    return Fate::default();
+                NetworkFault::Loss(on, p) if on.has(from, to) && self.rng.random_bool(p) => {
+                    return DatagramFate::default();
                 }
-                NetworkTrouble::Burst(on, bad, mean) if on.has(from, to) => {
+                NetworkFault::Burst(on, bad, mean) if on.has(from, to) => {
                     let lost = self.in_burst(from, to, bad, mean, now) && self.rng.random_bool(0.95);
                     if lost {
-                        return Fate::default();
+                        return DatagramFate::default();
                     }
                 }
-                NetworkTrouble::Mtu(on, most) if on.has(from, to) && bytes > most => return Fate::default(),
-                NetworkTrouble::Delay(on, by) if on.has(from, to) => {
+                NetworkFault::Mtu(on, most) if on.has(from, to) && bytes > most => {
+                    return DatagramFate::default();
+                }
+                NetworkFault::Delay(on, by) if on.has(from, to) => {
                     let more = by.mul_f64(self.rng.random_range(0.0..=1.0));
                     fate.after = fate.after.map(|after| after + more);
                 }
-                NetworkTrouble::Duplicate(p) if self.rng.random_bool(p) => {
+                NetworkFault::Duplicate(p) if self.rng.random_bool(p) => {
                     fate.again = Some(self.latency() * 3);
                 }
-                NetworkTrouble::Late(p, by) if self.rng.random_bool(p) => {
+                NetworkFault::Late(p, by) if self.rng.random_bool(p) => {
                     fate.after = Some(by.mul_f64(self.rng.random_range(0.0..=1.0)));
                 }
-                NetworkTrouble::Corrupt(p) if self.rng.random_bool(p) => fate.corrupt = true,
+                NetworkFault::Corrupt(p) if self.rng.random_bool(p) => fate.corrupt = true,
                 _ => {}
             }
         }
@@ -248,25 +250,25 @@ impl Network {
     }
 }
 
-fn is_cut(trouble: &NetworkTrouble, from: usize, to: usize) -> bool {
+fn is_cut(trouble: &NetworkFault, from: usize, to: usize) -> bool {
     match trouble {
-        NetworkTrouble::Cut(on) | NetworkTrouble::Datagrams(on) => on.has(from, to),
-        NetworkTrouble::Split(groups) => groups.get(from) != groups.get(to),
-        NetworkTrouble::Bridge(host, groups) => {
+        NetworkFault::Cut(on) | NetworkFault::Datagrams(on) => on.has(from, to),
+        NetworkFault::Split(groups) => groups.get(from) != groups.get(to),
+        NetworkFault::Bridge(host, groups) => {
             from != *host && to != *host && groups.get(from) != groups.get(to)
         }
         _ => false,
     }
 }
 
-fn is_poor(trouble: &NetworkTrouble, from: usize, to: usize) -> bool {
+fn is_poor(trouble: &NetworkFault, from: usize, to: usize) -> bool {
     match trouble {
         // Windows are made for independent loss. Every other trouble may silence a server.
-        NetworkTrouble::Loss(on, p) => on.has(from, to) && *p > 0.4,
-        NetworkTrouble::Burst(on, ..) | NetworkTrouble::Delay(on, _) | NetworkTrouble::Mtu(on, _) => {
+        NetworkFault::Loss(on, p) => on.has(from, to) && *p > 0.4,
+        NetworkFault::Burst(on, ..) | NetworkFault::Delay(on, _) | NetworkFault::Mtu(on, _) => {
             on.has(from, to)
         }
-        NetworkTrouble::Late(p, _) | NetworkTrouble::Corrupt(p) => *p > 0.05,
+        NetworkFault::Late(p, _) | NetworkFault::Corrupt(p) => *p > 0.05,
         _ => false,
     }
 }
@@ -277,12 +279,12 @@ mod tests {
 
     use super::*;
 
-    fn network(hosts: usize) -> Network {
+    fn network(hosts: usize) -> SimNetwork {
         let latency = (Duration::from_micros(100), Duration::from_micros(200));
-        Network::new(hosts, latency, StdRng::seed_from_u64(1))
+        SimNetwork::new(hosts, latency, StdRng::seed_from_u64(1))
     }
 
-    fn passed(network: &mut Network, from: usize, to: usize) -> usize {
+    fn passed(network: &mut SimNetwork, from: usize, to: usize) -> usize {
         let at = |n: u64| Time::from_millis(1_000 + n * 10);
         (0..10_000).filter(|n| network.send(from, to, 100, at(*n)).after.is_some()).count()
     }
@@ -292,7 +294,7 @@ mod tests {
         let mut network = network(2);
         network.begin(
             1,
-            NetworkTrouble::Burst(Links::One(0, 1), 0.2, Duration::from_millis(500)),
+            NetworkFault::Burst(FaultLinks::One(0, 1), 0.2, Duration::from_millis(500)),
             Time::ZERO,
         );
         let through = passed(&mut network, 0, 1);
@@ -308,7 +310,7 @@ mod tests {
     #[test]
     fn a_deaf_host_of_many() {
         let mut network = network(200);
-        network.begin(1, NetworkTrouble::Cut(Links::To(3)), Time::ZERO);
+        network.begin(1, NetworkFault::Cut(FaultLinks::To(3)), Time::ZERO);
         assert_eq!((passed(&mut network, 1, 3), passed(&mut network, 3, 1)), (0, 10_000));
         network.end(1, Time::ZERO);
         assert_eq!(passed(&mut network, 1, 3), 10_000);
@@ -317,11 +319,11 @@ mod tests {
     #[test]
     fn streams_and_datagrams_fail_apart() {
         let mut network = network(2);
-        network.begin(1, NetworkTrouble::Streams(Links::All), Time::ZERO);
+        network.begin(1, NetworkFault::Streams(FaultLinks::All), Time::ZERO);
         assert!(!network.connects(0, 1) && network.refuses_streams(0, 1));
         assert_eq!(passed(&mut network, 0, 1), 10_000);
         network.end(1, Time::ZERO);
-        network.begin(2, NetworkTrouble::Datagrams(Links::All), Time::ZERO);
+        network.begin(2, NetworkFault::Datagrams(FaultLinks::All), Time::ZERO);
         assert!(network.connects(0, 1));
         assert_eq!(passed(&mut network, 0, 1), 0);
     }
@@ -329,10 +331,10 @@ mod tests {
     #[test]
     fn splits_and_bridges() {
         let mut network = network(4);
-        network.begin(1, NetworkTrouble::Bridge(0, vec![0, 0, 1, 1]), Time::ZERO);
+        network.begin(1, NetworkFault::Bridge(0, vec![0, 0, 1, 1]), Time::ZERO);
         assert!(network.is_cut(1, 2) && !network.is_cut(0, 2) && !network.is_cut(3, 0));
         network.end(1, Time::ZERO);
-        network.begin(2, NetworkTrouble::Split(vec![0, 1, 1, 2]), Time::ZERO);
+        network.begin(2, NetworkFault::Split(vec![0, 1, 1, 2]), Time::ZERO);
         assert!(network.is_cut(0, 1) && !network.is_cut(1, 2) && network.is_cut(3, 2));
         network.calm(Time::ZERO);
         assert!(!network.is_cut(0, 1));

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use super::happening::Mail;
 use super::world::SimWorld;
+use super::world_event::QueuedInput;
 use crate::base::event::ItemState;
 use crate::io::Command;
 
 /// How long an operator takes to deal with an unclean item.
-const SLOW: Duration = Duration::from_secs(3);
+const OPERATOR_REACTION_DELAY: Duration = Duration::from_secs(3);
 
 impl SimWorld {
     /// Looks at the status of every running server once, and acts on it.
@@ -24,11 +24,11 @@ impl SimWorld {
                 && self.hosts[index]
                     .node
                     .as_ref()
-                    .is_some_and(|node| node.parts.is_outside() && node.parts.is_empty())
+                    .is_some_and(|node| node.parts.is_removed() && node.parts.holds_nothing())
             {
                 self.note(None, || format!("an operator stops n{index}, which says that it was removed"));
                 self.hosts[index].leaving = true;
-                self.mail(index, Mail::Leave);
+                self.mail(index, QueuedInput::Leave);
                 continue;
             }
             // Servers that left the config are the last ones of the world.
@@ -37,7 +37,7 @@ impl SimWorld {
                 let Some(node) = self.hosts[index].node.as_ref() else { break };
                 if node.is_drained(server) && !self.hosts[server].drained {
                     let id = node.config().servers[server].id.clone();
-                    self.mail(index, Mail::command(Command::Undrain { server: id }));
+                    self.mail(index, QueuedInput::command(Command::Undrain { server: id }));
                 }
             }
             for item in 0..self.things.len() {
@@ -59,13 +59,16 @@ impl SimWorld {
         };
         let name = spec.name.clone();
         let seen = *self.unclean.entry((index, item)).or_insert(self.now);
-        if self.now.since(seen) < SLOW || self.hosts[server].asleep.is_some() || self.holds(server, item) {
+        if self.now.since(seen) < OPERATOR_REACTION_DELAY
+            || self.hosts[server].asleep.is_some()
+            || self.holds(server, item)
+        {
             return;
         }
         self.unclean.remove(&(index, item));
         self.note(None, || format!("an operator makes sure that item {item} is not on n{server}"));
         self.remove(server, item);
-        self.mail(index, Mail::command(Command::ConfirmReleased { item: name }));
+        self.mail(index, QueuedInput::command(Command::ConfirmReleased { item: name }));
     }
 
     /// Returns whether the daemon of a server says that it holds an item. An operator asks there,

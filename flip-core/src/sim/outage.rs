@@ -4,7 +4,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::fault::{Disk, Fault, Timed};
+use super::fault::{DiskAfterCrash, Fault, ScheduledFault};
 use super::plan::SimCase;
 use super::swarm::draw_core;
 
@@ -25,11 +25,12 @@ pub(super) fn draw(case: &mut SimCase) {
     for host in 0..plan.servers {
         let stays_away = !plan.core.is_empty() && !plan.core.contains(&host);
         let ms = if stays_away { 2 * plan.length_ms } else { rng.random_range(200..1_000) };
-        faults.push(Timed { at_ms, fault: Fault::PowerOff { host, disk: Disk::Kept, ms } });
+        faults
+            .push(ScheduledFault { at_ms, fault: Fault::PowerOff { host, disk: DiskAfterCrash::Kept, ms } });
         let mut next = at_ms + ms + rng.random_range(0..6 * window);
         while !stays_away && next < plan.length_ms * 9 / 10 && rng.random_bool(0.8) {
             let ms = rng.random_range(window / 2..3 * window);
-            faults.push(Timed { at_ms: next, fault: Fault::Freeze { host, ms } });
+            faults.push(ScheduledFault { at_ms: next, fault: Fault::Freeze { host, ms } });
             next += ms + rng.random_range(window / 4..4 * window);
         }
     }
@@ -48,7 +49,7 @@ mod tests {
             let mut case = super::super::swarm::draw(seed);
             case.faults.clear();
             draw(&mut case);
-            let long = |timed: &&Timed| matches!(timed.fault, Fault::PowerOff { ms, .. } if ms > case.plan.length_ms);
+            let long = |timed: &&ScheduledFault| matches!(timed.fault, Fault::PowerOff { ms, .. } if ms > case.plan.length_ms);
             cuts += usize::from(!case.faults.is_empty());
             away += usize::from(case.faults.iter().any(|timed| long(&timed)));
         }

@@ -3,10 +3,10 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::fault::{Fault, Links, Timed};
-use super::happening::{Happening, Mail};
-use super::plan::{Policy, SimCase, SimPlan};
+use super::fault::{Fault, FaultLinks, ScheduledFault};
+use super::plan::{SimCase, SimIsolationPolicy, SimPlan};
 use super::world::SimWorld;
+use super::world_event::{QueuedInput, WorldEvent};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::io::StreamFault;
@@ -21,7 +21,7 @@ pub(super) fn draw(case: &mut SimCase) {
     }
     let small = plan.catalog.is_none() && plan.checks.is_none() && plan.servers < 5;
     if small && rng.random_bool(0.2) {
-        plan.addresses = vec![Policy::Keep; rng.random_range(130..=200)];
+        plan.addresses = vec![SimIsolationPolicy::Keep; rng.random_range(130..=200)];
         plan.length_ms = plan.length_ms.min(15_000);
         let length = plan.length_ms;
         case.faults.retain(|timed| timed.at_ms < length);
@@ -30,7 +30,7 @@ pub(super) fn draw(case: &mut SimCase) {
         let at_ms = rng.random_range(0..case.plan.length_ms * 9 / 10);
         let datagrams = rng.random_bool(0.3);
         let fault = fault(&case.plan, datagrams, &mut rng);
-        case.faults.push(Timed { at_ms, fault });
+        case.faults.push(ScheduledFault { at_ms, fault });
     }
     case.faults.sort_by_key(|timed| timed.at_ms);
 }
@@ -39,9 +39,9 @@ pub(super) fn draw(case: &mut SimCase) {
 pub(super) fn fault(plan: &SimPlan, datagrams: bool, rng: &mut StdRng) -> Fault {
     let host = rng.random_range(0..plan.servers);
     let on = match rng.random_range(0..4) {
-        0 | 1 => Links::All,
-        2 => Links::Of(host),
-        _ => Links::To(host),
+        0 | 1 => FaultLinks::All,
+        2 => FaultLinks::Of(host),
+        _ => FaultLinks::To(host),
     };
     let ms = rng.random_range(200..=plan.length_ms.max(400));
     if datagrams { Fault::Datagrams { on, ms: ms / 3 } } else { Fault::Streams { on, ms } }
@@ -57,8 +57,8 @@ impl SimWorld {
         fault: StreamFault,
         soon: bool,
     ) {
-        let at: Time = self.now + if soon { self.network.slowest() } else { limits::STREAM };
-        let mail = Mail::StreamFailed { to, fault };
-        self.queue.push(at, Happening::Mail { host: asker, life, mail });
+        let at: Time = self.now + if soon { self.network.slowest() } else { limits::STREAM_TIMEOUT };
+        let mail = QueuedInput::StreamFailed { to, fault };
+        self.queue.push(at, WorldEvent::Mail { host: asker, life, mail });
     }
 }

@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::fault::Disk;
-use super::happening::{Happening, Kind, Mail};
+use super::fault::DiskAfterCrash;
 use super::host::KernelAddress;
 use super::world::SimWorld;
+use super::world_event::{DatagramOrigin, QueuedInput, WorldEvent};
 use crate::base::time::Time;
 use crate::io::{Input, Output, StreamFault};
 use crate::node::{Node, Start};
-use crate::wire::join::JOIN;
-use crate::wire::seal::{NEXT_WIRE, WIRE};
+use crate::wire::join::JOIN_MAGIC;
+use crate::wire::seal::{NEXT_WIRE_VERSION, WIRE_VERSION};
 
 impl SimWorld {
     /// Starts a daemon that is down. Its kernel's leftovers are observed first, as in production.
     pub fn start(&mut self, index: usize) {
         if self.boot(index) {
-            self.hosts[index].inbox.push_back(Mail::Tick);
+            self.hosts[index].inbox.push_back(QueuedInput::Tick);
             self.pump(index);
         }
     }
@@ -42,7 +42,7 @@ impl SimWorld {
             let token = self.token();
             self.hosts[index].kept_down = Some(token);
             let at = self.now + Duration::from_millis(500);
-            self.queue.push(at, Happening::Start { host: index, token });
+            self.queue.push(at, WorldEvent::Start { host: index, token });
             return false;
         }
         let mut seed = [0; 32];
@@ -67,14 +67,14 @@ impl SimWorld {
             node.set_longest_lease(lease);
         }
         if let Some(marks) = &host.marks {
-            node.set_marks(marks);
+            node.set_flags(marks);
         }
         node.set_fenced(host.fenced);
         Self::hand_catalog(&mut node, read);
-        host.speaks = WIRE;
+        host.speaks = WIRE_VERSION;
         if host.next_release {
             node.speak_next_version();
-            host.speaks = NEXT_WIRE;
+            host.speaks = NEXT_WIRE_VERSION;
         }
         host.node = Some(node);
         self.checker.started(index, self.now);
@@ -96,11 +96,11 @@ impl SimWorld {
         if let Some(node) = &mut self.hosts[index].node {
             node.leftovers(&leftovers, local);
         }
-        self.look_at_belongings(index);
+        self.check_host_addresses(index);
         if !self.hosts[index].interface && self.hosts[index].interface_told {
             for item in 0..self.things.len() {
-                if self.things[item].release == crate::config::Release::Kernel {
-                    self.hosts[index].inbox.push_back(Mail::Usable { item, well: false });
+                if self.things[item].release == crate::config::ReleaseMechanism::Kernel {
+                    self.hosts[index].inbox.push_back(QueuedInput::Usable { item, well: false });
                 }
             }
         }
@@ -108,12 +108,12 @@ impl SimWorld {
     }
 
     /// Kills a daemon, and leaves its disk in the given state.
-    pub(super) fn kill(&mut self, index: usize, disk: Disk) {
+    pub(super) fn kill(&mut self, index: usize, disk: DiskAfterCrash) {
         if self.hosts[index].node.is_some() {
             self.note(Some(index), || "the daemon is dead".into());
             self.outlived(index);
             self.ended(index);
-        } else if disk != Disk::Gone {
+        } else if disk != DiskAfterCrash::Gone {
             // Everything that a stopped daemon wrote is on its disk, but a disk can be replaced at
             // any time.
             return;
@@ -121,13 +121,13 @@ impl SimWorld {
         self.lose_catalog(index, disk);
         let host = &mut self.hosts[index];
         match disk {
-            Disk::Kept => {}
-            Disk::Unsynced => host.stored = host.stored_before,
-            Disk::Torn | Disk::Gone => {
+            DiskAfterCrash::Kept => {}
+            DiskAfterCrash::Unsynced => host.stored = host.stored_before,
+            DiskAfterCrash::Torn | DiskAfterCrash::Gone => {
                 super::reached!("world: disk lost its generation");
                 host.stored = None;
                 host.promised = None;
-                if disk == Disk::Gone {
+                if disk == DiskAfterCrash::Gone {
                     (host.keys, host.marks) = (None, None);
                 }
             }
@@ -182,7 +182,7 @@ impl SimWorld {
         }
         self.ill(index);
         self.note(Some(index), || format!("frozen for {pause:?}"));
-        self.queue.push(self.now + pause, Happening::Thaw { host: index, token });
+        self.queue.push(self.now + pause, WorldEvent::Thaw { host: index, token });
     }
 
     pub(super) fn thaw(&mut self, index: usize, token: u64) {
@@ -194,9 +194,9 @@ impl SimWorld {
         self.note(Some(index), || "thaws".into());
         // Several events may be due, and the kernel decides which one the daemon's loop sees first.
         if self.rng.random_bool(0.5) {
-            self.hosts[index].inbox.push_front(Mail::Tick);
+            self.hosts[index].inbox.push_front(QueuedInput::Tick);
         } else {
-            self.hosts[index].inbox.push_back(Mail::Tick);
+            self.hosts[index].inbox.push_back(QueuedInput::Tick);
         }
         self.pump(index);
     }
@@ -211,18 +211,18 @@ impl SimWorld {
         if host.node.is_some() && host.runs(now) {
             let local = host.clock.local(now);
             if host.node.as_ref().and_then(|node| node.poll_timeout()).is_some_and(|due| due <= local) {
-                self.mail(index, Mail::Tick);
+                self.mail(index, QueuedInput::Tick);
             } else {
                 self.plan_wake(index);
             }
         } else if host.node.is_some() && host.asleep.is_none() && host.frozen.is_none() {
             // The daemon is busy, and sees the timer when it is done.
-            self.mail(index, Mail::Tick);
+            self.mail(index, QueuedInput::Tick);
         }
     }
 
     /// Delivers something to a daemon.
-    pub(super) fn mail(&mut self, index: usize, mail: Mail) {
+    pub(super) fn mail(&mut self, index: usize, mail: QueuedInput) {
         if self.hosts[index].node.is_some() {
             self.hosts[index].inbox.push_back(mail);
             self.pump(index);
@@ -239,7 +239,7 @@ impl SimWorld {
                     let at = host.busy_until;
                     if host.wake_at.is_none_or(|wake| wake > at || wake <= now) {
                         host.wake_at = Some(at);
-                        self.queue.push(at, Happening::Go { host: index });
+                        self.queue.push(at, WorldEvent::Go { host: index });
                     }
                 }
                 return;
@@ -279,19 +279,20 @@ impl SimWorld {
         let at = host.clock.world(due).max(now);
         if host.wake_at.is_none_or(|wake| wake > at || wake <= now) {
             host.wake_at = Some(at);
-            self.queue.push(at, Happening::Wake { host: index });
+            self.queue.push(at, WorldEvent::Wake { host: index });
         }
     }
 
-    fn take(&mut self, index: usize, mail: Mail) {
+    fn take(&mut self, index: usize, mail: QueuedInput) {
         match mail {
-            Mail::Tick => self.feed(index, Input::Timeout),
-            Mail::LookedUp { name, result } => self.looked_up(index, name, result),
-            Mail::Datagram { from, data, kind } => self.take_datagram(index, from, &data, kind),
-            Mail::Unreachable { addr } => self.feed(index, Input::Unreachable { addr }),
-            Mail::Request { from, from_life, data } => {
+            QueuedInput::Tick => self.feed(index, Input::Timeout),
+            QueuedInput::LookedUp { name, result } => self.looked_up(index, name, result),
+            QueuedInput::Datagram { from, data, kind } => self.take_datagram(index, from, &data, kind),
+            QueuedInput::Unreachable { addr } => self.feed(index, Input::Unreachable { addr }),
+            QueuedInput::Request { from, from_life, data } => {
                 // Where no datagram passes, they come by stream.
-                let passes = !self.network.is_cut(from, index) || data.len() <= crate::base::limits::DATAGRAM;
+                let passes =
+                    !self.network.is_cut(from, index) || data.len() <= crate::base::limits::MAX_DATAGRAM_LEN;
                 if !is_from_outside(&data) && passes {
                     self.heard(index, from);
                 }
@@ -301,33 +302,33 @@ impl SimWorld {
                 self.feed(index, Input::StreamRequest { conn, data: &data });
                 self.unanswered = Some((index, from, from_life));
             }
-            Mail::Reply { from, data } => {
+            QueuedInput::Reply { from, data } => {
                 if !is_from_outside(&data) && !self.network.is_cut(from, index) {
                     self.heard(index, from);
                 }
                 self.feed(index, Input::StreamReply { data: &data });
             }
-            Mail::StreamFailed { to, fault } => {
+            QueuedInput::StreamFailed { to, fault } => {
                 let to = self.addr_of(to);
                 self.feed(index, Input::StreamFailed { to, fault });
             }
-            Mail::HookCall(call) => self.begin_alive(index, call),
-            Mail::HookDone { item, id, result } => {
+            QueuedInput::HookCall(call) => self.begin_alive(index, call),
+            QueuedInput::HookDone { item, id, result } => {
                 if self.hosts[index].hooks[item].is_some_and(|hook| hook.id == id) {
                     self.hosts[index].hooks[item] = None;
                     let result = result.map_err(str::to_owned);
                     self.feed(index, Input::HookDone { hook: id, result });
                 }
             }
-            Mail::HookEnded { item, ended, id } => {
+            QueuedInput::HookEnded { item, ended, id } => {
                 if self.hosts[index].hooks[item].is_some_and(|hook| hook.id == ended) {
                     self.hosts[index].hooks[item] = None;
                     self.feed(index, Input::HookDone { hook: id, result: Err("ended early".to_owned()) });
                 }
             }
-            Mail::HookEnds { call, mode } => self.hook_ends(index, &call, mode),
-            Mail::PostDone { id } => self.feed(index, Input::HookDone { hook: id, result: Ok(()) }),
-            Mail::Observed { item, present } => {
+            QueuedInput::HookEnds { call, mode } => self.hook_ends(index, &call, mode),
+            QueuedInput::PostDone { id } => self.feed(index, Input::HookDone { hook: id, result: Ok(()) }),
+            QueuedInput::Observed { item, present } => {
                 // The driver looks again before it reports.
                 if self.hosts[index].addresses[item].is_some() == present
                     && let Some(item) = self.place_at(index, item)
@@ -335,13 +336,13 @@ impl SimWorld {
                     self.feed(index, Input::Observed { item, present });
                 }
             }
-            Mail::Usable { item, well } => {
+            QueuedInput::Usable { item, well } => {
                 let trouble = (!well).then(|| "no interface".to_owned());
                 if let Some(item) = self.place_at(index, item) {
                     self.feed(index, Input::Usable { item, trouble });
                 }
             }
-            Mail::HostHas { item, has } => {
+            QueuedInput::HostHas { item, has } => {
                 let now = self.now;
                 if let Some(told) = self.hosts[index].belongings.get_mut(&item) {
                     *told = Some(now);
@@ -351,24 +352,24 @@ impl SimWorld {
                     self.feed(index, Input::HostHas { item, found });
                 }
             }
-            Mail::OwnAddress { present } => self.feed(index, Input::OwnAddress { present }),
-            Mail::Looked { item } => self.looked(index, item),
-            Mail::Witness { nonce } => self.feed(index, Input::WitnessAnswered { nonce }),
-            Mail::CheckDone { id, healthy } => {
+            QueuedInput::OwnAddress { present } => self.feed(index, Input::OwnAddress { present }),
+            QueuedInput::Looked { item } => self.finish_arp_probe(index, item),
+            QueuedInput::Witness { nonce } => self.feed(index, Input::WitnessAnswered { nonce }),
+            QueuedInput::CheckDone { id, healthy } => {
                 self.check_result(index, id, healthy);
                 let result = if healthy { Ok(()) } else { Err("it is not well".to_owned()) };
                 self.feed(index, Input::CheckDone { id, result });
             }
-            Mail::Command { asker, command } => {
+            QueuedInput::Command { asker, command } => {
                 self.given(asker);
                 self.feed(index, Input::Command { asker, command });
             }
-            Mail::Stored { id, result } => {
+            QueuedInput::Stored { id, result } => {
                 let result = result.map_err(str::to_owned);
                 self.feed(index, Input::Stored { id, result });
             }
-            Mail::Adopt { count } => self.adopt(index, count),
-            Mail::Leave => {
+            QueuedInput::Adopt { count } => self.adopt(index, count),
+            QueuedInput::Leave => {
                 self.hosts[index].leaving = true;
                 self.feed(index, Input::Leave);
             }
@@ -394,14 +395,14 @@ impl SimWorld {
         }
     }
 
-    fn take_datagram(&mut self, index: usize, from: usize, data: &[u8], kind: Kind) {
+    fn take_datagram(&mut self, index: usize, from: usize, data: &[u8], kind: DatagramOrigin) {
         let addr = self.addr_of(from);
-        if from >= self.hosts.len() && kind == Kind::Genuine {
+        if from >= self.hosts.len() && kind == DatagramOrigin::Genuine {
             self.heard_second(index, from);
             self.feed(index, Input::Datagram { from: addr, data });
             return;
         }
-        if kind == Kind::Genuine {
+        if kind == DatagramOrigin::Genuine {
             self.heard(index, from);
             self.check_version(index, from, data);
             let lives = (self.hosts[from].life, self.hosts[index].life);
@@ -480,7 +481,7 @@ impl SimWorld {
                 self.begin_hook(index, call);
             }
             Output::Hush { item } => {
-                if let Some(item) = self.thing_at(index, item) {
+                if let Some(item) = self.item_at(index, item) {
                     self.hosts[index].bursts[item] = None;
                 }
             }
@@ -491,15 +492,15 @@ impl SimWorld {
                 self.check_post(index, &call);
                 let life = self.hosts[index].life;
                 let at = self.now + Duration::from_millis(2);
-                let mail = Mail::PostDone { id: call.id };
-                self.queue.push(at, Happening::Mail { host: index, life, mail });
+                let mail = QueuedInput::PostDone { id: call.id };
+                self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
             }
             Output::Event(event) => {
                 self.trace.debug(&event);
                 self.note(Some(index), || format!("{event:?}"));
                 self.event(index, &event);
             }
-            Output::Look { item } => self.look(index, item),
+            Output::Look { item } => self.start_arp_probe(index, item),
             Output::StoreLease(lease) => {
                 if !self.hosts[index].disk_full {
                     self.hosts[index].promised = Some(lease);
@@ -527,7 +528,7 @@ impl SimWorld {
                 let from_life = self.hosts[index].life;
                 if there.powered && there.asleep.is_none() && self.connects(index, to, &data) {
                     let at = self.now + self.stream_latency(&data) * 2;
-                    self.queue.push(at, Happening::Request { from: index, from_life, to, data });
+                    self.queue.push(at, WorldEvent::Request { from: index, from_life, to, data });
                 } else {
                     let refused = self.network.refuses_streams(index, to);
                     let fault = StreamFault::Unreachable("no connection".to_owned());
@@ -542,8 +543,8 @@ impl SimWorld {
                     && self.connects(index, asker, &data)
                 {
                     let at = self.now + self.stream_latency(&data);
-                    let mail = Mail::Reply { from: index, data };
-                    self.queue.push(at, Happening::Mail { host: asker, life, mail });
+                    let mail = QueuedInput::Reply { from: index, data };
+                    self.queue.push(at, WorldEvent::Mail { host: asker, life, mail });
                 }
             }
             Output::Left => {
@@ -569,8 +570,8 @@ impl SimWorld {
                 if self.hosts.len() < 3 || (0..self.hosts.len()).any(|other| other != index && open(other)) {
                     let at = self.now + self.network.latency() * 2;
                     let life = self.hosts[index].life;
-                    let mail = Mail::Witness { nonce };
-                    self.queue.push(at, Happening::Mail { host: index, life, mail });
+                    let mail = QueuedInput::Witness { nonce };
+                    self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
                 }
             }
             // No system in the simulator reads messages, so the data only becomes part of the
@@ -579,7 +580,7 @@ impl SimWorld {
             Output::Check(call) => self.begin_check(index, call),
             Output::Config(config) => {
                 self.hosts[index].config = config;
-                self.tell_of_belongings(index);
+                self.report_host_addresses(index);
             }
             Output::Done { asker, result } => {
                 self.note(Some(index), || format!("answers asker {asker}: {result:?}"));
@@ -605,5 +606,5 @@ impl SimWorld {
 /// Returns whether a frame belongs to a request of strangers, which does not make its sender a
 /// member.
 fn is_from_outside(frame: &[u8]) -> bool {
-    frame.first() == Some(&JOIN)
+    frame.first() == Some(&JOIN_MAGIC)
 }

@@ -5,9 +5,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::adopt::sees;
-use super::happening::Mail;
+use super::config_change::sees;
 use super::world::SimWorld;
+use super::world_event::QueuedInput;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::{ClusterKey, Config};
@@ -15,13 +15,13 @@ use crate::io::Command;
 use crate::wire::ring::key_id;
 
 /// How long an operator waits before looking again.
-const PAUSE: Duration = Duration::from_millis(700);
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(700);
 /// The first of the new keys.
-const FIRST: u8 = 100;
+const FIRST_NEW_KEY: u8 = 100;
 
 /// Changes of the key that are wanted or under way.
 #[derive(Debug, Default)]
-pub(super) struct Rotation {
+pub(super) struct SimKeyRotation {
     /// The host at which the commands are given, one entry for each new key.
     wanted: VecDeque<usize>,
     begun: u8,
@@ -49,19 +49,20 @@ impl SimWorld {
         if self.rotation.next.is_some_and(|next| next > self.now) {
             return;
         }
-        self.rotation.next = Some(self.now + PAUSE);
+        self.rotation.next = Some(self.now + ROTATION_POLL_INTERVAL);
         let asks = |host: &usize| {
             self.hosts[*host].runs(self.now)
                 && self.hosts[*host].node.as_ref().is_some_and(|node| node.has_quorum())
         };
         let Some(asked) = std::iter::once(at).chain(0..self.hosts.len()).find(asks) else { return };
         let Some(node) = self.hosts[asked].node.as_ref() else { return };
-        let new = ClusterKey([FIRST + self.rotation.begun; 32]);
+        let new = ClusterKey([FIRST_NEW_KEY + self.rotation.begun; 32]);
         let id = key_id(&new);
         let ring = node.parts.ring();
         let there = ring.keys().contains(&new);
         let spare = ring.ids().find(|other| *other != ring.active());
-        let spare = spare.filter(|_| ring.active() == id || !there && ring.keys().len() >= limits::KEYS);
+        let spare =
+            spare.filter(|_| ring.active() == id || !there && ring.keys().len() >= limits::MAX_RING_KEYS);
         let command = if let Some(id) = spare {
             // A server that is away could not come back after its key is removed, and a server that
             // loses the keys that it learned has only the one in its file.
@@ -81,7 +82,7 @@ impl SimWorld {
             return;
         };
         self.note(None, || format!("an operator asks n{asked} for {command:?}"));
-        self.mail(asked, Mail::command(command));
+        self.mail(asked, QueuedInput::command(command));
     }
 
     /// Returns whether a daemon cannot talk to the others, because it started with the old key of

@@ -9,20 +9,20 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::check::Violation;
-use super::fault::{Disk, Fault};
-use super::happening::Happening;
-use super::health::Checks;
-use super::network::NetworkTrouble;
+use super::fault::{DiskAfterCrash, Fault};
+use super::ground_truth::ItemTally;
+use super::health::HealthCheckPlan;
+use super::network::NetworkFault;
 use super::plan::{SimCase, SimPlan};
 use super::planted;
-use super::truth::ItemTally;
 use super::world::SimWorld;
+use super::world_event::WorldEvent;
 use crate::base::limits;
 use crate::config::{Config, Timing};
 
 /// How a case ended.
 #[derive(Clone, Debug, Default)]
-pub struct Outcome {
+pub struct SimOutcome {
     /// Broken promises. Empty if all is well.
     pub violations: Vec<Violation>,
     /// Digest of the whole run.
@@ -49,11 +49,12 @@ pub struct Outcome {
 
 /// Runs a case. With `timeline`, the outcome has readable lines about everything that happened.
 #[must_use]
-pub fn run(case: &SimCase, timeline: bool) -> Outcome {
+pub fn run(case: &SimCase, timeline: bool) -> SimOutcome {
     let adds = |fault: &Fault| {
         matches!(
             fault,
-            Fault::Edit { add: true } | Fault::Adopt { change: super::adopt::ConfigChange::AddItem, .. }
+            Fault::Edit { add: true }
+                | Fault::Adopt { change: super::config_change::ConfigChange::AddItem, .. }
         )
     };
     let more = case.faults.iter().filter(|timed| adds(&timed.fault)).count();
@@ -62,7 +63,7 @@ pub fn run(case: &SimCase, timeline: bool) -> Outcome {
         None => (case.plan.config(0), case.plan.config(i64::from(more > 0))),
     };
     let failing = case.faults.iter().any(|timed| matches!(timed.fault, Fault::Checks { .. }));
-    let checks = case.plan.checks.or(failing.then_some(Checks::USUAL));
+    let checks = case.plan.checks.or(failing.then_some(HealthCheckPlan::DEFAULT));
     let with_checks = |mut config: Config| {
         if let Some(checks) = checks {
             checks.apply(&mut config);
@@ -75,7 +76,7 @@ pub fn run(case: &SimCase, timeline: bool) -> Outcome {
 
 /// Runs a case with this config instead of its plan's. `universe` has all possible items.
 #[must_use]
-pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: bool) -> Outcome {
+pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: bool) -> SimOutcome {
     #[cfg(feature = "harness")]
     super::cipher::choose(!case.plan.cipher);
     let servers = config.servers.len();
@@ -84,14 +85,14 @@ pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: 
     let latency = (us(case.plan.latency_us.0), us(case.plan.latency_us.1));
     let mut world = SimWorld::new(universe, configs, case.seed, latency, &case.plan.ppm);
     world.give_catalogs(&case.plan);
-    world.names = case.plan.names.then(|| super::names::SimNames::new(case.seed, servers));
+    world.names = case.plan.names.then(|| super::resolver::SimResolver::new(case.seed, servers));
     for host in &case.plan.unfenced {
         world.hosts[*host].fenced = false;
     }
     world.faults = Arc::from(case.faults.clone());
     world.timeline = timeline.then(Vec::new);
     if case.faults.iter().any(|timed| matches!(timed.fault, Fault::Replay { .. } | Fault::Forge { .. })) {
-        world.recorded = vec![super::world::Recorded::default(); servers];
+        world.recorded = vec![super::world::CapturedDatagrams::default(); servers];
     }
     let slowest = case.faults.iter().map(|timed| match timed.fault {
         Fault::Delay { by_ms, .. } | Fault::Late { by_ms, .. } => by_ms,
@@ -100,21 +101,21 @@ pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: 
     world.checker.slowest = Duration::from_millis(slowest.max().unwrap_or(0)) + latency.1 * 4;
     if case.faults.iter().any(|timed| matches!(timed.fault, Fault::Hooks { .. } | Fault::Interface { .. })) {
         world.checker.hook_patience =
-            limits::HOOK_RETRY_MAX + limits::FAILING_FOR + config.timing.hook_timeout * 2;
+            limits::MAX_HOOK_BACKOFF + limits::FAILING_COOL_DOWN_PERIOD + config.timing.hook_timeout * 2;
         // Without an interface, alive hooks fail at once, but down hooks do not fail.
         world.checker.falls_within =
             if case.faults.iter().any(|timed| matches!(timed.fault, Fault::Hooks { .. })) {
                 world.checker.hook_patience
             } else {
-                limits::HOOK_RETRY * 2u32.pow(limits::HOOK_FALL) + Duration::from_secs(1)
+                limits::INITIAL_HOOK_BACKOFF * 2u32.pow(limits::HOOK_FALL) + Duration::from_secs(1)
             };
     }
     world.book.checks = case.plan.checks;
     world.book.hook_patience = world.checker.hook_patience;
     // A host that was unhealthy does not come back sooner than that.
-    world.checker.hook_patience += case.plan.checks.map_or(Duration::ZERO, Checks::patience);
+    world.checker.hook_patience += case.plan.checks.map_or(Duration::ZERO, HealthCheckPlan::patience);
     let begin = world.now;
-    Phases { case, timing: config.timing.clone() }.run(&mut world);
+    SimPhases { case, timing: config.timing.clone() }.run(&mut world);
     (0..servers).for_each(|host| world.judge_attack(host));
     world.check_limits();
     world.close_overlaps();
@@ -122,7 +123,7 @@ pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: 
         world.broken("canary", "the canary sings".into());
     }
     let tallies = std::mem::take(&mut world.tallies);
-    Outcome {
+    SimOutcome {
         trace: world.trace(),
         verdicts: world.checker.verdicts,
         fell: world.checker.verdicts_seen.iter().map(|(server, _)| *server).collect(),
@@ -141,14 +142,14 @@ pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: 
 }
 
 /// Clusters up to this size are small.
-const SMALL: u32 = 9;
+const MAX_SMALL_CLUSTER: u32 = 9;
 
-struct Phases<'a> {
+struct SimPhases<'a> {
     case: &'a SimCase,
     timing: Timing,
 }
 
-impl Phases<'_> {
+impl SimPhases<'_> {
     fn run(&self, world: &mut SimWorld) {
         let plan = &self.case.plan;
         let servers = world.hosts.len();
@@ -164,12 +165,12 @@ impl Phases<'_> {
         // Small clusters start one server after the other, large ones within a second. A server
         // that is missing for longer is declared down, and verdicts on half of a large cluster are
         // another case.
-        let crowd = u32::try_from(servers).unwrap_or(u32::MAX).max(SMALL);
+        let crowd = u32::try_from(servers).unwrap_or(u32::MAX).max(MAX_SMALL_CLUSTER);
         for host in order {
             world.hosts[host].healthy_since = Some(world.now);
             world.start(host);
             let pause = Duration::from_millis(world.rng.random_range(0..200));
-            world.run_for(pause * SMALL / crowd);
+            world.run_for(pause * MAX_SMALL_CLUSTER / crowd);
         }
         if !self.settle(world, &all, "after the start") {
             return;
@@ -201,7 +202,7 @@ impl Phases<'_> {
         world.set_lookups_fail(true);
         for (number, timed) in self.case.faults.iter().enumerate() {
             let at = world.begun + Duration::from_millis(timed.at_ms);
-            world.queue.push(at, Happening::Begin(number));
+            world.queue.push(at, WorldEvent::Begin(number));
         }
         let until = world.begun + Duration::from_millis(self.case.plan.length_ms);
         while world.now < until && !world.broken_already() {
@@ -223,18 +224,18 @@ impl Phases<'_> {
             groups[host] = u8::try_from(n + 1).unwrap_or(u8::MAX);
             world.hosts[host].kept_down = None;
             if world.rng.random_bool(0.3) {
-                world.kill(host, Disk::Kept);
+                world.kill(host, DiskAfterCrash::Kept);
             }
         }
         let now = world.now;
-        world.network.begin(0, NetworkTrouble::Split(groups), now);
+        world.network.begin(0, NetworkFault::Split(groups), now);
     }
 
     /// Isolates every host for a while. Items that are kept must stay where they are.
     fn total_partition(&self, world: &mut SimWorld, all: &[usize]) {
         let groups = all.iter().map(|host| u8::try_from(*host).unwrap_or(u8::MAX)).collect();
         let now = world.now;
-        world.network.begin(0, NetworkTrouble::Split(groups), now);
+        world.network.begin(0, NetworkFault::Split(groups), now);
         world.checker.apart = true;
         // Moves that were decided before the cut may still be under way: a release waits for the
         // hook that runs, and a failed hook that was half done is undone.
@@ -251,7 +252,7 @@ impl Phases<'_> {
         world.checker.nothing_may_move = true;
         let unit = self.timing.ping_timeout + self.timing.probe_interval;
         // In a large cluster every server looks for all others, so a few windows show everything.
-        let windows = if all.len() > SMALL as usize { 3 } else { 20 };
+        let windows = if all.len() > MAX_SMALL_CLUSTER as usize { 3 } else { 20 };
         world.run_for((unit * windows).max(Duration::from_secs(2)));
         world.checker.nothing_may_move = false;
         world.checker.apart = false;
@@ -264,7 +265,7 @@ impl Phases<'_> {
     /// long, or if another promise was broken.
     fn settle(&self, world: &mut SimWorld, core: &[usize], when: &str) -> bool {
         let bound = self.bound(world);
-        let latest = world.now + bound + limits::MATURE_MAX;
+        let latest = world.now + bound + limits::MAX_HOLD_DOWN_PERIOD;
         let mut until = world.now + bound;
         let mut step = Duration::from_millis(50);
         let mut what = None;
@@ -307,8 +308,8 @@ impl Phases<'_> {
             bound += Duration::from_secs(6);
         }
         if world.has_changed() {
-            bound += limits::APART_PAUSE * 4
-                + crate::rules::lease::quarantine(world.lease)
+            bound += limits::CONFIG_SKEW_DELAY * 4
+                + crate::rules::lease::quarantine_duration(world.lease)
                 + Duration::from_secs(6);
         }
         bound + world.checker.slowest + self.extra(world)
@@ -316,7 +317,7 @@ impl Phases<'_> {
 
     /// The time that leases and a slow operator add.
     fn extra(&self, world: &SimWorld) -> Duration {
-        let dropped = world.things.iter().any(|thing| thing.policy == crate::config::Isolated::Drop);
+        let dropped = world.things.iter().any(|thing| thing.policy == crate::config::IsolationPolicy::Drop);
         let lease = if dropped { world.lease * 3 + Duration::from_secs(8) } else { Duration::ZERO };
         // A host that was not healed may still answer for its items, and the others wait for that.
         let wire = Duration::from_millis(self.case.plan.arp_witness_ms * 2);

@@ -1,10 +1,10 @@
 //! Reduces a failing case to a small one that fails in the same way: delta debugging (Zeller and
 //! Hildebrandt 2002, algorithm ddmin) over the schedule, then less of everything else.
 
-use super::fault::Timed;
+use super::fault::ScheduledFault;
 use super::plan::SimCase;
 
-type Change = Box<dyn Fn(&mut SimCase)>;
+type ShrinkStep = Box<dyn Fn(&mut SimCase)>;
 
 /// Shrinks a failing case while it fails in the same way, with at most `budget` runs.
 #[must_use]
@@ -23,7 +23,7 @@ pub fn shrink(case: &SimCase, mut same: impl FnMut(&SimCase) -> bool, mut budget
             fails(&SimCase { faults: faults.to_vec(), ..best.clone() }, &mut budget)
         });
         let last = best.faults.iter().map(|timed| timed.at_ms + timed.fault.millis()).max().unwrap_or(0);
-        let mut changes: Vec<Change> = vec![
+        let mut changes: Vec<ShrinkStep> = vec![
             Box::new(|case| case.plan.core.clear()),
             Box::new(|case| case.plan.apart = false),
             Box::new(|case| case.plan.witness = false),
@@ -86,7 +86,7 @@ fn earlier(case: &mut SimCase) {
 }
 
 /// Returns the smallest part of a list that still fails, found by leaving out ever smaller parts.
-fn ddmin(faults: &[Timed], mut fails: impl FnMut(&[Timed]) -> bool) -> Vec<Timed> {
+fn ddmin(faults: &[ScheduledFault], mut fails: impl FnMut(&[ScheduledFault]) -> bool) -> Vec<ScheduledFault> {
     let mut current = faults.to_vec();
     let mut parts = 2;
     while !current.is_empty() {
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn ddmin_finds_the_two_that_matter() {
-        let fault = |n| Timed { at_ms: n, fault: Fault::Steal { host: 0 } };
+        let fault = |n| ScheduledFault { at_ms: n, fault: Fault::Steal { host: 0 } };
         let all: Vec<_> = (0..40).map(fault).collect();
         let mut runs = 0;
         let found = ddmin(&all, |faults| {

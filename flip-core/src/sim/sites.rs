@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::plan::{Policy, SimCase, SimPlan};
+use super::plan::{SimCase, SimIsolationPolicy, SimPlan};
 use super::swarm::schedule;
 
 /// The faults of sites, by the names of [`Fault::kind`](super::Fault::kind). A killed node stands for
@@ -19,7 +19,7 @@ pub fn draw_sites(seed: u64) -> SimCase {
     let mut rng = StdRng::seed_from_u64(seed ^ 0x0517_E500);
     let servers = rng.random_range(3..=7);
     let items = rng.random_range(1..=5);
-    let policies = [Policy::Drop, Policy::Drop, Policy::Keep];
+    let policies = [SimIsolationPolicy::Drop, SimIsolationPolicy::Drop, SimIsolationPolicy::Keep];
     let mut plan = SimPlan::simple(servers, "wan", Vec::new());
     // Global items are given up by a hook.
     plan.programs = (0..items).filter_map(|_| policies.choose(&mut rng).copied()).collect();

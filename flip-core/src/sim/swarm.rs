@@ -7,8 +7,8 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-use super::fault::{Disk, Fault, HookMode, Links, Point, Timed};
-use super::plan::{Policy, SimCase, SimPlan};
+use super::fault::{DiskAfterCrash, Fault, FaultLinks, HookMode, ScheduledFault, StallPoint};
+use super::plan::{SimCase, SimIsolationPolicy, SimPlan};
 use crate::base::{limits, quorum};
 
 /// The families of faults, by the names of [`Fault::kind`].
@@ -79,15 +79,15 @@ pub fn draw(seed: u64) -> SimCase {
     let mut case = SimCase { about: String::new(), seed, plan, faults };
     super::outage::draw(&mut case);
     super::health::draw(&mut case);
-    super::adopt::draw(&mut case);
+    super::config_change::draw(&mut case);
     super::catalog::draw(&mut case);
     super::lan::draw(&mut case);
     super::paths::draw(&mut case);
-    super::belongings::draw(&mut case);
+    super::host_addresses::draw(&mut case);
     draw_pair(&mut case);
     draw_short_lease(&mut case);
-    super::limits::draw(&mut case);
-    super::names::draw(&mut case);
+    super::constraints::draw(&mut case);
+    super::resolver::draw(&mut case);
     case
 }
 
@@ -97,8 +97,8 @@ pub fn draw(seed: u64) -> SimCase {
 fn draw_short_lease(case: &mut SimCase) {
     let mut rng = StdRng::seed_from_u64(case.seed ^ 0x5480_1EA5);
     let plan = &mut case.plan;
-    if !plan.addresses.contains(&Policy::Drop)
-        || plan.programs.contains(&Policy::Drop)
+    if !plan.addresses.contains(&SimIsolationPolicy::Drop)
+        || plan.programs.contains(&SimIsolationPolicy::Drop)
         || rng.random_bool(0.6)
     {
         return;
@@ -118,8 +118,8 @@ fn draw_pair(case: &mut SimCase) {
     plan.quorum = Some(1);
     plan.apart = false;
     for policy in plan.addresses.iter_mut().chain(&mut plan.programs) {
-        if *policy == Policy::Drop {
-            *policy = Policy::Take;
+        if *policy == SimIsolationPolicy::Drop {
+            *policy = SimIsolationPolicy::Take;
         }
     }
 }
@@ -144,9 +144,9 @@ fn draw_plan(rng: &mut StdRng) -> SimPlan {
     };
     let most = if servers > 9 { 10 } else { 40 };
     let items = rng.random_range(1..=if servers > 9 { 20 } else { 6 });
-    let policies = |rng: &mut StdRng, count: usize| -> Vec<Policy> {
+    let policies = |rng: &mut StdRng, count: usize| -> Vec<SimIsolationPolicy> {
         // Clusters of one policy are as likely as mixed ones.
-        let one = POLICIES.choose(rng).copied().unwrap_or(Policy::Keep);
+        let one = POLICIES.choose(rng).copied().unwrap_or(SimIsolationPolicy::Keep);
         let mixed = rng.random_bool(0.5);
         (0..count).map(|_| if mixed { POLICIES.choose(rng).copied().unwrap_or(one) } else { one }).collect()
     };
@@ -166,7 +166,9 @@ fn draw_plan(rng: &mut StdRng) -> SimPlan {
             let (least, longest) = match (servers, profile) {
                 // The work grows with the square of the servers, so large clusters run for a
                 // shorter time.
-                (10.., _) => (2_500, (SQUARES * 1_000 / (servers * servers) as u64).clamp(3_000, 12_000)),
+                (10.., _) => {
+                    (2_500, (LARGE_CLUSTER_BUDGET * 1_000 / (servers * servers) as u64).clamp(3_000, 12_000))
+                }
                 // It sends so many probes a second that even a short time is much work.
                 (_, "turbo") => (3_000, 6_000),
                 _ => (8_000, 60_000),
@@ -182,9 +184,9 @@ fn draw_plan(rng: &mut StdRng) -> SimPlan {
         checks: None,
         catalog: None,
         quorum: None,
-        parallel: *[1, 2, limits::HOOKS_AT_ONCE, limits::HOOKS_AT_ONCE]
+        parallel: *[1, 2, limits::DEFAULT_PARALLEL_HOOKS, limits::DEFAULT_PARALLEL_HOOKS]
             .choose(rng)
-            .unwrap_or(&limits::HOOKS_AT_ONCE),
+            .unwrap_or(&limits::DEFAULT_PARALLEL_HOOKS),
         arp_witness_ms: 0,
         unfenced: Vec::new(),
         timing_ms: None,
@@ -195,14 +197,15 @@ fn draw_plan(rng: &mut StdRng) -> SimPlan {
 }
 
 /// Squared number of servers times seconds of faults, for large clusters.
-const SQUARES: u64 = 10_000;
+const LARGE_CLUSTER_BUDGET: u64 = 10_000;
 
 /// The policies that items may have.
-const POLICIES: &[Policy] = &[Policy::Keep, Policy::Take, Policy::Drop];
+const POLICIES: &[SimIsolationPolicy] =
+    &[SimIsolationPolicy::Keep, SimIsolationPolicy::Take, SimIsolationPolicy::Drop];
 
 /// Draws a random quorum, and perhaps some more servers. Empty stands for all servers.
 pub(super) fn draw_core(plan: &SimPlan, rng: &mut StdRng) -> Vec<usize> {
-    let majority = quorum::majority(plan.servers.min(crate::base::limits::ALL_VOTE));
+    let majority = quorum::majority(plan.servers.min(crate::base::limits::MAX_ALL_VOTING_SERVERS));
     let size = rng.random_range(majority..=plan.servers);
     if size == plan.servers {
         return Vec::new();
@@ -225,7 +228,7 @@ pub(super) fn draw_core(plan: &SimPlan, rng: &mut StdRng) -> Vec<usize> {
 
 /// Draws a schedule of faults of these families, in the order of their beginnings.
 #[must_use]
-pub fn schedule(families: &[&str], plan: &SimPlan, rng: &mut StdRng) -> Vec<Timed> {
+pub fn schedule(families: &[&str], plan: &SimPlan, rng: &mut StdRng) -> Vec<ScheduledFault> {
     let mut faults = Vec::new();
     for family in families {
         if *family == "upgrade" {
@@ -234,7 +237,7 @@ pub fn schedule(families: &[&str], plan: &SimPlan, rng: &mut StdRng) -> Vec<Time
         }
         for _ in 0..rng.random_range(1..=3) {
             let at_ms = rng.random_range(0..plan.length_ms * 9 / 10);
-            faults.extend(draw_fault(family, plan, rng).map(|fault| Timed { at_ms, fault }));
+            faults.extend(draw_fault(family, plan, rng).map(|fault| ScheduledFault { at_ms, fault }));
         }
     }
     faults.sort_by_key(|timed| timed.at_ms);
@@ -248,8 +251,8 @@ pub fn schedule(families: &[&str], plan: &SimPlan, rng: &mut StdRng) -> Vec<Time
 
 /// Keeps wall clocks from going back if a disk may lose a confirmed write. Both together could give
 /// a daemon the generation of an earlier life, and nobody could tell the two apart.
-pub(super) fn never_back(faults: &mut [Timed]) {
-    if faults.iter().any(|timed| timed.fault.disk() == Some(Disk::Unsynced)) {
+pub(super) fn never_back(faults: &mut [ScheduledFault]) {
+    if faults.iter().any(|timed| timed.fault.disk() == Some(DiskAfterCrash::Unsynced)) {
         for timed in faults {
             if let Fault::WallClock { by_s, .. } = &mut timed.fault {
                 *by_s = by_s.abs();
@@ -259,7 +262,7 @@ pub(super) fn never_back(faults: &mut [Timed]) {
 }
 
 /// Draws a rolling upgrade: one host after the other, in random order. Some may be left out.
-fn draw_upgrade(plan: &SimPlan, rng: &mut StdRng) -> Vec<Timed> {
+fn draw_upgrade(plan: &SimPlan, rng: &mut StdRng) -> Vec<ScheduledFault> {
     let mut hosts: Vec<_> = (0..plan.servers).collect();
     hosts.shuffle(rng);
     hosts.truncate(if rng.random_bool(0.7) { plan.servers } else { rng.random_range(1..=plan.servers) });
@@ -268,7 +271,7 @@ fn draw_upgrade(plan: &SimPlan, rng: &mut StdRng) -> Vec<Timed> {
     let pause = (length - at_ms) / u64::try_from(plan.servers).unwrap_or(1).max(1);
     let upgrade = |host| {
         let ms = rng.random_range(50..2_000);
-        let timed = Timed { at_ms, fault: Fault::Upgrade { host, ms } };
+        let timed = ScheduledFault { at_ms, fault: Fault::Upgrade { host, ms } };
         at_ms += rng.random_range(pause / 4..=pause);
         timed
     };
@@ -307,22 +310,28 @@ impl SwarmDraw<'_> {
         (self.rng.random_range(from..to) * 1000.0).round() / 1000.0
     }
 
-    fn links(&mut self) -> Links {
+    fn links(&mut self) -> FaultLinks {
         let (a, b) = (self.host(), self.host());
         match self.rng.random_range(0..6) {
-            0 => Links::All,
-            1 => Links::From(a),
-            2 => Links::To(a),
-            3 => Links::Of(a),
-            4 => Links::One(a, b),
-            _ => Links::Both(a, b),
+            0 => FaultLinks::All,
+            1 => FaultLinks::From(a),
+            2 => FaultLinks::To(a),
+            3 => FaultLinks::Of(a),
+            4 => FaultLinks::One(a, b),
+            _ => FaultLinks::Both(a, b),
         }
     }
 
-    fn disk(&mut self) -> Disk {
-        *[Disk::Kept, Disk::Kept, Disk::Unsynced, Disk::Torn, Disk::Gone]
-            .choose(self.rng)
-            .unwrap_or(&Disk::Kept)
+    fn disk(&mut self) -> DiskAfterCrash {
+        *[
+            DiskAfterCrash::Kept,
+            DiskAfterCrash::Kept,
+            DiskAfterCrash::Unsynced,
+            DiskAfterCrash::Torn,
+            DiskAfterCrash::Gone,
+        ]
+        .choose(self.rng)
+        .unwrap_or(&DiskAfterCrash::Kept)
     }
 
     fn groups(&mut self, count: u8) -> Vec<u8> {
@@ -364,8 +373,8 @@ fn draw_fault(family: &str, plan: &SimPlan, rng: &mut StdRng) -> Option<Fault> {
         "leave" => Fault::Leave { host, ms },
         "freeze" => Fault::Freeze { host, ms: draw.pause() },
         "freeze-at" => {
-            let points = [Point::BeforeCheck, Point::BeforeCall, Point::AfterCall];
-            let point = *points.choose(draw.rng).unwrap_or(&Point::BeforeCall);
+            let points = [StallPoint::BeforeCheck, StallPoint::BeforeCall, StallPoint::AfterCall];
+            let point = *points.choose(draw.rng).unwrap_or(&StallPoint::BeforeCall);
             Fault::FreezeAt { host, point, ms: draw.pause() }
         }
         "suspend" => Fault::Suspend {
@@ -396,7 +405,7 @@ fn draw_fault(family: &str, plan: &SimPlan, rng: &mut StdRng) -> Option<Fault> {
         "disk-full" => Fault::DiskFull { host, ms },
         "drain" => Fault::Drain { at: draw.host(), server: host, ms },
         "replay" => {
-            let old = OLD_SESSIONS && draw.rng.random_bool(0.5);
+            let old = REPLAY_OLD_SESSIONS && draw.rng.random_bool(0.5);
             Fault::Replay { host, count: draw.rng.random_range(1..60), old }
         }
         "forge" => {
@@ -404,7 +413,7 @@ fn draw_fault(family: &str, plan: &SimPlan, rng: &mut StdRng) -> Option<Fault> {
             Fault::Forge { host, count, ms: ms.min(2_000) }
         }
         "checks" => super::health::fault(plan, draw.rng),
-        "adopt" => super::adopt::fault(plan, draw.rng),
+        "adopt" => super::config_change::fault(plan, draw.rng),
         "streams" => super::paths::fault(plan, false, draw.rng),
         "datagrams" => super::paths::fault(plan, true, draw.rng),
         "edit" => Fault::Edit { add: draw.rng.random_bool(0.5) },
@@ -416,13 +425,13 @@ fn draw_fault(family: &str, plan: &SimPlan, rng: &mut StdRng) -> Option<Fault> {
         "second-daemon" => Fault::SecondDaemon { host: draw.host(), server: host },
         _ => return None,
     })
-    .filter(|fault| OPERATORS || !matches!(fault, Fault::Drain { .. }))
+    .filter(|fault| WITH_OPERATORS || !matches!(fault, Fault::Drain { .. }))
 }
 
 /// True if attackers replay sessions that the receiver has forgotten.
-const OLD_SESSIONS: bool = true;
+const REPLAY_OLD_SESSIONS: bool = true;
 /// True if operators give commands.
-const OPERATORS: bool = true;
+const WITH_OPERATORS: bool = true;
 
 #[cfg(test)]
 mod tests {
@@ -430,9 +439,9 @@ mod tests {
 
     #[test]
     fn every_family_is_drawn() {
-        let plan = SimPlan::simple(5, "fast", vec![Policy::Keep]);
+        let plan = SimPlan::simple(5, "fast", vec![SimIsolationPolicy::Keep]);
         let mut rng = StdRng::seed_from_u64(1);
-        for family in FAMILIES.iter().filter(|family| OPERATORS || **family != "drain") {
+        for family in FAMILIES.iter().filter(|family| WITH_OPERATORS || **family != "drain") {
             let faults = schedule(&[family], &plan, &mut rng);
             assert!(!faults.is_empty(), "{family}");
             assert!(faults.iter().all(|timed| timed.fault.kind() == *family));
@@ -444,7 +453,7 @@ mod tests {
     fn whoever_is_healed_is_a_quorum_of_the_voters() {
         let mut drawn = 0;
         for servers in [3, 9, 63, 64, 64, 64] {
-            let plan = SimPlan::simple(servers, "fast", vec![Policy::Keep]);
+            let plan = SimPlan::simple(servers, "fast", vec![SimIsolationPolicy::Keep]);
             let config = plan.config(0);
             for seed in 0..100 {
                 let core = draw_core(&plan, &mut StdRng::seed_from_u64(seed));

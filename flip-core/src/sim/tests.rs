@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::*;
 use crate::config::{Config, Profile, Timing};
 
-fn small(faults: Vec<Timed>) -> SimCase {
-    let plan = SimPlan::simple(3, "fast", vec![Policy::Keep; 3]);
+fn small(faults: Vec<ScheduledFault>) -> SimCase {
+    let plan = SimPlan::simple(3, "fast", vec![SimIsolationPolicy::Keep; 3]);
     SimCase { about: String::new(), seed: 1, plan, faults }
 }
 
@@ -24,8 +24,8 @@ fn the_same_case_gives_the_same_run() {
 
 #[test]
 fn a_dead_host_is_a_verdict_and_a_move() {
-    let fault = Fault::PowerOff { host: 0, disk: Disk::Kept, ms: 10_000 };
-    let outcome = run(&small(vec![Timed { at_ms: 100, fault }]), true);
+    let fault = Fault::PowerOff { host: 0, disk: DiskAfterCrash::Kept, ms: 10_000 };
+    let outcome = run(&small(vec![ScheduledFault { at_ms: 100, fault }]), true);
     assert!(outcome.violations.is_empty(), "{:?}\n{}", outcome.violations, outcome.timeline.join("\n"));
     assert!(outcome.verdicts >= 2 && outcome.moves >= 5, "{outcome:?}");
     let gap = outcome.tallies[0].longest_none;
@@ -41,15 +41,15 @@ fn what_a_dead_host_had_is_held_again_in_time() {
     for (profile, promised_ms) in promises {
         for seed in 0..7 {
             let servers = 3 + usize::try_from(seed % 7).unwrap();
-            let policy = if seed % 2 == 0 { Policy::Keep } else { Policy::Take };
+            let policy = if seed % 2 == 0 { SimIsolationPolicy::Keep } else { SimIsolationPolicy::Take };
             let mut plan = SimPlan::simple(servers, profile, vec![policy; servers]);
             plan.length_ms = match profile {
                 "turbo" => 500,
                 "wan" => 30_000,
                 _ => 5_000,
             };
-            let fault = Fault::PowerOff { host: 0, disk: Disk::Kept, ms: plan.length_ms };
-            let faults = vec![Timed { at_ms: 100 + seed * 37, fault }];
+            let fault = Fault::PowerOff { host: 0, disk: DiskAfterCrash::Kept, ms: plan.length_ms };
+            let faults = vec![ScheduledFault { at_ms: 100 + seed * 37, fault }];
             let outcome = run(&SimCase { about: String::new(), seed, plan, faults }, true);
             assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
             let gap = outcome.tallies[0].longest_none;
@@ -70,26 +70,29 @@ fn timings_trade_what_they_say() {
     let others = [(own(200, 100), 3), (Profile::Balanced.timing(7), 7)];
     for (timing, servers) in profiles.into_iter().chain(others) {
         let patience = (timing.ping_timeout + timing.probe_interval) * 5;
-        let found = |end: End, seed| Detection::new(servers, &timing, seed).end(end, patience);
-        let times = |end: End| {
+        let found = |end: ServerFailure, seed| DetectionBench::new(servers, &timing, seed).end(end, patience);
+        let times = |end: ServerFailure| {
             let mut took: Vec<_> = (0..11).map(|seed| found(end, seed).expect("it is found")).collect();
             took.sort_unstable();
             (took[took.len() / 2], took.iter().sum::<Duration>())
         };
-        let ((cut, cuts), said) = (times(End::Cut), timing.detection(servers));
+        let ((cut, cuts), said) = (times(ServerFailure::Cut), timing.detection(servers));
         let near = timing.probe_interval / 6;
         assert!(cut <= said + near && said <= cut + near, "{timing:?}: {cut:?}, said {said:?}");
         // A host that only hears nothing is found nearly as soon.
-        let deaf = times(End::Deaf).1;
+        let deaf = times(ServerFailure::Deaf).1;
         assert!(deaf <= cuts * 6 / 5, "{timing:?}: cut off {cuts:?}, deaf {deaf:?}");
         for seed in 0..2 {
-            let mut cluster = Detection::new(servers, &timing, seed);
+            let mut cluster = DetectionBench::new(servers, &timing, seed);
             let (sent, said) = (cluster.frames(timing.probe_interval * 100), timing.datagrams(servers));
             assert!(
                 (0.85..1.1).contains(&(sent / said)),
                 "{timing:?}: {sent} datagrams a second, said {said}"
             );
-            assert_eq!(cluster.end(End::Away(timing.ping_timeout * 19 / 20), timing.ping_timeout * 2), None);
+            assert_eq!(
+                cluster.end(ServerFailure::Away(timing.ping_timeout * 19 / 20), timing.ping_timeout * 2),
+                None
+            );
             assert_eq!(cluster.verdicts(), 0, "{timing:?}");
         }
     }
@@ -99,7 +102,7 @@ fn timings_trade_what_they_say() {
 /// time.
 #[test]
 fn the_missing_of_a_large_cluster_are_looked_for_a_few_at_a_time() {
-    let plan = SimPlan::simple(130, "fast", vec![Policy::Keep]);
+    let plan = SimPlan::simple(130, "fast", vec![SimIsolationPolicy::Keep]);
     let universe = plan.config(0);
     let configs = (0..130).map(|me| Config { me, ..universe.clone() }).collect();
     let latency = (Duration::from_micros(150), Duration::from_micros(800));
@@ -111,7 +114,7 @@ fn the_missing_of_a_large_cluster_are_looked_for_a_few_at_a_time() {
     for _ in 0..70 {
         world.run_for(Duration::from_millis(50));
         for voter in &universe.voters {
-            let sizes = world.hosts[*voter].node.as_ref().expect("runs").parts.sizes();
+            let sizes = world.hosts[*voter].node.as_ref().expect("runs").parts.table_sizes();
             most = most.max(sizes.iter().find(|(name, ..)| *name == "open cases").expect("counted").1);
         }
     }
@@ -157,7 +160,7 @@ fn checks_fail_hang_and_flap() {
 #[test]
 fn a_large_cluster_at_rest_stays_at_rest() {
     let run = |seed| {
-        let mut cluster = AtRest::new(&SimPlan::simple(150, "lan", Vec::new()), seed);
+        let mut cluster = SteadyCluster::new(&SimPlan::simple(150, "lan", Vec::new()), seed);
         cluster.run_for(Duration::from_secs(10));
         assert_eq!(cluster.wrong(), None);
         (cluster.datagrams(), cluster.trace())
@@ -170,8 +173,8 @@ fn a_large_cluster_at_rest_stays_at_rest() {
     assert_ne!(trace, run(2).1);
 }
 
-fn sick(host: Option<usize>, ms: u64) -> Timed {
-    Timed { at_ms: 100, fault: Fault::Checks { host, mode: CheckMode::Fails, p: 1.0, ms } }
+fn sick(host: Option<usize>, ms: u64) -> ScheduledFault {
+    ScheduledFault { at_ms: 100, fault: Fault::Checks { host, mode: CheckMode::Fails, p: 1.0, ms } }
 }
 
 #[test]
@@ -186,7 +189,8 @@ fn what_is_unhealthy_on_one_host_is_moved_and_comes_back() {
 fn what_is_unhealthy_everywhere_is_held_by_nobody_or_its_last_holder() {
     for keep in [false, true] {
         let mut case = small(vec![sick(None, 8_000)]);
-        case.plan.checks = Some(Checks { interval_ms: 500, timeout_ms: 300, rise: 1, fall: 3, keep });
+        case.plan.checks =
+            Some(HealthCheckPlan { interval_ms: 500, timeout_ms: 300, rise: 1, fall: 3, keep });
         let outcome = run(&case, true);
         assert!(outcome.violations.is_empty(), "{:?}\n{}", outcome.violations, outcome.timeline.join("\n"));
         let longest = outcome.tallies.iter().map(|tally| tally.longest_none.as_millis()).max();
@@ -195,8 +199,8 @@ fn what_is_unhealthy_everywhere_is_held_by_nobody_or_its_last_holder() {
     }
 }
 
-fn adopt(at_ms: u64, change: ConfigChange) -> Timed {
-    Timed { at_ms, fault: Fault::Adopt { change, ms: 300 } }
+fn adopt(at_ms: u64, change: ConfigChange) -> ScheduledFault {
+    ScheduledFault { at_ms, fault: Fault::Adopt { change, ms: 300 } }
 }
 
 /// Items come, go and change while daemons run. An item that a change does not name always has
@@ -223,7 +227,7 @@ fn what_a_change_does_not_speak_of_is_not_touched() {
 /// A server is removed with its items, and comes back.
 #[test]
 fn servers_go_and_come_one_at_a_time() {
-    for policy in [Policy::Keep, Policy::Take, Policy::Drop] {
+    for policy in [SimIsolationPolicy::Keep, SimIsolationPolicy::Take, SimIsolationPolicy::Drop] {
         let plan = SimPlan { length_ms: 40_000, ..SimPlan::simple(4, "fast", vec![policy; 5]) };
         let faults = vec![adopt(1_000, ConfigChange::RemoveServer), adopt(18_000, ConfigChange::AddServer)];
         let case = SimCase { about: String::new(), seed: 3, plan, faults };
@@ -234,7 +238,7 @@ fn servers_go_and_come_one_at_a_time() {
             let tally = &outcome.tallies[item];
             assert!(tally.arrivals == 0 && tally.total_none.is_zero(), "{policy:?} {item}: {tally:?}");
         }
-        if policy != Policy::Drop {
+        if policy != SimIsolationPolicy::Drop {
             assert!(outcome.tallies[3].total_none.is_zero(), "{policy:?}: {:?}", outcome.tallies[3]);
         }
     }
@@ -262,7 +266,7 @@ fn drawn_changes_keep_all_promises() {
 #[test]
 fn a_clock_on_which_no_lease_can_count_is_found() {
     for (ppm, found) in [(60_000, true), (9_900, false)] {
-        let mut plan = SimPlan::simple(3, "fast", vec![Policy::Drop; 3]);
+        let mut plan = SimPlan::simple(3, "fast", vec![SimIsolationPolicy::Drop; 3]);
         plan.ppm = vec![ppm, 0, -9_900];
         plan.length_ms = 100_000;
         let outcome = run(&SimCase { about: String::new(), seed: 1, plan, faults: Vec::new() }, true);
@@ -277,9 +281,10 @@ fn a_clock_on_which_no_lease_can_count_is_found() {
 #[test]
 fn two_that_went_on_alone_settle_it_at_once() {
     for seed in 1..=6 {
-        let mut plan = SimPlan::simple(2, "fast", vec![Policy::Keep]);
+        let mut plan = SimPlan::simple(2, "fast", vec![SimIsolationPolicy::Keep]);
         plan.quorum = Some(1);
-        let faults = vec![Timed { at_ms: 2_000, fault: Fault::Cut { on: Links::All, ms: 5_000 } }];
+        let faults =
+            vec![ScheduledFault { at_ms: 2_000, fault: Fault::Cut { on: FaultLinks::All, ms: 5_000 } }];
         let outcome = run(&SimCase { about: String::new(), seed, plan, faults }, true);
         assert!(outcome.violations.is_empty(), "{:?}\n{}", outcome.violations, outcome.timeline.join("\n"));
         let tally = &outcome.tallies[0];
@@ -293,9 +298,9 @@ fn two_that_went_on_alone_settle_it_at_once() {
 #[test]
 fn a_second_daemon_of_one_of_two_takes_nothing() {
     for seed in 1..=6 {
-        let mut plan = SimPlan::simple(2, "fast", vec![Policy::Keep; 2]);
+        let mut plan = SimPlan::simple(2, "fast", vec![SimIsolationPolicy::Keep; 2]);
         plan.quorum = Some(1);
-        let faults = vec![Timed { at_ms: 5_000, fault: Fault::SecondDaemon { host: 1, server: 0 } }];
+        let faults = vec![ScheduledFault { at_ms: 5_000, fault: Fault::SecondDaemon { host: 1, server: 0 } }];
         let outcome = run(&SimCase { about: String::new(), seed, plan, faults }, true);
         assert!(outcome.violations.is_empty(), "{:?}\n{}", outcome.violations, outcome.timeline.join("\n"));
         assert!(outcome.timeline.iter().any(|line| line.contains("is refused")), "{:?}", outcome.timeline);
@@ -307,9 +312,12 @@ fn a_second_daemon_of_one_of_two_takes_nothing() {
 #[test]
 fn who_starts_takes_nothing_from_who_fell_before() {
     for seed in 0..20 {
-        let fell = Fault::Kill { host: 0, disk: Disk::Kept, ms: 5_000 };
+        let fell = Fault::Kill { host: 0, disk: DiskAfterCrash::Kept, ms: 5_000 };
         let starts = Fault::Leave { host: 2, ms: 500 };
-        let faults = vec![Timed { at_ms: 1_000, fault: fell }, Timed { at_ms: 40_000, fault: starts }];
+        let faults = vec![
+            ScheduledFault { at_ms: 1_000, fault: fell },
+            ScheduledFault { at_ms: 40_000, fault: starts },
+        ];
         let mut case = SimCase { seed, ..small(faults) };
         // The third server has no items, so any item that moves would move to it.
         case.plan.addresses.pop();
@@ -325,8 +333,8 @@ fn who_starts_takes_nothing_from_who_fell_before() {
 #[test]
 fn who_is_cut_off_knows_it_at_once() {
     for seed in 0..20 {
-        let cut = Fault::Cut { on: Links::Of(0), ms: 10_000 };
-        let case = SimCase { seed, ..small(vec![Timed { at_ms: 1_000, fault: cut }]) };
+        let cut = Fault::Cut { on: FaultLinks::Of(0), ms: 10_000 };
+        let case = SimCase { seed, ..small(vec![ScheduledFault { at_ms: 1_000, fault: cut }]) };
         let outcome = run(&case, true);
         assert_eq!(outcome.violations, []);
         let at = |what: &str| {
@@ -342,8 +350,8 @@ fn who_is_cut_off_knows_it_at_once() {
 #[test]
 fn who_starts_again_does_not_announce_what_went_elsewhere() {
     for seed in 0..20 {
-        let killed = Fault::Kill { host: 0, disk: Disk::Kept, ms: 5_000 };
-        let case = SimCase { seed, ..small(vec![Timed { at_ms: 1_000, fault: killed }]) };
+        let killed = Fault::Kill { host: 0, disk: DiskAfterCrash::Kept, ms: 5_000 };
+        let case = SimCase { seed, ..small(vec![ScheduledFault { at_ms: 1_000, fault: killed }]) };
         let outcome = run(&case, true);
         let after = outcome.timeline.iter().skip_while(|line| !line.contains("fault 0"));
         let own = after.filter(|line| line.split_whitespace().nth(1) == Some("n0"));

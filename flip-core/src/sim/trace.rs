@@ -6,9 +6,9 @@ use std::hash::Hasher;
 /// Folds words of eight bytes by a multiplication, and a shift that moves the high bits down, so
 /// that no flip of neighbouring bits undoes another.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Trace(u64);
+pub(crate) struct TraceDigest(u64);
 
-impl Trace {
+impl TraceDigest {
     pub(crate) fn word(&mut self, word: u64) {
         let mixed = (self.0 ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 = mixed ^ (mixed >> 29);
@@ -38,8 +38,8 @@ impl Trace {
     }
 }
 
-/// Much cheaper than [`Trace::debug`] for values that can be hashed.
-impl Hasher for Trace {
+/// Much cheaper than [`TraceDigest::debug`] for values that can be hashed.
+impl Hasher for TraceDigest {
     fn write(&mut self, bytes: &[u8]) {
         self.bytes(bytes);
     }
@@ -65,7 +65,7 @@ impl Hasher for Trace {
     }
 }
 
-impl Write for Trace {
+impl Write for TraceDigest {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.bytes(text.as_bytes());
         Ok(())

@@ -7,7 +7,7 @@ impl SimWorld {
     pub(super) fn check_version(&mut self, index: usize, from: usize, data: &[u8]) {
         let wire = data.first().map_or(0, |first| first & 0x0F);
         let speaks = self.hosts[index].speaks;
-        if wire > crate::wire::seal::WIRE {
+        if wire > crate::wire::seal::WIRE_VERSION {
             super::reached!("wire: the next version is spoken");
         }
         if wire < speaks && wire < self.hosts[from].speaks {

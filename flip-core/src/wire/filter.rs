@@ -1,14 +1,18 @@
 //! Checks of the first bytes of a packet or frame. They need no cipher, and reject noise before it
 //! costs anything.
 //!
-//! The node uses its [`Filter`] for datagrams. The driver has the same one, and checks the header
+//! The node uses its [`HeaderFilter`] for datagrams. The driver has the same one, and checks the header
 //! of a frame before it reads the rest.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::join::{self, JOIN, Way};
-use super::seal::{HEADER, Header, MARK, Marker, OVERHEAD, VERSION_BASE, WIRE, bound};
+use super::join::{self, JOIN_MAGIC, JoinDirection};
+use super::seal::{
+    HEADER_LEN, HEADER_MAC_RANGE, HeaderMac, OVERHEAD, PacketHeader, VERSION_BASE, WIRE_VERSION,
+    associated_data,
+};
+pub use crate::aliases::wire_filter::*;
 use crate::base::event::Refusal;
 use crate::base::id::ShortId;
 use crate::base::limits;
@@ -16,51 +20,58 @@ use crate::config::Config;
 
 /// Compares headers with the keys and servers that a node knows. It never changes: the node
 /// replaces it.
-pub struct Filter {
+pub struct HeaderFilter {
     config: Arc<Config>,
     /// The address at which this node listens.
-    here: SocketAddr,
-    known: Vec<KnownHeader>,
+    local_addr: SocketAddr,
+    keys: Vec<HeaderKey>,
     /// The newest wire version that the node understands.
-    newest: u8,
+    newest_version: u8,
 }
 
 /// The header fields that a key has in one wire version.
-pub(super) struct KnownHeader {
+pub(super) struct HeaderKey {
     pub(super) wire: u8,
     /// Id of the key.
     pub(super) key: u8,
-    pub(super) marker: Marker,
+    pub(super) mac: HeaderMac,
     /// The tag in frames of servers that want to join.
-    pub(super) joins: [u8; 4],
+    pub(super) join_tag: [u8; 4],
 }
 
-impl Filter {
+impl HeaderFilter {
     pub(super) const fn new(
         config: Arc<Config>,
         here: SocketAddr,
-        known: Vec<KnownHeader>,
+        known: Vec<HeaderKey>,
         newest: u8,
     ) -> Self {
-        Self { config, here, known, newest }
+        Self { config, local_addr: here, keys: known, newest_version: newest }
     }
 
     /// Checks version, key, mark and sender of a packet.
     ///
     /// # Errors
     /// The reason for the refusal.
-    pub fn packet(&self, head: &[u8; HEADER]) -> Result<Header, Refusal> {
+    pub fn packet(&self, head: &[u8; HEADER_LEN]) -> Result<PacketHeader, Refusal> {
         let wire = head[0].wrapping_sub(VERSION_BASE);
-        if !(WIRE..=self.newest).contains(&wire) {
+        if !(WIRE_VERSION..=self.newest_version).contains(&wire) {
             return Err(Refusal::Version);
         }
-        let mark = self.key_of(head).ok_or(Refusal::Cluster)?.marker.mark(&bound(head, self.here));
-        if mark != head[MARK] {
+        let mark =
+            self.key_of(head).ok_or(Refusal::Cluster)?.mac.compute(&associated_data(head, self.local_addr));
+        if mark != head[HEADER_MAC_RANGE] {
             return Err(Refusal::Cluster);
         }
         let sender = ShortId(u16::from_be_bytes([head[2], head[3]]));
         let server = self.config.server_index(sender).ok_or(Refusal::Sender)?;
-        Ok(Header { wire, key: head[1], server, session: be64(&head[8..16]), counter: be64(&head[16..24]) })
+        Ok(PacketHeader {
+            wire,
+            key: head[1],
+            server,
+            session: be64(&head[8..16]),
+            counter: be64(&head[16..24]),
+        })
     }
 
     /// Checks the length and the header of a frame that starts an exchange, either from a member or
@@ -68,39 +79,45 @@ impl Filter {
     ///
     /// # Errors
     /// The reason for the refusal.
-    pub fn frame(&self, head: &[u8; HEADER], len: usize) -> Result<(), Refusal> {
-        let joins = head[0] == JOIN;
-        let lengths = if joins { OVERHEAD..=limits::JOIN_QUESTION } else { limits::SHORTEST..=limits::FRAME };
+    pub fn frame(&self, head: &[u8; HEADER_LEN], len: usize) -> Result<(), Refusal> {
+        let joins = head[0] == JOIN_MAGIC;
+        let lengths = if joins {
+            OVERHEAD..=limits::MAX_JOIN_REQUEST_LEN
+        } else {
+            limits::MIN_DATAGRAM_LEN..=limits::MAX_FRAME_LEN
+        };
         if !lengths.contains(&len) {
             return Err(Refusal::Length);
         }
         if !joins {
             return self.packet(head).map(drop);
         }
-        let known = |known: &KnownHeader| {
-            known.wire == WIRE && join::is_marked(head, Way::Question, known.key, known.joins)
+        let known = |known: &HeaderKey| {
+            known.wire == WIRE_VERSION
+                && join::header_matches(head, JoinDirection::Question, known.key, known.join_tag)
         };
-        if self.known.iter().any(known) { Ok(()) } else { Err(Refusal::Cluster) }
+        if self.keys.iter().any(known) { Ok(()) } else { Err(Refusal::Cluster) }
     }
 
     /// Returns the address at which this node listens.
-    pub(crate) const fn here(&self) -> SocketAddr {
-        self.here
+    pub(crate) const fn local_addr(&self) -> SocketAddr {
+        self.local_addr
     }
 
     /// Returns whether a header names a key that this node has.
-    pub(crate) fn has_key_of(&self, head: &[u8; HEADER]) -> bool {
+    pub(crate) fn has_key_of(&self, head: &[u8; HEADER_LEN]) -> bool {
         self.key_of(head).is_some()
     }
 
     /// Returns whether a header has the mark of a packet that was sealed for `addr`.
-    pub(crate) fn is_sealed_for(&self, head: &[u8; HEADER], addr: SocketAddr) -> bool {
-        self.key_of(head).is_some_and(|known| known.marker.mark(&bound(head, addr)) == head[MARK])
+    pub(crate) fn is_sealed_for(&self, head: &[u8; HEADER_LEN], addr: SocketAddr) -> bool {
+        self.key_of(head)
+            .is_some_and(|known| known.mac.compute(&associated_data(head, addr)) == head[HEADER_MAC_RANGE])
     }
 
-    fn key_of(&self, head: &[u8; HEADER]) -> Option<&KnownHeader> {
+    fn key_of(&self, head: &[u8; HEADER_LEN]) -> Option<&HeaderKey> {
         let wire = head[0].wrapping_sub(VERSION_BASE);
-        self.known.iter().find(|known| known.wire == wire && known.key == head[1])
+        self.keys.iter().find(|known| known.wire == wire && known.key == head[1])
     }
 
     /// Returns the number of servers in the config with this IP address, on any port.
@@ -118,19 +135,20 @@ fn be64(bytes: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::join::{Question, Wish, seal};
-    use super::super::ring::Ring;
-    use super::super::seal::Seals;
+    use super::super::join::{JoinRequest, JoinRequestFrame, seal};
+    use super::super::ring::KeyRing;
+    use super::super::seal::PacketSealer;
     use super::*;
     use crate::config::ClusterKey;
     use crate::testing;
 
-    fn head(frame: &[u8]) -> [u8; HEADER] {
+    fn head(frame: &[u8]) -> [u8; HEADER_LEN] {
         *frame.first_chunk().expect("a whole header")
     }
 
-    fn question(key: &ClusterKey, way: Way) -> [u8; HEADER] {
-        let question = Question { attempt: [1; 16], challenge: [2; 16], wish: Wish::Page(None) };
+    fn question(key: &ClusterKey, way: JoinDirection) -> [u8; HEADER_LEN] {
+        let question =
+            JoinRequestFrame { attempt: [1; 16], challenge: [2; 16], wish: JoinRequest::Page(None) };
         head(&seal(key, "test", way, &question, [3; 24]))
     }
 
@@ -138,30 +156,36 @@ mod tests {
     fn frames_are_refused_by_their_header_and_length() {
         let config = Arc::new(testing::config("abc", "b"));
         let key = config.key.clone();
-        let seals = Seals::new(Arc::clone(&config), Ring::new(key.clone()), 7);
+        let seals = PacketSealer::new(Arc::clone(&config), KeyRing::new(key.clone()), 7);
         let (filter, to) = (seals.filter(), config.my().addr);
         let of = |ids, key: &ClusterKey| {
-            let mut seals = Seals::new(Arc::new(testing::config(ids, "d")), Ring::new(key.clone()), 7);
-            head(&seals.seal(to, WIRE, 0, b"", 1))
+            let mut seals =
+                PacketSealer::new(Arc::new(testing::config(ids, "d")), KeyRing::new(key.clone()), 7);
+            head(&seals.seal(to, WIRE_VERSION, 0, b"", 1))
         };
-        let mut a = Seals::new(Arc::new(testing::config("abc", "a")), Ring::new(key.clone()), 7);
-        let member = head(&a.seal(to, WIRE, 0, b"", 1));
-        let (other, joins) = (ClusterKey([8; 32]), question(&key, Way::Question));
+        let mut a = PacketSealer::new(Arc::new(testing::config("abc", "a")), KeyRing::new(key.clone()), 7);
+        let member = head(&a.seal(to, WIRE_VERSION, 0, b"", 1));
+        let (other, joins) = (ClusterKey([8; 32]), question(&key, JoinDirection::Question));
         let mut later = joins;
         later[0] += 1;
-        let some = limits::SHORTEST;
+        let some = limits::MIN_DATAGRAM_LEN;
         for (what, head, len, expected) in [
             ("a member", member, some, Ok(())),
-            ("a member's longest", member, limits::FRAME, Ok(())),
-            ("too long", member, limits::FRAME + 1, Err(Refusal::Length)),
+            ("a member's longest", member, limits::MAX_FRAME_LEN, Ok(())),
+            ("too long", member, limits::MAX_FRAME_LEN + 1, Err(Refusal::Length)),
             ("too short", member, some - 1, Err(Refusal::Length)),
             ("no server of the config", of("abcd", &key), some, Err(Refusal::Sender)),
             ("another key", of("abcd", &other), some, Err(Refusal::Cluster)),
             ("another protocol", *b"GET / HTTP/1.1\r\nHost: example.or", some, Err(Refusal::Version)),
             ("who joins", joins, OVERHEAD, Ok(())),
-            ("who joins with a story", joins, limits::JOIN_QUESTION + 1, Err(Refusal::Length)),
-            ("who joins with another key", question(&other, Way::Question), some, Err(Refusal::Cluster)),
-            ("an answer to who joins", question(&key, Way::Answer), some, Err(Refusal::Cluster)),
+            ("who joins with a story", joins, limits::MAX_JOIN_REQUEST_LEN + 1, Err(Refusal::Length)),
+            (
+                "who joins with another key",
+                question(&other, JoinDirection::Question),
+                some,
+                Err(Refusal::Cluster),
+            ),
+            ("an answer to who joins", question(&key, JoinDirection::Answer), some, Err(Refusal::Cluster)),
             ("who joins in a later version", later, some, Err(Refusal::Version)),
         ] {
             assert_eq!(filter.frame(&head, len), expected, "{what}");

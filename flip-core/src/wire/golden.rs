@@ -11,18 +11,18 @@ use std::sync::Arc;
 
 use foca::Codec as _;
 
-use super::codec::{self, Codec, Gate};
+use super::codec::{self, SwimCodec, VerdictGate};
+use super::fragments::{Fragment, FragmentRequest};
 use super::join;
 use super::message::*;
-use super::pieces::{MorePieces, Piece};
-use super::ring::Ring;
-use super::seal::{OVERHEAD, Seals, WIRE};
+use super::ring::KeyRing;
+use super::seal::{OVERHEAD, PacketSealer, WIRE_VERSION};
 use crate::base::id::{Peer, ShortId};
 use crate::base::limits;
-use crate::catalog::{Brief, Key, Record, Stamp};
+use crate::catalog::{CatalogDigest, CatalogKey, CatalogRecord, LamportStamp};
 use crate::testing;
 
-const ABOUT: About = About { id: 0x1234, generation: 1_763_000_000 };
+const ABOUT: MemberId = MemberId { id: 0x1234, generation: 1_763_000_000 };
 
 /// Returns the file name for a kind. A new kind does not compile without one.
 fn name(message: &Message) -> &'static str {
@@ -71,14 +71,14 @@ fn name(message: &Message) -> &'static str {
 fn samples() -> Vec<Message> {
     let ping = Ping { nonce: 0x89AB_CDEF, generation: ABOUT.generation, facts: 300, config: 0x0123_4567 };
     let verdict = Verdict { electorate: 0xFEED_F00D, about: ABOUT, ballots: vec![ABOUT; 3], ack: true };
-    let held = |item, state| Held { item, state, age_ms: 70_000 };
-    let facts = Facts {
+    let held = |item, state| ItemFact { item, state, age_ms: 70_000 };
+    let facts = FactsMessage {
         generation: ABOUT.generation,
         seq: 251,
         departing: true,
         held: Some((0..5).map(|state| held(u64::MAX - u64::from(state), state)).collect()),
     };
-    let known = Known {
+    let known = MemberSnapshot {
         about: ABOUT,
         up_ms: Some(60_000),
         verdict: Some(verdict.clone()),
@@ -86,30 +86,31 @@ fn samples() -> Vec<Message> {
         flaps: vec![(1_763_000_000, 599), (1 << 40, 0)],
     };
     let marks = vec![
-        Mark { server: 0x1234, item: None, version: 3, set: true },
-        Mark { server: 0x4321, item: Some(u64::MAX), version: 70_000, set: false },
+        Flag { server: 0x1234, item: None, version: 3, set: true },
+        Flag { server: 0x4321, item: Some(u64::MAX), version: 70_000, set: false },
     ];
-    let state = State {
+    let state = FullState {
         answer: true,
         generation: ABOUT.generation,
-        members: vec![known.clone(), Known { verdict: None, up_ms: None, ..known }],
-        facts: vec![(0x1234, facts.clone()), (0x4321, Facts { held: None, ..facts.clone() })],
+        members: vec![known.clone(), MemberSnapshot { verdict: None, up_ms: None, ..known }],
+        facts: vec![(0x1234, facts.clone()), (0x4321, FactsMessage { held: None, ..facts.clone() })],
         marks: marks.clone(),
     };
-    let digest = Digest { members: 1 << 60, facts: 2, electorate: 3, content: u64::MAX, marks: 1 << 63 };
-    let brief = Brief { version: 7, file: u64::MAX - 5, records: 1 << 62, floor: 300, complete: true };
-    let stamp = Stamp { count: 70_000, writer: 0x1234 };
-    let record = Record { value: Some("\"10.0.0.9\"".into()), stamp, born: stamp, bound: Some(7) };
+    let digest = StateDigest { members: 1 << 60, facts: 2, electorate: 3, content: u64::MAX, marks: 1 << 63 };
+    let brief =
+        CatalogDigest { version: 7, file: u64::MAX - 5, records: 1 << 62, floor: 300, complete: true };
+    let stamp = LamportStamp { count: 70_000, writer: 0x1234 };
+    let record = CatalogRecord { value: Some("\"10.0.0.9\"".into()), stamp, born: stamp, bound: Some(7) };
     let entries = [
-        Key::Item("ip".into(), "10.0.0.9".into()),
-        Key::Cluster,
-        Key::Server("d".into()),
-        Key::System("ip".into()),
-        Key::Home("ip".into(), "10.0.0.9".into()),
+        CatalogKey::Item("ip".into(), "10.0.0.9".into()),
+        CatalogKey::Cluster,
+        CatalogKey::Server("d".into()),
+        CatalogKey::System("ip".into()),
+        CatalogKey::Home("ip".into(), "10.0.0.9".into()),
     ]
     .map(|key| (key, record.clone()));
     let mut entries = entries.to_vec();
-    entries[4].1 = Record { value: None, bound: None, ..record };
+    entries[4].1 = CatalogRecord { value: None, bound: None, ..record };
     let ballot =
         Ballot { electorate: 0xFEED_F00D, voter_generation: 1 << 33, about: ABOUT, seq: 77, down: true };
     vec![
@@ -127,13 +128,13 @@ fn samples() -> Vec<Message> {
         Message::Digest(digest),
         Message::State(state),
         Message::Hello(Hello { challenge: *b"challeng", proof: *b"theproof", wire: 1 }),
-        Message::Duplicate(Duplicate {
+        Message::Duplicate(DuplicateNotice {
             session: u64::MAX - 1,
             known_ms: 3_600_000,
             other: "[2001:db8::1]:2200".parse().expect("an address"),
         }),
-        Message::Keys(Keys {
-            stamp: super::ring::Stamp { version: 3, hash: 0xCAFE_BABE },
+        Message::Keys(KeyIds {
+            stamp: super::ring::RingStamp { version: 3, hash: 0xCAFE_BABE },
             ids: vec![1, 254],
             active: 254,
             want: true,
@@ -151,32 +152,32 @@ fn samples() -> Vec<Message> {
             granted: vec![(u64::MAX, 1)],
             refused: vec![(2, 70_000, 4081)],
         }),
-        Message::Renew(Renew {
+        Message::Renew(RenewRequest {
             electorate: 0xFEED_F00D,
             session: 1 << 50,
             sent: 1_000_000_007,
             lease_ms: 4000,
             digest: u64::MAX - 3,
         }),
-        Message::Renewed(Renewed { session: 1 << 50, sent: 1_000_000_007, done: true }),
-        Message::Release(Release { session: 1 << 50, items: vec![(u64::MAX, 1)] }),
+        Message::Renewed(RenewResponse { session: 1 << 50, sent: 1_000_000_007, done: true }),
+        Message::Release(LeaseRelease { session: 1 << 50, items: vec![(u64::MAX, 1)] }),
         Message::Marks(marks),
         Message::Flaps(vec![(1_763_000_000, 599)]),
-        Message::Told(Told {
+        Message::Told(ScriptFacts {
             about: ABOUT,
             seq: 70_000,
             facts: vec![("load".into(), "0.5".into()), ("role".into(), "\"primary\"".into())],
             inactive: vec!["disk".into()],
         }),
         Message::Heard(vec![
-            Heard { about: ABOUT, seq: 3 },
-            Heard { about: About { id: 1, generation: 0 }, seq: 0 },
+            ScriptFactVersion { about: ABOUT, seq: 3 },
+            ScriptFactVersion { about: MemberId { id: 1, generation: 0 }, seq: 0 },
         ]),
-        Message::Aside(Aside { topic: 3, data: (0..=255).collect() }),
+        Message::Aside(UserMessage { topic: 3, data: (0..=255).collect() }),
         Message::Catalog(brief),
-        Message::Entries(Entries { push: 70_000, entries: entries.clone() }),
-        Message::Kept(Kept { push: 70_000, count: 1 << 40, beaten: true, runs: true }),
-        Message::Exchange(Exchange {
+        Message::Entries(EntriesPush { push: 70_000, entries: entries.clone() }),
+        Message::Kept(EntriesAck { push: 70_000, count: 1 << 40, beaten: true, runs: true }),
+        Message::Exchange(CatalogExchange {
             brief,
             sums: vec![0, u64::MAX, 300],
             after: Some((1023, Some(entries[0].0.clone()))),
@@ -185,18 +186,18 @@ fn samples() -> Vec<Message> {
             push: 3,
             asker: 1 << 40,
         }),
-        Message::Propose(Propose { electorate: 0xFEED_F00D, id: 70_000 }),
-        Message::Accepted(Accepted { id: 70_000, refused: 2 }),
-        Message::Piece(Piece {
+        Message::Propose(ProposalRequest { electorate: 0xFEED_F00D, id: 70_000 }),
+        Message::Accepted(ProposalResponse { id: 70_000, refused: 2 }),
+        Message::Piece(Fragment {
             id: 1 << 31,
             answers: 70_000,
             len: 2_500,
             at: 1_000,
             data: (0..=255).collect(),
         }),
-        Message::MorePieces(MorePieces { id: 1 << 31, from: 1_000, to: 2_500 }),
+        Message::MorePieces(FragmentRequest { id: 1 << 31, from: 1_000, to: 2_500 }),
         Message::Ring(NewRing { version: 3, active: 5, keys: vec![[1; 32], [0xFF; 32]] }),
-        Message::Level(Level { level: 300, want: true }),
+        Message::Level(FeatureVersion { level: 300, want: true }),
         Message::Ways(2),
     ]
 }
@@ -205,10 +206,10 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/v1")
 }
 
-fn seals(me: &str) -> Seals {
+fn seals(me: &str) -> PacketSealer {
     let config = Arc::new(testing::config("abc", me));
-    let ring = Ring::new(config.key.clone());
-    Seals::new(config, ring, 0x0123_4567_89AB_CDEF)
+    let ring = KeyRing::new(config.key.clone());
+    PacketSealer::new(config, ring, 0x0123_4567_89AB_CDEF)
 }
 
 /// Returns the packet that a node sends for this message alone.
@@ -218,7 +219,7 @@ fn packet(message: &Message) -> Vec<u8> {
     pad(&mut body);
     let mut seals = seals("a");
     let key = seals.ring().active();
-    seals.seal(testing::config("abc", "b").my().addr, WIRE, key, &body, 0xFEDC_BA98_7654_3210)
+    seals.seal(testing::config("abc", "b").my().addr, WIRE_VERSION, key, &body, 0xFEDC_BA98_7654_3210)
 }
 
 fn writes() -> bool {
@@ -272,8 +273,9 @@ fn packets_of_version_1_are_understood_and_made_again() {
         assert_eq!(super::message::name(message.kind()), Some(name), "as its traffic is counted");
         let golden = golden(name, &packet(&message));
         let mut b = seals("b");
-        let header =
-            b.header(&golden, OVERHEAD, limits::FRAME).unwrap_or_else(|why| panic!("{name}: {why:?}"));
+        let header = b
+            .header(&golden, OVERHEAD, limits::MAX_FRAME_LEN)
+            .unwrap_or_else(|why| panic!("{name}: {why:?}"));
         assert_eq!((header.wire, header.server, header.counter), (1, 0, 1), "{name}");
         let mut body = Vec::new();
         b.open(&header, &golden, &mut body).unwrap_or_else(|why| panic!("{name}: {why:?}"));
@@ -292,19 +294,19 @@ fn the_fuzzers_know_who_joins() {
     let (attempt, challenge) = ([1; 16], [2; 16]);
     let entry = r#"{"ip":"192.0.2.4","systems":["demo"]}"#.to_owned();
     let questions = [
-        ("join_enter", join::Wish::Enter { id: "d".into(), entry }),
-        ("join_page", join::Wish::Page(None)),
-        ("join_known", join::Wish::Known { id: "d".into(), let_go: true }),
+        ("join_enter", join::JoinRequest::Enter { id: "d".into(), entry }),
+        ("join_page", join::JoinRequest::Page(None)),
+        ("join_known", join::JoinRequest::Known { id: "d".into(), let_go: true }),
     ];
     let questions =
-        questions.map(|(name, wish)| (name, encoded(&join::Question { attempt, challenge, wish })));
+        questions.map(|(name, wish)| (name, encoded(&join::JoinRequestFrame { attempt, challenge, wish })));
     let answers = [
-        ("join_challenge", join::Said::Challenge(challenge)),
-        ("join_refused", join::Said::Refused { why: "no".into(), again: true }),
-        ("join_catalog", join::Said::Page(exchange.expect("one of the samples"))),
-        ("join_unknown", join::Said::Unknown { quorum: true }),
+        ("join_challenge", join::JoinResponse::Challenge(challenge)),
+        ("join_refused", join::JoinResponse::Refused { why: "no".into(), again: true }),
+        ("join_catalog", join::JoinResponse::Page(exchange.expect("one of the samples"))),
+        ("join_unknown", join::JoinResponse::Unknown { quorum: true }),
     ];
-    let answers = answers.map(|(name, said)| (name, encoded(&join::Answer { attempt, said })));
+    let answers = answers.map(|(name, said)| (name, encoded(&join::JoinResponseFrame { attempt, said })));
     for (name, bytes) in questions.into_iter().chain(answers) {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/frame").join(name);
         if writes() {
@@ -337,9 +339,9 @@ fn there_is_a_packet_for_each_kind_and_no_other() {
 #[test]
 fn swim_bodies_of_version_1() {
     let peer = |id: u16| Peer { id: ShortId(id), generation: 1_763_000_000 + u64::from(id) };
-    let gate = Gate::default();
+    let gate = VerdictGate::default();
     gate.agree(peer(9));
-    let mut codec = Codec(gate);
+    let mut codec = SwimCodec(gate);
     let (target, origin) = (peer(3), peer(4));
     let kinds = [
         foca::Message::Ping(1),

@@ -19,18 +19,19 @@
 use bincode::{Decode, Encode};
 
 use super::codec;
-use super::message::Exchange;
+use super::message::CatalogExchange;
 use super::ring::key_id;
-use super::seal::{Cipher, HEADER, TAG, tag};
+use super::seal::{Cipher, HEADER_LEN, TAG_LEN, cluster_tag};
+pub use crate::aliases::wire_join::*;
 use crate::base::limits;
 use crate::config::ClusterKey;
 
 /// The first byte of a frame.
-pub const JOIN: u8 = 0xE1;
+pub const JOIN_MAGIC: u8 = 0xE1;
 
 /// The direction of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum JoinDirection {
     /// From the server that wants to join.
     Question,
     /// To that server.
@@ -39,18 +40,18 @@ pub enum Way {
 
 /// A question of a server that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Question {
+pub struct JoinRequestFrame {
     /// A random number for one attempt, the same in all its questions.
     pub attempt: [u8; 16],
     /// The challenge from the last answer; zero if there was none.
     pub challenge: [u8; 16],
     /// The request.
-    pub wish: Wish,
+    pub wish: JoinRequest,
 }
 
 /// The requests that such a server can make.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Wish {
+pub enum JoinRequest {
     /// Become a server of the cluster.
     Enter {
         /// Id of the server.
@@ -59,7 +60,7 @@ pub enum Wish {
         entry: String,
     },
     /// Get the catalog, or the part after this bucket and key.
-    Page(Option<(u16, Option<crate::catalog::Key>)>),
+    Page(Option<(u16, Option<crate::catalog::CatalogKey>)>),
     /// Find out whether the cluster still has a server, asked by that server itself.
     Known {
         /// Id of the server.
@@ -73,16 +74,16 @@ pub enum Wish {
 
 /// An answer of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Answer {
+pub struct JoinResponseFrame {
     /// From the question.
     pub attempt: [u8; 16],
     /// The response.
-    pub said: Said,
+    pub said: JoinResponse,
 }
 
 /// The responses to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Said {
+pub enum JoinResponse {
     /// Ask again with this challenge, to prove that the question is no recording.
     Challenge([u8; 16]),
     /// The request is being processed. Ask again.
@@ -97,13 +98,13 @@ pub enum Said {
     /// The server is in the cluster.
     Entered,
     /// A page of the catalog.
-    Page(Exchange),
+    Page(CatalogExchange),
     /// The config names no server with this id.
     Unknown {
         /// True if the answering server sees a quorum.
         quorum: bool,
     },
-    /// The answer of the program to [`Wish::Ask`].
+    /// The answer of the program to [`JoinRequest::Ask`].
     Answered(String),
 }
 
@@ -111,16 +112,16 @@ pub enum Said {
 pub fn seal(
     key: &ClusterKey,
     cluster_id: &str,
-    way: Way,
+    way: JoinDirection,
     content: &impl Encode,
     random: [u8; 24],
 ) -> Vec<u8> {
     let mut frame = Vec::new();
-    frame.extend_from_slice(&[JOIN, key_id(key), way as u8, 0]);
-    frame.extend_from_slice(&tag(key, cluster_id));
+    frame.extend_from_slice(&[JOIN_MAGIC, key_id(key), way as u8, 0]);
+    frame.extend_from_slice(&cluster_tag(key, cluster_id));
     frame.extend_from_slice(&random);
     codec::encode(content, &mut frame);
-    let (header, text) = frame.split_at_mut(HEADER);
+    let (header, text) = frame.split_at_mut(HEADER_LEN);
     let sum = cipher(key, cluster_id, way).seal(header, &random, text);
     frame.extend_from_slice(&sum);
     frame
@@ -131,15 +132,17 @@ pub fn seal(
 pub fn open<'k, T: Decode<()>>(
     keys: impl IntoIterator<Item = &'k ClusterKey>,
     cluster_id: &str,
-    way: Way,
+    way: JoinDirection,
     frame: &[u8],
 ) -> Option<(&'k ClusterKey, T)> {
-    if frame.len() > limits::FRAME {
+    if frame.len() > limits::MAX_FRAME_LEN {
         return None;
     }
-    let (header, rest) = frame.split_at_checked(HEADER)?;
-    let (text, sum) = rest.split_at_checked(rest.len().checked_sub(TAG)?)?;
-    let key = keys.into_iter().find(|key| is_marked(header, way, key_id(key), tag(key, cluster_id)))?;
+    let (header, rest) = frame.split_at_checked(HEADER_LEN)?;
+    let (text, sum) = rest.split_at_checked(rest.len().checked_sub(TAG_LEN)?)?;
+    let key = keys
+        .into_iter()
+        .find(|key| header_matches(header, way, key_id(key), cluster_tag(key, cluster_id)))?;
     let mut body = text.to_vec();
     let random = std::array::from_fn(|at| header[8 + at]);
     let sum = std::array::from_fn(|at| sum[at]);
@@ -148,14 +151,14 @@ pub fn open<'k, T: Decode<()>>(
 }
 
 /// Returns whether a header belongs to a frame with this direction, key id and cluster tag.
-pub(super) fn is_marked(header: &[u8], way: Way, key: u8, tag: [u8; 4]) -> bool {
-    header[..4] == [JOIN, key, way as u8, 0] && header[4..8] == tag
+pub(super) fn header_matches(header: &[u8], way: JoinDirection, key: u8, tag: [u8; 4]) -> bool {
+    header[..4] == [JOIN_MAGIC, key, way as u8, 0] && header[4..8] == tag
 }
 
-fn cipher(key: &ClusterKey, cluster_id: &str, way: Way) -> Cipher {
+fn cipher(key: &ClusterKey, cluster_id: &str, way: JoinDirection) -> Cipher {
     let context = match way {
-        Way::Question => "flip join question v1",
-        Way::Answer => "flip join answer v1",
+        JoinDirection::Question => "flip join question v1",
+        JoinDirection::Answer => "flip join answer v1",
     };
     Cipher::new(context, key, cluster_id, "")
 }
@@ -164,29 +167,39 @@ fn cipher(key: &ClusterKey, cluster_id: &str, way: Way) -> Cipher {
 mod tests {
     use super::*;
 
-    fn question() -> Question {
-        let wish = Wish::Enter { id: "c".into(), entry: "{}".into() };
-        Question { attempt: [1; 16], challenge: [2; 16], wish }
+    fn question() -> JoinRequestFrame {
+        let wish = JoinRequest::Enter { id: "c".into(), entry: "{}".into() };
+        JoinRequestFrame { attempt: [1; 16], challenge: [2; 16], wish }
     }
 
     #[test]
     fn a_frame_opens_with_its_key_cluster_and_way_alone() {
         let key = ClusterKey([7; 32]);
-        let frame = seal(&key, "flip", Way::Question, &question(), [3; 24]);
+        let frame = seal(&key, "flip", JoinDirection::Question, &question(), [3; 24]);
         let other = ClusterKey([8; 32]);
-        let opened: Option<(_, Question)> = open([&other, &key], "flip", Way::Question, &frame);
+        let opened: Option<(_, JoinRequestFrame)> =
+            open([&other, &key], "flip", JoinDirection::Question, &frame);
         assert_eq!(opened.map(|(key, question)| (key.0, question)), Some(([7; 32], question())));
-        assert!(open::<Question>([&other], "flip", Way::Question, &frame).is_none());
-        assert!(open::<Question>([&key], "flop", Way::Question, &frame).is_none());
-        assert!(open::<Question>([&key], "flip", Way::Answer, &frame).is_none());
+        assert!(open::<JoinRequestFrame>([&other], "flip", JoinDirection::Question, &frame).is_none());
+        assert!(open::<JoinRequestFrame>([&key], "flop", JoinDirection::Question, &frame).is_none());
+        assert!(open::<JoinRequestFrame>([&key], "flip", JoinDirection::Answer, &frame).is_none());
         let mut turned = frame.clone();
-        turned[2] = Way::Answer as u8;
-        assert!(open::<Question>([&key], "flip", Way::Answer, &turned).is_none(), "a question is no answer");
+        turned[2] = JoinDirection::Answer as u8;
+        assert!(
+            open::<JoinRequestFrame>([&key], "flip", JoinDirection::Answer, &turned).is_none(),
+            "a question is no answer"
+        );
         for at in 0..frame.len() {
             let mut forged = frame.clone();
             forged[at] ^= 1;
-            assert!(open::<Question>([&key], "flip", Way::Question, &forged).is_none(), "byte {at}");
-            assert!(open::<Question>([&key], "flip", Way::Question, &frame[..at]).is_none(), "{at} bytes");
+            assert!(
+                open::<JoinRequestFrame>([&key], "flip", JoinDirection::Question, &forged).is_none(),
+                "byte {at}"
+            );
+            assert!(
+                open::<JoinRequestFrame>([&key], "flip", JoinDirection::Question, &frame[..at]).is_none(),
+                "{at} bytes"
+            );
         }
     }
 
@@ -195,7 +208,7 @@ mod tests {
     #[test]
     #[cfg(not(feature = "harness"))]
     fn the_first_version_stays_as_it_is() {
-        let frame = seal(&ClusterKey([7; 32]), "flip", Way::Question, &question(), [3; 24]);
+        let frame = seal(&ClusterKey([7; 32]), "flip", JoinDirection::Question, &question(), [3; 24]);
         let hex: String = frame.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
             hex,

@@ -7,11 +7,12 @@ use std::net::SocketAddr;
 use bincode::{Decode, Encode};
 
 use super::codec::{self, DecodeError};
-use super::pieces::{MorePieces, Piece};
-use super::ring::Stamp;
+use super::fragments::{Fragment, FragmentRequest};
+use super::ring::RingStamp;
+pub use crate::aliases::wire_message::*;
 use crate::base::event::ItemState;
 use crate::base::limits;
-use crate::catalog::{Brief, Catalog, Entry, Key};
+use crate::catalog::{Catalog, CatalogDigest, CatalogEntry, CatalogKey};
 
 /// One message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,71 +26,71 @@ pub enum Message {
     /// A voter's ballot about one member.
     Ballot(Ballot),
     /// Asks voters to examine a member.
-    Hint(About),
+    Hint(MemberId),
     /// A verdict: a quorum of ballots.
     Verdict(Verdict),
     /// Acknowledges a verdict.
-    VerdictAck(About),
+    VerdictAck(MemberId),
     /// A goodbye: the sender leaves.
     Leave(Leave),
     /// Acknowledges a goodbye.
     LeaveAck(Leave),
     /// The items that the sender holds.
-    Facts(Facts),
+    Facts(FactsMessage),
     /// Asks for the receiver's facts.
     FactsWanted,
     /// A digest of what the sender knows, to find differences.
-    Digest(Digest),
+    Digest(StateDigest),
     /// Everything that the sender knows; by TCP only. The receiver answers with its own state if
     /// `answer` is set.
-    State(State),
+    State(FullState),
     /// Asks a voter to grant items to the sender.
     Claim(Claim),
     /// A voter's answer to a claim.
     Grant(Grant),
     /// Asks a voter to renew all its grants to the sender.
-    Renew(Renew),
+    Renew(RenewRequest),
     /// A voter's answer to a renewal.
-    Renewed(Renewed),
+    Renewed(RenewResponse),
     /// The sender has released items, so its claims on them end.
-    Release(Release),
+    Release(LeaseRelease),
     /// Flags of servers and items: drained and unclean.
-    Marks(Vec<Mark>),
-    /// The recent verdicts on the receiver, for a member that has returned. As in [`Known::flaps`].
+    Marks(Vec<Flag>),
+    /// The recent verdicts on the receiver, for a member that has returned. As in [`MemberSnapshot::flaps`].
     Flaps(Vec<(u64, u32)>),
     /// The facts that a server's scripts published.
-    Told(Told),
+    Told(ScriptFacts),
     /// The versions of such facts that the sender knows.
-    Heard(Vec<Heard>),
+    Heard(Vec<ScriptFactVersion>),
     /// A message from a system of the sender to the same system of the receiver.
-    Aside(Aside),
+    Aside(UserMessage),
     /// A summary of the sender's catalog.
-    Catalog(Brief),
+    Catalog(CatalogDigest),
     /// Entries of the catalog for the receiver to store.
-    Entries(Entries),
+    Entries(EntriesPush),
     /// Acknowledges entries that are on the sender's disk.
-    Kept(Kept),
+    Kept(EntriesAck),
     /// A page of a catalog, or a request for one; by TCP only.
-    Exchange(Exchange),
+    Exchange(CatalogExchange),
     /// Asks a voter to accept a change of one vote.
-    Propose(Propose),
+    Propose(ProposalRequest),
     /// The answer to a proposal.
-    Accepted(Accepted),
+    Accepted(ProposalResponse),
     /// A piece of a message that is too long for one datagram.
-    Piece(Piece),
+    Piece(Fragment),
     /// Asks for more pieces of such a message.
-    MorePieces(MorePieces),
+    MorePieces(FragmentRequest),
     /// How new the sender is.
-    Level(Level),
+    Level(FeatureVersion),
     /// By which ways the sender has heard the receiver lately, as a bit for each. Only servers with
     /// several addresses get it.
     Ways(u8),
     /// Proves that the sender's session is alive, and asks the receiver to do the same.
     Hello(Hello),
     /// Tells the receiver that another daemon was there first under its id.
-    Duplicate(Duplicate),
+    Duplicate(DuplicateNotice),
     /// The ids of the sender's keys.
-    Keys(Keys),
+    Keys(KeyIds),
     /// The sender's key ring, which is newer than the receiver's.
     Ring(NewRing),
 }
@@ -110,8 +111,8 @@ pub struct Hello {
 /// How new the sender is, so that a newer server writes nothing into the catalog that an older one
 /// cannot read. Releases up to a7e94e9 do not state it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Level {
-    /// As in [`LEVEL`](crate::catalog::LEVEL).
+pub struct FeatureVersion {
+    /// As in [`FEATURE_VERSION`](crate::catalog::FEATURE_VERSION).
     pub level: u16,
     /// True if the receiver should answer with its own.
     pub want: bool,
@@ -119,9 +120,9 @@ pub struct Level {
 
 /// The ids of the keys in a ring.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Keys {
+pub struct KeyIds {
     /// Version and hash of the ring.
-    pub stamp: Stamp,
+    pub stamp: RingStamp,
     /// Ids of its keys.
     pub ids: Vec<u8>,
     /// Id of the key that seals messages.
@@ -133,7 +134,7 @@ pub struct Keys {
 /// A whole ring.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NewRing {
-    /// As in [`Stamp`].
+    /// As in [`RingStamp`].
     pub version: u32,
     /// Id of the key that seals messages.
     pub active: u8,
@@ -155,7 +156,7 @@ impl Drop for NewRing {
 
 /// Reports that two daemons have the receiver's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Duplicate {
+pub struct DuplicateNotice {
     /// The receiver's session, a random number from its start. It proves that the sender has heard
     /// this very process.
     pub session: u64,
@@ -187,7 +188,7 @@ pub struct Ballot {
     /// Generation of the voter.
     pub voter_generation: u64,
     /// The member.
-    pub about: About,
+    pub about: MemberId,
     /// Sequence number. It grows with each ballot of this voter, so that a late ballot cannot undo
     /// a newer one.
     pub seq: u32,
@@ -197,7 +198,7 @@ pub struct Ballot {
 
 /// A member: short id and generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct About {
+pub struct MemberId {
     /// Short id of the server.
     pub id: u16,
     /// Its generation; zero if the sender never saw it.
@@ -210,9 +211,9 @@ pub struct Verdict {
     /// As in [`Ballot`].
     pub electorate: u32,
     /// The member that is down.
-    pub about: About,
+    pub about: MemberId,
     /// The voters of the ballots: short id and generation of each.
-    pub ballots: Vec<About>,
+    pub ballots: Vec<MemberId>,
     /// True if the receiver should acknowledge it.
     pub ack: bool,
 }
@@ -226,7 +227,7 @@ pub struct Leave {
 
 /// The items that a member holds, takes or releases.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Facts {
+pub struct FactsMessage {
     /// Generation of the member.
     pub generation: u64,
     /// Sequence number. It grows with each change within a generation.
@@ -235,12 +236,12 @@ pub struct Facts {
     pub departing: bool,
     /// Every item that is not in standby. None if the list is too long for a datagram; then the
     /// receiver fetches it by TCP.
-    pub held: Option<Vec<Held>>,
+    pub held: Option<Vec<ItemFact>>,
 }
 
 /// One held item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Held {
+pub struct ItemFact {
     /// The [`ItemId`](crate::base::id::ItemId).
     pub item: u64,
     /// Position in [`STATES`], combined with the result of health checks (see
@@ -256,7 +257,7 @@ pub const STATES: [ItemState; 5] =
 
 /// Hashes of everything that a node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Digest {
+pub struct StateDigest {
     /// Hash of the generations, verdicts and goodbyes of all servers.
     pub members: u64,
     /// Hash of the facts of all members.
@@ -271,24 +272,24 @@ pub struct Digest {
 
 /// Everything that a node knows.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct State {
+pub struct FullState {
     /// True if the receiver should answer with its own state.
     pub answer: bool,
     /// Generation of the sender.
     pub generation: u64,
     /// One entry for each server of which the sender knows something.
-    pub members: Vec<Known>,
+    pub members: Vec<MemberSnapshot>,
     /// The newest facts of each member.
-    pub facts: Vec<(u16, Facts)>,
+    pub facts: Vec<(u16, FactsMessage)>,
     /// All flags.
-    pub marks: Vec<Mark>,
+    pub marks: Vec<Flag>,
 }
 
 /// Everything that a node knows of one server, except for its items.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Known {
+pub struct MemberSnapshot {
     /// The server and its newest generation.
-    pub about: About,
+    pub about: MemberId,
     /// Time for which the sender has considered that generation alive, ms; none if it does not. In
     /// its own entry, the time for which the sender has seen a quorum.
     pub up_ms: Option<u32>,
@@ -331,7 +332,7 @@ pub struct Grant {
 
 /// Asks a voter to renew everything that it granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Renew {
+pub struct RenewRequest {
     /// As in [`Claim`].
     pub electorate: u32,
     /// As in [`Claim`].
@@ -346,7 +347,7 @@ pub struct Renew {
 
 /// The answer to a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Renewed {
+pub struct RenewResponse {
     /// From the renewal.
     pub session: u64,
     /// From the renewal.
@@ -358,7 +359,7 @@ pub struct Renewed {
 
 /// Items that the sender has released (rule R8).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Release {
+pub struct LeaseRelease {
     /// First half of the epochs.
     pub session: u64,
     /// The items and the second half of their epochs.
@@ -368,7 +369,7 @@ pub struct Release {
 /// A flag of a server, or of an item on it. The highest version wins. If the versions are equal, a
 /// flag that is set wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct Mark {
+pub struct Flag {
     /// Short id of the server.
     pub server: u16,
     /// The item that is unclean on the server; none if the flag says that the server is drained.
@@ -381,9 +382,9 @@ pub struct Mark {
 
 /// All facts that the scripts of a server published. They replace all earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Told {
+pub struct ScriptFacts {
     /// The server and its generation.
-    pub about: About,
+    pub about: MemberId,
     /// Sequence number. It grows with each change within a generation.
     pub seq: u32,
     /// Names and values, which are short texts.
@@ -394,36 +395,36 @@ pub struct Told {
 
 /// The version of a server's script facts that the sender knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Heard {
+pub struct ScriptFactVersion {
     /// The server and its generation.
-    pub about: About,
-    /// From [`Told::seq`].
+    pub about: MemberId,
+    /// From [`ScriptFacts::seq`].
     pub seq: u32,
 }
 
 /// A message from a system of one node to the same system on another. The rules neither read it nor
 /// depend on it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Aside {
+pub struct UserMessage {
     /// The subject, a number that only the systems interpret.
     pub topic: u8,
-    /// The content, of at most [`limits::ASIDE`] bytes.
+    /// The content, of at most [`limits::MAX_USER_MESSAGE_LEN`] bytes.
     pub data: Vec<u8>,
 }
 
-/// Entries that the receiver stores and acknowledges with [`Kept`].
+/// Entries that the receiver stores and acknowledges with [`EntriesAck`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Entries {
+pub struct EntriesPush {
     /// The sender's number for them.
     pub push: u64,
     /// The entries.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<CatalogEntry>,
 }
 
 /// Acknowledges entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Kept {
-    /// From [`Entries::push`].
+pub struct EntriesAck {
+    /// From [`EntriesPush::push`].
     pub push: u64,
     /// The largest counter that the sender of this message has seen.
     pub count: u64,
@@ -436,7 +437,7 @@ pub struct Kept {
 
 /// Announces a change of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Propose {
+pub struct ProposalRequest {
     /// `Config::voters_hash` before the change.
     pub electorate: u32,
     /// The sender's number for the proposal.
@@ -445,8 +446,8 @@ pub struct Propose {
 
 /// A voter's answer to a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Accepted {
-    /// From [`Propose::id`].
+pub struct ProposalResponse {
+    /// From [`ProposalRequest::id`].
     pub id: u64,
     /// Zero if the voter accepts. Otherwise the reason: 1 if it has another list of voters, 2 if it
     /// has accepted another proposal, 3 if it has just started.
@@ -455,31 +456,31 @@ pub struct Accepted {
 
 /// One step in the comparison of two catalogs, or entries that are too long for a datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Exchange {
+pub struct CatalogExchange {
     /// A summary of the sender's catalog.
-    pub brief: Brief,
+    pub brief: CatalogDigest,
     /// In a question, the sender's sums: the answer contains entries from the buckets that differ.
     /// Empty in an answer.
     pub sums: Vec<u64>,
     /// The bucket and key after which the answer starts. An answer contains the value for the next
     /// question.
-    pub after: Option<(u16, Option<Key>)>,
+    pub after: Option<(u16, Option<CatalogKey>)>,
     /// Version and text of the sender's file layer, if it has a higher version.
     pub file: Option<(u64, String)>,
     /// Entries that differ, or entries for the receiver to store.
-    pub entries: Vec<Entry>,
-    /// As in [`Entries::push`]; zero if no acknowledgement is needed.
+    pub entries: Vec<CatalogEntry>,
+    /// As in [`EntriesPush::push`]; zero if no acknowledgement is needed.
     pub push: u64,
     /// A number that the asking node chooses and the other one returns. It ties an answer to
     /// its question.
     pub asker: u64,
 }
 
-impl Exchange {
+impl CatalogExchange {
     /// Returns a question for all differences from a catalog, after that bucket and key.
     #[must_use]
-    pub fn question(catalog: &Catalog, after: Option<(u16, Option<Key>)>) -> Self {
-        let (brief, sums) = (catalog.brief(), catalog.sums().to_vec());
+    pub fn question(catalog: &Catalog, after: Option<(u16, Option<CatalogKey>)>) -> Self {
+        let (brief, sums) = (catalog.digest(), catalog.sums().to_vec());
         Self { brief, sums, after, file: None, entries: Vec::new(), push: 0, asker: 0 }
     }
 }
@@ -627,7 +628,7 @@ pub const fn name(kind: u8) -> Option<&'static str> {
 pub fn parts(mut body: &[u8]) -> impl Iterator<Item = (u8, usize)> {
     std::iter::from_fn(move || {
         loop {
-            let (kind, content) = first(body)?;
+            let (kind, content) = first_message(body)?;
             body = body.get(3 + content.len()..)?;
             if kind != PADDING {
                 return Some((kind, 3 + content.len()));
@@ -637,13 +638,13 @@ pub fn parts(mut body: &[u8]) -> impl Iterator<Item = (u8, usize)> {
 }
 
 /// Length of a body that has only a [`Hello`], in bytes.
-pub const HELLO: usize = 3 + 8 + 8 + 1;
+pub const HELLO_LEN: usize = 3 + 8 + 8 + 1;
 
 /// Pads a body to the shortest length that is accepted. So a sender always sends at least as many
 /// bytes as the challenge that it gets in return.
 pub fn pad(body: &mut Vec<u8>) {
-    if body.len() < HELLO {
-        let len = HELLO.saturating_sub(body.len() + 3);
+    if body.len() < HELLO_LEN {
+        let len = HELLO_LEN.saturating_sub(body.len() + 3);
         body.extend_from_slice(&[PADDING, 0, u8::try_from(len).unwrap_or(0)]);
         body.resize(body.len() + len, 0);
     }
@@ -652,7 +653,7 @@ pub fn pad(body: &mut Vec<u8>) {
 /// Returns the [`Hello`] at the start of a body.
 #[must_use]
 pub fn hello(body: &[u8]) -> Option<Hello> {
-    match first(body)? {
+    match first_message(body)? {
         (32, content) => codec::decode(content).ok(),
         _ => None,
     }
@@ -661,26 +662,26 @@ pub fn hello(body: &[u8]) -> Option<Hello> {
 /// Returns whether a body has a message that may be too long for a datagram.
 #[must_use]
 pub fn is_long(body: &[u8]) -> bool {
-    first(body).is_some_and(|(kind, _)| matches!(kind, 13 | 27))
+    first_message(body).is_some_and(|(kind, _)| matches!(kind, 13 | 27))
 }
 
 /// Returns whether a body is a [`Message::Ways`].
 #[must_use]
-pub fn is_ways(body: &[u8]) -> bool {
-    first(body).is_some_and(|(kind, _)| kind == 37)
+pub fn is_path_report(body: &[u8]) -> bool {
+    first_message(body).is_some_and(|(kind, _)| kind == 37)
 }
 
-/// Returns the [`Duplicate`] at the start of a body.
+/// Returns the [`DuplicateNotice`] at the start of a body.
 #[must_use]
-pub fn duplicate(body: &[u8]) -> Option<Duplicate> {
-    match first(body)? {
+pub fn duplicate(body: &[u8]) -> Option<DuplicateNotice> {
+    match first_message(body)? {
         (33, content) => codec::decode(content).ok(),
         _ => None,
     }
 }
 
 /// Returns kind and content of the first message in a body.
-fn first(body: &[u8]) -> Option<(u8, &[u8])> {
+fn first_message(body: &[u8]) -> Option<(u8, &[u8])> {
     let [kind, high, low, rest @ ..] = body else { return None };
     rest.get(..usize::from(u16::from_be_bytes([*high, *low]))).map(|content| (*kind, content))
 }
@@ -769,7 +770,7 @@ mod tests {
 
     #[test]
     fn round_trip_and_unknown_kinds() {
-        let about = About { id: 7, generation: 1_763_000_000 };
+        let about = MemberId { id: 7, generation: 1_763_000_000 };
         let all = vec![
             Message::Swim(vec![1, 2, 3]),
             Message::Ping(Ping { nonce: 5, generation: 9, facts: 0, config: 7 }),
@@ -780,14 +781,14 @@ mod tests {
             Message::VerdictAck(about),
             Message::Leave(Leave { generation: 4 }),
             Message::LeaveAck(Leave { generation: 4 }),
-            Message::Facts(Facts {
+            Message::Facts(FactsMessage {
                 generation: 1,
                 seq: 2,
                 departing: true,
-                held: Some(vec![Held { item: 3, state: 1, age_ms: 9 }]),
+                held: Some(vec![ItemFact { item: 3, state: 1, age_ms: 9 }]),
             }),
             Message::FactsWanted,
-            Message::Digest(Digest { members: 1, facts: 2, electorate: 3, content: 4, marks: 5 }),
+            Message::Digest(StateDigest { members: 1, facts: 2, electorate: 3, content: 4, marks: 5 }),
             Message::Claim(Claim {
                 electorate: 1,
                 session: u64::MAX,
@@ -796,31 +797,41 @@ mod tests {
                 items: vec![(u64::MAX, 1); limits::CLAIMS_PER_DATAGRAM],
             }),
             Message::Grant(Grant { session: 1, sent: 2, granted: vec![(3, 4)], refused: vec![(5, 6, 7)] }),
-            Message::Renew(Renew { electorate: 1, session: 2, sent: 3, lease_ms: 4, digest: 5 }),
-            Message::Renewed(Renewed { session: 1, sent: 2, done: true }),
-            Message::Release(Release { session: 1, items: vec![(2, 3)] }),
-            Message::Marks(vec![Mark { server: 1, item: Some(2), version: 3, set: true }]),
+            Message::Renew(RenewRequest { electorate: 1, session: 2, sent: 3, lease_ms: 4, digest: 5 }),
+            Message::Renewed(RenewResponse { session: 1, sent: 2, done: true }),
+            Message::Release(LeaseRelease { session: 1, items: vec![(2, 3)] }),
+            Message::Marks(vec![Flag { server: 1, item: Some(2), version: 3, set: true }]),
             Message::Flaps(vec![(1, 2)]),
-            Message::Told(Told {
+            Message::Told(ScriptFacts {
                 about,
                 seq: 1,
                 facts: vec![("a".into(), "1".into())],
                 inactive: vec!["b".into()],
             }),
-            Message::Heard(vec![Heard { about, seq: 1 }; limits::HEARD]),
-            Message::Aside(Aside { topic: 255, data: vec![7; limits::ASIDE] }),
-            Message::Piece(Piece { id: 1, answers: 2, len: 3_000, at: 1_000, data: vec![7; limits::PIECE] }),
-            Message::MorePieces(MorePieces { id: 1, from: 2_000, to: 3_000 }),
+            Message::Heard(vec![ScriptFactVersion { about, seq: 1 }; limits::MAX_SCRIPT_FACT_VERSIONS]),
+            Message::Aside(UserMessage { topic: 255, data: vec![7; limits::MAX_USER_MESSAGE_LEN] }),
+            Message::Piece(Fragment {
+                id: 1,
+                answers: 2,
+                len: 3_000,
+                at: 1_000,
+                data: vec![7; limits::MAX_FRAGMENT_LEN],
+            }),
+            Message::MorePieces(FragmentRequest { id: 1, from: 2_000, to: 3_000 }),
             Message::Hello(Hello { challenge: [1; 8], proof: [0; 8], wire: 1 }),
-            Message::Duplicate(Duplicate { session: 5, known_ms: 6, other: ([192, 0, 2, 1], 2200).into() }),
-            Message::Keys(Keys {
-                stamp: Stamp { version: 1, hash: 2 },
+            Message::Duplicate(DuplicateNotice {
+                session: 5,
+                known_ms: 6,
+                other: ([192, 0, 2, 1], 2200).into(),
+            }),
+            Message::Keys(KeyIds {
+                stamp: RingStamp { version: 1, hash: 2 },
                 ids: vec![1, 2, 3],
                 active: 2,
                 want: true,
             }),
             Message::Ring(NewRing { version: 1, active: 2, keys: vec![[3; 32]; 3] }),
-            Message::Level(Level { level: 1, want: true }),
+            Message::Level(FeatureVersion { level: 1, want: true }),
             Message::Ways(3),
         ];
         let mut body = Vec::new();
@@ -838,7 +849,7 @@ mod tests {
     fn no_body_is_shorter_than_a_hello() {
         let mut hello = Vec::new();
         Message::Hello(Hello { challenge: [255; 8], proof: [255; 8], wire: 1 }).encode(&mut hello);
-        assert_eq!(hello.len(), HELLO);
+        assert_eq!(hello.len(), HELLO_LEN);
         for len in 0..40 {
             let mut body = Vec::new();
             if len >= 3 {
@@ -846,7 +857,7 @@ mod tests {
             }
             let before = decode_all(&body);
             pad(&mut body);
-            assert!(body.len() >= HELLO);
+            assert!(body.len() >= HELLO_LEN);
             assert_eq!(decode_all(&body), before);
         }
     }
@@ -854,10 +865,11 @@ mod tests {
     #[test]
     fn damaged_bodies_never_panic() {
         let mut body = Vec::new();
-        let about = About { id: 7, generation: 1_763_000_000 };
+        let about = MemberId { id: 7, generation: 1_763_000_000 };
         Message::Verdict(Verdict { electorate: 1, about, ballots: vec![about; 31], ack: true })
             .encode(&mut body);
-        Message::Facts(Facts { generation: 1, seq: 2, departing: false, held: None }).encode(&mut body);
+        Message::Facts(FactsMessage { generation: 1, seq: 2, departing: false, held: None })
+            .encode(&mut body);
         for at in 0..body.len() {
             for value in [0, 1, 0x7f, 0x80, 0xfb, 0xfc, 0xfd, 0xff] {
                 let mut damaged = body.clone();

@@ -1,22 +1,24 @@
 //! The replay window: the newest counter and the 1,023 before it, after RFC 4303 section 3.4.3.
 
-const WORDS: usize = 16;
-const BITS: u64 = WORDS as u64 * 64;
+pub use crate::aliases::wire_replay::*;
+
+const WINDOW_WORDS: usize = 16;
+const WINDOW_BITS: u64 = WINDOW_WORDS as u64 * 64;
 
 /// The counters of a session that were seen.
 #[derive(Clone, Debug, Default)]
-pub struct Window {
+pub struct ReplayWindow {
     newest: u64,
-    seen: [u64; WORDS],
+    seen: [u64; WINDOW_WORDS],
 }
 
-impl Window {
+impl ReplayWindow {
     /// Returns the window of a session that proved itself with `counter`. All earlier counters
     /// count as seen, whether their packets arrived or not, so that no earlier recording can pass
     /// for new.
     #[must_use]
     pub const fn after(counter: u64) -> Self {
-        Self { newest: counter, seen: [u64::MAX; WORDS] }
+        Self { newest: counter, seen: [u64::MAX; WINDOW_WORDS] }
     }
 
     /// Returns true if `counter` was not seen and is not older than the window. Counters start at
@@ -26,14 +28,14 @@ impl Window {
         if counter > self.newest {
             return true;
         }
-        counter != 0 && self.newest - counter < BITS && self.seen[word(counter)] & bit(counter) == 0
+        counter != 0 && self.newest - counter < WINDOW_BITS && self.seen[word(counter)] & bit(counter) == 0
     }
 
     /// Remembers `counter`, which must be new.
     pub fn mark(&mut self, counter: u64) {
         debug_assert!(self.is_new(counter));
         if counter > self.newest {
-            let steps = (counter - self.newest).min(BITS);
+            let steps = (counter - self.newest).min(WINDOW_BITS);
             for step in 1..=steps {
                 let passed = counter - steps + step;
                 self.seen[word(passed)] &= !bit(passed);
@@ -45,7 +47,7 @@ impl Window {
 }
 
 fn word(counter: u64) -> usize {
-    (counter / 64 % WORDS as u64) as usize
+    (counter / 64 % WINDOW_WORDS as u64) as usize
 }
 
 fn bit(counter: u64) -> u64 {
@@ -65,13 +67,13 @@ mod tests {
     fn agrees_with_the_model() {
         for seed in 0..50 {
             let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
-            let mut window = Window::default();
+            let mut window = ReplayWindow::default();
             let mut seen = BTreeSet::new();
             let mut newest: u64 = 0;
             for _ in 0..5_000 {
                 let reach = *[3, 70, 1_500, 5_000].get(rng.random_range(0..4usize)).expect("in range");
                 let counter = (newest + 5).saturating_sub(rng.random_range(0..reach)).max(1);
-                let expected = !seen.contains(&counter) && newest.saturating_sub(counter) < BITS;
+                let expected = !seen.contains(&counter) && newest.saturating_sub(counter) < WINDOW_BITS;
                 assert_eq!(window.is_new(counter), expected, "seed {seed} counter {counter} newest {newest}");
                 if expected {
                     window.mark(counter);
@@ -80,8 +82,8 @@ mod tests {
                 }
             }
         }
-        assert!(!Window::default().is_new(0));
-        let mut window = Window::after(5_000);
+        assert!(!ReplayWindow::default().is_new(0));
+        let mut window = ReplayWindow::after(5_000);
         assert!((0..=5_000).all(|counter| !window.is_new(counter)));
         window.mark(5_003);
         assert_eq!(

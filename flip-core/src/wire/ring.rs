@@ -5,13 +5,14 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
-use crate::base::hash::word;
+pub use crate::aliases::wire_ring::*;
+use crate::base::hash::finalize_u64;
 use crate::base::limits;
 use crate::config::ClusterKey;
 
 /// The keys that open messages, including the one that seals them.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Ring {
+pub struct KeyRing {
     version: u32,
     /// In the order in which they were added.
     keys: Vec<ClusterKey>,
@@ -20,12 +21,12 @@ pub struct Ring {
     ids: Vec<u8>,
     /// Id of the key that seals messages.
     active: u8,
-    stamp: Stamp,
+    stamp: RingStamp,
 }
 
 /// Version and hash of a ring. Rings with equal stamps are equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct Stamp {
+pub struct RingStamp {
     /// The version. It grows with every change, and is zero for a ring that has only the config's
     /// key.
     pub version: u32,
@@ -54,7 +55,7 @@ impl fmt::Display for RingError {
             Self::Full => write!(
                 f,
                 "there are already {} keys, which is the limit; remove one with `flip key remove`",
-                limits::KEYS
+                limits::MAX_RING_KEYS
             ),
             Self::Present(id) => write!(f, "key {id:02x} is there already"),
             Self::SameId(id) => {
@@ -75,7 +76,7 @@ pub fn key_id(key: &ClusterKey) -> u8 {
     blake3::hash(&key.0).as_bytes()[0]
 }
 
-impl Ring {
+impl KeyRing {
     /// Returns the ring of a node that has only the key of its config.
     #[must_use]
     pub fn new(key: ClusterKey) -> Self {
@@ -89,7 +90,7 @@ impl Ring {
         for key in &keys {
             hasher.update(&key.0);
         }
-        let stamp = Stamp { version, hash: (word(&hasher) >> 32) as u32 };
+        let stamp = RingStamp { version, hash: (finalize_u64(&hasher) >> 32) as u32 };
         let ids = keys.iter().map(key_id).collect();
         Self { version, keys, ids, active, stamp }
     }
@@ -100,7 +101,7 @@ impl Ring {
     pub fn from_parts(version: u32, active: u8, keys: Vec<[u8; 32]>) -> Option<Self> {
         let keys: Vec<_> = keys.into_iter().map(ClusterKey).collect();
         let mut ids: Vec<_> = keys.iter().map(key_id).collect();
-        let fits = (1..=limits::KEYS).contains(&keys.len()) && ids.contains(&active);
+        let fits = (1..=limits::MAX_RING_KEYS).contains(&keys.len()) && ids.contains(&active);
         ids.sort_unstable();
         ids.dedup();
         (fits && ids.len() == keys.len()).then(|| Self::build(version, keys, active))
@@ -131,7 +132,7 @@ impl Ring {
 
     /// Returns version and hash of the ring.
     #[must_use]
-    pub const fn stamp(&self) -> Stamp {
+    pub const fn stamp(&self) -> RingStamp {
         self.stamp
     }
 
@@ -148,7 +149,7 @@ impl Ring {
         if let Some(at) = self.position(id) {
             return Err(if self.keys[at] == key { RingError::Present(id) } else { RingError::SameId(id) });
         }
-        if self.keys.len() >= limits::KEYS {
+        if self.keys.len() >= limits::MAX_RING_KEYS {
             return Err(RingError::Full);
         }
         let mut keys = self.keys.clone();
@@ -184,7 +185,7 @@ impl Ring {
     }
 }
 
-impl fmt::Debug for Ring {
+impl fmt::Debug for KeyRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ring v{} {:02x?}, {:02x} seals", self.version, self.ids().collect::<Vec<_>>(), self.active)
     }
@@ -200,7 +201,7 @@ mod tests {
 
     #[test]
     fn add_use_remove() {
-        let first = Ring::new(key(1));
+        let first = KeyRing::new(key(1));
         let (a, b) = (key_id(&key(1)), key_id(&key(2)));
         let added = first.with(key(2)).expect("room");
         assert!(added.stamp() > first.stamp());
@@ -220,10 +221,10 @@ mod tests {
     #[test]
     fn what_is_no_ring_is_refused() {
         let active = key_id(&key(1));
-        assert!(Ring::from_parts(1, active, vec![[1; 32]]).is_some());
-        assert!(Ring::from_parts(1, active, Vec::new()).is_none());
-        assert!(Ring::from_parts(1, active, vec![[1; 32]; 2]).is_none());
-        assert!(Ring::from_parts(1, active, vec![[2; 32]]).is_none());
-        assert!(Ring::from_parts(1, active, (1..5).map(|n| [n; 32]).collect()).is_none());
+        assert!(KeyRing::from_parts(1, active, vec![[1; 32]]).is_some());
+        assert!(KeyRing::from_parts(1, active, Vec::new()).is_none());
+        assert!(KeyRing::from_parts(1, active, vec![[1; 32]; 2]).is_none());
+        assert!(KeyRing::from_parts(1, active, vec![[2; 32]]).is_none());
+        assert!(KeyRing::from_parts(1, active, (1..5).map(|n| [n; 32]).collect()).is_none());
     }
 }

@@ -20,8 +20,8 @@
 //! its own.
 //!
 //! A datagram gets the cheapest checks first, so that a flood costs a comparison or a short hash
-//! each. [`Seals::header`] checks length, version, mark and sender, and allocates nothing. Before
-//! [`Seals::open`], the caller checks the replay window and its budget. An attacker who copies
+//! each. [`PacketSealer::header`] checks length, version, mark and sender, and allocates nothing. Before
+//! [`PacketSealer::open`], the caller checks the replay window and its budget. An attacker who copies
 //! headers from the network and changes their counters cannot compute the mark, and so uses up
 //! nobody's budget.
 
@@ -35,51 +35,52 @@ use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{AeadInOut, KeyInit};
 use chacha20poly1305::{Tag, XNonce};
 
-use super::filter::{Filter, KnownHeader};
-use super::ring::{Ring, key_id};
+use super::filter::{HeaderFilter, HeaderKey};
+use super::ring::{KeyRing, key_id};
+pub use crate::aliases::wire_seal::*;
 use crate::base::event::Refusal;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::config::{ClusterKey, Config};
 #[cfg(feature = "harness")]
 use crate::sim::cipher::SimCipher as XChaCha20Poly1305;
 
 /// The wire version that this release speaks.
-pub const WIRE: u8 = 1;
+pub const WIRE_VERSION: u8 = 1;
 /// The next wire version. It exists in tests only: its version byte and key derivation differ.
 #[cfg(any(test, feature = "sim"))]
-pub const NEXT_WIRE: u8 = 2;
+pub const NEXT_WIRE_VERSION: u8 = 2;
 /// The first byte of every packet is this plus the wire version.
 pub(super) const VERSION_BASE: u8 = 0xF0;
 /// Length of the header, in bytes. The ciphertext follows it.
-pub const HEADER: usize = 32;
+pub const HEADER_LEN: usize = 32;
 /// Number of bytes that a seal adds to the plain text.
-pub const OVERHEAD: usize = HEADER + TAG;
-pub(super) const TAG: usize = 16;
+pub const OVERHEAD: usize = HEADER_LEN + TAG_LEN;
+pub(super) const TAG_LEN: usize = 16;
 /// The position of the mark in a header.
-pub(super) const MARK: std::ops::Range<usize> = 4..8;
+pub(super) const HEADER_MAC_RANGE: std::ops::Range<usize> = 4..8;
 /// Length of a header and the destination address, in bytes.
-pub(super) const BOUND: usize = HEADER + 18;
+pub(super) const AAD_LEN: usize = HEADER_LEN + 18;
 
 /// Seals the packets of this process, and opens those of others.
-pub struct Seals {
+pub struct PacketSealer {
     config: Arc<Config>,
-    ring: Ring,
+    ring: KeyRing,
     /// One entry for each key of the ring and each wire version in use.
-    keyed: Vec<Keyed>,
+    keys: Vec<KeyMaterial>,
     /// The filter for headers. It is replaced when the keys or the config change.
-    filter: Arc<Filter>,
+    filter: Arc<HeaderFilter>,
     /// The newest wire version that this node speaks and understands.
-    newest: u8,
+    newest_version: u8,
     session: u64,
     counter: u64,
     /// The address at which this process listens, even if a later config has another one.
-    here: SocketAddr,
+    local_addr: SocketAddr,
 }
 
-struct Keyed {
+struct KeyMaterial {
     wire: u8,
     id: u8,
-    marker: Marker,
+    mac: HeaderMac,
     key: ClusterKey,
     /// The ciphers by server, created on first use.
     ciphers: BTreeMap<usize, Cipher>,
@@ -87,7 +88,7 @@ struct Keyed {
 
 /// The header of a packet. It is unproven until the seal is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct PacketHeader {
     /// Wire version.
     pub wire: u8,
     /// Id of the key.
@@ -100,96 +101,100 @@ pub struct Header {
     pub counter: u64,
 }
 
-impl Seals {
+impl PacketSealer {
     /// Creates the seals of this node. `session` must be random and never used before.
     #[must_use]
-    pub fn new(config: Arc<Config>, ring: Ring, session: u64) -> Self {
+    pub fn new(config: Arc<Config>, ring: KeyRing, session: u64) -> Self {
         let here = config.my().addr;
-        let filter = Arc::new(Filter::new(Arc::clone(&config), here, Vec::new(), WIRE));
+        let filter = Arc::new(HeaderFilter::new(Arc::clone(&config), here, Vec::new(), WIRE_VERSION));
         let mut seals = Self {
             config,
             ring: ring.clone(),
-            keyed: Vec::new(),
+            keys: Vec::new(),
             filter,
-            newest: WIRE,
+            newest_version: WIRE_VERSION,
             session,
             counter: 0,
-            here,
+            local_addr: here,
         };
         seals.set_ring(ring);
         seals
     }
 
     /// Replaces the ring. Keys that are not in the new one still open packets until
-    /// [`Seals::retire`].
-    pub fn set_ring(&mut self, ring: Ring) {
-        let old = std::mem::take(&mut self.keyed);
+    /// [`PacketSealer::retire`].
+    pub fn set_ring(&mut self, ring: KeyRing) {
+        let old = std::mem::take(&mut self.keys);
         self.ring = ring;
-        let wires = WIRE..=self.newest;
-        self.keyed = wires
+        let wires = WIRE_VERSION..=self.newest_version;
+        self.keys = wires
             .flat_map(|wire| self.ring.keys().iter().map(move |key| (wire, key)))
-            .map(|(wire, key)| Keyed {
+            .map(|(wire, key)| KeyMaterial {
                 wire,
                 id: key_id(key),
-                marker: Marker::new(wire, key, &self.config.cluster_id),
+                mac: HeaderMac::new(wire, key, &self.config.cluster_id),
                 key: key.clone(),
                 ciphers: BTreeMap::new(),
             })
             .collect();
         let ids: Vec<_> = self.ring.ids().collect();
-        self.keyed.extend(old.into_iter().filter(|keyed| !ids.contains(&keyed.id)));
-        self.renew_filter();
+        self.keys.extend(old.into_iter().filter(|keyed| !ids.contains(&keyed.id)));
+        self.rebuild_filter();
     }
 
     /// Switches to another config of the same cluster.
-    pub fn translate(&mut self, to: &Translation, config: Arc<Config>) {
-        for Keyed { wire: _, id: _, marker: _, key: _, ciphers } in &mut self.keyed {
+    pub fn reindex(&mut self, to: &IndexMap, config: Arc<Config>) {
+        for KeyMaterial { wire: _, id: _, mac: _, key: _, ciphers } in &mut self.keys {
             to.by_server(ciphers);
         }
         self.config = config;
-        self.renew_filter();
+        self.rebuild_filter();
     }
 
     /// Drops all keys that are not in the ring.
     pub fn retire(&mut self) {
         let ids: Vec<_> = self.ring.ids().collect();
-        self.keyed.retain(|keyed| ids.contains(&keyed.id));
-        self.renew_filter();
+        self.keys.retain(|keyed| ids.contains(&keyed.id));
+        self.rebuild_filter();
     }
 
-    fn renew_filter(&mut self) {
-        let known = self.keyed.iter().map(|keyed| KnownHeader {
+    fn rebuild_filter(&mut self) {
+        let known = self.keys.iter().map(|keyed| HeaderKey {
             wire: keyed.wire,
             key: keyed.id,
-            marker: keyed.marker.clone(),
-            joins: tag(&keyed.key, &self.config.cluster_id),
+            mac: keyed.mac.clone(),
+            join_tag: cluster_tag(&keyed.key, &self.config.cluster_id),
         });
-        self.filter =
-            Arc::new(Filter::new(Arc::clone(&self.config), self.here, known.collect(), self.newest));
+        self.filter = Arc::new(HeaderFilter::new(
+            Arc::clone(&self.config),
+            self.local_addr,
+            known.collect(),
+            self.newest_version,
+        ));
     }
 
     /// Returns the filter for headers.
     #[must_use]
-    pub const fn filter(&self) -> &Arc<Filter> {
+    pub const fn filter(&self) -> &Arc<HeaderFilter> {
         &self.filter
     }
 
     /// Enables every wire version up to this one.
     #[cfg(any(test, feature = "sim"))]
     pub fn speak(&mut self, newest: u8) {
-        self.newest = newest;
+        self.newest_version = newest;
         self.set_ring(self.ring.clone());
     }
 
     /// Returns the newest wire version that this node speaks.
     #[must_use]
     pub const fn newest(&self) -> u8 {
-        self.newest
+        self.newest_version
     }
 
     /// Returns the ring.
     #[must_use]
-    pub const fn ring(&self) -> &Ring {
+    pub const fn ring(&self) -> &KeyRing {
         &self.ring
     }
 
@@ -217,8 +222,8 @@ impl Seals {
         self.counter += 1;
         let me = self.config.my().short;
         let (counter, session) = (self.counter, self.session);
-        let position = self.keyed(wire, key);
-        let keyed = &self.keyed[position];
+        let position = self.key_index(wire, key);
+        let keyed = &self.keys[position];
         let mut out = Vec::with_capacity(body.len() + OVERHEAD);
         out.extend_from_slice(&[VERSION_BASE + keyed.wire, keyed.id]);
         out.extend_from_slice(&me.0.to_be_bytes());
@@ -226,13 +231,13 @@ impl Seals {
         out.extend_from_slice(&session.to_be_bytes());
         out.extend_from_slice(&counter.to_be_bytes());
         out.extend_from_slice(&random.to_be_bytes());
-        let mark = keyed.marker.mark(&bound(&out, to));
-        out[MARK].copy_from_slice(&mark);
+        let mark = keyed.mac.compute(&associated_data(&out, to));
+        out[HEADER_MAC_RANGE].copy_from_slice(&mark);
         out.extend_from_slice(body);
         let at = self.config.me;
         let cipher = self.cipher(position, at);
-        let (header, text) = out.split_at_mut(HEADER);
-        let tag = cipher.seal(&bound(header, to), &nonce(header), text);
+        let (header, text) = out.split_at_mut(HEADER_LEN);
+        let tag = cipher.seal(&associated_data(header, to), &nonce(header), text);
         out.extend_from_slice(&tag);
         out
     }
@@ -242,38 +247,39 @@ impl Seals {
     ///
     /// # Errors
     /// The reason for the refusal.
-    pub fn header(&self, data: &[u8], shortest: usize, longest: usize) -> Result<Header, Refusal> {
+    pub fn header(&self, data: &[u8], shortest: usize, longest: usize) -> Result<PacketHeader, Refusal> {
         if data.len() < shortest.max(OVERHEAD) || data.len() > longest {
             return Err(Refusal::Length);
         }
         self.filter.packet(data.first_chunk().ok_or(Refusal::Length)?)
     }
 
-    /// Opens a packet into `body`, which must be empty. `header` is the result of [`Seals::header`]
+    /// Opens a packet into `body`, which must be empty. `header` is the result of [`PacketSealer::header`]
     /// for this packet.
     ///
     /// # Errors
     /// If the packet was forged or damaged, or is for another server. The content of `body` must
     /// not be used then.
-    pub fn open(&mut self, header: &Header, data: &[u8], body: &mut Vec<u8>) -> Result<(), Refusal> {
-        let (head, rest) = data.split_at_checked(HEADER).ok_or(Refusal::Length)?;
-        let (text, tag) = rest.split_at_checked(rest.len().wrapping_sub(TAG)).ok_or(Refusal::Length)?;
+    pub fn open(&mut self, header: &PacketHeader, data: &[u8], body: &mut Vec<u8>) -> Result<(), Refusal> {
+        let (head, rest) = data.split_at_checked(HEADER_LEN).ok_or(Refusal::Length)?;
+        let (text, tag) = rest.split_at_checked(rest.len().wrapping_sub(TAG_LEN)).ok_or(Refusal::Length)?;
         let tag = tag.try_into().map_err(|_| Refusal::Length)?;
         body.extend_from_slice(text);
-        let (keyed, bound) = (self.keyed(header.wire, header.key), bound(head, self.here));
+        let (keyed, bound) =
+            (self.key_index(header.wire, header.key), associated_data(head, self.local_addr));
         self.cipher(keyed, header.server).open(&bound, &nonce(head), body, tag).map_err(|_| Refusal::Seal)
     }
 
     /// Returns the position of the key with this id in this version. If there is none, the active
     /// key is used, in the oldest version if necessary.
-    fn keyed(&self, wire: u8, key: u8) -> usize {
-        let find = |wire, key| self.keyed.iter().position(|keyed| keyed.wire == wire && keyed.id == key);
+    fn key_index(&self, wire: u8, key: u8) -> usize {
+        let find = |wire, key| self.keys.iter().position(|keyed| keyed.wire == wire && keyed.id == key);
         let active = self.ring.active();
-        find(wire, key).or_else(|| find(wire, active)).or_else(|| find(WIRE, active)).unwrap_or(0)
+        find(wire, key).or_else(|| find(wire, active)).or_else(|| find(WIRE_VERSION, active)).unwrap_or(0)
     }
 
     fn cipher(&mut self, keyed: usize, server: usize) -> &Cipher {
-        let (config, keyed) = (&self.config, &mut self.keyed[keyed]);
+        let (config, keyed) = (&self.config, &mut self.keys[keyed]);
         let (wire, key) = (keyed.wire, &keyed.key);
         let fresh = || cipher(wire, key, &config.cluster_id, &config.servers[server].id);
         keyed.ciphers.entry(server).or_insert_with(fresh)
@@ -281,7 +287,7 @@ impl Seals {
 }
 
 fn cipher(wire: u8, key: &ClusterKey, cluster_id: &str, sender: &str) -> Cipher {
-    let context = if wire == WIRE { "flip packet v1" } else { "flip packet v2, of tests alone" };
+    let context = if wire == WIRE_VERSION { "flip packet v1" } else { "flip packet v2, of tests alone" };
     Cipher::new(context, key, cluster_id, sender)
 }
 
@@ -301,7 +307,7 @@ impl Cipher {
     }
 
     /// Encrypts `text` in place, authenticates it together with `header`, and returns the tag.
-    pub(super) fn seal(&self, header: &[u8], nonce: &[u8; 24], text: &mut [u8]) -> [u8; TAG] {
+    pub(super) fn seal(&self, header: &[u8], nonce: &[u8; 24], text: &mut [u8]) -> [u8; TAG_LEN] {
         let nonce = XNonce::from(*nonce);
         let tag = self.0.encrypt_inout_detached(&nonce, header, text.into());
         tag.expect("a frame is far below the 256 GiB that the cipher allows").into()
@@ -313,19 +319,19 @@ impl Cipher {
         header: &[u8],
         nonce: &[u8; 24],
         text: &mut [u8],
-        tag: [u8; TAG],
-    ) -> Result<(), Forged> {
+        tag: [u8; TAG_LEN],
+    ) -> Result<(), DecryptError> {
         let (nonce, tag) = (XNonce::from(*nonce), Tag::from(tag));
-        self.0.decrypt_inout_detached(&nonce, header, text.into(), &tag).map_err(|_| Forged)
+        self.0.decrypt_inout_detached(&nonce, header, text.into(), &tag).map_err(|_| DecryptError)
     }
 }
 
 /// The packet differs from the one that its sender sealed.
-pub(super) struct Forged;
+pub(super) struct DecryptError;
 
 /// Returns the tag for frames of servers that want to join. It can be constant, because there is no
 /// session yet that a flood could imitate.
-pub(super) fn tag(key: &ClusterKey, cluster_id: &str) -> [u8; 4] {
+pub(super) fn cluster_tag(key: &ClusterKey, cluster_id: &str) -> [u8; 4] {
     let mut hasher = blake3::Hasher::new_derive_key("flip cluster tag v1");
     hasher.update(&key.0);
     hasher.update(cluster_id.as_bytes());
@@ -336,11 +342,11 @@ pub(super) fn tag(key: &ClusterKey, cluster_id: &str) -> [u8; 4] {
 
 /// Computes the marks of headers.
 #[derive(Clone)]
-pub(super) struct Marker([u8; 32]);
+pub(super) struct HeaderMac([u8; 32]);
 
-impl Marker {
+impl HeaderMac {
     fn new(wire: u8, key: &ClusterKey, cluster_id: &str) -> Self {
-        let context = if wire == WIRE { "flip header v1" } else { "flip header v2, of tests alone" };
+        let context = if wire == WIRE_VERSION { "flip header v1" } else { "flip header v2, of tests alone" };
         let mut hasher = blake3::Hasher::new_derive_key(context);
         hasher.update(&key.0);
         hasher.update(cluster_id.as_bytes());
@@ -349,9 +355,9 @@ impl Marker {
 
     /// Returns the mark of a header and its destination address. The bytes of the mark itself are
     /// ignored.
-    pub(super) fn mark(&self, bound: &[u8; BOUND]) -> [u8; 4] {
+    pub(super) fn compute(&self, bound: &[u8; AAD_LEN]) -> [u8; 4] {
         let mut rest = *bound;
-        rest[MARK].fill(0);
+        rest[HEADER_MAC_RANGE].fill(0);
         #[cfg(feature = "harness")]
         if let Some(mark) = crate::sim::cipher::mark(&self.0, &rest) {
             return mark;
@@ -367,15 +373,15 @@ fn nonce(header: &[u8]) -> [u8; 24] {
 
 /// Returns the associated data: a header and the destination address. The zone of an IPv6 address
 /// is left out, because it differs from machine to machine.
-pub(super) fn bound(header: &[u8], to: SocketAddr) -> [u8; BOUND] {
-    let mut data = [0; BOUND];
-    data[..HEADER].copy_from_slice(&header[..HEADER]);
+pub(super) fn associated_data(header: &[u8], to: SocketAddr) -> [u8; AAD_LEN] {
+    let mut data = [0; AAD_LEN];
+    data[..HEADER_LEN].copy_from_slice(&header[..HEADER_LEN]);
     let ip = match to.ip() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
     };
-    data[HEADER..HEADER + 16].copy_from_slice(&ip.octets());
-    data[HEADER + 16..].copy_from_slice(&to.port().to_be_bytes());
+    data[HEADER_LEN..HEADER_LEN + 16].copy_from_slice(&ip.octets());
+    data[HEADER_LEN + 16..].copy_from_slice(&to.port().to_be_bytes());
     data
 }
 
@@ -385,22 +391,22 @@ mod tests {
     use crate::base::limits;
     use crate::testing;
 
-    fn seals(ids: &str, me: &str) -> Seals {
+    fn seals(ids: &str, me: &str) -> PacketSealer {
         let config = Arc::new(testing::config(ids, me));
-        let ring = Ring::new(config.key.clone());
-        Seals::new(config, ring, 7)
+        let ring = KeyRing::new(config.key.clone());
+        PacketSealer::new(config, ring, 7)
     }
 
-    fn open(seals: &mut Seals, data: &[u8]) -> Result<(Header, Vec<u8>), Refusal> {
-        let header = seals.header(data, OVERHEAD, limits::DATAGRAM)?;
+    fn open(seals: &mut PacketSealer, data: &[u8]) -> Result<(PacketHeader, Vec<u8>), Refusal> {
+        let header = seals.header(data, OVERHEAD, limits::MAX_DATAGRAM_LEN)?;
         let mut body = Vec::new();
         seals.open(&header, data, &mut body).map(|()| (header, body))
     }
 
     /// Seals a packet from one server to b.
-    fn packet(from: &mut Seals, body: &[u8]) -> Vec<u8> {
+    fn packet(from: &mut PacketSealer, body: &[u8]) -> Vec<u8> {
         let (key, to) = (from.ring.active(), from.config.servers[1].addr);
-        from.seal(to, WIRE, key, body, 1)
+        from.seal(to, WIRE_VERSION, key, body, 1)
     }
 
     #[test]
@@ -438,10 +444,10 @@ mod tests {
         assert_eq!(open(&mut seals("abc", "c"), &data).err(), Some(Refusal::Cluster));
         let mut moved = testing::config("abc", "b");
         moved.servers[1].addr.set_port(9);
-        let ring = Ring::new(moved.key.clone());
-        assert!(open(&mut Seals::new(Arc::new(moved.clone()), ring, 7), &data).is_err());
+        let ring = KeyRing::new(moved.key.clone());
+        assert!(open(&mut PacketSealer::new(Arc::new(moved.clone()), ring, 7), &data).is_err());
         let mut b = seals("abc", "b");
-        b.translate(&Translation::new(&b.config, &moved), Arc::new(moved));
+        b.reindex(&IndexMap::new(&b.config, &moved), Arc::new(moved));
         assert!(open(&mut b, &data).is_ok(), "it listens where it did");
     }
 
@@ -450,8 +456,8 @@ mod tests {
         let data = packet(&mut seals("abc", "a"), b"hello");
         let mut other = testing::config("abc", "b");
         other.cluster_id = "other".into();
-        let ring = Ring::new(other.key.clone());
-        let mut other = Seals::new(Arc::new(other), ring, 7);
+        let ring = KeyRing::new(other.key.clone());
+        let mut other = PacketSealer::new(Arc::new(other), ring, 7);
         assert_eq!(open(&mut other, &data).err(), Some(Refusal::Cluster));
         // This server has the address of b, but does not know a.
         let mut stranger = seals("xbc", "b");
@@ -486,12 +492,12 @@ mod tests {
     #[test]
     fn the_next_version_is_understood_where_it_is_spoken() {
         let (mut a, mut b) = (seals("abc", "a"), seals("abc", "b"));
-        a.speak(NEXT_WIRE);
+        a.speak(NEXT_WIRE_VERSION);
         let key = a.ring.active();
-        let data = a.seal(a.config.servers[1].addr, NEXT_WIRE, key, b"new", 1);
+        let data = a.seal(a.config.servers[1].addr, NEXT_WIRE_VERSION, key, b"new", 1);
         assert_eq!(data[0], 0xF2);
         assert_eq!(open(&mut b, &data).err(), Some(Refusal::Version));
-        b.speak(NEXT_WIRE);
+        b.speak(NEXT_WIRE_VERSION);
         assert_eq!(open(&mut b, &data).expect("opens").1, b"new");
         assert_eq!(open(&mut b, &packet(&mut a, b"old")).expect("opens").1, b"old");
         let mut disguised = data;

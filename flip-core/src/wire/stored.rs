@@ -3,33 +3,33 @@
 
 use std::fmt;
 
-pub use crate::base::codec::Damaged;
+pub use crate::base::codec::CorruptFile;
 use crate::config::ClusterKey;
-use crate::wire::message::Mark;
-use crate::wire::ring::Ring;
+use crate::wire::message::Flag;
+use crate::wire::ring::KeyRing;
 
 /// Largest size of a stored file, in bytes. A longer one is damaged.
-pub const LONGEST: usize = 1024;
+pub const MAX_FILE_LEN: usize = 1024;
 /// The same for stored flags, because there may be one for each item.
-pub const LONGEST_MARKS: usize = 64 << 20;
+pub const MAX_FLAGS_FILE_LEN: usize = 64 << 20;
 
 /// Reads a generation from its file, which has one line with a number.
 ///
 /// # Errors
 /// If the file has no number, or one so large that it leaves no room to grow. This code never
 /// writes such a number.
-pub fn generation(bytes: &[u8]) -> Result<u64, Damaged> {
-    let text = std::str::from_utf8(bytes).map_err(|_| Damaged)?;
-    let number = text.trim_end().parse::<u64>().map_err(|_| Damaged)?;
-    if (1..u64::MAX / 2).contains(&number) { Ok(number) } else { Err(Damaged) }
+pub fn generation(bytes: &[u8]) -> Result<u64, CorruptFile> {
+    let text = std::str::from_utf8(bytes).map_err(|_| CorruptFile)?;
+    let number = text.trim_end().parse::<u64>().map_err(|_| CorruptFile)?;
+    if (1..u64::MAX / 2).contains(&number) { Ok(number) } else { Err(CorruptFile) }
 }
 
 /// A key ring in its stored form: text with a checksum. Other users must not be able to read it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StoredKeys {
     /// Hash of the key that the config had when the ring was stored.
-    config: [u8; 32],
-    ring: Ring,
+    config_key_fingerprint: [u8; 32],
+    ring: KeyRing,
 }
 
 impl fmt::Debug for StoredKeys {
@@ -38,113 +38,113 @@ impl fmt::Debug for StoredKeys {
     }
 }
 
-const FIRST_LINE: &str = "flip keys 1";
+const KEYS_HEADER: &str = "flip keys 1";
 
 impl StoredKeys {
     /// Returns the stored form of a node's ring. `config` is the key in its config.
     #[must_use]
-    pub fn new(config: &ClusterKey, ring: Ring) -> Self {
-        Self { config: fingerprint(config), ring }
+    pub fn new(config: &ClusterKey, ring: KeyRing) -> Self {
+        Self { config_key_fingerprint: fingerprint(config), ring }
     }
 
     /// Returns the ring to use: the stored one, with the key in the config if that was replaced. The
     /// present key stays in use until an operator changes that, so the servers of a cluster may get
     /// a new key file one after the other.
     #[must_use]
-    pub fn ring_for(stored: Option<Self>, config: &ClusterKey) -> Ring {
-        let Some(stored) = stored else { return Ring::new(config.clone()) };
+    pub fn ring_for(stored: Option<Self>, config: &ClusterKey) -> KeyRing {
+        let Some(stored) = stored else { return KeyRing::new(config.clone()) };
         if stored.has(config) {
             return stored.ring;
         }
-        stored.ring.with(config.clone()).unwrap_or_else(|_| Ring::new(config.clone()))
+        stored.ring.with(config.clone()).unwrap_or_else(|_| KeyRing::new(config.clone()))
     }
 
     /// Returns whether the key in the config is the one with which the ring was stored, or in it.
     #[must_use]
     pub fn has(&self, config: &ClusterKey) -> bool {
-        self.config == fingerprint(config) || self.ring.keys().contains(config)
+        self.config_key_fingerprint == fingerprint(config) || self.ring.keys().contains(config)
     }
 
     /// Returns the content of the file.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut text = format!(
-            "{FIRST_LINE}\nconfig {}\nversion {}\nuse {:02x}\n",
-            hex(&self.config),
+            "{KEYS_HEADER}\nconfig {}\nversion {}\nuse {:02x}\n",
+            hex(&self.config_key_fingerprint),
             self.ring.stamp().version,
             self.ring.active(),
         );
         for key in self.ring.keys() {
             text.push_str(&format!("key {}\n", hex(&key.0)));
         }
-        with_sum(text)
+        with_checksum(text)
     }
 
     /// Reads the content of a file.
     ///
     /// # Errors
     /// If [`StoredKeys::to_bytes`] cannot have written it.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Damaged> {
-        if bytes.len() > LONGEST {
-            return Err(Damaged);
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, CorruptFile> {
+        if bytes.len() > MAX_FILE_LEN {
+            return Err(CorruptFile);
         }
-        let mut lines = without_sum(bytes)?.lines();
+        let mut lines = strip_checksum(bytes)?.lines();
         let mut word = |name: &str| -> Option<&str> { lines.next()?.strip_prefix(name)?.strip_prefix(' ') };
-        if word("flip") != FIRST_LINE.strip_prefix("flip ") {
-            return Err(Damaged);
+        if word("flip") != KEYS_HEADER.strip_prefix("flip ") {
+            return Err(CorruptFile);
         }
-        let config = word("config").and_then(unhex).ok_or(Damaged)?;
-        let version = word("version").and_then(|number| number.parse().ok()).ok_or(Damaged)?;
-        let active = word("use").and_then(|id| u8::from_str_radix(id, 16).ok()).ok_or(Damaged)?;
+        let config = word("config").and_then(unhex).ok_or(CorruptFile)?;
+        let version = word("version").and_then(|number| number.parse().ok()).ok_or(CorruptFile)?;
+        let active = word("use").and_then(|id| u8::from_str_radix(id, 16).ok()).ok_or(CorruptFile)?;
         let keys = lines.map(|line| unhex(line.strip_prefix("key ")?)).collect::<Option<Vec<_>>>();
-        let ring = Ring::from_parts(version, active, keys.ok_or(Damaged)?).ok_or(Damaged)?;
-        Ok(Self { config, ring })
+        let ring = KeyRing::from_parts(version, active, keys.ok_or(CorruptFile)?).ok_or(CorruptFile)?;
+        Ok(Self { config_key_fingerprint: config, ring })
     }
 }
 
 /// Flags of servers and items in their stored form: text with a checksum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoredMarks(pub(crate) Vec<Mark>);
+pub struct StoredFlags(pub(crate) Vec<Flag>);
 
-const FIRST_LINE_OF_MARKS: &str = "flip marks 1";
+const FLAGS_HEADER: &str = "flip marks 1";
 
-impl StoredMarks {
+impl StoredFlags {
     /// Returns the content of the file. It has a line for each flag: the server, the item that is
     /// unclean there (`-` if the server is drained), the version, and whether the flag is set.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut text = format!("{FIRST_LINE_OF_MARKS}\n");
-        for Mark { server, item, version, set } in &self.0 {
+        let mut text = format!("{FLAGS_HEADER}\n");
+        for Flag { server, item, version, set } in &self.0 {
             let item = item.map_or_else(|| "-".to_owned(), |item| format!("{item:016x}"));
             text.push_str(&format!("{server:04x} {item} {version} {set}\n"));
         }
-        with_sum(text)
+        with_checksum(text)
     }
 
     /// Reads the content of a file.
     ///
     /// # Errors
-    /// If [`StoredMarks::to_bytes`] cannot have written it.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Damaged> {
-        let mut lines = without_sum(bytes)?.lines();
-        if lines.next() != Some(FIRST_LINE_OF_MARKS) {
-            return Err(Damaged);
+    /// If [`StoredFlags::to_bytes`] cannot have written it.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, CorruptFile> {
+        let mut lines = strip_checksum(bytes)?.lines();
+        if lines.next() != Some(FLAGS_HEADER) {
+            return Err(CorruptFile);
         }
-        let mark = |line: &str| -> Option<Mark> {
+        let mark = |line: &str| -> Option<Flag> {
             let mut words = line.split(' ');
             let server = u16::from_str_radix(words.next()?, 16).ok()?;
             let item = match words.next()? {
                 "-" => None,
                 item => Some(u64::from_str_radix(item, 16).ok()?),
             };
-            Some(Mark {
+            Some(Flag {
                 server,
                 item,
                 version: words.next()?.parse().ok()?,
                 set: words.next()?.parse().ok()?,
             })
         };
-        lines.map(mark).collect::<Option<_>>().map(Self).ok_or(Damaged)
+        lines.map(mark).collect::<Option<_>>().map(Self).ok_or(CorruptFile)
     }
 }
 
@@ -154,20 +154,20 @@ fn fingerprint(key: &ClusterKey) -> [u8; 32] {
 
 /// Appends a last line with the checksum of the text.
 #[must_use]
-pub fn with_sum(mut text: String) -> Vec<u8> {
-    text.push_str(&format!("sum {}\n", sum(&text)));
+pub fn with_checksum(mut text: String) -> Vec<u8> {
+    text.push_str(&format!("sum {}\n", text_checksum(&text)));
     text.into_bytes()
 }
 
 /// Returns the text without its last line, if the checksum there is right.
-fn without_sum(bytes: &[u8]) -> Result<&str, Damaged> {
-    let text = std::str::from_utf8(bytes).map_err(|_| Damaged)?;
-    let (content, last) = text.split_at(text.rfind("sum ").ok_or(Damaged)?);
+fn strip_checksum(bytes: &[u8]) -> Result<&str, CorruptFile> {
+    let text = std::str::from_utf8(bytes).map_err(|_| CorruptFile)?;
+    let (content, last) = text.split_at(text.rfind("sum ").ok_or(CorruptFile)?);
     let stored = last.strip_prefix("sum ").and_then(|sum| sum.strip_suffix('\n'));
-    if stored == Some(&sum(content)) { Ok(content) } else { Err(Damaged) }
+    if stored == Some(&text_checksum(content)) { Ok(content) } else { Err(CorruptFile) }
 }
 
-fn sum(text: &str) -> String {
+fn text_checksum(text: &str) -> String {
     hex(&blake3::hash(text.as_bytes()).as_bytes()[..16])
 }
 
@@ -197,21 +197,21 @@ mod tests {
     }
 
     fn stored() -> StoredKeys {
-        StoredKeys::new(&key(1), Ring::new(key(1)).with(key(2)).expect("room"))
+        StoredKeys::new(&key(1), KeyRing::new(key(1)).with(key(2)).expect("room"))
     }
 
     #[test]
     fn marks_are_read_as_they_were() {
-        let mark = |item, set| Mark { server: 0xBEEF, item, version: u32::MAX, set };
-        let marks = StoredMarks(vec![mark(None, true), mark(Some(7), false), mark(Some(u64::MAX), true)]);
+        let mark = |item, set| Flag { server: 0xBEEF, item, version: u32::MAX, set };
+        let marks = StoredFlags(vec![mark(None, true), mark(Some(7), false), mark(Some(u64::MAX), true)]);
         let bytes = marks.to_bytes();
-        assert_eq!(StoredMarks::from_bytes(&bytes), Ok(marks));
-        assert_eq!(StoredMarks::from_bytes(&StoredMarks::default().to_bytes()), Ok(StoredMarks::default()));
+        assert_eq!(StoredFlags::from_bytes(&bytes), Ok(marks));
+        assert_eq!(StoredFlags::from_bytes(&StoredFlags::default().to_bytes()), Ok(StoredFlags::default()));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert_eq!(StoredMarks::from_bytes(&damaged), Err(Damaged), "byte {at}");
-            assert_eq!(StoredMarks::from_bytes(&bytes[..at]), Err(Damaged));
+            assert_eq!(StoredFlags::from_bytes(&damaged), Err(CorruptFile), "byte {at}");
+            assert_eq!(StoredFlags::from_bytes(&bytes[..at]), Err(CorruptFile));
         }
     }
 
@@ -222,16 +222,16 @@ mod tests {
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert_eq!(StoredKeys::from_bytes(&damaged), Err(Damaged), "byte {at}");
-            assert_eq!(StoredKeys::from_bytes(&bytes[..at]), Err(Damaged), "{at} bytes");
+            assert_eq!(StoredKeys::from_bytes(&damaged), Err(CorruptFile), "byte {at}");
+            assert_eq!(StoredKeys::from_bytes(&bytes[..at]), Err(CorruptFile), "{at} bytes");
         }
-        assert_eq!(StoredKeys::from_bytes(&[bytes.clone(), bytes].concat()), Err(Damaged));
+        assert_eq!(StoredKeys::from_bytes(&[bytes.clone(), bytes].concat()), Err(CorruptFile));
     }
 
     #[test]
     fn the_stored_ring_counts_and_gets_the_key_of_the_config() {
         let (one, two) = (key(1), key(2));
-        let ring = Ring::new(one.clone()).with(two.clone()).and_then(|ring| ring.using(ring.active()));
+        let ring = KeyRing::new(one.clone()).with(two.clone()).and_then(|ring| ring.using(ring.active()));
         let ring = ring.expect("a ring");
         let rotated = ring.using(ring.ids().nth(1).expect("two")).expect("there");
         let rotated = rotated.without(ring.active()).expect("not in use");
@@ -244,14 +244,14 @@ mod tests {
             (&two, &[two.clone(), key(3)][..]),
             "it is known from now on"
         );
-        assert_eq!(StoredKeys::ring_for(None, &one), Ring::new(one));
+        assert_eq!(StoredKeys::ring_for(None, &one), KeyRing::new(one));
     }
 
     #[test]
     fn generations() {
         assert_eq!(generation(b"12\n"), Ok(12));
         for damage in ["", "0", "12x", "-1", "18446744073709551615", "\u{0}"] {
-            assert_eq!(generation(damage.as_bytes()), Err(Damaged), "{damage:?}");
+            assert_eq!(generation(damage.as_bytes()), Err(CorruptFile), "{damage:?}");
         }
     }
 }

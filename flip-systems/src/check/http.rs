@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use flip_core::CheckFault;
-use flip_core::config::checks::{Http, Tls};
+use flip_core::config::checks::{CheckTls, HttpCheck};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
@@ -13,57 +13,57 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{aside, tcp};
-use crate::net::http::say_length;
+use super::{run_blocking, tcp};
+use crate::net::http::with_content_length;
 use crate::net::one_line;
-use crate::net::tls::{self, Trust};
+use crate::net::tls::{self, TrustAnchors};
 
 /// How many bytes of a body are read.
-const BODY: usize = 1 << 20;
+const MAX_BODY_LEN: usize = 1 << 20;
 /// How many header fields an answer may have.
-const HEADERS: usize = 1000;
+const MAX_HEADERS: usize = 1000;
 
-pub(super) async fn ask(check: &Http) -> Result<(), CheckFault> {
+pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
     let stream = tcp::connect(&check.to).await?;
     match &check.tls {
         None => exchange(stream, check).await?,
         Some(tls) => {
             let settings = tls.clone();
-            let client = aside(move || client(&settings)).await??;
+            let client = run_blocking(move || tls_config(&settings)).await??;
             let name = tls.name.as_deref().unwrap_or(&check.to.host);
-            exchange(tls::wrap(stream, name, Arc::new(client)).await?, check).await?;
+            exchange(tls::handshake(stream, name, Arc::new(client)).await?, check).await?;
         }
     }
     Ok(())
 }
 
-fn client(tls: &Tls) -> Result<ClientConfig, String> {
+fn tls_config(tls: &CheckTls) -> Result<ClientConfig, String> {
     let trust = match (&tls.ca_file, tls.verify) {
-        (_, false) => Trust::Anyone,
-        (Some(file), true) => Trust::File(file),
-        (None, true) => Trust::Host,
+        (_, false) => TrustAnchors::AcceptAny,
+        (Some(file), true) => TrustAnchors::File(file),
+        (None, true) => TrustAnchors::Host,
     };
-    let mut client = tls::client(trust)?;
+    let mut client = tls::client_config(trust)?;
     client.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(client)
 }
 
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    check: &Http,
+    check: &HttpCheck,
 ) -> Result<(), String> {
     // As lenient as browsers: what they take is well.
     let client = http1::Builder::new()
         .allow_obsolete_multiline_headers_in_responses(true)
         .allow_spaces_after_header_name_in_responses(true)
-        .max_headers(HEADERS)
+        .max_headers(MAX_HEADERS)
         .clone();
     let (mut sender, connection) =
-        client.handshake(TokioIo::new(stream)).await.map_err(|error| broken(&error))?;
+        client.handshake(TokioIo::new(stream)).await.map_err(|error| describe_error(&error))?;
     let request = request(check)?;
     let answered = async {
-        let response = sender.send_request(request).await.map_err(|error| broken(&error))?;
-        judge(check, response).await
+        let response = sender.send_request(request).await.map_err(|error| describe_error(&error))?;
+        verify_response(check, response).await
     };
     // Both are dropped together when the run is over, and the connection is closed.
     tokio::pin!(answered, connection);
@@ -75,7 +75,7 @@ async fn exchange(
     }
 }
 
-fn request(check: &Http) -> Result<Request<Empty<Bytes>>, String> {
+fn request(check: &HttpCheck) -> Result<Request<Empty<Bytes>>, String> {
     let default = if check.tls.is_some() { 443 } else { 80 };
     let host = match check.to.host.contains(':') {
         true => format!("[{}]", check.to.host),
@@ -94,10 +94,10 @@ fn request(check: &Http) -> Result<Request<Empty<Bytes>>, String> {
         request = request.header(name, value);
     }
     let request = request.body(Empty::new());
-    request.map(say_length).map_err(|error| format!("cannot make the request: {error}"))
+    request.map(with_content_length).map_err(|error| format!("cannot make the request: {error}"))
 }
 
-async fn judge(check: &Http, response: Response<Incoming>) -> Result<(), String> {
+async fn verify_response(check: &HttpCheck, response: Response<Incoming>) -> Result<(), String> {
     let code = response.status().as_u16();
     if !check.status.iter().any(|(from, to)| (*from..=*to).contains(&code)) {
         let range = |(from, to): &(u16, u16)| {
@@ -109,9 +109,10 @@ async fn judge(check: &Http, response: Response<Incoming>) -> Result<(), String>
     if check.body_equals.is_none() && check.body_contains.is_none() {
         return Ok(());
     }
-    let body = Limited::new(response.into_body(), BODY).collect().await;
-    let body =
-        body.map_err(|error| format!("cannot read the body (at most {BODY} bytes): {error}"))?.to_bytes();
+    let body = Limited::new(response.into_body(), MAX_BODY_LEN).collect().await;
+    let body = body
+        .map_err(|error| format!("cannot read the body (at most {MAX_BODY_LEN} bytes): {error}"))?
+        .to_bytes();
     let begins = || {
         let text = String::from_utf8_lossy(&body);
         one_line(&text.chars().take(60).collect::<String>())
@@ -130,7 +131,7 @@ async fn judge(check: &Http, response: Response<Incoming>) -> Result<(), String>
 }
 
 /// Describes an error of hyper by its cause, which says more than the error itself.
-fn broken(error: &hyper::Error) -> String {
+fn describe_error(error: &hyper::Error) -> String {
     match std::error::Error::source(error) {
         Some(cause) => format!("no HTTP answer: {error}: {cause}"),
         None => format!("no HTTP answer: {error}"),

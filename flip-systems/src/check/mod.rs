@@ -79,34 +79,34 @@ impl Checks {
         }
     }
 
-    /// Runs a check once, like [`Self::look`], and returns only the line for the operator.
+    /// Runs a check once, like [`Self::probe`], and returns only the line for the operator.
     pub fn run(&self, call: CheckCall) -> impl Future<Output = Result<(), String>> + Send + use<> {
-        let looked = self.look(call);
+        let looked = self.probe(call);
         async move { looked.await.map_err(CheckFault::text) }
     }
 
     /// Runs a check once. The future ends by itself at the call's timeout. It needs a tokio runtime
     /// with time and IO.
-    pub fn look(&self, call: CheckCall) -> impl Future<Output = Result<(), CheckFault>> + Send + use<> {
+    pub fn probe(&self, call: CheckCall) -> impl Future<Output = Result<(), CheckFault>> + Send + use<> {
         let this = self.clone();
         async move {
             let Some(check) = this.config.check(call.check) else {
                 return Err("no such check in the config".to_owned().into());
             };
-            let asked = this.ask(&check.kind, call);
+            let asked = this.run_kind(&check.kind, call);
             let late = format!("no answer within {} ms", call.timeout.as_millis());
-            let result = external::within(call.timeout, &late, asked).await;
+            let result = external::with_timeout(call.timeout, &late, asked).await;
             result
                 .unwrap_or_else(|late| Err(late.into()))
                 .map_err(|fault| fault.map(|error| one_line(&error)))
         }
     }
 
-    async fn ask(&self, kind: &CheckKind, call: CheckCall) -> Result<(), CheckFault> {
+    async fn run_kind(&self, kind: &CheckKind, call: CheckCall) -> Result<(), CheckFault> {
         match kind {
             CheckKind::Tcp(to) => tcp::connect(to).await.map(drop),
             #[cfg(feature = "checks")]
-            CheckKind::Http(http) => http::ask(http).await,
+            CheckKind::Http(http) => http::probe(http).await,
             CheckKind::Exec { command, args } => {
                 external::run(command, args, &self.environment(call.check), "").await?;
                 Ok(())
@@ -117,13 +117,13 @@ impl Checks {
             },
             #[cfg(feature = "checks")]
             CheckKind::Postgres { login, query, role } => {
-                postgres::ask(login, self.source(login), query, *role).await
+                postgres::probe(login, self.source(login), query, *role).await
             }
             #[cfg(feature = "checks")]
             CheckKind::Pgbouncer { login, pool, max_waiting } => {
-                postgres::ask_pgbouncer(login, self.source(login), pool.as_deref(), *max_waiting).await
+                postgres::probe_pgbouncer(login, self.source(login), pool.as_deref(), *max_waiting).await
             }
-            CheckKind::Ping { ip } => Ok(ping::ask(*ip).await?),
+            CheckKind::Ping { ip } => Ok(ping::probe(*ip).await?),
             #[cfg(not(feature = "checks"))]
             CheckKind::Http(_) | CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. } => {
                 Err("this program was built without the feature `checks`".to_owned().into())
@@ -133,10 +133,10 @@ impl Checks {
 
     /// Returns the address from which to connect to a database, if one is set.
     #[cfg(feature = "checks")]
-    fn source(&self, login: &flip_core::config::checks::Login) -> Option<std::net::IpAddr> {
+    fn source(&self, login: &flip_core::config::checks::DatabaseLogin) -> Option<std::net::IpAddr> {
         use flip_core::config::checks::SourceAddress;
         login.source.map(|source| match source {
-            SourceAddress::Server => crate::net::udp::first_here(self.config.my()),
+            SourceAddress::Server => crate::net::udp::first_local_address(self.config.my()),
             SourceAddress::Ip(ip) => ip,
         })
     }
@@ -153,6 +153,6 @@ impl Checks {
 }
 
 /// Runs blocking work, such as reading files, on another thread so that the loop does not wait.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())
 }

@@ -3,21 +3,21 @@
 use std::io;
 use std::net::IpAddr;
 
-use crate::linux::errno::plain;
+use crate::linux::errno::describe_os_error;
 use crate::net::witness::Witness;
 
 /// The nonce of the only request on this socket. Answers to other sockets lack its cookie.
 const NONCE: u16 = 1;
 
-pub(super) async fn ask(ip: IpAddr) -> Result<(), String> {
+pub(super) async fn probe(ip: IpAddr) -> Result<(), String> {
     let socket = Witness::open(ip).map_err(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => {
             "cannot open an ICMP socket: give flip CAP_NET_RAW, or allow ping sockets to its group \
              (sysctl net.ipv4.ping_group_range)"
                 .to_owned()
         }
-        _ => format!("cannot open an ICMP socket: {}", plain(&error)),
+        _ => format!("cannot open an ICMP socket: {}", describe_os_error(&error)),
     })?;
     socket.ping(NONCE);
-    socket.answered().await.map(drop).map_err(|error| plain(&error))
+    socket.answered().await.map(drop).map_err(|error| describe_os_error(&error))
 }

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use flip_core::CheckFault;
-use flip_core::config::checks::{Encryption, Endpoint, Login, Role};
+use flip_core::config::checks::{CheckEndpoint, DatabaseLogin, DatabaseTlsMode, PostgresRole};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -24,86 +24,90 @@ use tokio_postgres::{CancelToken, Client, NoTls, SimpleQueryMessage, SimpleQuery
 use tokio_rustls::TlsConnector;
 
 use super::tcp;
-use crate::net::tls::{self, Trust};
+use crate::net::tls::{self, TrustAnchors};
 
 /// How long cancelling a query may take.
-const CANCEL: Duration = Duration::from_secs(1);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long closing a session may take. It only waits for room in the socket's buffer.
-const GOODBYE: Duration = Duration::from_millis(200);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long pgbouncer may take to let its first client in.
-const FIRST_CLIENT: Duration = Duration::from_secs(1);
+const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The beginning of every login error.
-const NO_LOGIN: &str = "cannot log in: ";
+const LOGIN_ERROR_PREFIX: &str = "cannot log in: ";
 
 /// A connection, over TCP or a Unix socket.
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for T {}
 
 /// A connection, plain or wrapped in TLS.
-struct Pipe(Box<dyn Io>);
+struct PostgresStream(Box<dyn AsyncStream>);
 
 /// How to reach a server. It is used to run a query, and again to cancel it.
 #[derive(Clone)]
-struct PostgresWay {
-    login: Login,
+struct PostgresConnector {
+    login: DatabaseLogin,
     source: Option<IpAddr>,
     /// `None` if the connection is not encrypted.
-    tls: Option<Encrypts>,
+    tls: Option<PostgresTls>,
 }
 
-impl PostgresWay {
-    async fn new(login: &Login, source: Option<IpAddr>) -> Result<Self, String> {
+impl PostgresConnector {
+    async fn new(login: &DatabaseLogin, source: Option<IpAddr>) -> Result<Self, String> {
         let tls = match &login.tls {
-            Encryption::Off => None,
+            DatabaseTlsMode::Off => None,
             encryption => {
                 let (name, ca_file) = match encryption {
-                    Encryption::Verify { name, ca_file } => (name.as_ref(), Some(ca_file.clone())),
-                    Encryption::Off | Encryption::Prefer | Encryption::Require => (None, None),
+                    DatabaseTlsMode::Verify { name, ca_file } => (name.as_ref(), Some(ca_file.clone())),
+                    DatabaseTlsMode::Off | DatabaseTlsMode::Prefer | DatabaseTlsMode::Require => (None, None),
                 };
-                let client = super::aside(move || match &ca_file {
-                    None => tls::client(Trust::Anyone),
-                    Some(None) => tls::client(Trust::Host),
-                    Some(Some(file)) => tls::client(Trust::File(file)),
+                let client = super::run_blocking(move || match &ca_file {
+                    None => tls::client_config(TrustAnchors::AcceptAny),
+                    Some(None) => tls::client_config(TrustAnchors::Host),
+                    Some(Some(file)) => tls::client_config(TrustAnchors::File(file)),
                 });
                 let server = tls::server_name(name.unwrap_or(&login.host))?;
-                Some(Encrypts { client: Arc::new(client.await??), server, begun: Arc::default() })
+                Some(PostgresTls { client: Arc::new(client.await??), server, started: Arc::default() })
             }
         };
         Ok(Self { login: login.clone(), source, tls })
     }
 
-    async fn connect(&self) -> Result<Pipe, CheckFault> {
-        let Login { host, port, .. } = &self.login;
+    async fn connect(&self) -> Result<PostgresStream, CheckFault> {
+        let DatabaseLogin { host, port, .. } = &self.login;
         if host.starts_with('/') {
             let path = format!("{host}/.s.PGSQL.{port}");
             let connected = UnixStream::connect(&path).await;
-            let refused = |error| format!("{NO_LOGIN}{path}: {}", crate::linux::errno::plain(&error));
-            return Ok(Pipe(Box::new(connected.map_err(refused)?)));
+            let refused = |error| {
+                format!("{LOGIN_ERROR_PREFIX}{path}: {}", crate::linux::errno::describe_os_error(&error))
+            };
+            return Ok(PostgresStream(Box::new(connected.map_err(refused)?)));
         }
-        let to = Endpoint { host: host.clone(), port: *port };
+        let to = CheckEndpoint { host: host.clone(), port: *port };
         let opened = tcp::open(&to, self.source).await;
-        Ok(Pipe(Box::new(opened.map_err(|fault| fault.map(|why| format!("{NO_LOGIN}{why}")))?)))
+        Ok(PostgresStream(Box::new(
+            opened.map_err(|fault| fault.map(|why| format!("{LOGIN_ERROR_PREFIX}{why}")))?,
+        )))
     }
 
-    fn mode(&self) -> SslMode {
+    fn ssl_mode(&self) -> SslMode {
         match self.login.tls {
-            Encryption::Off => SslMode::Disable,
-            Encryption::Prefer => SslMode::Prefer,
-            Encryption::Require | Encryption::Verify { .. } => SslMode::Require,
+            DatabaseTlsMode::Off => SslMode::Disable,
+            DatabaseTlsMode::Prefer => SslMode::Prefer,
+            DatabaseTlsMode::Require | DatabaseTlsMode::Verify { .. } => SslMode::Require,
         }
     }
 
     /// Returns whether to retry without TLS after a failed login. Like libpq, `prefer` retries even
     /// if the server agreed to TLS, because its rules may admit a client only without it.
     fn may_fall_back(&self) -> bool {
-        let begun = self.tls.as_ref().is_some_and(|tls| tls.begun.load(Relaxed));
-        begun && matches!(self.login.tls, Encryption::Prefer)
+        let begun = self.tls.as_ref().is_some_and(|tls| tls.started.load(Relaxed));
+        begun && matches!(self.login.tls, DatabaseTlsMode::Prefer)
     }
 
     /// The same server without TLS.
-    fn plain(mut self) -> Self {
-        self.login.tls = Encryption::Off;
+    fn without_tls(mut self) -> Self {
+        self.login.tls = DatabaseTlsMode::Off;
         self.tls = None;
         self
     }
@@ -120,30 +124,30 @@ impl PostgresWay {
 
 /// Starts TLS at the point that PostgreSQL's protocol defines.
 #[derive(Clone)]
-struct Encrypts {
+struct PostgresTls {
     client: Arc<ClientConfig>,
     server: ServerName<'static>,
     /// Set once a server has agreed to TLS.
-    begun: Arc<AtomicBool>,
+    started: Arc<AtomicBool>,
 }
 
-impl TlsConnect<Pipe> for Encrypts {
-    type Stream = Pipe;
+impl TlsConnect<PostgresStream> for PostgresTls {
+    type Stream = PostgresStream;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Pipe>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<PostgresStream>> + Send>>;
 
-    fn connect(self, stream: Pipe) -> Self::Future {
-        self.begun.store(true, Relaxed);
+    fn connect(self, stream: PostgresStream) -> Self::Future {
+        self.started.store(true, Relaxed);
         let connected = TlsConnector::from(self.client).connect(self.server, stream);
         Box::pin(async move {
             let stream =
                 connected.await.map_err(|error| io::Error::new(error.kind(), tls::explain(&error)))?;
-            Ok(Pipe(Box::new(stream)))
+            Ok(PostgresStream(Box::new(stream)))
         })
     }
 }
 
-impl AsyncRead for Pipe {
+impl AsyncRead for PostgresStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -153,7 +157,7 @@ impl AsyncRead for Pipe {
     }
 }
 
-impl AsyncWrite for Pipe {
+impl AsyncWrite for PostgresStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, data)
     }
@@ -167,7 +171,7 @@ impl AsyncWrite for Pipe {
     }
 }
 
-impl TlsStream for Pipe {
+impl TlsStream for PostgresStream {
     /// Returns none: SCRAM proves passwords without channel binding, and libpq does the same when
     /// the certificate is verified.
     fn channel_binding(&self) -> ChannelBinding {
@@ -176,16 +180,16 @@ impl TlsStream for Pipe {
 }
 
 /// A session that ends with the run of the check, together with the server's work for it.
-struct Session {
+struct PostgresSession {
     client: Client,
-    connection: Connection,
-    work: RunningQuery,
+    connection: ConnectionTask,
+    running: RunningQuery,
 }
 
 /// The task that reads and writes for a session.
-struct Connection(JoinHandle<()>);
+struct ConnectionTask(JoinHandle<()>);
 
-impl Drop for Connection {
+impl Drop for ConnectionTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -193,30 +197,30 @@ impl Drop for Connection {
 
 /// The query that the server is working on for a session.
 struct RunningQuery {
-    way: PostgresWay,
+    connector: PostgresConnector,
     /// Set while a query runs.
-    query: Option<CancelToken>,
+    cancel_token: Option<CancelToken>,
 }
 
 impl Drop for RunningQuery {
     fn drop(&mut self) {
-        if let Some(token) = self.query.take()
+        if let Some(token) = self.cancel_token.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             // Without cancelling, a slow server would get one more query at each run.
-            let way = self.way.clone();
-            runtime.spawn(async move { tokio::time::timeout(CANCEL, way.cancel(token)).await });
+            let way = self.connector.clone();
+            runtime.spawn(async move { tokio::time::timeout(CANCEL_TIMEOUT, way.cancel(token)).await });
         }
     }
 }
 
-impl Session {
-    async fn open(login: &Login, source: Option<IpAddr>) -> Result<Self, CheckFault> {
-        let way = PostgresWay::new(login, source).await?;
+impl PostgresSession {
+    async fn open(login: &DatabaseLogin, source: Option<IpAddr>) -> Result<Self, CheckFault> {
+        let way = PostgresConnector::new(login, source).await?;
         let mut config = tokio_postgres::Config::new();
         config.user(&login.user).dbname(&login.database).application_name("flip");
         if let Some(file) = &login.password_file {
-            let content = super::aside({
+            let content = super::run_blocking({
                 let file = file.clone();
                 move || std::fs::read(file)
             })
@@ -229,24 +233,24 @@ impl Session {
             })?;
             config.password(content.trim_ascii());
         }
-        let error = match Self::begin(way.clone(), &mut config).await {
+        let error = match Self::log_in(way.clone(), &mut config).await {
             Err(error) if way.may_fall_back() => error,
             result => return result,
         };
         let error = error.text();
-        Self::begin(way.plain(), &mut config).await.map_err(|second| {
+        Self::log_in(way.without_tls(), &mut config).await.map_err(|second| {
             second.map(|second| {
-                let second = second.strip_prefix(NO_LOGIN).unwrap_or(&second);
+                let second = second.strip_prefix(LOGIN_ERROR_PREFIX).unwrap_or(&second);
                 if error.ends_with(second) { error } else { format!("{error}; without TLS: {second}") }
             })
         })
     }
 
-    async fn begin(way: PostgresWay, config: &mut tokio_postgres::Config) -> Result<Self, CheckFault> {
-        config.ssl_mode(way.mode());
+    async fn log_in(way: PostgresConnector, config: &mut tokio_postgres::Config) -> Result<Self, CheckFault> {
+        config.ssl_mode(way.ssl_mode());
         let stream = way.connect().await?;
         let failed = |error: tokio_postgres::Error| {
-            let why = format!("{NO_LOGIN}{}", describe(&error));
+            let why = format!("{LOGIN_ERROR_PREFIX}{}", describe(&error));
             // A server without a free connection works for all that have one.
             match error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
                 true => CheckFault::NotAsked(why),
@@ -264,13 +268,17 @@ impl Session {
                 (client, tokio::spawn(async move { drop(connection.await) }))
             }
         };
-        Ok(Self { client, connection: Connection(connection), work: RunningQuery { way, query: None } })
+        Ok(Self {
+            client,
+            connection: ConnectionTask(connection),
+            running: RunningQuery { connector: way, cancel_token: None },
+        })
     }
 
     async fn rows(&mut self, query: &str) -> Result<Vec<SimpleQueryRow>, String> {
-        self.work.query = Some(self.client.cancel_token());
+        self.running.cancel_token = Some(self.client.cancel_token());
         let answer = self.client.simple_query(query).await;
-        self.work.query = None;
+        self.running.cancel_token = None;
         let messages = answer.map_err(|error| format!("the query failed: {}", describe(&error)))?;
         let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(row),
@@ -281,35 +289,40 @@ impl Session {
 
     /// Closes the session properly: servers log a line for each client that disconnects without it.
     async fn close(self) {
-        let Self { client, mut connection, work: _work } = self;
+        let Self { client, mut connection, running: _work } = self;
         // The connection sends its last message once the client is dropped.
         drop(client);
-        let _late = tokio::time::timeout(GOODBYE, &mut connection.0).await;
+        let _late = tokio::time::timeout(CLOSE_TIMEOUT, &mut connection.0).await;
     }
 }
 
 /// Runs a query on a PostgreSQL server.
-pub(super) async fn ask(
-    login: &Login,
+pub(super) async fn probe(
+    login: &DatabaseLogin,
     source: Option<IpAddr>,
     query: &str,
-    role: Option<Role>,
+    role: Option<PostgresRole>,
 ) -> Result<(), CheckFault> {
-    let mut session = Session::open(login, source).await?;
-    let answer = answers(&mut session, query, role).await;
+    let mut session = PostgresSession::open(login, source).await?;
+    let answer = check_role_and_query(&mut session, query, role).await;
     session.close().await;
     answer
 }
 
-async fn answers(session: &mut Session, query: &str, role: Option<Role>) -> Result<(), CheckFault> {
+async fn check_role_and_query(
+    session: &mut PostgresSession,
+    query: &str,
+    role: Option<PostgresRole>,
+) -> Result<(), CheckFault> {
     if let Some(expected) = role {
         let rows = session.rows("SELECT pg_catalog.pg_is_in_recovery()").await?;
         let found = match rows.first().and_then(|row| row.get(0)) {
-            Some("f") => Role::Primary,
-            Some("t") => Role::Standby,
+            Some("f") => PostgresRole::Primary,
+            Some("t") => PostgresRole::Standby,
             other => return Err(format!("pg_is_in_recovery() is {other:?}, expected t or f").into()),
         };
-        let word = |role| Role::NAMES.iter().find(|(_, known)| *known == role).map_or("", |(word, _)| word);
+        let word =
+            |role| PostgresRole::NAMES.iter().find(|(_, known)| *known == role).map_or("", |(word, _)| word);
         if found != expected {
             let why = format!("it is a {}, expected a {}", word(found), word(expected));
             return Err(CheckFault::OtherRole(why));
@@ -319,21 +332,21 @@ async fn answers(session: &mut Session, query: &str, role: Option<Role>) -> Resu
 }
 
 /// Queries the console of a pgbouncer.
-pub(super) async fn ask_pgbouncer(
-    login: &Login,
+pub(super) async fn probe_pgbouncer(
+    login: &DatabaseLogin,
     source: Option<IpAddr>,
     pool: Option<&str>,
     max_waiting: Option<u64>,
 ) -> Result<(), CheckFault> {
-    let mut console = Session::open(login, source).await?;
-    let answer = pooler_works(&mut console, login, source, pool, max_waiting).await;
+    let mut console = PostgresSession::open(login, source).await?;
+    let answer = check_pooler(&mut console, login, source, pool, max_waiting).await;
     console.close().await;
     Ok(answer?)
 }
 
-async fn pooler_works(
-    console: &mut Session,
-    login: &Login,
+async fn check_pooler(
+    console: &mut PostgresSession,
+    login: &DatabaseLogin,
     source: Option<IpAddr>,
     pool: Option<&str>,
     max_waiting: Option<u64>,
@@ -345,13 +358,13 @@ async fn pooler_works(
         if !databases.iter().any(named) {
             // pgbouncer creates a database from its `*` entry when the first client names it, even
             // if that client is refused.
-            let login = Login { database: pool.to_owned(), ..login.clone() };
+            let login = DatabaseLogin { database: pool.to_owned(), ..login.clone() };
             let client = async {
-                if let Ok(session) = Session::open(&login, source).await {
+                if let Ok(session) = PostgresSession::open(&login, source).await {
                     session.close().await;
                 }
             };
-            let _late = tokio::time::timeout(FIRST_CLIENT, client).await;
+            let _late = tokio::time::timeout(FIRST_CLIENT_TIMEOUT, client).await;
             databases = console.rows("SHOW DATABASES").await?;
         }
         let Some(row) = databases.iter().find(|row| named(row)) else {
@@ -362,7 +375,7 @@ async fn pooler_works(
                 return Err(format!("the database \"{pool}\" is {trouble} in pgbouncer"));
             }
         }
-        if let Some(state) = stopped(console, &version, pool).await? {
+        if let Some(state) = paused_state(console, &version, pool).await? {
             return Err(format!("pgbouncer is {state}, with all its databases"));
         }
     }
@@ -378,12 +391,12 @@ async fn pooler_works(
 
 /// Returns `paused` or `suspended` if the whole of pgbouncer is, which `SHOW DATABASES` does not
 /// show.
-async fn stopped(
-    console: &mut Session,
+async fn paused_state(
+    console: &mut PostgresSession,
     version: &[SimpleQueryRow],
     pool: &str,
 ) -> Result<Option<String>, String> {
-    if version.first().and_then(|row| row.get(0)).is_some_and(shows_state) {
+    if version.first().and_then(|row| row.get(0)).is_some_and(supports_show_state) {
         let states = console.rows("SHOW STATE").await?;
         let state = states.iter().find(|row| value(row, "value") == Some("yes"));
         let word = state.and_then(|row| value(row, "key")).filter(|word| *word != "active");
@@ -403,7 +416,7 @@ async fn stopped(
 }
 
 /// Returns whether a pgbouncer of this version, such as `PgBouncer 1.19.0`, has `SHOW STATE`.
-fn shows_state(version: &str) -> bool {
+fn supports_show_state(version: &str) -> bool {
     let numbers = version.rsplit(' ').next().unwrap_or_default();
     let mut numbers = numbers.split('.').map(|number| number.parse::<u32>().unwrap_or_default());
     (numbers.next(), numbers.next()) >= (Some(1), Some(19))
@@ -450,7 +463,7 @@ mod tests {
             ("PgBouncer 1.9.0", false),
             ("", false),
         ] {
-            assert_eq!(shows_state(version), shows, "{version}");
+            assert_eq!(supports_show_state(version), shows, "{version}");
         }
     }
 }

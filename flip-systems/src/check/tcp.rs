@@ -4,23 +4,23 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use flip_core::CheckFault;
-use flip_core::config::checks::Endpoint;
+use flip_core::config::checks::CheckEndpoint;
 use rustix::io::Errno;
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::linux::errno::plain;
+use crate::linux::errno::describe_os_error;
 
 /// Connects to an endpoint. A name is resolved, and all its addresses are tried.
-pub(super) async fn connect(to: &Endpoint) -> Result<TcpStream, CheckFault> {
+pub(super) async fn connect(to: &CheckEndpoint) -> Result<TcpStream, CheckFault> {
     open(to, None).await.map_err(|fault| fault.map(|why| format!("cannot connect to {to}: {why}")))
 }
 
 /// Like [`connect`], but from the given address of this host, if any, and with an error that gives
 /// only the reason.
-pub(super) async fn open(to: &Endpoint, source: Option<IpAddr>) -> Result<TcpStream, CheckFault> {
+pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<TcpStream, CheckFault> {
     let found = tokio::net::lookup_host((to.host.as_str(), to.port)).await;
     // Without an address, nobody was asked.
-    let found = found.map_err(|error| CheckFault::NotAsked(plain(&error)))?;
+    let found = found.map_err(|error| CheckFault::NotAsked(describe_os_error(&error)))?;
     let mut last = None;
     for address in found.filter(|address| source.is_none_or(|own| own.is_ipv4() == address.is_ipv4())) {
         let connected = match source {
@@ -56,8 +56,8 @@ pub(super) async fn open(to: &Endpoint, source: Option<IpAddr>) -> Result<TcpStr
 fn fault(error: &io::Error) -> CheckFault {
     let own = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS];
     match Errno::from_io_error(error) {
-        Some(errno) if own.contains(&errno) => CheckFault::NotAsked(plain(error)),
-        _ => CheckFault::Failed(plain(error)),
+        Some(errno) if own.contains(&errno) => CheckFault::NotAsked(describe_os_error(error)),
+        _ => CheckFault::Failed(describe_os_error(error)),
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::io::unix::AsyncFd;
 
 pub(super) struct Alarm {
     fd: AsyncFd<OwnedFd>,
-    set: Option<Time>,
+    deadline: Option<Time>,
 }
 
 impl Alarm {
@@ -23,12 +23,12 @@ impl Alarm {
         // SAFETY: an OwnedFd is open and the same file until it is dropped, and the AsyncFd owns
         // it.
         let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
-        Ok(Self { fd, set: None })
+        Ok(Self { fd, deadline: None })
     }
 
     /// Sets the alarm to `at`; it goes off at once if that has passed, and never for `None`.
     pub fn set(&mut self, at: Option<Time>) -> io::Result<()> {
-        if at == self.set {
+        if at == self.deadline {
             return Ok(());
         }
         // A value of zero would disable the timer.
@@ -37,15 +37,15 @@ impl Alarm {
         let value = Timespec { tv_sec: part(nanos / 1_000_000_000), tv_nsec: part(nanos % 1_000_000_000) };
         let spec = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
         timerfd_settime(self.fd.get_ref(), TimerfdTimerFlags::ABSTIME, &spec)?;
-        self.set = at;
+        self.deadline = at;
         Ok(())
     }
 
     /// Waits until the alarm goes off. It may also return for an earlier setting. Cancel safe.
-    pub async fn ring(&mut self) -> io::Result<()> {
+    pub async fn wait(&mut self) -> io::Result<()> {
         // The timer need not be read: each expiry is an edge for epoll, and setting it clears it.
         self.fd.readable().await?.clear_ready();
-        self.set = None;
+        self.deadline = None;
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use flip_core::config::Problem;
+use flip_core::config::ConfigProblem;
 
 use crate::net::udp::BindError;
 use crate::system::OpenError;
@@ -15,7 +15,7 @@ pub enum Error {
     /// A file of the config could not be read: a message for the operator.
     File(String),
     /// The errors in the config, each with its place, and the warnings.
-    Config(Vec<Problem>),
+    Config(Vec<ConfigProblem>),
     /// Its UDP port could not be bound.
     Bind(BindError),
     /// Its TCP port could not be bound.

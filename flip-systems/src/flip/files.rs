@@ -5,50 +5,52 @@ use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use flip_core::catalog::{self, Catalog, File, Known, Local};
+use flip_core::catalog::{self, Catalog, FileLayer, LocalSettings, ResolvedScript};
 use flip_core::config::{
-    self, ClusterKey, Config, Overrides, Peer, Problem, Script, ScriptFound, ScriptNames, Severity, Source,
+    self, ClusterKey, Config, ConfigOverrides, ConfigProblem, ConfigSource, NamedScript, ScriptFileStatus,
+    ScriptNames, SeedAddress, Severity,
 };
 
 use flip_core::wire::ring::key_id;
 use serde_json::{Map, Value};
 
+pub use crate::aliases::flip_files::*;
 use crate::flip::registry::Registry;
 use crate::lua::Scripts;
 use crate::lua::script::{self, Form};
-use crate::net::udp::is_here;
+use crate::net::udp::is_local_address;
 use crate::process::trust;
 
 /// The directory of scripts, unless `scripts_dir` names another one.
-const DIR: &str = "scripts";
+const DEFAULT_SCRIPTS_DIR: &str = "scripts";
 /// How many bytes of a key file are read. The rules refuse a file that is longer than a key.
-const KEY: u64 = 64 * 1024;
+const MAX_KEY_FILE_BYTES: u64 = 64 * 1024;
 /// A stand-in for the key when only the scripts matter.
-const SOME_KEY: &[u8] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+const PLACEHOLDER_KEY: &[u8] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// A config that was read, with everything found on the way.
 #[derive(Debug)]
-pub struct Read {
+pub struct ConfigBundle {
     /// The config.
     pub config: Config,
     /// Settings that may have surprising effects, in the order of the file.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<ConfigProblem>,
     /// The scripts that it names and all others of the directory, compiled.
     pub scripts: Scripts,
     /// Whether each of those names has a script, and which functions that has.
-    pub known: Vec<Known>,
+    pub known: Vec<ResolvedScript>,
     /// The part that concerns the whole cluster.
-    pub file: File,
+    pub file: FileLayer,
     /// The part that concerns this server alone.
-    pub local: Local,
+    pub local: LocalSettings,
     /// The files that it was read from.
-    pub files: Files,
+    pub files: ConfigFiles,
     /// This server's entry, if the file is that of a server that joins a cluster. `config` then
     /// describes a cluster of this server alone.
     pub joining: Option<Map<String, Value>>,
     /// The members that such a file names; they are asked to let this server in.
-    pub members: Vec<Peer>,
-    /// True if [`look`] read it on a host that is none of its servers. It is then read as on the
+    pub members: Vec<SeedAddress>,
+    /// True if [`inspect`] read it on a host that is none of its servers. It is then read as on the
     /// first server.
     pub elsewhere: bool,
 }
@@ -59,7 +61,7 @@ pub enum ReadError {
     /// A file could not be read: a message for the operator.
     File(String),
     /// The errors in the config, each with its place, and the warnings.
-    Config(Vec<Problem>),
+    Config(Vec<ConfigProblem>),
 }
 
 impl fmt::Display for ReadError {
@@ -78,29 +80,29 @@ impl std::error::Error for ReadError {}
 
 /// A function that returns the text of a config, or one line for the operator that says why there
 /// is none.
-pub type Reader = fn(&Path) -> Result<String, String>;
+pub type ConfigReader = fn(&Path) -> Result<String, String>;
 
 /// The files of a config that was read: its text at that time, and the paths of the rest.
 #[derive(Clone)]
-pub struct Files {
+pub struct ConfigFiles {
     path: PathBuf,
     /// The folder where relative paths in the config begin.
     dir: PathBuf,
-    reader: Reader,
+    reader: ConfigReader,
     /// The text is not that of the file: the reader translated it.
     translated: bool,
     text: String,
     id: Option<String>,
     host_name: String,
-    names: ScriptNames,
+    script_names: ScriptNames,
     /// The names of the program's own handlers.
-    native: Vec<String>,
+    native_handlers: Vec<String>,
     /// The cluster's key from the first time that the config was read.
     key: Option<ClusterKey>,
 }
 
 /// Leaves out the text, which may contain the cluster's key.
-impl fmt::Debug for Files {
+impl fmt::Debug for ConfigFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Files").field("path", &self.path).finish_non_exhaustive()
     }
@@ -111,8 +113,8 @@ impl fmt::Debug for Files {
 ///
 /// # Errors
 /// When a file cannot be read, or the config cannot be used.
-pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<Read, ReadError> {
-    read_as((path, path), id, registry, (false, text))
+pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<ConfigBundle, ReadError> {
+    read_config((path, path), id, registry, (false, read_text))
 }
 
 /// Like [`read`], for programs that only show the config and may run on a host that is none of its
@@ -120,37 +122,37 @@ pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<Read, 
 ///
 /// # Errors
 /// As [`read`].
-pub fn look(path: &Path, id: Option<&str>, registry: &Registry) -> Result<Read, ReadError> {
-    read_as((path, path), id, registry, (true, text))
+pub fn inspect(path: &Path, id: Option<&str>, registry: &Registry) -> Result<ConfigBundle, ReadError> {
+    read_config((path, path), id, registry, (true, read_text))
 }
 
-/// Like [`read`], and with `anywhere` like [`look`], for a file that `reader` turns into a config.
+/// Like [`read`], and with `anywhere` like [`inspect`], for a file that `reader` turns into a config.
 ///
 /// # Errors
 /// As [`read`].
-pub fn read_by(
+pub fn read_with(
     path: &Path,
     id: Option<&str>,
     registry: &Registry,
     anywhere: bool,
-    reader: Reader,
-) -> Result<Read, ReadError> {
-    read_as((path, path), id, registry, (anywhere, reader))
+    reader: ConfigReader,
+) -> Result<ConfigBundle, ReadError> {
+    read_config((path, path), id, registry, (anywhere, reader))
 }
 
-/// Like [`read_by`] with `anywhere`, for a copy of the file that will lie at `place`: relative
+/// Like [`read_with`] with `anywhere`, for a copy of the file that will lie at `place`: relative
 /// paths in it begin there.
 ///
 /// # Errors
 /// As [`read`].
-pub fn look_at_copy(
+pub fn inspect_copy(
     path: &Path,
     place: &Path,
     id: Option<&str>,
     registry: &Registry,
-    reader: Reader,
-) -> Result<Read, ReadError> {
-    read_as((path, place), id, registry, (true, reader))
+    reader: ConfigReader,
+) -> Result<ConfigBundle, ReadError> {
+    read_config((path, place), id, registry, (true, reader))
 }
 
 /// Returns the name of this host.
@@ -159,48 +161,67 @@ pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-fn read_as(
+fn read_config(
     (path, place): (&Path, &Path),
     id: Option<&str>,
     registry: &Registry,
-    (anywhere, reader): (bool, Reader),
-) -> Result<Read, ReadError> {
+    (anywhere, reader): (bool, ConfigReader),
+) -> Result<ConfigBundle, ReadError> {
     let text = reader(path).map_err(ReadError::File)?;
     trust::trust_owner_of(path);
     let native: Vec<_> = registry.known().map(str::to_owned).collect();
-    let source = Source { file: "", text: &text };
-    let names = names(&source, &native);
+    let source = ConfigSource { file: "", text: &text };
+    let names = script_names(&source, &native);
     let host_name = host_name();
-    let id = id.map(str::to_owned).or_else(|| config::server_here(&source, &host_name, is_here));
-    let other = if anywhere && id.is_none() { config::first_of_others(&source, &host_name) } else { None };
+    let id =
+        id.map(str::to_owned).or_else(|| config::find_local_server(&source, &host_name, is_local_address));
+    let other = if anywhere && id.is_none() { config::fallback_server_id(&source, &host_name) } else { None };
     let elsewhere = other.is_some();
     let id = id.or(other);
     // A pipe can be read only once.
-    let translated = path.is_file() && self::text(path).is_ok_and(|own| own != text);
+    let translated = path.is_file() && self::read_text(path).is_ok_and(|own| own != text);
     let dir = place.parent().unwrap_or(Path::new("")).to_owned();
     let path = path.to_owned();
-    let mut files = Files { path, dir, reader, translated, id, host_name, names, native, text, key: None };
+    let mut files = ConfigFiles {
+        path,
+        dir,
+        reader,
+        translated,
+        id,
+        host_name,
+        script_names: names,
+        native_handlers: native,
+        text,
+        key: None,
+    };
     let key_file = match config::key_file_path(&files.source(&files.file())) {
-        Some(path) => Some(read_key(&files.beside(&path)).map_err(ReadError::File)?),
+        Some(path) => Some(read_key(&files.resolve_path(&path)).map_err(ReadError::File)?),
         None => None,
     };
     let key = key_file.as_ref().map(|(content, _)| content.as_slice());
-    let Loaded { config, mut warnings, joining, members, scripts, known, parts: (file, local) } =
-        files.load(key).map_err(ReadError::Config)?;
+    let ParsedConfigFile {
+        config,
+        mut warnings,
+        joining,
+        members,
+        scripts,
+        known_scripts: known,
+        parts: (file, local),
+    } = files.load(key).map_err(ReadError::Config)?;
     files.key = Some(config.key.clone());
     if let Some((_, Some(message))) = &key_file {
         let help = "chmod 600 the file, unless all of the group may forge messages of this cluster";
         let source = files.file();
         let source = files.source(&source);
-        warnings.push(Problem::at(&source, Severity::Warning, &["key_file"], message, Some(help)));
+        warnings.push(ConfigProblem::at(&source, Severity::Warning, &["key_file"], message, Some(help)));
     }
-    warnings.extend(exposed_secret(&files));
-    Ok(Read { config, warnings, scripts, known, file, local, files, joining, members, elsewhere })
+    warnings.extend(exposed_secret_warning(&files));
+    Ok(ConfigBundle { config, warnings, scripts, known, file, local, files, joining, members, elsewhere })
 }
 
 /// Warns about a secret in a config that every user of this host can read. It is no error, because
 /// such a config has always started.
-fn exposed_secret(files: &Files) -> Option<Problem> {
+fn exposed_secret_warning(files: &ConfigFiles) -> Option<ConfigProblem> {
     use std::os::unix::fs::PermissionsExt as _;
     let found = std::fs::metadata(&files.path).ok().filter(Metadata::is_file)?;
     let mode = Some(found.permissions().mode() & 0o777).filter(|mode| mode & 0o004 != 0)?;
@@ -214,17 +235,17 @@ fn exposed_secret(files: &Files) -> Option<Problem> {
     };
     let message = format!("everybody on this host can read this config (mode {mode:03o}) and {secret}");
     let help = format!("chmod o-r {}{or}", files.path.display());
-    Some(Problem::at(&source, Severity::Warning, &path, &message, Some(&help)))
+    Some(ConfigProblem::at(&source, Severity::Warning, &path, &message, Some(&help)))
 }
 
 /// Returns the scripts that a config names, without the native handlers.
-fn names(source: &Source<'_>, native: &[String]) -> ScriptNames {
+fn script_names(source: &ConfigSource<'_>, native: &[String]) -> ScriptNames {
     let mut names = config::script_names(source);
     names.names.retain(|name| !native.contains(name));
     names
 }
 
-impl Files {
+impl ConfigFiles {
     /// Returns the path of the config's file as messages show it.
     #[must_use]
     pub fn file(&self) -> String {
@@ -234,21 +255,21 @@ impl Files {
     }
 
     /// Returns the text as it was read, for messages that point into it; `file` comes from
-    /// [`Files::file`].
+    /// [`ConfigFiles::file`].
     #[must_use]
-    pub fn source<'s>(&'s self, file: &'s str) -> Source<'s> {
-        Source { file, text: &self.text }
+    pub fn source<'s>(&'s self, file: &'s str) -> ConfigSource<'s> {
+        ConfigSource { file, text: &self.text }
     }
 
     /// Reads the config and its scripts again, compiles them, and checks that they fit together.
     ///
     /// # Errors
     /// Everything that is wrong with them: one line for each problem, with file and line.
-    pub fn again(&self) -> Result<Again, Vec<String>> {
+    pub fn again(&self) -> Result<ConfigReload, Vec<String>> {
         let text = (self.reader)(&self.path).map_err(|why| vec![why])?;
-        let (mut key, mut is_known) = (SOME_KEY.to_vec(), true);
-        if let Some(path) = config::key_file_path(&Source { file: "", text: &text }) {
-            let path = self.beside(&path);
+        let (mut key, mut is_known) = (PLACEHOLDER_KEY.to_vec(), true);
+        if let Some(path) = config::key_file_path(&ConfigSource { file: "", text: &text }) {
+            let path = self.resolve_path(&path);
             is_known = false;
             // A daemon that has dropped root may not be able to see or read the file. It still has
             // its key.
@@ -262,29 +283,34 @@ impl Files {
                 }
             }
         }
-        let mut names = names(&Source { file: "", text: &text }, &self.native);
-        if config::is_joining(&text) {
+        let mut names = script_names(&ConfigSource { file: "", text: &text }, &self.native_handlers);
+        if config::is_join_config(&text) {
             // The cluster decides on the systems, so scripts that were known before stay.
-            let more = self.names.names.iter().filter(|name| !names.names.contains(name)).cloned();
+            let more = self.script_names.names.iter().filter(|name| !names.names.contains(name)).cloned();
             names.names.extend(more.collect::<Vec<_>>());
         }
-        let files = Self { text, names, ..self.clone() };
-        let Loaded { config, scripts, known, parts: (file, _), .. } =
-            files.load(Some(&key)).map_err(lines)?;
+        let files = Self { text, script_names: names, ..self.clone() };
+        let ParsedConfigFile { config, scripts, known_scripts: known, parts: (file, _), .. } =
+            files.load(Some(&key)).map_err(error_lines)?;
         let other_key = is_known && self.key.as_ref() != Some(&config.key);
         let key_id = is_known.then(|| key_id(&config.key));
-        Ok(Again { text: files.text, file, scripts, known, other_key, key_id })
+        Ok(ConfigReload { text: files.text, file, scripts, known, other_key, key_id })
     }
 
     /// Reads the scripts that the cluster's catalog names, for a server that joined. The result is
     /// also stored in `local`.
     ///
     /// # Errors
-    /// As [`Files::again`].
-    pub fn with_catalog(&mut self, catalog: &Catalog, local: &mut Local) -> Result<Scripts, Vec<String>> {
-        self.names = catalog::script_names(catalog, local);
-        self.names.names.retain(|name| !self.native.contains(name));
-        let Loaded { scripts, known, .. } = self.load(Some(SOME_KEY)).map_err(lines)?;
+    /// As [`ConfigFiles::again`].
+    pub fn with_catalog(
+        &mut self,
+        catalog: &Catalog,
+        local: &mut LocalSettings,
+    ) -> Result<Scripts, Vec<String>> {
+        self.script_names = catalog::script_names(catalog, local);
+        self.script_names.names.retain(|name| !self.native_handlers.contains(name));
+        let ParsedConfigFile { scripts, known_scripts: known, .. } =
+            self.load(Some(PLACEHOLDER_KEY)).map_err(error_lines)?;
         *local = local.clone().with_scripts(known);
         Ok(scripts)
     }
@@ -292,7 +318,7 @@ impl Files {
     /// Returns the names in the config's file that may be scripts.
     #[must_use]
     pub fn names(&self) -> &[String] {
-        &self.names.names
+        &self.script_names.names
     }
 
     /// Returns the text of the config's file at the time when it was read.
@@ -301,77 +327,78 @@ impl Files {
         &self.text
     }
 
-    fn beside(&self, path: &str) -> PathBuf {
+    fn resolve_path(&self, path: &str) -> PathBuf {
         self.dir.join(path)
     }
 
-    fn load(&self, key_file: Option<&[u8]>) -> Result<Loaded, Vec<Problem>> {
+    fn load(&self, key_file: Option<&[u8]>) -> Result<ParsedConfigFile, Vec<ConfigProblem>> {
         let file = self.file();
-        let dir = self.beside(self.names.dir.as_deref().unwrap_or(DIR));
+        let dir = self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR));
         let mut scripts = Scripts::default();
         // A change of the cluster may name scripts that the file does not, either later or before
         // this start.
         let more = script::list(&dir).into_iter().filter(|name| {
-            let names = [&self.names.names, &self.native];
+            let names = [&self.script_names.names, &self.native_handlers];
             !names.iter().any(|names| names.contains(name))
         });
-        let names: Vec<_> = self.names.names.iter().cloned().chain(more).collect();
-        let find = |name: &String| match find(&dir, name, &mut scripts) {
+        let names: Vec<_> = self.script_names.names.iter().cloned().chain(more).collect();
+        let find = |name: &String| match load_script(&dir, name, &mut scripts) {
             // Without scripts, only the handlers of this program can be meant.
-            FoundScript::Wrong(why) if !cfg!(feature = "lua") => {
-                FoundScript::Wrong(format!("{why}; its handlers are {}", self.native.join(", ")))
+            ScriptLookup::Invalid(why) if !cfg!(feature = "lua") => {
+                ScriptLookup::Invalid(format!("{why}; its handlers are {}", self.native_handlers.join(", ")))
             }
             found => found,
         };
         let found: Vec<_> = names.iter().map(String::as_str).zip(names.iter().map(find)).collect();
-        let native = self.native.iter().map(|name| Script { name, found: ScriptFound::Body });
-        let told = found.iter().map(|(name, found)| Script { name, found: found.told() });
+        let native =
+            self.native_handlers.iter().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
+        let told = found.iter().map(|(name, found)| NamedScript { name, found: found.as_script_found() });
         let told: Vec<_> = native.chain(told).collect();
         let source = self.source(&file);
-        let overrides = Overrides {
+        let overrides = ConfigOverrides {
             id: self.id.as_deref(),
             host_name: Some(&self.host_name),
             // A key file that the config does not name would be refused.
             key_file: key_file.filter(|_| config::key_file_path(&source).is_some()),
             scripts: &told,
         };
-        let (config, warnings, joining, members) = if config::is_joining(source.text) {
-            let config::Joining { config, entry, members, warnings } =
-                config::load_joining(&source, &overrides)?;
+        let (config, warnings, joining, members) = if config::is_join_config(source.text) {
+            let config::JoinConfig { config, entry, members, warnings } =
+                config::load_join_config(&source, &overrides)?;
             (config, warnings, Some(entry), members)
         } else {
-            let config::Loaded { config, warnings } = config::load(&source, &overrides)?;
+            let config::LoadedConfig { config, warnings } = config::load(&source, &overrides)?;
             (config, warnings, None, Vec::new())
         };
         let parts = catalog::open(source.text, &config, &told);
-        let known = told.iter().map(Known::of).collect();
-        Ok(Loaded { config, warnings, joining, members, scripts, known, parts })
+        let known = told.iter().map(ResolvedScript::of).collect();
+        Ok(ParsedConfigFile { config, warnings, joining, members, scripts, known_scripts: known, parts })
     }
 }
 
 /// The result of loading a config's file.
-struct Loaded {
+struct ParsedConfigFile {
     config: Config,
-    warnings: Vec<Problem>,
+    warnings: Vec<ConfigProblem>,
     joining: Option<Map<String, Value>>,
-    members: Vec<Peer>,
+    members: Vec<SeedAddress>,
     scripts: Scripts,
-    known: Vec<Known>,
+    known_scripts: Vec<ResolvedScript>,
     /// The parts for the cluster and for this server.
-    parts: (File, Local),
+    parts: (FileLayer, LocalSettings),
 }
 
 /// The content of the files when they are read again.
 #[derive(Debug)]
-pub struct Again {
+pub struct ConfigReload {
     /// The config's text.
     pub text: String,
     /// The part of it for the whole cluster.
-    pub file: File,
-    /// All scripts, as in [`Read`].
+    pub file: FileLayer,
+    /// All scripts, as in [`ConfigBundle`].
     pub scripts: Scripts,
-    /// The scripts found, as in [`Read`].
-    pub known: Vec<Known>,
+    /// The scripts found, as in [`ConfigBundle`].
+    pub known: Vec<ResolvedScript>,
     /// True if the config, or its key file, has a different key from the first time.
     pub other_key: bool,
     /// Id of that key, if it could be read.
@@ -379,7 +406,7 @@ pub struct Again {
 }
 
 /// Formats errors as one line each.
-fn lines(problems: Vec<Problem>) -> Vec<String> {
+fn error_lines(problems: Vec<ConfigProblem>) -> Vec<String> {
     let mut lines = Vec::new();
     let mut messages = Vec::new();
     for problem in problems.into_iter().filter(|problem| problem.severity == Severity::Error) {
@@ -387,7 +414,7 @@ fn lines(problems: Vec<Problem>) -> Vec<String> {
         if messages.contains(&problem.message) {
             continue;
         }
-        let Problem { file, line, column, message, help, .. } = problem;
+        let ConfigProblem { file, line, column, message, help, .. } = problem;
         let help = help.map(|help| format!(" ({help})")).unwrap_or_default();
         lines.push(format!("{file}:{line}:{column}: {message}{help}"));
         messages.push(message);
@@ -396,32 +423,32 @@ fn lines(problems: Vec<Problem>) -> Vec<String> {
 }
 
 /// The result of looking for a script by name.
-enum FoundScript {
+enum ScriptLookup {
     Body,
     Functions(Vec<String>),
     Missing(String),
-    Wrong(String),
+    Invalid(String),
 }
 
-impl FoundScript {
-    fn told(&self) -> ScriptFound<'_> {
+impl ScriptLookup {
+    fn as_script_found(&self) -> ScriptFileStatus<'_> {
         match self {
-            Self::Body => ScriptFound::Body,
-            Self::Functions(names) => ScriptFound::Functions(names),
-            Self::Missing(path) => ScriptFound::Missing(path),
-            Self::Wrong(why) => ScriptFound::Wrong(why),
+            Self::Body => ScriptFileStatus::Body,
+            Self::Functions(names) => ScriptFileStatus::Functions(names),
+            Self::Missing(path) => ScriptFileStatus::Missing(path),
+            Self::Invalid(why) => ScriptFileStatus::Wrong(why),
         }
     }
 }
 
-fn find(dir: &Path, name: &str, scripts: &mut Scripts) -> FoundScript {
+fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> ScriptLookup {
     match script::find(dir, name) {
-        Ok(None) => FoundScript::Missing(dir.join(format!("{name}.lua")).display().to_string()),
-        Err(why) => FoundScript::Wrong(why),
+        Ok(None) => ScriptLookup::Missing(dir.join(format!("{name}.lua")).display().to_string()),
+        Err(why) => ScriptLookup::Invalid(why),
         Ok(Some(script)) => {
             let found = match &script.form {
-                Form::Body => FoundScript::Body,
-                Form::Functions(names) => FoundScript::Functions(names.clone()),
+                Form::Body => ScriptLookup::Body,
+                Form::Functions(names) => ScriptLookup::Functions(names.clone()),
             };
             scripts.add(script);
             found
@@ -433,7 +460,7 @@ fn find(dir: &Path, name: &str, scripts: &mut Scripts) -> FoundScript {
 ///
 /// # Errors
 /// When it cannot be read or is no text: one line for the operator.
-pub fn text(path: &Path) -> Result<String, String> {
+pub fn read_text(path: &Path) -> Result<String, String> {
     let file = path.display();
     let bytes = std::fs::read(path).map_err(|error| format!("cannot read the config {file}: {error}"))?;
     String::from_utf8(bytes).map_err(|error| {
@@ -464,7 +491,7 @@ fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
     }
     let warning = check_mode(path, &found)?;
     let mut content = Vec::new();
-    file.take(KEY).read_to_end(&mut content).map_err(refused)?;
+    file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut content).map_err(refused)?;
     Ok((content, warning))
 }
 
@@ -528,11 +555,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.json");
         let key = dir.path().join("key");
-        std::fs::write(&key, SOME_KEY).unwrap();
+        std::fs::write(&key, PLACEHOLDER_KEY).unwrap();
         let set_mode = |mode| std::fs::set_permissions(&key, PermissionsExt::from_mode(mode)).unwrap();
         set_mode(0o600);
         let text = CONFIG.replace(r#""key": "#, r#""key_file": "key", "cluster_id": "#);
-        let text = text.replace(std::str::from_utf8(SOME_KEY).unwrap(), "c");
+        let text = text.replace(std::str::from_utf8(PLACEHOLDER_KEY).unwrap(), "c");
         std::fs::write(&path, &text).unwrap();
         std::fs::create_dir(dir.path().join("scripts")).unwrap();
         let script = dir.path().join("scripts/s.lua");
@@ -567,14 +594,14 @@ mod tests {
         set_mode(0o640);
         let again = read.files.again().unwrap();
         assert_eq!((again.text.as_str(), again.other_key), (read.files.text(), false));
-        std::fs::write(&key, [SOME_KEY, b"\n"].concat()).unwrap();
+        std::fs::write(&key, [PLACEHOLDER_KEY, b"\n"].concat()).unwrap();
         assert!(!read.files.again().unwrap().other_key);
         std::fs::write(&key, b"f".repeat(64)).unwrap();
         assert!(read.files.again().unwrap().other_key);
         let said = |key: &str| {
             std::fs::write(&path, text.replace(r#""key_file": "key""#, &format!(r#""key": "{key}""#)))
         };
-        said(std::str::from_utf8(SOME_KEY).unwrap()).unwrap();
+        said(std::str::from_utf8(PLACEHOLDER_KEY).unwrap()).unwrap();
         assert!(!read.files.again().unwrap().other_key, "it is the same key at another place");
         said(&"f".repeat(64)).unwrap();
         assert!(read.files.again().unwrap().other_key);
@@ -582,7 +609,7 @@ mod tests {
         std::fs::write(&key, "").unwrap();
         let why = read.files.again().unwrap_err();
         assert!(why.len() == 1 && why[0].contains("key"), "{why:?}");
-        std::fs::write(&key, SOME_KEY).unwrap();
+        std::fs::write(&key, PLACEHOLDER_KEY).unwrap();
         std::fs::write(&path, text + "\n").unwrap();
         assert_ne!(read.files.again().unwrap().text, read.files.text());
         std::fs::write(&path, "{").unwrap();

@@ -12,75 +12,75 @@ use flip_core::event::Event;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::why::{ItemMoved, Why};
+use flip_core::why::{ItemExplanation, ItemMoveSummary};
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
-use super::Question;
-use super::history::{self, History, Reader, Shelf};
-use crate::run::{Seat, Start};
+use super::ProgramRequest;
+use super::history::{self, HistoryHandle, HistoryReader, HistoryWriter};
+use crate::run::{CommandHandle, CommandRegistration};
 
 /// How many questions may wait for the loop; further callers wait until they can ask.
-const WAITING: usize = 256;
+const REQUEST_QUEUE_CAPACITY: usize = 256;
 /// How many events are kept for a slow receiver, which then misses the oldest.
-pub const EVENTS: usize = 1024;
+pub const EVENT_QUEUE_CAPACITY: usize = 1024;
 
 /// The origin of a question or command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asker {
-    Person,
+pub(super) enum RequestOrigin {
+    Operator,
     Script,
 }
 
 /// A question or command for the loop.
-pub(super) enum Ask {
-    Status(Asker, oneshot::Sender<Arc<Status>>),
-    Answer(oneshot::Sender<()>),
+pub(super) enum LoopRequest {
+    Status(RequestOrigin, oneshot::Sender<Arc<Status>>),
+    Ping(oneshot::Sender<()>),
     /// The answer of the program to a question.
-    Answered(u64, String),
-    Do(Asker, Command, oneshot::Sender<Result<String, Refusal>>),
-    Tell(Box<Record>),
+    ProgramResponse(u64, String),
+    Command(RequestOrigin, Command, oneshot::Sender<Result<String, CommandError>>),
+    Report(Box<Record>),
     Catalog(oneshot::Sender<Option<Catalog>>),
-    Seat(String, Start, oneshot::Sender<Result<Seat, String>>),
-    Why(String, oneshot::Sender<Result<Why, String>>),
+    RegisterCommand(String, CommandRegistration, oneshot::Sender<Result<CommandHandle, String>>),
+    Why(String, oneshot::Sender<Result<ItemExplanation, String>>),
     Plan(Vec<WhatIf>, oneshot::Sender<Result<Plan, String>>),
-    Moves(oneshot::Sender<Vec<ItemMoved>>),
+    Moves(oneshot::Sender<Vec<ItemMoveSummary>>),
     Metrics(oneshot::Sender<String>),
-    EndOlder(String, oneshot::Sender<()>),
+    ResetDraining(String, oneshot::Sender<()>),
     /// For tests, which have no other way to change the config.
     #[cfg(test)]
-    Adopt(Arc<Config>, oneshot::Sender<()>),
+    ApplyConfig(Arc<Config>, oneshot::Sender<()>),
 }
 
 /// The requested state of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wish {
+pub(super) enum LifecycleRequest {
     Run,
     Leave,
     Abort,
 }
 
 /// The loop's end of the channels.
-pub(super) struct Inbox {
-    pub(super) asks: mpsc::Receiver<Ask>,
-    pub(super) events: broadcast::Sender<Happened>,
-    pub(super) history: History,
-    pub(super) wishes: Wishes,
-    listens: Arc<AtomicBool>,
+pub(super) struct LoopInbox {
+    pub(super) requests: mpsc::Receiver<LoopRequest>,
+    pub(super) events: broadcast::Sender<NodeEvent>,
+    pub(super) history: HistoryWriter,
+    pub(super) lifecycle: LifecycleReceiver,
+    is_running: Arc<AtomicBool>,
     config: Arc<RwLock<Arc<Config>>>,
 }
 
 /// An event with the config to which its positions refer, because a running node may change its
 /// config.
 #[derive(Clone, Debug)]
-pub struct Happened {
+pub struct NodeEvent {
     /// The event.
     pub event: Event,
     /// The config of that time.
     pub config: Arc<Config>,
 }
 
-impl Happened {
+impl NodeEvent {
     /// Returns the event with names of servers and items instead of positions, and in words. Its
     /// number and time are zero.
     #[must_use]
@@ -89,32 +89,32 @@ impl Happened {
     }
 }
 
-impl std::ops::Deref for Happened {
+impl std::ops::Deref for NodeEvent {
     type Target = Event;
     fn deref(&self) -> &Event {
         &self.event
     }
 }
 
-impl Inbox {
+impl LoopInbox {
     /// Switches to another config.
-    pub(super) fn adopt(&self, config: &Arc<Config>) {
+    pub(super) fn set_config(&self, config: &Arc<Config>) {
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(config);
     }
 
     /// Marks the loop as running: from here on it answers.
-    pub(super) fn listen(&self) {
-        self.listens.store(true, Ordering::Release);
+    pub(super) fn set_running(&self) {
+        self.is_running.store(true, Ordering::Release);
     }
 }
 
 /// The requested state of the node. Handles do not wait for the loop, so only the last request
 /// counts.
-pub(super) struct Wishes(watch::Receiver<Wish>);
+pub(super) struct LifecycleReceiver(watch::Receiver<LifecycleRequest>);
 
-impl Wishes {
+impl LifecycleReceiver {
     /// Waits for the next request. Cancel safe.
-    pub(super) async fn next(&mut self) -> Wish {
+    pub(super) async fn next(&mut self) -> LifecycleRequest {
         if self.0.changed().await.is_err() {
             // All handles are gone, so no further request can come.
             std::future::pending::<()>().await;
@@ -124,22 +124,32 @@ impl Wishes {
 }
 
 /// Creates both ends.
-pub(super) fn pair(config: Arc<Config>) -> (Handle, Inbox) {
-    let (asks, inbox) = mpsc::channel(WAITING);
-    let (wishes, wished) = watch::channel(Wish::Run);
-    let events = broadcast::Sender::new(EVENTS);
+pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
+    let (asks, inbox) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+    let (wishes, wished) = watch::channel(LifecycleRequest::Run);
+    let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
     let listens = Arc::new(AtomicBool::new(false));
-    let (history, shelf) = history::history();
+    let (history, shelf) = history::channel();
     let config = Arc::new(RwLock::new(config));
-    let inbox = Inbox {
-        asks: inbox,
+    let inbox = LoopInbox {
+        requests: inbox,
         events,
         history,
-        wishes: Wishes(wished),
-        listens: Arc::clone(&listens),
+        lifecycle: LifecycleReceiver(wished),
+        is_running: Arc::clone(&listens),
         config: Arc::clone(&config),
     };
-    (Handle { config, asks, wishes, events: inbox.events.downgrade(), shelf, listens }, inbox)
+    (
+        Handle {
+            config,
+            requests: asks,
+            lifecycle: wishes,
+            events: inbox.events.downgrade(),
+            history: shelf,
+            is_running: listens,
+        },
+        inbox,
+    )
 }
 
 /// A running node, for code that queries, controls or stops it. Clones refer to the same node;
@@ -149,16 +159,16 @@ pub(super) fn pair(config: Arc<Config>) -> (Handle, Inbox) {
 #[derive(Clone, Debug)]
 pub struct Handle {
     config: Arc<RwLock<Arc<Config>>>,
-    asks: mpsc::Sender<Ask>,
-    wishes: watch::Sender<Wish>,
-    events: broadcast::WeakSender<Happened>,
-    shelf: Shelf,
-    pub(super) listens: Arc<AtomicBool>,
+    requests: mpsc::Sender<LoopRequest>,
+    lifecycle: watch::Sender<LifecycleRequest>,
+    events: broadcast::WeakSender<NodeEvent>,
+    history: HistoryHandle,
+    pub(super) is_running: Arc<AtomicBool>,
 }
 
 /// The reason why a command was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum CommandError {
     /// The node has ended: it left, was aborted, or could not continue.
     Ended,
     /// The rules refuse it. One line for the operator gives the reason and the remedy.
@@ -168,7 +178,7 @@ pub enum Refusal {
     Late(String),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ended => f.write_str("the daemon is ending"),
@@ -177,7 +187,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for CommandError {}
 
 impl Handle {
     /// Returns the config that the node runs now. Each event comes with the config to which its
@@ -190,29 +200,30 @@ impl Handle {
     /// Returns the current status; `None` if the node has ended. If the node does not run yet, this
     /// waits for it.
     pub async fn status(&self) -> Option<Arc<Status>> {
-        self.ask(|reply| Ask::Status(Asker::Person, reply)).await
+        self.request(|reply| LoopRequest::Status(RequestOrigin::Operator, reply)).await
     }
 
     /// Carries out a command, and returns a description of the result.
     ///
     /// # Errors
     /// When the rules refuse it, or the node has ended.
-    pub async fn command(&self, command: Command) -> Result<String, Refusal> {
-        let answer = self.ask(|reply| Ask::Do(Asker::Person, command, reply)).await;
-        answer.ok_or(Refusal::Ended)?
+    pub async fn command(&self, command: Command) -> Result<String, CommandError> {
+        let answer =
+            self.request(|reply| LoopRequest::Command(RequestOrigin::Operator, command, reply)).await;
+        answer.ok_or(CommandError::Ended)?
     }
 
     /// Answers a question that [`Program::asked`](super::Program::asked) received.
-    pub async fn answer(&self, question: &Question, text: String) {
+    pub async fn answer(&self, question: &ProgramRequest, text: String) {
         // Without a node, nobody waits for the answer.
-        let _ = self.asks.send(Ask::Answered(question.id, text)).await;
+        let _ = self.requests.send(LoopRequest::ProgramResponse(question.id, text)).await;
     }
 
     /// Moves all items away from a server, in planned moves, until [`Handle::undrain`].
     ///
     /// # Errors
     /// As [`Handle::command`].
-    pub async fn drain(&self, server: &str) -> Result<String, Refusal> {
+    pub async fn drain(&self, server: &str) -> Result<String, CommandError> {
         self.command(Command::Drain { server: server.to_owned() }).await
     }
 
@@ -220,7 +231,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::command`].
-    pub async fn undrain(&self, server: &str) -> Result<String, Refusal> {
+    pub async fn undrain(&self, server: &str) -> Result<String, CommandError> {
         self.command(Command::Undrain { server: server.to_owned() }).await
     }
 
@@ -228,7 +239,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::command`].
-    pub async fn retry(&self, item: &str) -> Result<String, Refusal> {
+    pub async fn retry(&self, item: &str) -> Result<String, CommandError> {
         self.command(Command::Retry { item: item.to_owned() }).await
     }
 
@@ -237,10 +248,10 @@ impl Handle {
     ///
     /// # Errors
     /// The result's own error, or that the node has ended.
-    pub async fn reloaded(&self, result: Result<String, String>) -> Result<String, Refusal> {
+    pub async fn reloaded(&self, result: Result<String, String>) -> Result<String, CommandError> {
         let command = Command::Reloaded { result };
-        let answer = self.ask(|reply| Ask::Do(Asker::Script, command, reply)).await;
-        answer.ok_or(Refusal::Ended)?
+        let answer = self.request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply)).await;
+        answer.ok_or(CommandError::Ended)?
     }
 
     /// Reports to everybody who receives events that the surrounding program was asked for a
@@ -248,19 +259,19 @@ impl Handle {
     pub async fn asked(&self, by: String, from: String, what: String, result: Result<String, String>) {
         let command = Command::Asked { by, from, what, result };
         // A node that has ended reports nothing.
-        let _ = self.ask(|reply| Ask::Do(Asker::Script, command, reply)).await;
+        let _ = self.request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply)).await;
     }
 
     /// Adds an event of the surrounding program to those of the node, with the next number.
     pub async fn report(&self, record: Record) {
         // A node that has ended reports nothing.
-        let _ = self.asks.send(Ask::Tell(Box::new(record))).await;
+        let _ = self.requests.send(LoopRequest::Report(Box::new(record))).await;
     }
 
     /// Waits for the loop. Returns true when it answers, and false if the node has ended. If the
     /// node does not run yet, this waits for it.
     pub async fn answers(&self) -> bool {
-        self.ask(Ask::Answer).await.is_some()
+        self.request(LoopRequest::Ping).await.is_some()
     }
 
     /// Adds an item to a system of the running cluster. `item` is what `data` in the config would
@@ -272,33 +283,33 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::command`]; for instance if the item exists already.
-    pub async fn add_item(&self, system: &str, item: impl Into<Value>) -> Result<String, Refusal> {
+    pub async fn add_item(&self, system: &str, item: impl Into<Value>) -> Result<String, CommandError> {
         let edit = Edit::SetItem { system: system.to_owned(), value: item.into(), new: true };
-        self.command(Command::of_edits(vec![edit], false)).await
+        self.command(Command::from_edits(vec![edit], false)).await
     }
 
     /// Removes an item from the running cluster, as [`Handle::add_item`] adds one.
     ///
     /// # Errors
     /// As [`Handle::command`]; for instance if there is no such item.
-    pub async fn remove_item(&self, system: &str, item: &str) -> Result<String, Refusal> {
+    pub async fn remove_item(&self, system: &str, item: &str) -> Result<String, CommandError> {
         let edit = Edit::RemoveItem { system: system.to_owned(), item: item.to_owned() };
-        self.command(Command::of_edits(vec![edit], false)).await
+        self.command(Command::from_edits(vec![edit], false)).await
     }
 
     /// Announces an item that is here to the neighbours again, or all of them.
     ///
     /// # Errors
     /// As [`Handle::command`].
-    pub async fn announce(&self, item: Option<&str>) -> Result<String, Refusal> {
+    pub async fn announce(&self, item: Option<&str>) -> Result<String, CommandError> {
         self.command(Command::Announce { item: item.map(str::to_owned) }).await
     }
 
-    /// Returns all events from here on. A receiver that falls behind by more than [`EVENTS`] misses
+    /// Returns all events from here on. A receiver that falls behind by more than [`EVENT_QUEUE_CAPACITY`] misses
     /// the oldest, and learns how many (`RecvError::Lagged`). After the end of the node there are
     /// no more (`RecvError::Closed`).
     #[must_use]
-    pub fn events(&self) -> broadcast::Receiver<Happened> {
+    pub fn events(&self) -> broadcast::Receiver<NodeEvent> {
         match self.events.upgrade() {
             Some(events) => events.subscribe(),
             None => broadcast::channel(1).1,
@@ -310,10 +321,10 @@ impl Handle {
     ///
     /// # Errors
     /// When there is no such item or more than one, or the node has ended.
-    pub async fn why(&self, item: &str) -> Result<Why, Refusal> {
+    pub async fn why(&self, item: &str) -> Result<ItemExplanation, CommandError> {
         let item = item.to_owned();
-        let answer = self.ask(|reply| Ask::Why(item, reply)).await;
-        answer.ok_or(Refusal::Ended)?.map_err(Refusal::Refused)
+        let answer = self.request(|reply| LoopRequest::Why(item, reply)).await;
+        answer.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
     /// Adds a command that is to run only while this server holds an item, named as in
@@ -321,81 +332,83 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::why`].
-    pub async fn seat(&self, item: &str, start: Start) -> Result<Seat, Refusal> {
+    pub async fn seat(&self, item: &str, start: CommandRegistration) -> Result<CommandHandle, CommandError> {
         let item = item.to_owned();
-        let answer = self.ask(|reply| Ask::Seat(item, start, reply)).await;
-        answer.ok_or(Refusal::Ended)?.map_err(Refusal::Refused)
+        let answer = self.request(|reply| LoopRequest::RegisterCommand(item, start, reply)).await;
+        answer.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
     /// Returns the recorded moves of all items, oldest first, as far as the node remembers them;
     /// `None` if it has ended.
-    pub async fn moves(&self) -> Option<Vec<ItemMoved>> {
-        self.ask(Ask::Moves).await
+    pub async fn moves(&self) -> Option<Vec<ItemMoveSummary>> {
+        self.request(LoopRequest::Moves).await
     }
 
     /// Predicts the placement of the items if all these changes happened at once.
     ///
     /// # Errors
     /// When a server or a system is unknown, an item exists already, or the node has ended.
-    pub async fn plan(&self, what_if: Vec<WhatIf>) -> Result<Plan, Refusal> {
-        let answer = self.ask(|reply| Ask::Plan(what_if, reply)).await;
-        answer.ok_or(Refusal::Ended)?.map_err(Refusal::Refused)
+    pub async fn plan(&self, what_if: Vec<WhatIf>) -> Result<Plan, CommandError> {
+        let answer = self.request(|reply| LoopRequest::Plan(what_if, reply)).await;
+        answer.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
     /// Returns the catalog that is currently on this node's disk.
     ///
     /// # Errors
     /// When the node has none, or has ended.
-    pub async fn catalog(&self) -> Result<Catalog, Refusal> {
-        let answer = self.ask(Ask::Catalog).await.ok_or(Refusal::Ended)?;
-        answer.ok_or_else(|| Refusal::Refused("this server has no catalog, only its config file".to_owned()))
+    pub async fn catalog(&self) -> Result<Catalog, CommandError> {
+        let answer = self.request(LoopRequest::Catalog).await.ok_or(CommandError::Ended)?;
+        answer.ok_or_else(|| {
+            CommandError::Refused("this server has no catalog, only its config file".to_owned())
+        })
     }
 
     /// Returns events as records, from number `from` on as far as they are kept, followed by new
     /// ones. Zero is the beginning of this life of the node.
     #[must_use]
-    pub fn history(&self, from: u64) -> Reader {
-        self.shelf.read(from)
+    pub fn history(&self, from: u64) -> HistoryReader {
+        self.history.reader_from(from)
     }
 
     /// Returns the number of the newest record; zero before the first.
     #[must_use]
     pub fn newest(&self) -> u64 {
-        self.shelf.newest()
+        self.history.newest()
     }
 
     /// Returns all metrics in the text format of Prometheus
     /// ([`CONTENT_TYPE`](super::CONTENT_TYPE)); `None` if the node has ended.
     pub async fn metrics(&self) -> Option<String> {
-        self.ask(Ask::Metrics).await
+        self.request(LoopRequest::Metrics).await
     }
 
     /// Ends the connections that a server still serves for items that have moved. Their clients get
     /// a reset. Returns `None` if the node has ended.
     pub async fn end_older_connections(&self, server: &str) -> Option<()> {
         let server = server.to_owned();
-        self.ask(|reply| Ask::EndOlder(server, reply)).await
+        self.request(|reply| LoopRequest::ResetDraining(server, reply)).await
     }
 
     /// Asks the node to leave: it hands over its items, releases them, says goodbye and ends. Wait
     /// for that with [`Handle::ended`], or with the result of [`Flip::run`](super::Flip::run).
     pub fn leave(&self) {
-        self.wish(Wish::Leave);
+        self.request_lifecycle(LifecycleRequest::Leave);
     }
 
     /// Ends the node at once, as if the machine had lost power: no goodbye, and no `down` hooks.
     /// Its running hooks and its systems are dropped. The other servers notice and take over.
     pub fn abort(&self) {
-        self.wish(Wish::Abort);
+        self.request_lifecycle(LifecycleRequest::Abort);
     }
 
     /// Waits until the node has ended.
     pub async fn ended(&self) {
-        self.asks.closed().await;
+        self.requests.closed().await;
     }
 
-    fn wish(&self, wish: Wish) {
-        self.wishes.send_if_modified(|now| {
+    fn request_lifecycle(&self, wish: LifecycleRequest) {
+        self.lifecycle.send_if_modified(|now| {
             let more = wish > *now;
             *now = wish.max(*now);
             more
@@ -404,12 +417,12 @@ impl Handle {
 
     #[cfg(test)]
     pub(super) async fn adopt(&self, config: Config) {
-        self.ask(|reply| Ask::Adopt(Arc::new(config), reply)).await;
+        self.request(|reply| LoopRequest::ApplyConfig(Arc::new(config), reply)).await;
     }
 
-    pub(super) async fn ask<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> Ask) -> Option<T> {
+    pub(super) async fn request<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> LoopRequest) -> Option<T> {
         let (reply, answer) = oneshot::channel();
-        self.asks.send(ask(reply)).await.ok()?;
+        self.requests.send(ask(reply)).await.ok()?;
         answer.await.ok()
     }
 }

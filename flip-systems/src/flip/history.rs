@@ -12,14 +12,14 @@ use flip_core::record::Record;
 use tokio::sync::watch;
 
 /// The highest number of records that are kept.
-pub const RECORDS: usize = 4096;
+pub const MAX_HISTORY_RECORDS: usize = 4096;
 /// The highest number of bytes that they may use, including their texts.
-pub const BYTES: usize = 4 << 20;
+pub const MAX_HISTORY_BYTES: usize = 4 << 20;
 
 /// The next entry for a reader.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
-    /// The next record. Numbers are consecutive, unless [`Told::Lost`] came in between.
+pub enum HistoryEntry {
+    /// The next record. Numbers are consecutive, unless [`HistoryEntry::Lost`] came in between.
     Record(Arc<Record>),
     /// Records were dropped before they were read.
     Lost {
@@ -30,20 +30,22 @@ pub enum Told {
 }
 
 #[derive(Debug, Default)]
-struct Ring {
+struct HistoryRing {
     records: VecDeque<Arc<Record>>,
     bytes: usize,
     /// The number of the newest record; zero if there is none yet.
     newest: u64,
 }
 
-impl Ring {
+impl HistoryRing {
     fn push(&mut self, record: Arc<Record>) {
         self.bytes += record.bytes();
         self.newest = record.seq;
         self.records.push_back(record);
         // The newest record is always kept, whatever its size.
-        while self.records.len() > RECORDS || self.bytes > BYTES && self.records.len() > 1 {
+        while self.records.len() > MAX_HISTORY_RECORDS
+            || self.bytes > MAX_HISTORY_BYTES && self.records.len() > 1
+        {
             let Some(oldest) = self.records.pop_front() else { break };
             self.bytes -= oldest.bytes();
         }
@@ -63,46 +65,46 @@ impl Ring {
 
 /// The writing end, which the node's loop has. Dropping it ends the readers.
 #[derive(Debug)]
-pub(super) struct History {
-    ring: Arc<Mutex<Ring>>,
+pub(super) struct HistoryWriter {
+    ring: Arc<Mutex<HistoryRing>>,
     newest: watch::Sender<u64>,
 }
 
 /// The end that handles have, from which they create readers.
 #[derive(Clone, Debug)]
-pub(super) struct Shelf {
-    ring: Arc<Mutex<Ring>>,
+pub(super) struct HistoryHandle {
+    ring: Arc<Mutex<HistoryRing>>,
     newest: watch::Receiver<u64>,
 }
 
 /// Reads the records from some number on, and then new ones.
 #[derive(Clone, Debug)]
-pub struct Reader {
-    shelf: Shelf,
-    next: u64,
+pub struct HistoryReader {
+    history: HistoryHandle,
+    next_seq: u64,
     /// True until the first read.
-    fresh: bool,
+    is_first_read: bool,
 }
 
 /// Creates an empty history.
-pub(super) fn history() -> (History, Shelf) {
-    let ring = Arc::new(Mutex::new(Ring::default()));
+pub(super) fn channel() -> (HistoryWriter, HistoryHandle) {
+    let ring = Arc::new(Mutex::new(HistoryRing::default()));
     let (newest, seen) = watch::channel(0);
-    (History { ring: Arc::clone(&ring), newest }, Shelf { ring, newest: seen })
+    (HistoryWriter { ring: Arc::clone(&ring), newest }, HistoryHandle { ring, newest: seen })
 }
 
-fn lock(ring: &Mutex<Ring>) -> MutexGuard<'_, Ring> {
+fn lock(ring: &Mutex<HistoryRing>) -> MutexGuard<'_, HistoryRing> {
     // No code panics between two changes that belong together.
     ring.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl History {
+impl HistoryWriter {
     /// Returns the number of the next record.
-    pub(super) fn next(&self) -> u64 {
+    pub(super) fn next_seq(&self) -> u64 {
         lock(&self.ring).newest + 1
     }
 
-    /// Stores a record, whose number is [`History::next`].
+    /// Stores a record, whose number is [`HistoryWriter::next_seq`].
     pub(super) fn push(&self, record: Record) {
         let seq = record.seq;
         lock(&self.ring).push(Arc::new(record));
@@ -110,11 +112,11 @@ impl History {
     }
 }
 
-impl Shelf {
+impl HistoryHandle {
     /// Returns a reader that begins with number `from`; zero and one are the beginning of this
     /// life.
-    pub(super) fn read(&self, from: u64) -> Reader {
-        Reader { shelf: self.clone(), next: from.max(1), fresh: true }
+    pub(super) fn reader_from(&self, from: u64) -> HistoryReader {
+        HistoryReader { history: self.clone(), next_seq: from.max(1), is_first_read: true }
     }
 
     /// Returns the number of the newest record; zero before the first.
@@ -123,34 +125,34 @@ impl Shelf {
     }
 }
 
-impl Reader {
+impl HistoryReader {
     /// Returns the next entry that is already there, without waiting; `None` if everything was
     /// read.
-    pub fn ready(&mut self) -> Option<Told> {
-        let ring = lock(&self.shelf.ring);
+    pub fn ready(&mut self) -> Option<HistoryEntry> {
+        let ring = lock(&self.history.ring);
         let oldest = ring.oldest();
-        if std::mem::take(&mut self.fresh) && self.next > ring.newest + 1 {
-            self.next = oldest;
-            return Some(Told::Lost { records: None });
+        if std::mem::take(&mut self.is_first_read) && self.next_seq > ring.newest + 1 {
+            self.next_seq = oldest;
+            return Some(HistoryEntry::Lost { records: None });
         }
-        if self.next < oldest {
-            let records = Some(oldest - self.next);
-            self.next = oldest;
-            return Some(Told::Lost { records });
+        if self.next_seq < oldest {
+            let records = Some(oldest - self.next_seq);
+            self.next_seq = oldest;
+            return Some(HistoryEntry::Lost { records });
         }
-        let record = Arc::clone(ring.get(self.next)?);
-        self.next += 1;
-        Some(Told::Record(record))
+        let record = Arc::clone(ring.get(self.next_seq)?);
+        self.next_seq += 1;
+        Some(HistoryEntry::Record(record))
     }
 
     /// Waits for the next entry; returns `None` when the node has ended and everything was read.
     /// Cancel safe.
-    pub async fn next(&mut self) -> Option<Told> {
+    pub async fn next(&mut self) -> Option<HistoryEntry> {
         loop {
             // Marked as seen before reading, so that a record that arrives in between wakes the
             // reader.
-            let ended = self.shelf.newest.has_changed().is_err();
-            self.shelf.newest.mark_unchanged();
+            let ended = self.history.newest.has_changed().is_err();
+            self.history.newest.mark_unchanged();
             if let Some(told) = self.ready() {
                 return Some(told);
             }
@@ -158,52 +160,53 @@ impl Reader {
                 return None;
             }
             // The end of the node shows in the next iteration.
-            let _ = self.shelf.newest.changed().await;
+            let _ = self.history.newest.changed().await;
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use flip_core::config::{Overrides, Source, load};
+    use flip_core::config::{ConfigOverrides, ConfigSource, load};
     use flip_core::event::Event;
 
     use super::*;
 
     fn record(seq: u64, text: usize) -> Record {
         let text_of_config = r#"{"servers": {"a": {"ip": "127.0.0.1"}}, "cluster": {"system": {}}}"#;
-        let source = Source { file: "test", text: text_of_config };
-        let config = load(&source, &Overrides { id: Some("a"), ..Overrides::default() }).unwrap().config;
+        let source = ConfigSource { file: "test", text: text_of_config };
+        let config =
+            load(&source, &ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() }).unwrap().config;
         let mut record = Record::new(&Event::QuorumSeen, &config, seq, 1);
         record.error = Some("x".repeat(text));
         record
     }
 
-    fn seqs(reader: &mut Reader) -> Vec<u64> {
+    fn seqs(reader: &mut HistoryReader) -> Vec<u64> {
         std::iter::from_fn(|| reader.ready())
             .map(|told| match told {
-                Told::Record(record) => record.seq,
-                Told::Lost { .. } => panic!("nothing is lost"),
+                HistoryEntry::Record(record) => record.seq,
+                HistoryEntry::Lost { .. } => panic!("nothing is lost"),
             })
             .collect()
     }
 
     #[test]
     fn readers_begin_where_they_say_and_go_on_without_a_gap() {
-        let (history, shelf) = history();
-        let mut early = shelf.read(0);
+        let (history, shelf) = channel();
+        let mut early = shelf.reader_from(0);
         assert_eq!(early.ready(), None);
         let one = record(1, 0);
         for seq in 1..=5 {
-            assert_eq!(history.next(), seq);
+            assert_eq!(history.next_seq(), seq);
             history.push(Record { seq, ..one.clone() });
         }
         assert_eq!(seqs(&mut early), [1, 2, 3, 4, 5]);
-        assert_eq!(seqs(&mut shelf.read(4)), [4, 5]);
-        let mut next = shelf.read(6);
+        assert_eq!(seqs(&mut shelf.reader_from(4)), [4, 5]);
+        let mut next = shelf.reader_from(6);
         assert_eq!(next.ready(), None, "the next one is no number of another life");
-        let mut other_life = shelf.read(7);
-        assert_eq!(other_life.ready(), Some(Told::Lost { records: None }));
+        let mut other_life = shelf.reader_from(7);
+        assert_eq!(other_life.ready(), Some(HistoryEntry::Lost { records: None }));
         assert_eq!(seqs(&mut other_life), [1, 2, 3, 4, 5]);
         history.push(Record { seq: 6, ..one });
         assert_eq!((seqs(&mut early), seqs(&mut next)), (vec![6], vec![6]));
@@ -211,46 +214,46 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_by_count_and_by_bytes_and_what_is_lost_is_counted() {
-        let (history, shelf) = history();
-        let mut slow = shelf.read(1);
+        let (history, shelf) = channel();
+        let mut slow = shelf.reader_from(1);
         let one = record(1, 0);
-        let many = RECORDS as u64 + 100;
+        let many = MAX_HISTORY_RECORDS as u64 + 100;
         for seq in 1..=many {
             history.push(Record { seq, ..one.clone() });
         }
-        let kept = |shelf: &Shelf| {
+        let kept = |shelf: &HistoryHandle| {
             let ring = lock(&shelf.ring);
             (ring.records.len(), ring.bytes)
         };
         let (count, bytes) = kept(&shelf);
-        assert!(count == RECORDS && bytes <= BYTES, "{count} {bytes}");
-        assert_eq!(slow.ready(), Some(Told::Lost { records: Some(many - count as u64) }));
+        assert!(count == MAX_HISTORY_RECORDS && bytes <= MAX_HISTORY_BYTES, "{count} {bytes}");
+        assert_eq!(slow.ready(), Some(HistoryEntry::Lost { records: Some(many - count as u64) }));
         assert_eq!(seqs(&mut slow).len(), count);
         // Records of scripts may be long.
         let long = record(1, 100_000);
         for seq in many + 1..=many + 200 {
             history.push(Record { seq, ..long.clone() });
-            assert!(kept(&shelf).1 <= BYTES);
+            assert!(kept(&shelf).1 <= MAX_HISTORY_BYTES);
         }
         let (count, bytes) = kept(&shelf);
         assert!((35..42).contains(&count), "{count} of 100 kB each in {bytes} bytes");
         assert_eq!(lock(&shelf.ring).records.iter().map(|record| record.bytes()).sum::<usize>(), bytes);
         // A record above the limit is still kept for the readers.
-        history.push(Record { seq: many + 201, ..record(1, BYTES + 1) });
+        history.push(Record { seq: many + 201, ..record(1, MAX_HISTORY_BYTES + 1) });
         assert_eq!((kept(&shelf).0, shelf.newest()), (1, many + 201));
-        assert!(matches!(slow.ready(), Some(Told::Lost { records: Some(200) })));
+        assert!(matches!(slow.ready(), Some(HistoryEntry::Lost { records: Some(200) })));
     }
 
     #[test]
     fn who_waits_is_woken_by_the_next_and_by_the_end() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
-            let (history, shelf) = history();
-            let mut reader = shelf.read(0);
+            let (history, shelf) = channel();
+            let mut reader = shelf.reader_from(0);
             let one = record(1, 0);
             let waits = tokio::spawn(async move {
                 let mut seen = Vec::new();
-                while let Some(Told::Record(record)) = reader.next().await {
+                while let Some(HistoryEntry::Record(record)) = reader.next().await {
                     seen.push(record.seq);
                 }
                 seen

@@ -15,8 +15,8 @@ use std::time::Duration;
 use flip_core::config::Config;
 use flip_core::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
 use flip_core::record::Record;
-use flip_core::status::{ExposedBy, MemberState};
-use flip_core::tally::{ByKind, ROUND_TRIPS, RoundTrips};
+use flip_core::status::{ExposureCause, MemberState};
+use flip_core::tally::{RTT_BUCKETS_US, RttHistogram, TrafficByKind};
 use flip_core::{HookAction, Node, Time};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
@@ -26,236 +26,305 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-use failover::Failover;
+use failover::FailoverMetrics;
 
 /// The content type of the text, for the header of a reply.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 type Labels = Vec<(&'static str, String)>;
-type Counters = Family<Labels, Counter>;
-type Gauges = Family<Labels, Gauge>;
-type Seconds = Gauge<f64, AtomicU64>;
-type Histograms = Family<Labels, Histogram, fn() -> Histogram>;
+type CounterFamily = Family<Labels, Counter>;
+type GaugeFamily = Family<Labels, Gauge>;
+type SecondsGauge = Gauge<f64, AtomicU64>;
+type HistogramFamily = Family<Labels, Histogram, fn() -> Histogram>;
 
 /// Upper bounds in seconds: from a turn of the loop to a hook that uses its whole timeout.
-const SECONDS: [f64; 14] =
+const DURATION_BUCKETS: [f64; 14] =
     [0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0];
 
-const STATES: [ItemState; 5] =
+const ITEM_STATES: [ItemState; 5] =
     [ItemState::Acquiring, ItemState::Active, ItemState::Releasing, ItemState::Failing, ItemState::Unclean];
 
 /// All metrics of a node.
 pub(super) struct Metrics {
     registry: Registry,
     // Counted here from events and outputs.
-    events: Counters,
-    verdicts: Counters,
-    ballots: Counters,
-    abstained: Counters,
-    opened: Counters,
-    closed: Counters,
-    refuted: Counter,
-    views: Counter,
-    moves: Counters,
-    failed: Counters,
-    hooks: Histograms,
-    failover: Failover,
-    late: Histogram,
+    events: CounterFamily,
+    verdicts: CounterFamily,
+    ballots: CounterFamily,
+    abstained: CounterFamily,
+    cases_opened: CounterFamily,
+    cases_closed: CounterFamily,
+    false_suspicions: Counter,
+    view_changes: Counter,
+    moves: CounterFamily,
+    hook_failures: CounterFamily,
+    hook_duration: HistogramFamily,
+    failover: FailoverMetrics,
+    loop_lag: Histogram,
     stalls: Counter,
     drifts: Counter,
     conflicts: Counter,
-    check_failures: Counters,
+    check_failures: CounterFamily,
     /// The running hooks: system, action and start.
-    running: BTreeMap<u64, (String, &'static str, Time)>,
+    running_hooks: BTreeMap<u64, (String, &'static str, Time)>,
     // Counted by the node.
-    refused: Counters,
-    messages: Counters,
-    message_bytes: Counters,
-    datagrams: Counters,
-    datagram_bytes: Counters,
-    leases: Counters,
-    round_trips: Trips,
+    datagrams_refused: CounterFamily,
+    messages: CounterFamily,
+    message_bytes: CounterFamily,
+    datagrams: CounterFamily,
+    datagram_bytes: CounterFamily,
+    leases: CounterFamily,
+    round_trips: RoundTripHistogram,
     // The current state.
-    members: Gauges,
-    member_up: Gauges,
-    items: Gauges,
-    wrong: Gauges,
-    exposed: Gauges,
+    members: GaugeFamily,
+    member_up: GaugeFamily,
+    items: GaugeFamily,
+    items_wrong: GaugeFamily,
+    items_exposed: GaugeFamily,
     quorum: Gauge,
     voters_needed: Gauge,
-    cases: Gauge,
-    standing: Gauge,
+    cases_open: Gauge,
+    ballots_standing: Gauge,
     drained: Gauge,
-    differs: Gauge,
+    config_differs: Gauge,
     held_leases: Gauge,
-    older_connections: Gauge,
-    diverged: Seconds,
-    queues: Gauges,
-    config: Gauges,
+    draining_connections: Gauge,
+    view_divergence: SecondsGauge,
+    queue_depth: GaugeFamily,
+    config_info: GaugeFamily,
     catalog_version: Gauge,
     catalog_edits: Gauge,
     catalog_conflicts: Gauge,
-    catalog_met: Counter,
+    catalog_conflicts_met: Counter,
     catalog_pushes: Gauge,
-    up_seconds: Seconds,
+    uptime: SecondsGauge,
     started: Time,
 }
 
 /// The lengths of queues outside of the node.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct LoopQueueDepths {
     /// Questions of handles.
-    pub(super) asks: usize,
+    pub(super) requests: usize,
     /// Finished hooks and checks whose results were not handled yet.
-    pub(super) ends: usize,
+    pub(super) completions: usize,
 }
 
 impl Metrics {
     pub(super) fn new(config: &Config, now: Time) -> Self {
         let mut r = Registry::with_prefix("flip");
-        let seconds: fn() -> Histogram = || Histogram::new(SECONDS);
-        let late = Histogram::new(SECONDS);
+        let seconds: fn() -> Histogram = || Histogram::new(DURATION_BUCKETS);
+        let late = Histogram::new(DURATION_BUCKETS);
         r.register_with_unit(
             "loop_late",
             "How late the loop was when something was due",
             Unit::Seconds,
             late.clone(),
         );
-        let hooks = Histograms::new_with_constructor(seconds);
+        let hooks = HistogramFamily::new_with_constructor(seconds);
         let help =
             "How long hooks took, by system, action (alive, down, announce, post) and result (ok, error)";
         r.register_with_unit("hook_duration", help, Unit::Seconds, hooks.clone());
-        let round_trips = Trips::default();
+        let round_trips = RoundTripHistogram::default();
         let help = "Round trips of this node's pings that were answered";
         r.register_with_unit("probe_round_trip", help, Unit::Seconds, round_trips.clone());
-        let diverged = Seconds::default();
+        let diverged = SecondsGauge::default();
         let help = "For how long the digest of some live member has differed from this node's";
         r.register_with_unit("view_divergence", help, Unit::Seconds, diverged.clone());
-        let up_seconds = Seconds::default();
+        let up_seconds = SecondsGauge::default();
         r.register_with_unit("uptime", "Age of this node's process", Unit::Seconds, up_seconds.clone());
-        let failover = Failover::new(&mut r, seconds);
+        let failover = FailoverMetrics::new(&mut r, seconds);
         let metrics = Self {
-            events: family(&mut r, "events", "Events by kind and level, as flip events shows them"),
-            verdicts: family(&mut r, "verdicts", "Verdicts of a quorum that a server is down, by server"),
-            ballots: family(&mut r, "ballots_cast", "Down ballots that this node cast, by server"),
-            abstained: family(
+            events: register_counter_family(
+                &mut r,
+                "events",
+                "Events by kind and level, as flip events shows them",
+            ),
+            verdicts: register_counter_family(
+                &mut r,
+                "verdicts",
+                "Verdicts of a quorum that a server is down, by server",
+            ),
+            ballots: register_counter_family(
+                &mut r,
+                "ballots_cast",
+                "Down ballots that this node cast, by server",
+            ),
+            abstained: register_counter_family(
                 &mut r,
                 "ballots_abstained",
                 "Ballots that this node did not cast because it does not trust its own senses, by reason",
             ),
-            opened: family(&mut r, "cases_opened", "Cases that this node opened, by cause"),
-            closed: family(
+            cases_opened: register_counter_family(
+                &mut r,
+                "cases_opened",
+                "Cases that this node opened, by cause",
+            ),
+            cases_closed: register_counter_family(
                 &mut r,
                 "cases_closed",
                 "Cases that ended, by outcome (refuted, verdict, left, replaced)",
             ),
-            refuted: one(
+            false_suspicions: register_counter(
                 &mut r,
                 "false_suspicions",
                 "Cases in which this node cast a Down ballot and the server answered after all",
             ),
-            views: one(&mut r, "view_changes", "Changes of the set of live members"),
-            moves: family(
+            view_changes: register_counter(&mut r, "view_changes", "Changes of the set of live members"),
+            moves: register_counter_family(
                 &mut r,
                 "moves",
                 "Items that began to come to this node or to leave it, by direction (in, out) and cause",
             ),
-            failed: family(&mut r, "hook_failures", "Hooks that failed, by system and action"),
-            stalls: one(&mut r, "stalls", "Times when this process was stopped, suspended or starved"),
-            drifts: one(&mut r, "drifts", "Items that somebody else added or removed"),
-            conflicts: one(
+            hook_failures: register_counter_family(
+                &mut r,
+                "hook_failures",
+                "Hooks that failed, by system and action",
+            ),
+            stalls: register_counter(
+                &mut r,
+                "stalls",
+                "Times when this process was stopped, suspended or starved",
+            ),
+            drifts: register_counter(&mut r, "drifts", "Items that somebody else added or removed"),
+            conflicts: register_counter(
                 &mut r,
                 "conflicts",
                 "Times when a host outside the cluster used an item of this node",
             ),
-            check_failures: family(&mut r, "check_failures", "Health checks that failed here, by system"),
-            refused: family(&mut r, "datagrams_refused", "Datagrams that were refused, by reason"),
-            messages: family(&mut r, "messages", "Messages by kind and direction (sent, received)"),
-            message_bytes: family(
+            check_failures: register_counter_family(
+                &mut r,
+                "check_failures",
+                "Health checks that failed here, by system",
+            ),
+            datagrams_refused: register_counter_family(
+                &mut r,
+                "datagrams_refused",
+                "Datagrams that were refused, by reason",
+            ),
+            messages: register_counter_family(
+                &mut r,
+                "messages",
+                "Messages by kind and direction (sent, received)",
+            ),
+            message_bytes: register_counter_family(
                 &mut r,
                 "message_bytes",
                 "Bytes of messages before they are sealed, by kind and direction",
             ),
-            datagrams: family(&mut r, "datagrams", "Datagrams by direction (sent, received)"),
-            datagram_bytes: family(&mut r, "datagram_bytes", "Bytes of datagrams by direction"),
-            leases: family(
+            datagrams: register_counter_family(
+                &mut r,
+                "datagrams",
+                "Datagrams by direction (sent, received)",
+            ),
+            datagram_bytes: register_counter_family(
+                &mut r,
+                "datagram_bytes",
+                "Bytes of datagrams by direction",
+            ),
+            leases: register_counter_family(
                 &mut r,
                 "leases",
                 "Answers to claims, by side (voter: given by this node, holder: got by it) and result \
                  (granted, refused, expired)",
             ),
-            members: gauges(&mut r, "members", "Servers by their state, as this server sees it"),
-            member_up: gauges(&mut r, "member_up", "1 when the server is up, 0 when it is not, by server"),
-            items: gauges(&mut r, "items", "Items by state and by the server that says so"),
-            wrong: gauges(
+            members: register_gauge_family(
+                &mut r,
+                "members",
+                "Servers by their state, as this server sees it",
+            ),
+            member_up: register_gauge_family(
+                &mut r,
+                "member_up",
+                "1 when the server is up, 0 when it is not, by server",
+            ),
+            items: register_gauge_family(&mut r, "items", "Items by state and by the server that says so"),
+            items_wrong: register_gauge_family(
                 &mut r,
                 "items_wrong",
                 "Items that are not as they should be (unheld, held_twice, unclean), as this node sees them",
             ),
-            exposed: gauges(
+            items_exposed: register_gauge_family(
                 &mut r,
                 "items_exposed",
                 "Items that no server could take if their holder died, by the kind of the reasons (trouble, \
                  operator, config)",
             ),
-            quorum: gauge(&mut r, "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated"),
-            voters_needed: gauge(&mut r, "quorum_size", "Ballots that it takes for a verdict"),
-            cases: gauge(&mut r, "cases_open", "Cases that are open"),
-            standing: gauge(&mut r, "ballots_standing", "Down ballots that stand in open cases"),
-            drained: gauge(&mut r, "members_drained", "Servers that an operator drained"),
-            differs: gauge(
+            quorum: register_gauge(
+                &mut r,
+                "quorum_seen",
+                "1 when this node sees a quorum, 0 when it is isolated",
+            ),
+            voters_needed: register_gauge(&mut r, "quorum_size", "Ballots that it takes for a verdict"),
+            cases_open: register_gauge(&mut r, "cases_open", "Cases that are open"),
+            ballots_standing: register_gauge(
+                &mut r,
+                "ballots_standing",
+                "Down ballots that stand in open cases",
+            ),
+            drained: register_gauge(&mut r, "members_drained", "Servers that an operator drained"),
+            config_differs: register_gauge(
                 &mut r,
                 "config_differs",
                 "Members that run another list of servers, another quorum or other content",
             ),
-            older_connections: gauge(
+            draining_connections: register_gauge(
                 &mut r,
                 "older_connections",
                 "Open connections that this node still serves for items that have moved",
             ),
-            held_leases: gauge(&mut r, "leases_held", "Items that this node may hold by a lease"),
-            queues: gauges(
+            held_leases: register_gauge(&mut r, "leases_held", "Items that this node may hold by a lease"),
+            queue_depth: register_gauge_family(
                 &mut r,
                 "queue_depth",
                 "What waits or runs, by queue (hooks, items, checks, asks, ends)",
             ),
-            config: gauges(
+            config_info: register_gauge_family(
                 &mut r,
                 "config_info",
                 "1, with the hash of all that has to be the same on all servers",
             ),
-            catalog_version: gauge(&mut r, "catalog_version", "Version of the config file below all edits"),
-            catalog_edits: gauge(&mut r, "catalog_edits", "Records of edits of the catalog"),
-            catalog_conflicts: gauge(
+            catalog_version: register_gauge(
+                &mut r,
+                "catalog_version",
+                "Version of the config file below all edits",
+            ),
+            catalog_edits: register_gauge(&mut r, "catalog_edits", "Records of edits of the catalog"),
+            catalog_conflicts: register_gauge(
                 &mut r,
                 "catalog_conflicts",
                 "Servers whose config file has the version of this node's and another content",
             ),
             // The format does not allow two families of the same name, so this cannot be named
             // after the gauge.
-            catalog_met: one(&mut r, "catalog_conflicts_met", "Times when such a config file was met"),
-            catalog_pushes: gauge(
+            catalog_conflicts_met: register_counter(
+                &mut r,
+                "catalog_conflicts_met",
+                "Times when such a config file was met",
+            ),
+            catalog_pushes: register_gauge(
                 &mut r,
                 "catalog_pushes",
                 "Edits of this node that wait for the disks of other servers",
             ),
             registry: r,
-            hooks,
+            hook_duration: hooks,
             failover,
-            late,
-            running: BTreeMap::new(),
+            loop_lag: late,
+            running_hooks: BTreeMap::new(),
             round_trips,
-            diverged,
-            up_seconds,
+            view_divergence: diverged,
+            uptime: up_seconds,
             started: now,
         };
-        metrics.begin(config);
+        metrics.init_series(config);
         metrics
     }
 
     /// Creates the counters at zero, so that rates have a starting point.
-    fn begin(&self, config: &Config) {
-        let zero = |family: &Counters, by: &[(&'static str, &str)]| drop(family.get_or_create(&labels(by)));
+    fn init_series(&self, config: &Config) {
+        let zero =
+            |family: &CounterFamily, by: &[(&'static str, &str)]| drop(family.get_or_create(&labels(by)));
         for server in config.servers.iter() {
             zero(&self.verdicts, &[("server", &server.id)]);
             zero(&self.ballots, &[("server", &server.id)]);
@@ -264,10 +333,10 @@ impl Metrics {
             zero(&self.abstained, &[("reason", reason.name())]);
         }
         for cause in CaseCause::ALL {
-            zero(&self.opened, &[("cause", cause.name())]);
+            zero(&self.cases_opened, &[("cause", cause.name())]);
         }
-        for outcome in failover::OUTCOMES {
-            zero(&self.closed, &[("outcome", outcome)]);
+        for outcome in failover::CASE_OUTCOMES {
+            zero(&self.cases_closed, &[("outcome", outcome)]);
         }
         for cause in Reason::ALL {
             for direction in ["in", "out"] {
@@ -276,19 +345,19 @@ impl Metrics {
         }
         for system in &config.systems {
             for action in ["alive", "down", "announce", "post"] {
-                zero(&self.failed, &[("system", &system.name), ("action", action)]);
+                zero(&self.hook_failures, &[("system", &system.name), ("action", action)]);
             }
             zero(&self.check_failures, &[("system", &system.name)]);
             for action in ["alive", "down"] {
                 let by = [("system", system.name.as_str()), ("action", action), ("result", "ok")];
-                drop(self.hooks.get_or_create(&labels(&by)));
+                drop(self.hook_duration.get_or_create(&labels(&by)));
             }
         }
     }
 
     /// Counts an event. If an item is here that was lost with a server, returns for how long nobody
     /// had it.
-    pub(super) fn event(
+    pub(super) fn record_event(
         &mut self,
         event: &Event,
         record: &Record,
@@ -296,102 +365,104 @@ impl Metrics {
         now: Time,
     ) -> Option<Duration> {
         let level = match record.level {
-            flip_core::record::Level::Debug => "debug",
-            flip_core::record::Level::Info => "info",
-            flip_core::record::Level::Warning => "warning",
-            flip_core::record::Level::Error => "error",
+            flip_core::record::EventLevel::Debug => "debug",
+            flip_core::record::EventLevel::Info => "info",
+            flip_core::record::EventLevel::Warning => "warning",
+            flip_core::record::EventLevel::Error => "error",
         };
-        count(&self.events, &[("kind", &record.kind), ("level", level)]);
+        increment(&self.events, &[("kind", &record.kind), ("level", level)]);
         let server = record.server.as_deref().unwrap_or_default();
         let reason = record.reason.as_deref().unwrap_or_default();
         let system = record.system.as_deref().unwrap_or_default();
         match event {
-            Event::MemberUp { .. } | Event::MemberLeft { .. } => drop(self.views.inc()),
+            Event::MemberUp { .. } | Event::MemberLeft { .. } => drop(self.view_changes.inc()),
             Event::MemberDown { .. } => {
-                self.views.inc();
-                count(&self.verdicts, &[("server", server)]);
+                self.view_changes.inc();
+                increment(&self.verdicts, &[("server", server)]);
             }
-            Event::CaseOpened { .. } => count(&self.opened, &[("cause", reason)]),
-            Event::BallotCast { .. } => count(&self.ballots, &[("server", server)]),
-            Event::Abstained { .. } => count(&self.abstained, &[("reason", reason)]),
+            Event::CaseOpened { .. } => increment(&self.cases_opened, &[("cause", reason)]),
+            Event::BallotCast { .. } => increment(&self.ballots, &[("server", server)]),
+            Event::Abstained { .. } => increment(&self.abstained, &[("reason", reason)]),
             Event::Item { to: ItemState::Acquiring, .. } => {
-                count(&self.moves, &[("direction", "in"), ("cause", reason)]);
+                increment(&self.moves, &[("direction", "in"), ("cause", reason)]);
             }
             Event::Item { to: ItemState::Releasing, .. } => {
-                count(&self.moves, &[("direction", "out"), ("cause", reason)]);
+                increment(&self.moves, &[("direction", "out"), ("cause", reason)]);
             }
             Event::HookFailed { action, .. } => {
-                count(&self.failed, &[("system", system), ("action", action.name())]);
+                increment(&self.hook_failures, &[("system", system), ("action", action.name())]);
             }
-            Event::PostFailed { .. } => count(&self.failed, &[("system", system), ("action", "post")]),
-            Event::CheckFailed { .. } => count(&self.check_failures, &[("system", system)]),
+            Event::PostFailed { .. } => {
+                increment(&self.hook_failures, &[("system", system), ("action", "post")])
+            }
+            Event::CheckFailed { .. } => increment(&self.check_failures, &[("system", system)]),
             Event::Stalled { .. } | Event::Suspended { .. } => drop(self.stalls.inc()),
             Event::Drift { .. } => drop(self.drifts.inc()),
             Event::Conflict { .. } => drop(self.conflicts.inc()),
             _ => {}
         }
-        if let Some((outcome, accused)) = self.failover.event(event, record, node, now) {
-            count(&self.closed, &[("outcome", outcome)]);
+        if let Some((outcome, accused)) = self.failover.record_event(event, record, node, now) {
+            increment(&self.cases_closed, &[("outcome", outcome)]);
             if accused && outcome == "refuted" {
-                self.refuted.inc();
+                self.false_suspicions.inc();
             }
         }
         self.failover.take_outage()
     }
 
     /// Notes the start of a hook.
-    pub(super) fn hook_began(&mut self, hook: u64, system: &str, action: Option<HookAction>, now: Time) {
+    pub(super) fn hook_started(&mut self, hook: u64, system: &str, action: Option<HookAction>, now: Time) {
         let action = action.map_or("post", HookAction::name);
-        self.running.insert(hook, (system.to_owned(), action, now));
+        self.running_hooks.insert(hook, (system.to_owned(), action, now));
     }
 
     /// Notes the end of a hook.
     pub(super) fn hook_ended(&mut self, hook: u64, ok: bool, now: Time) {
-        let Some((system, action, since)) = self.running.remove(&hook) else { return };
+        let Some((system, action, since)) = self.running_hooks.remove(&hook) else { return };
         let result = if ok { "ok" } else { "error" };
         let labels = labels(&[("system", &system), ("action", action), ("result", result)]);
-        self.hooks.get_or_create(&labels).observe(now.since(since).as_secs_f64());
+        self.hook_duration.get_or_create(&labels).observe(now.since(since).as_secs_f64());
     }
 
     /// Notes how late a timer was handled.
-    pub(super) fn was_late(&self, late: Duration) {
-        self.late.observe(late.as_secs_f64());
+    pub(super) fn record_loop_lag(&self, late: Duration) {
+        self.loop_lag.observe(late.as_secs_f64());
     }
 
     /// Returns the text of all metrics at this moment.
-    pub(super) fn text(&self, node: &Node, waiting: Waiting, now: Time) -> String {
-        self.take_tally(node);
-        self.take_census(node, now);
+    pub(super) fn encode(&self, node: &Node, waiting: LoopQueueDepths, now: Time) -> String {
+        self.collect_counters(node);
+        self.collect_gauges(node, now);
         let depths = node.depths();
         let queues = [
             ("hooks", depths.hooks),
             ("items", depths.items),
             ("checks", depths.checks),
-            ("asks", waiting.asks),
-            ("ends", waiting.ends),
+            ("asks", waiting.requests),
+            ("ends", waiting.completions),
         ];
         for (queue, depth) in queues {
-            set(&self.queues, &[("queue", queue)], depth);
+            set_labeled_gauge(&self.queue_depth, &[("queue", queue)], depth);
         }
-        self.up_seconds.set(now.since(self.started).as_secs_f64());
+        self.uptime.set(now.since(self.started).as_secs_f64());
         let mut text = String::new();
         // Writing to a string does not fail.
         let _ = text::encode(&mut text, &self.registry);
         text
     }
 
-    fn take_tally(&self, node: &Node) {
-        let tally = node.tally();
+    fn collect_counters(&self, node: &Node) {
+        let tally = node.counters();
         for (direction, kinds) in [("sent", &tally.sent), ("received", &tally.received)] {
-            self.take_kinds(direction, kinds);
+            self.collect_message_counters(direction, kinds);
         }
         let (sent, bytes) = node.sent();
-        store(&self.datagrams, &[("direction", "sent")], sent);
-        store(&self.datagram_bytes, &[("direction", "sent")], bytes);
-        store(&self.datagrams, &[("direction", "received")], tally.datagrams.count);
-        store(&self.datagram_bytes, &[("direction", "received")], tally.datagrams.bytes);
+        set_counter(&self.datagrams, &[("direction", "sent")], sent);
+        set_counter(&self.datagram_bytes, &[("direction", "sent")], bytes);
+        set_counter(&self.datagrams, &[("direction", "received")], tally.datagrams.count);
+        set_counter(&self.datagram_bytes, &[("direction", "received")], tally.datagrams.bytes);
         for (why, refused) in Refusal::ALL.iter().zip(node.refused_by_reason()) {
-            store(&self.refused, &[("reason", why.name())], refused);
+            set_counter(&self.datagrams_refused, &[("reason", why.name())], refused);
         }
         let leases = tally.leases;
         for (side, what, many) in [
@@ -401,23 +472,23 @@ impl Metrics {
             ("holder", "refused", leases.denied),
             ("holder", "expired", leases.expired),
         ] {
-            store(&self.leases, &[("side", side), ("result", what)], many);
+            set_counter(&self.leases, &[("side", side), ("result", what)], many);
         }
         self.round_trips.set(&tally.round_trips);
     }
 
-    fn take_kinds(&self, direction: &str, kinds: &ByKind) {
+    fn collect_message_counters(&self, direction: &str, kinds: &TrafficByKind) {
         for (kind, traffic) in kinds.iter() {
-            store(&self.messages, &[("kind", kind), ("direction", direction)], traffic.count);
-            store(&self.message_bytes, &[("kind", kind), ("direction", direction)], traffic.bytes);
+            set_counter(&self.messages, &[("kind", kind), ("direction", direction)], traffic.count);
+            set_counter(&self.message_bytes, &[("kind", kind), ("direction", direction)], traffic.bytes);
         }
     }
 
-    fn take_census(&self, node: &Node, now: Time) {
-        let census = node.census(now);
+    fn collect_gauges(&self, node: &Node, now: Time) {
+        let census = node.gauges(now);
         let config = node.config();
         // The config may have changed, so series of removed servers and items must go.
-        for family in [&self.member_up, &self.items, &self.config] {
+        for family in [&self.member_up, &self.items, &self.config_info] {
             family.clear();
         }
         let word = |state: MemberState| match state {
@@ -435,63 +506,67 @@ impl Metrics {
             MemberState::Left,
         ] {
             let many = census.members.iter().filter(|member| **member == state).count();
-            set(&self.members, &[("state", word(state))], many);
+            set_labeled_gauge(&self.members, &[("state", word(state))], many);
         }
         for (server, state) in census.members.iter().enumerate() {
             let up = state.is_up();
             let id = config.servers[server].id.as_str();
-            set(&self.member_up, &[("server", id)], usize::from(up));
-            for state in STATES {
+            set_labeled_gauge(&self.member_up, &[("server", id)], usize::from(up));
+            for state in ITEM_STATES {
                 let many = census.items[server].get(&state).copied().unwrap_or_default();
-                set(&self.items, &[("state", state.name()), ("server", id)], many);
+                set_labeled_gauge(&self.items, &[("state", state.name()), ("server", id)], many);
             }
         }
         let wrong =
             [("unheld", census.unheld), ("held_twice", census.held_twice), ("unclean", census.unclean)];
         for (what, many) in wrong {
-            set(&self.wrong, &[("what", what)], many);
+            set_labeled_gauge(&self.items_wrong, &[("what", what)], many);
         }
-        for by in ExposedBy::ALL {
-            set(&self.exposed, &[("by", by.name())], census.exposed.get(&by).copied().unwrap_or_default());
+        for by in ExposureCause::ALL {
+            set_labeled_gauge(
+                &self.items_exposed,
+                &[("by", by.name())],
+                census.exposed.get(&by).copied().unwrap_or_default(),
+            );
         }
-        set_one(&self.quorum, usize::from(node.has_quorum()));
-        set_one(&self.voters_needed, config.quorum);
-        set_one(&self.cases, census.cases);
-        set_one(&self.standing, census.ballots);
-        set_one(&self.drained, census.drained);
-        set_one(&self.differs, census.config_differs);
-        set_one(&self.held_leases, census.leases);
-        set_one(&self.older_connections, census.older_connections as usize);
-        self.diverged.set(node.diverged_for(now).as_secs_f64());
-        set(&self.config, &[("hash", &format!("{:016x}", node.content_hash()))], 1);
+        set_gauge(&self.quorum, usize::from(node.has_quorum()));
+        set_gauge(&self.voters_needed, config.quorum);
+        set_gauge(&self.cases_open, census.cases);
+        set_gauge(&self.ballots_standing, census.ballots);
+        set_gauge(&self.drained, census.drained);
+        set_gauge(&self.config_differs, census.config_differs);
+        set_gauge(&self.held_leases, census.leases);
+        set_gauge(&self.draining_connections, census.older_connections as usize);
+        self.view_divergence.set(node.diverged_for(now).as_secs_f64());
+        set_labeled_gauge(&self.config_info, &[("hash", &format!("{:016x}", node.content_hash()))], 1);
         let catalog = node.catalog_status().unwrap_or_default();
         self.catalog_version.set(i64::try_from(catalog.version).unwrap_or(i64::MAX));
-        set_one(&self.catalog_edits, catalog.edits);
-        set_one(&self.catalog_conflicts, catalog.conflicts.len());
-        set_one(&self.catalog_pushes, catalog.pushes);
-        self.catalog_met.inner().store(node.catalog_conflicts(), Ordering::Relaxed);
+        set_gauge(&self.catalog_edits, catalog.edits);
+        set_gauge(&self.catalog_conflicts, catalog.conflicts.len());
+        set_gauge(&self.catalog_pushes, catalog.pushes);
+        self.catalog_conflicts_met.inner().store(node.catalog_conflicts(), Ordering::Relaxed);
     }
 }
 
-fn family(registry: &mut Registry, name: &str, help: &str) -> Counters {
-    let family = Counters::default();
+fn register_counter_family(registry: &mut Registry, name: &str, help: &str) -> CounterFamily {
+    let family = CounterFamily::default();
     registry.register(name, help, family.clone());
     family
 }
 
-fn gauges(registry: &mut Registry, name: &str, help: &str) -> Gauges {
-    let family = Gauges::default();
+fn register_gauge_family(registry: &mut Registry, name: &str, help: &str) -> GaugeFamily {
+    let family = GaugeFamily::default();
     registry.register(name, help, family.clone());
     family
 }
 
-fn one(registry: &mut Registry, name: &str, help: &str) -> Counter {
+fn register_counter(registry: &mut Registry, name: &str, help: &str) -> Counter {
     let counter = Counter::default();
     registry.register(name, help, counter.clone());
     counter
 }
 
-fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
+fn register_gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
     let gauge = Gauge::default();
     registry.register(name, help, gauge.clone());
     gauge
@@ -501,44 +576,44 @@ fn labels(labels: &[(&'static str, &str)]) -> Labels {
     labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
 }
 
-fn count(family: &Counters, by: &[(&'static str, &str)]) {
+fn increment(family: &CounterFamily, by: &[(&'static str, &str)]) {
     family.get_or_create(&labels(by)).inc();
 }
 
 /// Stores a value that the node counted itself. It only grows.
-fn store(family: &Counters, by: &[(&'static str, &str)], value: u64) {
+fn set_counter(family: &CounterFamily, by: &[(&'static str, &str)], value: u64) {
     family.get_or_create(&labels(by)).inner().store(value, Ordering::Relaxed);
 }
 
-fn set(family: &Gauges, by: &[(&'static str, &str)], value: usize) {
-    set_one(&family.get_or_create(&labels(by)), value);
+fn set_labeled_gauge(family: &GaugeFamily, by: &[(&'static str, &str)], value: usize) {
+    set_gauge(&family.get_or_create(&labels(by)), value);
 }
 
-fn set_one(gauge: &Gauge, value: usize) {
+fn set_gauge(gauge: &Gauge, value: usize) {
     gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
 /// The round trips as counted by the node.
 #[derive(Clone, Default)]
-struct Trips(Arc<Mutex<RoundTrips>>);
+struct RoundTripHistogram(Arc<Mutex<RttHistogram>>);
 
-impl Trips {
-    fn set(&self, trips: &RoundTrips) {
+impl RoundTripHistogram {
+    fn set(&self, trips: &RttHistogram) {
         // The value is replaced as a whole, so a panic leaves no partial one.
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = trips.clone();
     }
 }
 
-impl fmt::Debug for Trips {
+impl fmt::Debug for RoundTripHistogram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Trips")
     }
 }
 
-impl EncodeMetric for Trips {
+impl EncodeMetric for RoundTripHistogram {
     fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
         let trips = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let bounds = ROUND_TRIPS.iter().map(|micros| Duration::from_micros(*micros).as_secs_f64());
+        let bounds = RTT_BUCKETS_US.iter().map(|micros| Duration::from_micros(*micros).as_secs_f64());
         let longer = trips.count - trips.buckets.iter().sum::<u64>();
         let mut buckets: Vec<_> = bounds.zip(trips.buckets).collect();
         buckets.push((f64::INFINITY, longer));

@@ -15,8 +15,8 @@
 //! whatever reason, its tasks end with it.
 
 mod alarm;
-mod drive;
 mod error;
+mod event_loop;
 pub mod files;
 mod handle;
 mod history;
@@ -35,23 +35,25 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::catalog::{self, Catalog, Local};
-use flip_core::config::privileges::Plan;
+use flip_core::catalog::{self, Catalog, LocalSettings};
+use flip_core::config::privileges::PrivilegePlan;
 use flip_core::config::{
-    self, Config, HostAnswers, Overrides, Problem, Script, ScriptFound, Source, is_reached,
+    self, Config, ConfigOverrides, ConfigProblem, ConfigSource, NamedScript, ResolvedHosts, ScriptFileStatus,
+    is_routable,
 };
 use flip_core::event::Event;
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::stored::{StoredKeys, StoredMarks};
+use flip_core::stored::{StoredFlags, StoredKeys};
 use flip_core::{Node, Start, Time};
 use tokio::net::TcpListener;
 
 pub use error::Error;
-pub use handle::{EVENTS, Handle, Happened, Refusal};
-pub use history::{BYTES, RECORDS, Reader, Told};
+pub use handle::{CommandError, EVENT_QUEUE_CAPACITY, Handle, NodeEvent};
+pub use history::{HistoryEntry, HistoryReader, MAX_HISTORY_BYTES, MAX_HISTORY_RECORDS};
 pub use metrics::CONTENT_TYPE;
 
+pub use crate::aliases::flip::*;
 use crate::check::Checks;
 use crate::check::Scripts;
 use crate::flip::files::ReadError;
@@ -59,12 +61,12 @@ use crate::flip::registry::Registry;
 use crate::flip::systems::Systems;
 use crate::linux::clock;
 use crate::lua::{Engine, LuaChecks};
-use crate::net::lookup::look_up;
+use crate::net::lookup::resolve_host;
 use crate::net::udp::UdpPort;
-use crate::net::udp::is_here;
+use crate::net::udp::is_local_address;
 use crate::net::witness::Witness;
-use drive::{Drive, Parts};
-use handle::Inbox;
+use event_loop::{EventLoop, EventLoopSetup};
+use handle::LoopInbox;
 
 /// The services that the surrounding program provides to a node. All of them are optional: `()`
 /// does nothing.
@@ -125,9 +127,9 @@ pub trait Program: Send {
     }
 
     /// Stores which servers are drained and which items are unclean: the next start must get this
-    /// ([`Builder::marks`]). If no program stores it, it is lost when all nodes are restarted at
+    /// ([`Builder::flags`]). If no program stores it, it is lost when all nodes are restarted at
     /// once.
-    fn store_marks(&mut self, marks: &StoredMarks) {
+    fn store_marks(&mut self, marks: &StoredFlags) {
         let _ = marks;
     }
 
@@ -136,7 +138,7 @@ pub trait Program: Send {
     /// power cut. It may be called from any thread, and the loop continues meanwhile. A program
     /// that stores nothing calls it at once; then an acknowledged edit lives only as long as a
     /// majority of these processes.
-    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: Stored) {
+    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
         let _ = (bytes, whole);
         done(Ok(()));
     }
@@ -144,7 +146,7 @@ pub trait Program: Send {
     /// Receives a question of a holder of the cluster's key
     /// ([`ask_program`](crate::net::join::ask_program)). Answer it with [`Handle::answer`], within a
     /// minute. The default leaves it without an answer.
-    fn asked(&mut self, question: Question) {
+    fn asked(&mut self, question: ProgramRequest) {
         let _ = question;
     }
 
@@ -174,18 +176,18 @@ impl Program for () {}
 
 /// A question to the program that runs a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct ProgramRequest {
     id: u64,
     /// The question, in the language of both programs.
     pub text: String,
 }
 
 /// Called with the result of a write; `Err` carries one line for the operator.
-pub type Stored = Box<dyn FnOnce(Result<(), String>) + Send>;
+pub type StoreCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
 
 /// How a node ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum NodeExit {
     /// It handed over its items, released them and said goodbye.
     Left,
     /// [`Handle::abort`]: it released nothing.
@@ -197,7 +199,7 @@ pub enum End {
 /// [`Flip::run`] is an ordinary future: spawn it, or await it together with others. Dropping it
 /// ends the node as [`Handle::abort`] does.
 pub struct Flip {
-    drive: Drive,
+    event_loop: EventLoop,
     handle: Handle,
 }
 
@@ -205,7 +207,7 @@ impl Flip {
     /// Starts building a node from a config that was loaded elsewhere.
     #[must_use]
     pub fn builder(config: Arc<Config>) -> Builder {
-        let (handle, inbox) = handle::pair(Arc::clone(&config));
+        let (handle, inbox) = handle::channel(Arc::clone(&config));
         Builder {
             config,
             registry: Registry::default(),
@@ -216,10 +218,10 @@ impl Flip {
             keys: None,
             longest_lease: None,
             commands_left: false,
-            kept: None,
-            marks: None,
+            retained_privileges: None,
+            flags: None,
             catalog: None,
-            written: None,
+            parsed_config: None,
             ports: None,
             handle,
             inbox,
@@ -232,9 +234,9 @@ impl Flip {
     /// # Errors
     /// As [`Flip::from_text`].
     pub fn node(id: &str, config: &str, registry: Registry) -> Result<Builder, Error> {
-        let overrides = Overrides { id: Some(id), ..Overrides::default() };
+        let overrides = ConfigOverrides { id: Some(id), ..ConfigOverrides::default() };
         let (builder, warnings) =
-            Self::from_text(&Source { file: "config", text: config }, &overrides, registry)?;
+            Self::from_text(&ConfigSource { file: "config", text: config }, &overrides, registry)?;
         for warning in warnings {
             tracing::warn!(line = warning.line, key = warning.path, "{}", warning.message);
         }
@@ -252,7 +254,7 @@ impl Flip {
         path: &Path,
         id: Option<&str>,
         registry: Registry,
-    ) -> Result<(Builder, Vec<Problem>), Error> {
+    ) -> Result<(Builder, Vec<ConfigProblem>), Error> {
         let read = files::read(path, id, &registry).map_err(|error| match error {
             ReadError::File(why) => Error::File(why),
             ReadError::Config(problems) => Error::Config(problems),
@@ -263,7 +265,7 @@ impl Flip {
             return Err(Error::File(format!("{} {why}", path.display())));
         }
         let mut builder = Self::builder(Arc::new(read.config)).registry(registry);
-        builder.written = Some((read.file, read.local));
+        builder.parsed_config = Some((read.file, read.local));
         // Without scripts, their threads are not needed.
         #[cfg(feature = "lua")]
         let builder = if read.scripts.is_empty() { builder } else { builder.scripts(read.scripts)? };
@@ -274,23 +276,23 @@ impl Flip {
     /// in addition to the native ones. Warnings about the config are returned as well.
     ///
     /// The caller has to read the files that the config names: `key_file` goes into
-    /// [`Overrides::key_file`], scripts into [`Overrides::scripts`].
+    /// [`ConfigOverrides::key_file`], scripts into [`ConfigOverrides::scripts`].
     ///
     /// # Errors
     /// [`Error::Config`]: the errors in it, each with its place.
     pub fn from_text(
-        source: &Source<'_>,
-        overrides: &Overrides<'_>,
+        source: &ConfigSource<'_>,
+        overrides: &ConfigOverrides<'_>,
         registry: Registry,
-    ) -> Result<(Builder, Vec<Problem>), Error> {
+    ) -> Result<(Builder, Vec<ConfigProblem>), Error> {
         // For the config it only matters that the name has a handler.
-        let known = registry.known().map(|name| Script { name, found: ScriptFound::Body });
+        let known = registry.known().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
         let scripts: Vec<_> = known.chain(overrides.scripts.iter().copied()).collect();
-        let overrides = Overrides { scripts: &scripts, ..*overrides };
+        let overrides = ConfigOverrides { scripts: &scripts, ..*overrides };
         let loaded = config::load(source, &overrides).map_err(Error::Config)?;
         let written = catalog::open(source.text, &loaded.config, &scripts);
         let mut builder = Self::builder(Arc::new(loaded.config)).registry(registry);
-        builder.written = Some(written);
+        builder.parsed_config = Some(written);
         Ok((builder, loaded.warnings))
     }
 
@@ -305,8 +307,8 @@ impl Flip {
     /// # Errors
     /// When the kernel does not let it continue, another node has its id, or it could not release
     /// all items after it was asked to leave.
-    pub async fn run(self) -> Result<End, Error> {
-        self.drive.run().await
+    pub async fn run(self) -> Result<NodeExit, Error> {
+        self.event_loop.run().await
     }
 }
 
@@ -321,14 +323,14 @@ pub struct Builder {
     keys: Option<StoredKeys>,
     longest_lease: Option<Duration>,
     commands_left: bool,
-    kept: Option<Plan>,
-    marks: Option<StoredMarks>,
-    catalog: Option<(Catalog, Local)>,
+    retained_privileges: Option<PrivilegePlan>,
+    flags: Option<StoredFlags>,
+    catalog: Option<(Catalog, LocalSettings)>,
     /// The parts of the config's text, for [`Builder::editable`].
-    written: Option<(catalog::File, Local)>,
+    parsed_config: Option<(catalog::FileLayer, LocalSettings)>,
     ports: Option<(UdpPort, TcpListener)>,
     handle: Handle,
-    inbox: Inbox,
+    inbox: LoopInbox,
 }
 
 impl Builder {
@@ -347,9 +349,12 @@ impl Builder {
     /// When their threads cannot be started.
     #[cfg(feature = "lua")]
     pub fn scripts(mut self, scripts: crate::lua::Scripts) -> Result<Self, Error> {
-        use crate::lua::Setup;
-        let setup =
-            Setup { host: Arc::new(self.handle.clone()), account: false, ..Setup::of(&self.config, scripts) };
+        use crate::lua::EngineSetup;
+        let setup = EngineSetup {
+            host: Arc::new(self.handle.clone()),
+            account: false,
+            ..EngineSetup::of(&self.config, scripts)
+        };
         let kernel = |source| Error::Kernel { doing: "start the threads of scripts", source };
         self.engine = Some(Arc::new(Engine::new(setup).map_err(kernel)?));
         Ok(self)
@@ -404,15 +409,15 @@ impl Builder {
     /// Sets the privileges that this program kept when it gave up the others. The node then refuses
     /// edits that need more.
     #[must_use]
-    pub fn kept(mut self, kept: Option<Plan>) -> Self {
-        self.kept = kept;
+    pub fn kept(mut self, kept: Option<PrivilegePlan>) -> Self {
+        self.retained_privileges = kept;
         self
     }
 
     /// Sets the value that [`Program::store_marks`] got last in an earlier life.
     #[must_use]
-    pub fn marks(mut self, marks: Option<StoredMarks>) -> Self {
-        self.marks = marks;
+    pub fn marks(mut self, marks: Option<StoredFlags>) -> Self {
+        self.flags = marks;
         self
     }
 
@@ -425,9 +430,9 @@ impl Builder {
 
     /// Sets the catalog of the cluster, and the part of this server's own file that concerns it
     /// alone. With both, the cluster can be changed while it runs. The config must be the one that
-    /// results from them ([`flip_core::catalog::begin`]).
+    /// results from them ([`flip_core::catalog::load_at_start`]).
     #[must_use]
-    pub fn catalog(mut self, catalog: Catalog, local: Local) -> Self {
+    pub fn catalog(mut self, catalog: Catalog, local: LocalSettings) -> Self {
         self.catalog = Some((catalog, local));
         self
     }
@@ -440,13 +445,14 @@ impl Builder {
     /// # Errors
     /// If the config was not read by [`Flip::node`], [`Flip::from_text`] or [`Flip::from_file`].
     pub fn editable(mut self) -> Result<Self, Error> {
-        let Some((file, local)) = self.written.take() else {
+        let Some((file, local)) = self.parsed_config.take() else {
             let why = "this node can only be editable if flip has read the text of its config";
             return Err(Error::File(why.to_owned()));
         };
-        let begun = catalog::begin(&file, &local, None).map_err(|why| Error::File(why.to_string()))?;
+        let begun =
+            catalog::load_at_start(&file, &local, None).map_err(|why| Error::File(why.to_string()))?;
         self.config = Arc::new(begun.config);
-        self.inbox.adopt(&self.config);
+        self.inbox.set_config(&self.config);
         Ok(self.catalog(begun.catalog, local))
     }
 
@@ -459,19 +465,19 @@ impl Builder {
 
     /// Looks up the host name of this node's own server, if the config has one instead of an
     /// address.
-    async fn find_own_address(&mut self) -> Result<(), Error> {
-        let Some(host) = self.config.my().host.clone().filter(|_| !self.config.my().is_found()) else {
+    async fn resolve_own_address(&mut self) -> Result<(), Error> {
+        let Some(host) = self.config.my().host.clone().filter(|_| !self.config.my().is_resolved()) else {
             return Ok(());
         };
-        let found = look_up(&host.name).await.unwrap_or_default();
-        let Some(here) = found.into_iter().find(|ip| is_reached(ip) && is_here(*ip)) else {
+        let found = resolve_host(&host.name).await.unwrap_or_default();
+        let Some(here) = found.into_iter().find(|ip| is_routable(ip) && is_local_address(*ip)) else {
             let why = format!("{} leads to no address of this host at which others reach it", host.name);
             return Err(Error::File(why));
         };
         let mut config = Config::clone(&self.config);
-        HostAnswers::in_config(&config).at(here).apply(&mut config);
+        ResolvedHosts::in_config(&config).at(here).apply(&mut config);
         self.config = Arc::new(config);
-        self.inbox.adopt(&self.config);
+        self.inbox.set_config(&self.config);
         Ok(())
     }
 
@@ -481,14 +487,17 @@ impl Builder {
     /// When the address is in use or does not belong to this machine.
     pub async fn bind(mut self) -> Result<Self, Error> {
         if self.ports.is_none() {
-            self.find_own_address().await?;
+            self.resolve_own_address().await?;
             let addr = self.config.my().addr;
             // A server with several networks starts while the first one is down.
-            let is_ahead = crate::net::udp::first_here(self.config.my()) != addr.ip();
-            let port = if is_ahead { UdpPort::bind_ahead(addr) } else { UdpPort::bind(addr) };
+            let is_ahead = crate::net::udp::first_local_address(self.config.my()) != addr.ip();
+            let port = if is_ahead { UdpPort::bind_freebind(addr) } else { UdpPort::bind(addr) };
             let port = port.map_err(Error::Bind)?;
-            let listener =
-                if is_ahead { crate::net::stream::listen_ahead(addr) } else { TcpListener::bind(addr).await };
+            let listener = if is_ahead {
+                crate::net::stream::listen_freebind(addr)
+            } else {
+                TcpListener::bind(addr).await
+            };
             let listener = listener.map_err(|source| Error::Listen { addr, source })?;
             self.ports = Some((port, listener));
         }
@@ -531,10 +540,10 @@ impl Builder {
             keys,
             longest_lease,
             commands_left,
-            kept,
-            marks,
+            retained_privileges: kept,
+            flags: marks,
             catalog,
-            written: _,
+            parsed_config: _,
             ports,
             handle,
             inbox,
@@ -565,16 +574,26 @@ impl Builder {
             node.set_commands_left();
         }
         if let Some(marks) = marks {
-            node.set_marks(&marks);
+            node.set_flags(&marks);
         }
         if let Some((catalog, local)) = catalog {
             node.set_catalog(catalog, local);
         }
         if let Some(kept) = kept {
-            node.set_kept(kept);
+            node.set_retained_privileges(kept);
         }
-        let parts =
-            Parts { node, config, port, listener, registry, systems, witness, checks, program, inbox };
-        Ok(Flip { drive: Drive::new(parts)?, handle })
+        let parts = EventLoopSetup {
+            node,
+            config,
+            port,
+            listener,
+            registry,
+            systems,
+            witness,
+            checks,
+            program,
+            inbox,
+        };
+        Ok(Flip { event_loop: EventLoop::new(parts)?, handle })
     }
 }

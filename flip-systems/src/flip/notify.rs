@@ -25,40 +25,40 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::process::external;
-use crate::system::programs::{about, reason};
+use crate::system::program_hooks::{item_environment, reason};
 
 /// How many programs run at once.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_PROGRAMS: usize = 64;
 
 /// The items with a program, and what each program has to be told.
-pub(crate) struct Notices {
-    items: BTreeMap<ItemId, watch::Sender<Option<Notice>>>,
+pub(crate) struct Notifier {
+    items: BTreeMap<ItemId, watch::Sender<Option<ItemNotification>>>,
     programs: JoinSet<()>,
     /// Items whose program begins to get this server ready (true), or has nothing more to do.
-    preparing: (mpsc::UnboundedSender<Preparing>, mpsc::UnboundedReceiver<Preparing>),
+    preparing: (mpsc::UnboundedSender<PreparationUpdate>, mpsc::UnboundedReceiver<PreparationUpdate>),
     /// Limits how many of them run.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// True if there may be programs that have heard nothing of their item yet.
-    behind: bool,
+    catch_up_pending: bool,
 }
 
-impl Default for Notices {
+impl Default for Notifier {
     fn default() -> Self {
         Self {
             items: BTreeMap::new(),
             programs: JoinSet::new(),
             preparing: mpsc::unbounded_channel(),
-            places: Arc::new(Semaphore::new(AT_ONCE)),
-            behind: true,
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROGRAMS)),
+            catch_up_pending: true,
         }
     }
 }
 
-type Preparing = (ItemId, bool);
+type PreparationUpdate = (ItemId, bool);
 
 /// A change of an item, with everything that its program gets.
 #[derive(Clone)]
-struct Notice {
+struct ItemNotification {
     program: Arc<Executable>,
     event: &'static str,
     item: String,
@@ -67,7 +67,7 @@ struct Notice {
 }
 
 /// Returns the word for a state that programs are told.
-const fn word(state: ItemState) -> Option<&'static str> {
+const fn event_name(state: ItemState) -> Option<&'static str> {
     match state {
         ItemState::Active => Some("acquired"),
         ItemState::Standby => Some("released"),
@@ -76,10 +76,10 @@ const fn word(state: ItemState) -> Option<&'static str> {
     }
 }
 
-impl Notices {
+impl Notifier {
     /// Tells the program of an item about a change, if it has one. The cause is missing if the
     /// change has only a reason. `outage` is for how long nobody had the item.
-    pub(crate) fn event(
+    pub(crate) fn handle_event(
         &mut self,
         event: &Event,
         cause: Option<Reason>,
@@ -88,30 +88,30 @@ impl Notices {
     ) {
         match event {
             Event::Item { item, to, reason, .. } => {
-                if let Some(event) = word(*to) {
-                    self.tell(*item, event, (cause.unwrap_or(*reason), outage), config);
+                if let Some(event) = event_name(*to) {
+                    self.notify(*item, event, (cause.unwrap_or(*reason), outage), config);
                 }
             }
             // The other server's program may have taken away what only one host can have.
-            Event::Kept { item } => self.tell(*item, "acquired", (Reason::Adopted, None), config),
+            Event::Kept { item } => self.notify(*item, "acquired", (Reason::Adopted, None), config),
             _ => {}
         }
     }
 
     /// Notes that the config may name other programs or items.
     pub(crate) const fn config_changed(&mut self) {
-        self.behind = true;
+        self.catch_up_pending = true;
     }
 
     /// Returns whether [`Self::catch_up`] is to be called.
-    pub(crate) const fn are_behind(&self) -> bool {
-        self.behind
+    pub(crate) const fn needs_catch_up(&self) -> bool {
+        self.catch_up_pending
     }
 
     /// Tells each program that has heard nothing of its item yet where the item is. If the item is
     /// just coming or going, the program is told when that has ended.
     pub(crate) fn catch_up(&mut self, config: &Config, state: impl Fn(ItemRef) -> ItemState) {
-        self.behind = false;
+        self.catch_up_pending = false;
         let mut known = std::mem::take(&mut self.items);
         for system in config.my().systems.iter().copied() {
             for (item, spec) in config.systems[system].items.iter().enumerate() {
@@ -126,10 +126,10 @@ impl Notices {
                 let at = ItemRef { system, item };
                 match state(at) {
                     _ if spec.retired => {}
-                    ItemState::Standby => self.tell(at, "standby", (Reason::Home, None), config),
+                    ItemState::Standby => self.notify(at, "standby", (Reason::Home, None), config),
                     state => {
-                        if let Some(event) = word(state) {
-                            self.tell(at, event, (Reason::Adopted, None), config);
+                        if let Some(event) = event_name(state) {
+                            self.notify(at, event, (Reason::Adopted, None), config);
                         }
                     }
                 }
@@ -137,23 +137,24 @@ impl Notices {
         }
     }
 
-    fn tell(&mut self, at: ItemRef, event: &'static str, why: (Reason, Option<Duration>), config: &Config) {
+    fn notify(&mut self, at: ItemRef, event: &'static str, why: (Reason, Option<Duration>), config: &Config) {
         let system = &config.systems[at.system];
         let item = &system.items[at.item];
         let Some(program) = item.notify.as_ref().filter(|_| !system.trial) else { return };
         let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
-        let notice = Notice::new(program, event, (&config.my().id, &system.name, &item.name), why, timeout);
-        let (programs, places, preparing) = (&mut self.programs, &self.places, &self.preparing.0);
+        let notice =
+            ItemNotification::new(program, event, (&config.my().id, &system.name, &item.name), why, timeout);
+        let (programs, places, preparing) = (&mut self.programs, &self.permits, &self.preparing.0);
         let news = self.items.entry(item.id).or_insert_with(|| {
             let (news, changes) = watch::channel(None);
-            programs.spawn(tell(changes, Arc::clone(places), item.id, preparing.clone()));
+            programs.spawn(run_notifications(changes, Arc::clone(places), item.id, preparing.clone()));
             news
         });
         news.send_replace(Some(notice));
     }
 
     /// Returns the next item whose program gets this server ready for it (true), or has ended.
-    pub(crate) async fn preparing(&mut self) -> Preparing {
+    pub(crate) async fn next_preparation(&mut self) -> PreparationUpdate {
         match self.preparing.1.recv().await {
             Some(preparing) => preparing,
             None => std::future::pending().await,
@@ -167,7 +168,7 @@ impl Notices {
     }
 }
 
-impl Notice {
+impl ItemNotification {
     fn new(
         program: &Arc<Executable>,
         event: &'static str,
@@ -175,7 +176,7 @@ impl Notice {
         (why, outage): (Reason, Option<Duration>),
         timeout: Duration,
     ) -> Self {
-        let mut environment = about(node, system, item);
+        let mut environment = item_environment(node, system, item);
         environment.extend([("FLIP_EVENT", event.to_owned()), ("FLIP_REASON", reason(why).to_owned())]);
         environment.extend(outage.map(|outage| ("FLIP_AFTER_MS", outage.as_millis().to_string())));
         Self { program: Arc::clone(program), event, item: item.to_owned(), environment, timeout }
@@ -186,7 +187,7 @@ impl Notice {
         let args = [&program.args[..], &[event.to_owned(), item.clone()]].concat();
         let run = external::run(&program.path, &args, &environment, "");
         let late = format!("{} took longer than {timeout:?} and was ended", program.path);
-        let error = match external::within(timeout, &late, run).await {
+        let error = match external::with_timeout(timeout, &late, run).await {
             Ok(Ok(None)) => return,
             Ok(Ok(Some(said))) => {
                 // A script that goes on after a failure ends well, and nobody else would tell.
@@ -205,11 +206,11 @@ impl Notice {
 }
 
 /// Runs the program of one item for each change, until the item's entry is dropped.
-async fn tell(
-    mut changes: watch::Receiver<Option<Notice>>,
+async fn run_notifications(
+    mut changes: watch::Receiver<Option<ItemNotification>>,
     places: Arc<Semaphore>,
     item: ItemId,
-    preparing: mpsc::UnboundedSender<Preparing>,
+    preparing: mpsc::UnboundedSender<PreparationUpdate>,
 ) {
     while changes.changed().await.is_ok() {
         // The semaphore is never closed.

@@ -10,10 +10,10 @@ use crate::lua::{Engine, LuaPost, LuaSystem};
 use crate::run::RunSystem;
 use crate::system::bus::Bus;
 use crate::system::memory::Memory;
-use crate::system::post::{Post, PostOf};
-use crate::system::programs::ProgramSystem;
-use crate::system::tasks::{Task, Tasks};
-use crate::system::{Assigned, Drift, Handler, OpenError, Opened, System};
+use crate::system::post::{Post, SystemPostHook};
+use crate::system::program_hooks::ProgramSystem;
+use crate::system::tasks::{Task, TaskHandler};
+use crate::system::{Drift, Handler, OpenError, OpenedSystems, System, SystemAssignment};
 
 /// The handlers that a config may name.
 pub struct Registry {
@@ -51,9 +51,9 @@ impl Registry {
         &mut self,
         alive: &str,
         down: &str,
-        make: impl Fn(&Assigned<'_>) -> S + Send + Sync + 'static,
+        make: impl Fn(&SystemAssignment<'_>) -> S + Send + Sync + 'static,
     ) {
-        self.register(Made { alive: alive.to_owned(), down: down.to_owned(), make });
+        self.register(FnHandler { alive: alive.to_owned(), down: down.to_owned(), factory: make });
     }
 
     /// Adds a system whose items are tasks: each is a future that runs on the server where its item
@@ -61,14 +61,14 @@ impl Registry {
     /// `<name>_up` and `<name>_down` are its handlers.
     ///
     /// `down` completes when the future is dropped. A task that ends by itself, or panics, is
-    /// started again after a pause ([`tasks::RESTART`](crate::system::tasks::RESTART)). All run on the
+    /// started again after a pause ([`tasks::RESTART_DELAY`](crate::system::tasks::RESTART_DELAY)). All run on the
     /// runtime of the node, so they must not block.
     pub fn register_tasks<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         name: &str,
         make: impl Fn(Task) -> F + Send + Sync + 'static,
     ) {
-        self.register(Tasks::new(name, make));
+        self.register(TaskHandler::new(name, make));
     }
 
     /// Uses the scripts of this engine for names that no handler has.
@@ -77,13 +77,13 @@ impl Registry {
     }
 
     /// Returns the implementation of a name under `post`.
-    fn post(&self, name: &str) -> Option<Arc<dyn Post>> {
+    fn find_post(&self, name: &str) -> Option<Arc<dyn Post>> {
         let script = || Some(Arc::new(LuaPost::new(self.lua.as_ref()?, name)?) as Arc<dyn Post>);
         self.posts.get(name).cloned().or_else(script)
     }
 
     /// Returns the scripts of a system, if its handler is a script.
-    fn lua(
+    fn lua_system(
         &self,
         config: &Config,
         system: &flip_core::config::System,
@@ -109,7 +109,7 @@ impl Registry {
     }
 
     /// Returns the system whose hooks are scripts or programs; none if a registered handler has it.
-    pub(super) fn external(
+    pub(super) fn external_system(
         &self,
         config: &Config,
         system: &flip_core::config::System,
@@ -117,19 +117,22 @@ impl Registry {
         if let Some(programs) = &system.hooks.programs {
             return Some(Ok(Arc::new(ProgramSystem::new(programs.clone(), &config.my().id, system))));
         }
-        Some(self.lua(config, system)?.map(|made| Arc::new(made) as Arc<dyn System>))
+        Some(self.lua_system(config, system)?.map(|made| Arc::new(made) as Arc<dyn System>))
     }
 
     /// Returns the `post` hook of a system, if it has one.
-    pub(super) fn post_of(&self, system: &flip_core::config::System) -> Result<Option<PostOf>, OpenError> {
+    pub(super) fn post_hook_for(
+        &self,
+        system: &flip_core::config::System,
+    ) -> Result<Option<SystemPostHook>, OpenError> {
         let Some(name) = system.hooks.post.as_ref().filter(|_| !system.trial) else { return Ok(None) };
-        let post = self.post(name).ok_or_else(|| OpenError::UnknownHandler {
+        let post = self.find_post(name).ok_or_else(|| OpenError::UnknownHandler {
             system: system.name.clone(),
             key: "post",
             name: name.clone(),
             known: self.posts.keys().cloned().collect(),
         })?;
-        Ok(Some(PostOf { system: system.clone(), post }))
+        Ok(Some(SystemPostHook { system: system.clone(), post }))
     }
 
     /// Adds the implementation of a name under `post`.
@@ -150,7 +153,7 @@ impl Registry {
     }
 
     /// Returns the position of a system's handler.
-    pub(super) fn find(&self, system: &flip_core::config::System) -> Result<usize, OpenError> {
+    pub(super) fn handler_index(&self, system: &flip_core::config::System) -> Result<usize, OpenError> {
         let unknown = |key, name: &str| {
             let known = self.names().map(|(a, d)| if key == "alive" { a } else { d });
             OpenError::UnknownHandler {
@@ -181,13 +184,13 @@ impl Registry {
 }
 
 /// The handler that [`Registry::register_with`] adds.
-struct Made<F> {
+struct FnHandler<F> {
     alive: String,
     down: String,
-    make: F,
+    factory: F,
 }
 
-impl<S: System + 'static, F: Fn(&Assigned<'_>) -> S + Send + Sync> Handler for Made<F> {
+impl<S: System + 'static, F: Fn(&SystemAssignment<'_>) -> S + Send + Sync> Handler for FnHandler<F> {
     fn alive(&self) -> &str {
         &self.alive
     }
@@ -196,8 +199,13 @@ impl<S: System + 'static, F: Fn(&Assigned<'_>) -> S + Send + Sync> Handler for M
         &self.down
     }
 
-    fn open(&self, systems: &[Assigned<'_>], _: &Arc<Drift>, _: &Arc<Bus>) -> Result<Opened, OpenError> {
-        let made = systems.iter().map(|assigned| Arc::new((self.make)(assigned)) as Arc<dyn System>);
-        Ok(Opened { systems: made.collect(), leftovers: Vec::new() })
+    fn open(
+        &self,
+        systems: &[SystemAssignment<'_>],
+        _: &Arc<Drift>,
+        _: &Arc<Bus>,
+    ) -> Result<OpenedSystems, OpenError> {
+        let made = systems.iter().map(|assigned| Arc::new((self.factory)(assigned)) as Arc<dyn System>);
+        Ok(OpenedSystems { systems: made.collect(), leftovers: Vec::new() })
     }
 }

@@ -7,38 +7,38 @@ use flip_core::Command;
 use flip_core::status::Status;
 use tokio::sync::oneshot;
 
-use super::handle::{Ask, Asker, Handle};
+use super::handle::{Handle, LoopRequest, RequestOrigin};
 use crate::lua::Host;
-use crate::lua::host::Answer;
+use crate::lua::host::HostFuture;
 
 impl Handle {
-    fn ask_for_script<T: Send + 'static>(
+    fn script_request<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(oneshot::Sender<T>) -> Ask + Send + 'static,
-    ) -> Answer<T> {
-        if !self.listens.load(Ordering::Acquire) {
+        ask: impl FnOnce(oneshot::Sender<T>) -> LoopRequest + Send + 'static,
+    ) -> HostFuture<T> {
+        if !self.is_running.load(Ordering::Acquire) {
             return Box::pin(std::future::ready(Err("the daemon is still starting".to_owned())));
         }
         let handle = self.clone();
-        Box::pin(async move { handle.ask(ask).await.ok_or_else(|| "the daemon ends".to_owned()) })
+        Box::pin(async move { handle.request(ask).await.ok_or_else(|| "the daemon ends".to_owned()) })
     }
 
-    fn tell(&self, command: Command) -> Answer<()> {
-        let answer = self.ask_for_script(|reply| Ask::Do(Asker::Script, command, reply));
+    fn script_command(&self, command: Command) -> HostFuture<()> {
+        let answer = self.script_request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply));
         Box::pin(async move { answer.await?.map(drop).map_err(|refusal| refusal.to_string()) })
     }
 }
 
 impl Host for Handle {
-    fn status(&self) -> Answer<Arc<Status>> {
-        self.ask_for_script(|reply| Ask::Status(Asker::Script, reply))
+    fn status(&self) -> HostFuture<Arc<Status>> {
+        self.script_request(|reply| LoopRequest::Status(RequestOrigin::Script, reply))
     }
 
-    fn set_fact(&self, key: String, value: Option<String>) -> Answer<()> {
-        self.tell(Command::SetFact { key, value })
+    fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {
+        self.script_command(Command::SetFact { key, value })
     }
 
-    fn set_active(&self, active: bool, reason: String) -> Answer<()> {
-        self.tell(Command::SetActive { active, reason })
+    fn set_active(&self, active: bool, reason: String) -> HostFuture<()> {
+        self.script_command(Command::SetActive { active, reason })
     }
 }

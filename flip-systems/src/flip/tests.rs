@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flip_core::config::{Overrides, Source};
+use flip_core::config::{ConfigOverrides, ConfigSource};
 use flip_core::event::Event;
 use flip_core::stored::StoredKeys;
 use flip_lab::local::free_port;
@@ -24,8 +24,8 @@ fn alone(memory: &Memory) -> Builder {
     });
     let mut registry = Registry::default();
     registry.register(memory.clone());
-    let source = Source { file: "test", text: &text.to_string() };
-    let overrides = Overrides { id: Some("a"), ..Overrides::default() };
+    let source = ConfigSource { file: "test", text: &text.to_string() };
+    let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
     Flip::from_text(&source, &overrides, registry).unwrap().0
 }
 
@@ -35,7 +35,7 @@ fn on_runtime(test: impl Future<Output = ()>) {
 }
 
 /// Waits until the node reports its item as active.
-async fn active(events: &mut tokio::sync::broadcast::Receiver<crate::Happened>) {
+async fn active(events: &mut tokio::sync::broadcast::Receiver<crate::NodeEvent>) {
     use flip_core::event::ItemState;
     while !matches!(events.recv().await.unwrap().event, Event::Item { to: ItemState::Active, .. }) {}
 }
@@ -55,14 +55,14 @@ fn a_node_is_spawned_asked_and_leaves() {
         assert_eq!(node.status().await.unwrap().items[0].wanted, ["a"]);
         assert_eq!(memory.up().len(), 1);
         let refused = node.drain("nobody").await.unwrap_err();
-        assert!(matches!(&refused, Refusal::Refused(why) if why.contains("nobody")), "{refused:?}");
+        assert!(matches!(&refused, CommandError::Refused(why) if why.contains("nobody")), "{refused:?}");
         node.drain("a").await.unwrap();
         node.undrain("a").await.unwrap();
         node.leave();
         node.ended().await;
-        assert_eq!(run.await.unwrap().unwrap(), End::Left);
+        assert_eq!(run.await.unwrap().unwrap(), NodeExit::Left);
         assert!(memory.up().is_empty(), "it let go of what it held");
-        assert_eq!(node.drain("a").await, Err(Refusal::Ended));
+        assert_eq!(node.drain("a").await, Err(CommandError::Ended));
         assert_eq!(node.status().await, None);
         while let Ok(_) | Err(RecvError::Lagged(_)) = events.recv().await {}
         assert!(matches!(node.events().recv().await, Err(RecvError::Closed)));
@@ -97,7 +97,7 @@ fn who_is_aborted_or_dropped_lets_go_of_nothing_and_its_ports_are_free() {
                 node.abort();
                 // This comes too late.
                 node.leave();
-                assert_eq!(run.await.unwrap().unwrap(), End::Aborted);
+                assert_eq!(run.await.unwrap().unwrap(), NodeExit::Aborted);
             }
             node.ended().await;
             assert_eq!(memory.up().len(), 1, "it is where it was");
@@ -110,7 +110,7 @@ fn a_wish_from_before_the_start_counts() {
     on_runtime(async {
         let flip = alone(&Memory::default()).start().await.unwrap();
         flip.handle().leave();
-        assert_eq!(flip.run().await.unwrap(), End::Left);
+        assert_eq!(flip.run().await.unwrap(), NodeExit::Left);
     });
 }
 
@@ -150,7 +150,7 @@ fn a_program_hears_of_events_turns_and_the_end() {
             node.leave();
         };
         let (end, ()) = tokio::join!(flip.run(), leave);
-        assert_eq!(end.unwrap(), End::Left);
+        assert_eq!(end.unwrap(), NodeExit::Left);
         let seen = seen.lock().unwrap();
         assert_eq!(seen.started, [77]);
         assert!(seen.turns > 0 && seen.left);
@@ -170,8 +170,8 @@ fn what_keeps_a_node_from_starting_is_said() {
         drop(first);
 
         let text = r#"{"servers": {"a": "127.0.0.1"}, "cluster": {"system": {"s": {"alive": "mine_up", "data": ["x"]}}}}"#;
-        let source = Source { file: "f.json", text };
-        let error = Flip::from_text(&source, &Overrides::default(), Registry::default()).err().unwrap();
+        let source = ConfigSource { file: "f.json", text };
+        let error = Flip::from_text(&source, &ConfigOverrides::default(), Registry::default()).err().unwrap();
         assert!(error.to_string().contains("mine_up") && error.to_string().contains("f.json"), "{error}");
     });
 }
@@ -194,7 +194,7 @@ impl crate::system::System for Talks {
     }
     fn heard(&self, from: usize, topic: u8, data: &[u8]) {
         if topic == 200 {
-            assert!(self.bus.say(Some(from), 201, data.to_vec()));
+            assert!(self.bus.send(Some(from), 201, data.to_vec()));
         }
         self.heard.send((from, topic, data.to_vec())).unwrap();
     }
@@ -214,13 +214,16 @@ impl crate::system::Handler for Talk {
     }
     fn open(
         &self,
-        systems: &[crate::system::Assigned<'_>],
+        systems: &[crate::system::SystemAssignment<'_>],
         _: &Arc<crate::Drift>,
         bus: &Arc<crate::system::bus::Bus>,
-    ) -> Result<crate::system::Opened, crate::OpenError> {
+    ) -> Result<crate::system::OpenedSystems, crate::OpenError> {
         self.bus.send(Arc::clone(bus)).unwrap();
         let one = || Arc::new(Talks { bus: Arc::clone(bus), heard: self.heard.clone() }) as _;
-        Ok(crate::system::Opened { systems: systems.iter().map(|_| one()).collect(), leftovers: Vec::new() })
+        Ok(crate::system::OpenedSystems {
+            systems: systems.iter().map(|_| one()).collect(),
+            leftovers: Vec::new(),
+        })
     }
 }
 
@@ -242,9 +245,9 @@ fn systems_of_two_nodes_speak_to_each_other() {
             let (heard, ear) = tokio::sync::mpsc::unbounded_channel();
             let mut registry = Registry::default();
             registry.register(Talk { bus, heard });
-            let overrides = Overrides { id: Some(id), ..Overrides::default() };
+            let overrides = ConfigOverrides { id: Some(id), ..ConfigOverrides::default() };
             let builder =
-                Flip::from_text(&Source { file: "test", text: &text }, &overrides, registry).unwrap().0;
+                Flip::from_text(&ConfigSource { file: "test", text: &text }, &overrides, registry).unwrap().0;
             let flip = builder.start().await.unwrap();
             mouths.push(mouth.recv().unwrap());
             ears.push(ear);
@@ -258,7 +261,7 @@ fn systems_of_two_nodes_speak_to_each_other() {
         }
         assert_eq!(mouths.iter().map(|bus| bus.members()).collect::<Vec<_>>(), [[1], [0]]);
         // Both know each other, so messages arrive; on loopback none is lost.
-        assert!(mouths[0].say(None, 200, b"hello".to_vec()));
+        assert!(mouths[0].send(None, 200, b"hello".to_vec()));
         assert_eq!(ears[1].recv().await.unwrap(), (0, 200, b"hello".to_vec()));
         assert_eq!(ears[0].recv().await.unwrap(), (1, 201, b"hello".to_vec()), "the answer");
     });
@@ -403,7 +406,7 @@ fn a_node_that_runs_takes_another_config() {
         none.servers = vec![other].into();
         none.me = 1;
         node.adopt(none).await;
-        assert_eq!(run.await.unwrap().unwrap(), End::Left);
+        assert_eq!(run.await.unwrap().unwrap(), NodeExit::Left);
         assert!(memory.up().is_empty());
     });
 }

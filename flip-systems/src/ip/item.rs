@@ -5,65 +5,66 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use flip_core::config::{
-    Announce, Config, Interface, IpPart, IpRoute, IpRule, Item, Notify, System, SystemKind,
+    AnnounceSchedule, Config, Interface, IpItemAddress, IpRoute, IpRule, Item, NotifySettings, System,
+    SystemKind,
 };
 use flip_core::id::ItemRef;
 use ipnet::IpNet;
 
-use super::address::Manner;
-use super::address::lifetime::Installed;
-use super::address::macvlan::OwnLink;
-use super::address::network;
+use super::address::AddressOptions;
+use super::address::lifetime::InstalledAddress;
+use super::address::macvlan::MacvlanLink;
 use super::address::plan::WantedAddress;
-use super::arp::conflicts::Rules;
-use crate::system::{Assigned, OpenError};
+use super::address::prefix_route;
+use super::arp::conflicts::ConflictSettings;
+use crate::system::{OpenError, SystemAssignment};
 
 /// The items that the config assigns to this server, with their addresses.
 #[derive(Default)]
-pub(crate) struct Holdings {
-    pub(crate) items: Vec<HeldItem>,
-    pub(crate) parts: Vec<Part>,
+pub(crate) struct AssignedItems {
+    pub(crate) items: Vec<ManagedItem>,
+    pub(crate) addresses: Vec<ItemAddress>,
     /// By item.
-    pub(crate) rules: Vec<Rules>,
+    pub(crate) conflict_settings: Vec<ConflictSettings>,
     /// The addresses at which this server reaches the others.
-    pub(crate) servers: Vec<IpAddr>,
+    pub(crate) peer_ips: Vec<IpAddr>,
 }
 
 /// Returns the addresses at which this server reaches the others.
-pub(crate) fn servers(config: &Config) -> Vec<IpAddr> {
+pub(crate) fn peer_ips(config: &Config) -> Vec<IpAddr> {
     let others = config.servers.iter().enumerate().filter(|(at, _)| *at != config.me);
-    others.filter(|(_, server)| server.is_found()).flat_map(|(_, server)| server.ips()).collect()
+    others.filter(|(_, server)| server.is_resolved()).flat_map(|(_, server)| server.ips()).collect()
 }
 
-impl Holdings {
+impl AssignedItems {
     /// Adds an item. Returns false if it has no addresses.
     pub(crate) fn push(
         &mut self,
         at: ItemRef,
         item: &Item,
         mark: u8,
-        voice: (Announce, Arc<Notify>, bool),
+        voice: (AnnounceSchedule, Arc<NotifySettings>, bool),
     ) -> bool {
         let Some(ip) = &item.ip else { return false };
-        let first = self.parts.len();
+        let first = self.addresses.len();
         for part in &ip.parts {
             // All addresses of the item on one interface share a link.
             let nth = ip.parts.iter().position(|other| other.interface == part.interface).unwrap_or(0);
-            let own = part.mac.map(|mac| OwnLink::new(item.id, nth, mark, mac));
-            self.parts.push(Part { own, ..Part::new(part) });
+            let own = part.mac.map(|mac| MacvlanLink::new(item.id, nth, mark, mac));
+            self.addresses.push(ItemAddress { macvlan: own, ..ItemAddress::new(part) });
         }
-        self.items.push(HeldItem::new(at, &item.name, first..self.parts.len(), voice));
+        self.items.push(ManagedItem::new(at, &item.name, first..self.addresses.len(), voice));
         true
     }
 
     /// Adds all items of a system.
-    pub(crate) fn push_system(&mut self, assigned: &Assigned<'_>, mark: u8) -> Result<(), OpenError> {
-        self.servers = servers(assigned.config);
-        let manner = Voices::read(assigned.system);
+    pub(crate) fn push_system(&mut self, assigned: &SystemAssignment<'_>, mark: u8) -> Result<(), OpenError> {
+        self.peer_ips = peer_ips(assigned.config);
+        let manner = AnnounceSettings::read(assigned.system);
         for (item, configured) in assigned.system.items.iter().enumerate() {
-            self.rules.push(Rules::read(assigned.system, configured)?);
+            self.conflict_settings.push(ConflictSettings::read(assigned.system, configured)?);
             let at = ItemRef { system: assigned.position, item };
-            if !self.push(at, configured, mark, manner.of(configured)) {
+            if !self.push(at, configured, mark, manner.for_item(configured)) {
                 return Err(OpenError::Item {
                     system: assigned.system.name.clone(),
                     item: configured.name.clone(),
@@ -71,7 +72,7 @@ impl Holdings {
                 });
             }
             if let Some(held) = self.items.last_mut() {
-                (held.trial, held.both) = (assigned.system.trial, assigned.system.both);
+                (held.trial, held.shared_with_tool) = (assigned.system.trial, assigned.system.both);
             }
         }
         Ok(())
@@ -79,139 +80,147 @@ impl Holdings {
 
     /// Returns whether an address comes with routes or rules.
     pub(crate) fn has_routes(&self) -> bool {
-        let has = |part: &Part| !part.routes.is_empty() || !part.rules.is_empty() || part.network.is_some();
-        self.parts.iter().any(has)
+        let has = |part: &ItemAddress| {
+            !part.routes.is_empty() || !part.rules.is_empty() || part.prefix_route.is_some()
+        };
+        self.addresses.iter().any(has)
     }
 }
 
 /// The announcement settings of a system's items.
-pub(crate) struct Voices {
-    schedule: Announce,
-    notify: Arc<Notify>,
-    proven: bool,
+pub(crate) struct AnnounceSettings {
+    schedule: AnnounceSchedule,
+    notify: Arc<NotifySettings>,
+    single_holder: bool,
 }
 
-impl Voices {
+impl AnnounceSettings {
     pub(crate) fn read(system: &System) -> Self {
         Self {
-            schedule: Announce::read(&system.config, &Announce::default()),
-            notify: Arc::new(Notify::read(&system.config)),
-            proven: system.kind == SystemKind::Shard,
+            schedule: AnnounceSchedule::read(&system.config, &AnnounceSchedule::default()),
+            notify: Arc::new(NotifySettings::read(&system.config)),
+            single_holder: system.kind == SystemKind::Shard,
         }
     }
 
-    pub(crate) fn of(&self, item: &Item) -> (Announce, Arc<Notify>, bool) {
+    pub(crate) fn for_item(&self, item: &Item) -> (AnnounceSchedule, Arc<NotifySettings>, bool) {
         let schedule = match &item.own {
-            Some(own) => Announce::read(own, &self.schedule),
+            Some(own) => AnnounceSchedule::read(own, &self.schedule),
             None => self.schedule.clone(),
         };
-        (schedule, Arc::clone(&self.notify), self.proven)
+        (schedule, Arc::clone(&self.notify), self.single_holder)
     }
 }
 
 /// An item.
-pub(crate) struct HeldItem {
-    pub(crate) at: ItemRef,
+pub(crate) struct ManagedItem {
+    pub(crate) item_ref: ItemRef,
     pub(crate) name: String,
     /// The position of its addresses in the list of parts.
-    pub(crate) parts: Range<usize>,
+    pub(crate) addresses: Range<usize>,
     /// True if the kernel has all of it, as far as is known.
     pub(crate) present: bool,
     /// The last reported reason why it cannot be reached here.
-    pub(crate) trouble: Option<String>,
+    pub(crate) link_problem: Option<String>,
     /// The last reported interface on which nothing can be announced.
-    pub(crate) quiet: Option<String>,
+    pub(crate) no_arp_interface: Option<String>,
     /// The last reported address that the host has of it outside of flip.
-    pub(crate) of_host: Option<String>,
+    pub(crate) host_copy: Option<String>,
     /// True if the core may believe something else, because another system served the item before.
-    pub(crate) is_taken_over: bool,
+    pub(crate) needs_host_copy_report: bool,
     /// The schedule of its announcements.
-    pub(crate) announce: Announce,
+    pub(crate) announce: AnnounceSchedule,
     /// The neighbours to which it is announced individually.
-    pub(crate) notify: Arc<Notify>,
+    pub(crate) notify: Arc<NotifySettings>,
     /// True if only this server has it, so that another one can confirm it.
-    pub(crate) proven: bool,
+    pub(crate) single_holder: bool,
     /// True if it is no longer served, and its place can be used again.
     pub(crate) vacant: bool,
     /// True if another tool has it (`trial`).
     pub(crate) trial: bool,
     /// True while another tool and flip have it (`"trial": "both"`).
-    pub(crate) both: bool,
+    pub(crate) shared_with_tool: bool,
     /// True while flip gives it to that tool.
-    pub(crate) is_given: bool,
+    pub(crate) is_handing_back: bool,
 }
 
-impl HeldItem {
+impl ManagedItem {
     pub(crate) fn new(
         at: ItemRef,
         name: &str,
         parts: Range<usize>,
-        (announce, notify, proven): (Announce, Arc<Notify>, bool),
+        (announce, notify, proven): (AnnounceSchedule, Arc<NotifySettings>, bool),
     ) -> Self {
         let name = name.to_owned();
         Self {
-            at,
+            item_ref: at,
             name,
-            parts,
+            addresses: parts,
             present: false,
-            trouble: None,
-            quiet: None,
-            of_host: None,
-            is_taken_over: false,
+            link_problem: None,
+            no_arp_interface: None,
+            host_copy: None,
+            needs_host_copy_report: false,
             announce,
             notify,
-            proven,
+            single_holder: proven,
             vacant: false,
             trial: false,
-            both: false,
-            is_given: false,
+            shared_with_tool: false,
+            is_handing_back: false,
         }
     }
 }
 
 /// One address of an item.
-pub(crate) struct Part {
+pub(crate) struct ItemAddress {
     pub(crate) net: IpNet,
     pub(crate) interface: Interface,
-    pub(crate) manner: Manner,
+    pub(crate) options: AddressOptions,
     /// The link that is created for it.
-    pub(crate) own: Option<OwnLink>,
+    pub(crate) macvlan: Option<MacvlanLink>,
     pub(crate) routes: Vec<IpRoute>,
     pub(crate) rules: Vec<IpRule>,
     /// True if the kernel has it, as far as is known.
     pub(crate) present: bool,
     /// The address that `alive` added or `observe` found, which a refresh may extend.
-    pub(crate) installed: Option<Installed>,
+    pub(crate) installed: Option<InstalledAddress>,
     /// The route to its network, if the host has no address of its own there.
-    pub(crate) network: Option<IpRoute>,
+    pub(crate) prefix_route: Option<IpRoute>,
     /// True if that route exists.
-    pub(crate) routed: bool,
+    pub(crate) has_prefix_route: bool,
 }
 
-impl Part {
-    pub(crate) fn new(part: &IpPart) -> Self {
+impl ItemAddress {
+    pub(crate) fn new(part: &IpItemAddress) -> Self {
         Self {
             net: part.net,
             interface: part.interface.clone(),
-            manner: Manner { scope: part.scope, noprefixroute: part.noprefixroute },
-            own: None,
+            options: AddressOptions { scope: part.scope, noprefixroute: part.noprefixroute },
+            macvlan: None,
             routes: part.routes.clone(),
             rules: part.rules.clone(),
             present: false,
             installed: None,
-            network: network::route(part),
-            routed: false,
+            prefix_route: prefix_route::route_for(part),
+            has_prefix_route: false,
         }
     }
 
     pub(crate) fn wanted(&self) -> WantedAddress<'_> {
-        let at = self.installed.map(|installed| installed.index());
-        let known = self.installed.map(|installed| (installed.net(), installed.born()));
-        WantedAddress { net: self.net, interface: &self.interface, at, known, own: self.own.as_ref() }
+        let at = self.installed.map(|installed| installed.ifindex());
+        let known = self.installed.map(|installed| (installed.net(), installed.cstamp()));
+        WantedAddress {
+            net: self.net,
+            interface: &self.interface,
+            ifindex: at,
+            installed: known,
+            macvlan: self.macvlan.as_ref(),
+        }
     }
 
     /// Returns whether its lifetime has ended.
-    pub(crate) fn is_over(&self) -> bool {
-        self.installed.is_some_and(|installed| installed.is_over())
+    pub(crate) fn is_expired(&self) -> bool {
+        self.installed.is_some_and(|installed| installed.is_expired())
     }
 }

@@ -5,7 +5,7 @@
 //! is lost, the others are removed too until all are back.
 //!
 //! **Plan.** The module `plan` decides what to do. It is a pure function of the wanted and the
-//! existing addresses; `World` reads the kernel's state and carries out the steps.
+//! existing addresses; `IpManager` reads the kernel's state and carries out the steps.
 //!
 //! **Marks.** Every address that flip adds carries IFA_PROTO [`PROTOCOL`], so that the next life of
 //! the daemon recognises it. Kernels before Linux 5.18 have a metric and a label for that. Servers
@@ -33,12 +33,12 @@
 //! reported, in whatever order notices arrive.
 
 mod address;
-mod adopt;
 pub(crate) mod arp;
 mod fence;
 mod item;
 mod monitor;
-mod notices;
+mod notifications;
+mod reconfigure;
 mod state;
 mod system;
 mod tcp;
@@ -56,114 +56,123 @@ use tokio::task::AbortHandle;
 
 pub use self::address::PROTOCOL;
 pub use self::address::host_items::{HostItem, host_items};
-use self::address::lifetime::Installed;
-pub use self::address::release::{Removed, release, release_items};
-pub(crate) use self::address::script_addresses::Loose;
-use self::adopt::Users;
-use self::arp::announcer::{AnnounceQueue, Outside};
+use self::address::lifetime::InstalledAddress;
+pub use self::address::release::{RemovalResult, release, release_items};
+pub(crate) use self::address::script_addresses::ScriptAddresses;
+use self::arp::announcer::{AnnouncerHandle, AnnouncerState};
 use self::arp::conflicts;
-use self::arp::listen::ConflictListener;
+use self::arp::listener::FrameListener;
 pub use self::fence::can_fence;
-use self::item::{Holdings, Part};
-use self::monitor::Monitor;
+use self::item::{AssignedItems, ItemAddress};
+use self::monitor::RtnetlinkMonitor;
+use self::reconfigure::RegisteredSystems;
 use self::state::AddressState;
 pub use self::system::Ip;
-use self::tcp::connections::Connections;
-use self::tcp::older::{Kept, Older};
+use self::tcp::drain::{ConnectionDrain, ConnectionsByAddress};
+use self::tcp::reset::ConnectionResetter;
 pub use crate::aliases::ip::*;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
 use crate::system::{Drift, Leftover, OpenError};
 
 /// The state and the sockets that the ip systems of this server share.
-pub(crate) struct World {
+pub(crate) struct IpManager {
     state: Mutex<AddressState>,
     drift: Arc<Drift>,
     /// Sends frames; receives nothing, because its protocol is 0 (packet(7)).
-    raw: Socket,
+    packet_socket: Socket,
     /// Unset for addresses that belong to no system.
-    connections: OnceLock<Connections>,
+    connections: OnceLock<ConnectionResetter>,
     /// The connections that stay with a former holder.
-    older: Older,
+    draining: ConnectionDrain,
     /// The tasks that read notices and frames, and keep members informed.
-    tasks: Mutex<WorldTasks>,
-    outside: Outside,
+    tasks: Mutex<IpManagerTasks>,
+    announcer_handle: AnnouncerHandle,
     /// Wakes those who wait for an item that the host has outside of flip.
-    hosts_changed: Notify,
+    host_items_changed: Notify,
     /// The systems that use this world.
-    users: Mutex<Users>,
+    systems: Mutex<RegisteredSystems>,
 }
 
 /// The background tasks, which end with the world.
 #[derive(Default)]
-struct WorldTasks {
-    all: Vec<AbortHandle>,
+struct IpManagerTasks {
+    background: Vec<AbortHandle>,
     /// The task that reads the kernel's notices, and whether these include routes.
     monitor: Option<(AbortHandle, bool)>,
     /// The tasks that listen for conflicts about the current addresses.
-    ears: Vec<AbortHandle>,
+    listeners: Vec<AbortHandle>,
     /// True if connections are reported to other servers.
-    shares: bool,
+    shares_connections: bool,
     /// The task that counts older connections.
-    older: Option<AbortHandle>,
+    draining: Option<AbortHandle>,
 }
 
-impl Drop for World {
+impl Drop for IpManager {
     fn drop(&mut self) {
         let tasks = self.tasks.get_mut().unwrap_or_else(PoisonError::into_inner);
         let monitor = tasks.monitor.iter().map(|(task, _)| task);
-        tasks.all.iter().chain(&tasks.ears).chain(&tasks.older).chain(monitor).for_each(AbortHandle::abort);
+        tasks
+            .background
+            .iter()
+            .chain(&tasks.listeners)
+            .chain(&tasks.draining)
+            .chain(monitor)
+            .for_each(AbortHandle::abort);
     }
 }
 
-impl World {
+impl IpManager {
     fn open(
-        (holdings, mark, voice): (Holdings, u8, AnnounceQueue),
+        (holdings, mark, voice): (AssignedItems, u8, AnnouncerState),
         remove: bool,
         drift: Arc<Drift>,
-        outside: Outside,
+        outside: AnnouncerHandle,
     ) -> Result<(Arc<Self>, Vec<Leftover>), OpenError> {
         let kernel = |doing| move |source| OpenError::Kernel { doing, source };
-        let raw = raw_socket()?;
+        let raw = open_packet_socket()?;
         // Opened before the first list is read, so that no change in between is missed.
         let routes = holdings.has_routes();
-        let monitor = Monitor::open(mark, routes).map_err(kernel("subscribe to address changes"))?;
+        let monitor = RtnetlinkMonitor::open(mark, routes).map_err(kernel("subscribe to address changes"))?;
         let netlink = Netlink::open().map_err(kernel("open a netlink socket"))?;
         let mut state = AddressState::new(netlink, mark, holdings, voice, &outside);
         state.load_links().map_err(kernel("list the interfaces"))?;
-        let leftovers = state.sort_leftovers(remove).map_err(kernel("list the addresses"))?;
-        state.begin_fence();
-        state.allow_binding();
-        let ears =
-            ConflictListener::open(state.others.addresses()).map_err(kernel("listen for conflicts"))?;
-        let world = Arc::new(Self::of(state, drift, raw, outside));
-        world.look_at_ground(&mut world.lock());
-        world.look(&mut world.lock());
+        let leftovers = state.reconcile_leftovers(remove).map_err(kernel("list the addresses"))?;
+        state.start_fence();
+        state.enable_nonlocal_bind();
+        let ears = FrameListener::for_conflicts(state.conflicts.addresses())
+            .map_err(kernel("listen for conflicts"))?;
+        let world = Arc::new(Self::new(state, drift, raw, outside));
+        world.check_links(&mut world.lock());
+        world.check_addresses(&mut world.lock());
         let weak = || Arc::downgrade(&world);
-        let tasks = WorldTasks {
-            all: vec![tokio::spawn(conflicts::go_on_telling(weak())).abort_handle()],
+        let tasks = IpManagerTasks {
+            background: vec![tokio::spawn(conflicts::run_mac_exchange(weak())).abort_handle()],
             monitor: Some((tokio::spawn(monitor.run(weak())).abort_handle(), routes)),
-            ears: ears.into_iter().map(|ear| tokio::spawn(ear.run(weak())).abort_handle()).collect(),
-            shares: false,
-            older: None,
+            listeners: ears
+                .into_iter()
+                .map(|ear| tokio::spawn(ear.run_conflict_detection(weak())).abort_handle())
+                .collect(),
+            shares_connections: false,
+            draining: None,
         };
         *world.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
         world.start_announcer();
-        world.find_older();
+        world.recover_draining();
         Ok((world, leftovers))
     }
 
-    fn of(state: AddressState, drift: Arc<Drift>, raw: Socket, outside: Outside) -> Self {
+    fn new(state: AddressState, drift: Arc<Drift>, raw: Socket, outside: AnnouncerHandle) -> Self {
         Self {
-            older: Older::new(state.mark),
+            draining: ConnectionDrain::new(state.mark),
             state: Mutex::new(state),
             drift,
-            raw,
+            packet_socket: raw,
             connections: OnceLock::new(),
             tasks: Mutex::default(),
-            outside,
-            hosts_changed: Notify::new(),
-            users: Mutex::default(),
+            announcer_handle: outside,
+            host_items_changed: Notify::new(),
+            systems: Mutex::default(),
         }
     }
 
@@ -174,100 +183,100 @@ impl World {
 
     /// Brings an item up, and announces it. Returns the addresses for which the kernel does not
     /// accept packets yet; if there are any, the item still has to be announced with
-    /// [`Self::came_late`].
-    fn alive(
+    /// [`Self::start_serving_if_present`].
+    fn install_and_announce(
         self: &Arc<Self>,
         item: usize,
         lifetime: Lifetime,
         reason: Reason,
     ) -> Result<Vec<(Ipv6Addr, u32)>, String> {
         let mut state = self.lock();
-        self.drift.forget(state.items[item].at);
-        state.clear_failed(item)?;
+        self.drift.forget(state.items[item].item_ref);
+        state.remove_dad_failed(item)?;
         // The hook waited for answers to its probes, and for other tasks.
-        state.install(item, lease::later(lifetime, clock::now()))?;
-        if state.fence.is_to_be_watched() {
+        state.install(item, lease::adjust_for_delay(lifetime, clock::now()))?;
+        if state.fence.take_watch_request() {
             self.watch_fence();
         }
         // An earlier life of the daemon left it, and the node decides when to announce it; or
         // another tool has it here too, and announces it.
-        if reason == Reason::Adopted || state.items[item].of_host.is_some() {
+        if reason == Reason::Adopted || state.items[item].host_copy.is_some() {
             return Ok(Vec::new());
         }
-        let late = state.late(item);
+        let late = state.unready_addresses(item);
         if late.is_empty() {
-            self.came(&mut state, item);
+            self.start_serving(&mut state, item);
         }
         Ok(late)
     }
 
     /// Describes, for the operator, the mechanism that removes the addresses of a daemon that does
     /// not run; `None` if no lease is needed.
-    pub(crate) fn fence(&self) -> Option<String> {
-        self.lock().fence.state()
+    pub(crate) fn describe_fence(&self) -> Option<String> {
+        self.lock().fence.describe()
     }
 
     fn watch_fence(self: &Arc<Self>) {
         let task = tokio::spawn(fence::watch(Arc::downgrade(self))).abort_handle();
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).all.push(task);
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).background.push(task);
     }
 
     /// Announces an item that was brought up a moment ago, if it is still here.
-    fn came_late(self: &Arc<Self>, item: usize) -> Result<(), String> {
+    fn start_serving_if_present(self: &Arc<Self>, item: usize) -> Result<(), String> {
         let mut state = self.lock();
-        state.check_here(item)?;
-        self.came(&mut state, item);
+        state.ensure_present(item)?;
+        self.start_serving(&mut state, item);
         Ok(())
     }
 
-    fn came(self: &Arc<Self>, state: &mut AddressState, item: usize) {
-        state.voice.catch_up(clock::now());
+    fn start_serving(self: &Arc<Self>, state: &mut AddressState, item: usize) {
+        state.announcer.skip_if_stalled(clock::now());
         self.start_announcing(state, item);
         // This follows the announcement, so that answers arrive here.
-        for part in state.items[item].parts.clone() {
-            if !self.older.is_bridged(state.parts[part].net.addr()) {
-                self.tell_clients(state, part);
+        for part in state.items[item].addresses.clone() {
+            if !self.draining.is_forwarding(state.addresses[part].net.addr()) {
+                self.start_client_resets(state, part);
             }
         }
     }
 
     /// Tells the clients of the former holder of an address that their connections are gone.
-    fn tell_clients(&self, state: &AddressState, part: usize) {
+    fn start_client_resets(&self, state: &AddressState, part: usize) {
         if let Some(connections) = self.connections.get() {
-            let part = &state.parts[part];
-            connections.took(part.net.addr(), state.link_of(part).map_or(0, |link| link.index));
+            let part = &state.addresses[part];
+            connections.start_tickling(part.net.addr(), state.link_of(part).map_or(0, |link| link.index));
         }
     }
 
     /// Stops notifying clients of an item that is about to leave.
-    fn leaves(&self, state: &AddressState, item: usize) {
+    fn stop_client_resets(&self, state: &AddressState, item: usize) {
         if let Some(connections) = self.connections.get() {
-            state.addresses_of(item).for_each(|address| connections.leaves(address));
+            state.ips_of(item).for_each(|address| connections.stop_tickling(address));
         }
     }
 
     /// Returns the addresses that are here and whose connections are shared with other servers.
-    fn shared(&self) -> Vec<IpAddr> {
+    fn addresses_with_shared_connections(&self) -> Vec<IpAddr> {
         let Some(connections) = self.connections.get() else { return Vec::new() };
         let state = self.lock();
-        let here = state.parts.iter().filter(|part| part.present).map(|part| part.net.addr());
+        let here = state.addresses.iter().filter(|part| part.present).map(|part| part.net.addr());
         here.filter(|address| connections.is_shared(*address)).collect()
     }
 
     /// Takes an item down. The connections in `kept` go on here.
-    fn down(self: &Arc<Self>, item: usize, kept: Kept) -> Result<(), String> {
+    fn take_down(self: &Arc<Self>, item: usize, kept: ConnectionsByAddress) -> Result<(), String> {
         let mut state = self.lock();
-        self.drift.forget(state.items[item].at);
-        self.leaves(&state, item);
-        self.keep_unseen(&mut state, item, kept);
-        state.outlast_routes(item);
-        state.remove(item)
+        self.drift.forget(state.items[item].item_ref);
+        self.stop_client_resets(&state, item);
+        self.start_draining(&mut state, item, kept);
+        state.linger_for_route_withdrawal(item);
+        state.remove_item(item)
     }
 
     /// Waits until the links of an item are gone, which takes a little longer than removing its
     /// addresses.
-    async fn unlinked(&self, item: usize) {
-        let gone = self.lock().unlinking.remove(&item);
+    async fn wait_for_macvlan_deletion(&self, item: usize) {
+        let gone = self.lock().macvlan_deletions.remove(&item);
         if let Some(mut gone) = gone {
             // An error means that the task which deletes them is gone.
             let _ = gone.wait_for(|gone| *gone).await;
@@ -277,14 +286,14 @@ impl World {
     fn refresh(self: &Arc<Self>, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
         let mut state = self.lock();
         let gone = state.refresh(items, lifetime);
-        gone.iter().for_each(|item| self.drift.forget(state.items[*item].at));
+        gone.iter().for_each(|item| self.drift.forget(state.items[*item].item_ref));
         gone
     }
 
     fn announce(self: &Arc<Self>, item: usize) -> Result<(), String> {
         let mut state = self.lock();
-        state.check_here(item)?;
-        state.voice.catch_up(clock::now());
+        state.ensure_present(item)?;
+        state.announcer.skip_if_stalled(clock::now());
         self.start_announcing(&mut state, item);
         Ok(())
     }
@@ -292,28 +301,29 @@ impl World {
     /// Returns for each of these items whether it is here.
     fn observe(&self, items: &[usize]) -> Result<Vec<bool>, String> {
         let mut state = self.lock();
-        let bound = state.bound().map_err(|error| format!("cannot list the addresses: {error}"))?;
-        let found = state.found(&bound);
+        let bound = state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let found = state.match_addresses(&bound);
         for item in items.iter().copied() {
-            for part in state.items[item].parts.clone() {
+            for part in state.items[item].addresses.clone() {
                 // The core learns of this address through the result.
-                let installed = found[part].ours.as_ref().map(Installed::from);
-                let known =
-                    state.parts[part].installed.filter(|i| found[part].ours.is_some_and(|b| i.is(&b)));
-                state.parts[part].present = installed.is_some();
-                state.parts[part].installed = known.or(installed);
+                let installed = found[part].ours.as_ref().map(InstalledAddress::from);
+                let known = state.addresses[part]
+                    .installed
+                    .filter(|i| found[part].ours.is_some_and(|b| i.is_same_as(&b)));
+                state.addresses[part].present = installed.is_some();
+                state.addresses[part].installed = known.or(installed);
             }
-            let present = state.is_whole(item);
+            let present = state.has_all_addresses(item);
             state.set_present(item, present);
-            state.settle(item);
+            state.sync_loopback_copy(item);
         }
-        state.keep_order();
+        state.restore_address_order();
         Ok(items.iter().map(|item| state.items[*item].present).collect())
     }
 }
 
 /// Opens the socket for frames, if this process may do so and may change addresses.
-fn raw_socket() -> Result<Socket, OpenError> {
+fn open_packet_socket() -> Result<Socket, OpenError> {
     let allowed = rustix::thread::capabilities(None).map_err(|error| OpenError::Kernel {
         doing: "read the capabilities of this process",
         source: error.into(),

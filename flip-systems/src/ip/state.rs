@@ -10,15 +10,15 @@ use flip_core::config::Interface;
 use ipnet::IpNet;
 use tokio::sync::watch;
 
-use super::address::link_state::Ground;
-use super::address::macvlan::Struggle;
-use super::address::plan::{self, Links, There, WantedAddress};
-use super::address::{self, Bound, Maker};
-use super::arp::announcer::{AnnounceQueue, Outside};
-use super::arp::conflicts::Others;
-use super::fence::{Fence, Place};
-use super::item::{HeldItem, Holdings, Part};
-use crate::linux::interfaces::Link;
+use super::address::link_state::WatchedLinks;
+use super::address::macvlan::SysctlRestoreLimiter;
+use super::address::plan::{self, AddressMatch, LinkTable, WantedAddress};
+use super::address::{self, AddressOwner, InterfaceAddress};
+use super::arp::announcer::{AnnouncerHandle, AnnouncerState};
+use super::arp::conflicts::ConflictDetector;
+use super::fence::{Fence, LinkAddress};
+use super::item::{AssignedItems, ItemAddress, ManagedItem};
+use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
 use crate::system::Leftover;
 
@@ -26,123 +26,126 @@ pub(crate) struct AddressState {
     pub(crate) netlink: Netlink,
     /// The IFA_PROTO of the addresses that this daemon adds.
     pub(crate) mark: u8,
-    pub(crate) links: Links,
-    pub(crate) ground: Ground,
-    pub(crate) others: Others,
-    pub(crate) items: Vec<HeldItem>,
+    pub(crate) links: LinkTable,
+    pub(crate) watched_links: WatchedLinks,
+    pub(crate) conflicts: ConflictDetector,
+    pub(crate) items: Vec<ManagedItem>,
     /// The addresses of all items, grouped by item.
-    pub(crate) parts: Vec<Part>,
+    pub(crate) addresses: Vec<ItemAddress>,
     /// The addresses at which this server reaches the others.
-    pub(crate) servers: Vec<IpAddr>,
+    pub(crate) peer_ips: Vec<IpAddr>,
     /// All addresses of this host, from the last reading.
-    pub(crate) there: Vec<Bound>,
+    pub(crate) kernel_addresses: Vec<InterfaceAddress>,
     /// Those that flip did not add.
-    pub(crate) own: Vec<IpNet>,
-    pub(crate) voice: AnnounceQueue,
+    pub(crate) host_addresses: Vec<IpNet>,
+    pub(crate) announcer: AnnouncerState,
     pub(crate) fence: Fence,
     /// When a failed refresh was last logged.
-    pub(crate) warned: Option<Time>,
-    pub(crate) struggle: Struggle,
+    pub(crate) refresh_warned_at: Option<Time>,
+    pub(crate) sysctl_restores: SysctlRestoreLimiter,
     /// When a route that another program deleted was last logged.
-    pub(crate) told_of_routes: Option<Time>,
+    pub(crate) route_loss_warned_at: Option<Time>,
     /// Items whose links are being deleted; the value becomes true when they are gone.
-    pub(crate) unlinking: BTreeMap<usize, watch::Receiver<bool>>,
+    pub(crate) macvlan_deletions: BTreeMap<usize, watch::Receiver<bool>>,
 }
 
 impl AddressState {
-    pub(crate) fn addresses_of(&self, item: usize) -> impl Iterator<Item = IpAddr> {
-        self.parts[self.items[item].parts.clone()].iter().map(|part| part.net.addr())
+    pub(crate) fn ips_of(&self, item: usize) -> impl Iterator<Item = IpAddr> {
+        self.addresses[self.items[item].addresses.clone()].iter().map(|part| part.net.addr())
     }
 
     pub(crate) fn new(
         netlink: Netlink,
         mark: u8,
-        holdings: Holdings,
-        voice: AnnounceQueue,
-        outside: &Outside,
+        holdings: AssignedItems,
+        voice: AnnouncerState,
+        outside: &AnnouncerHandle,
     ) -> Self {
-        let Holdings { items, parts, rules, servers } = holdings;
-        let places = |held: (usize, &HeldItem)| held.1.parts.clone().map(move |_| held.0);
+        let AssignedItems { items, addresses: parts, conflict_settings: rules, peer_ips: servers } = holdings;
+        let places = |held: (usize, &ManagedItem)| held.1.addresses.clone().map(move |_| held.0);
         let item_of = items.iter().enumerate().flat_map(places);
-        let addresses = item_of.zip(parts.iter().map(|part: &Part| part.net.addr()));
-        let others = Others::new(outside.known().iter().cloned().collect(), rules, addresses);
-        let (links, ground) = (Links::new(), Ground::default());
+        let addresses = item_of.zip(parts.iter().map(|part: &ItemAddress| part.net.addr()));
+        let others = ConflictDetector::new(outside.lock_peers().iter().cloned().collect(), rules, addresses);
+        let (links, ground) = (LinkTable::new(), WatchedLinks::default());
         let (there, unlinking) = (Vec::new(), BTreeMap::new());
         Self {
             netlink,
             mark,
             links,
-            ground,
-            others,
+            watched_links: ground,
+            conflicts: others,
             items,
-            parts,
-            servers,
-            there,
-            own: Vec::new(),
-            voice,
+            addresses: parts,
+            peer_ips: servers,
+            kernel_addresses: there,
+            host_addresses: Vec::new(),
+            announcer: voice,
             fence: Fence::new(
                 mark,
                 outside.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced)),
             ),
-            warned: None,
-            struggle: Struggle::default(),
-            told_of_routes: None,
-            unlinking,
+            refresh_warned_at: None,
+            sysctl_restores: SysctlRestoreLimiter::default(),
+            route_loss_warned_at: None,
+            macvlan_deletions: unlinking,
         }
     }
 
     /// Returns the addresses of an item in the form that they have on their links.
-    pub(crate) fn places_of(&self, item: usize) -> Vec<Place> {
-        let place =
-            |part: &Part| (address::on_link(part.net), self.link_of(part).map_or(0, |link| link.index));
-        self.parts[self.items[item].parts.clone()].iter().map(place).collect()
+    pub(crate) fn link_addresses_of(&self, item: usize) -> Vec<LinkAddress> {
+        let place = |part: &ItemAddress| {
+            (address::installed_form(part.net), self.link_of(part).map_or(0, |link| link.index))
+        };
+        self.addresses[self.items[item].addresses.clone()].iter().map(place).collect()
     }
 
     /// Returns whether some item needs a lease.
     fn needs_fence(&self) -> bool {
-        (0..self.items.len()).any(|item| self.others.breaks(item))
+        (0..self.items.len()).any(|item| self.conflicts.is_exclusive(item))
     }
 
     /// Checks whether the fence works if some item needs a lease, after items were added.
-    pub(crate) fn try_out_fence(&self) {
+    pub(crate) fn check_fence_support(&self) {
         if self.needs_fence() {
-            self.fence.try_out(self.mark);
+            self.fence.check_support(self.mark);
         }
     }
 
     /// Blocks addresses of an earlier life that need a lease until the core has decided on them.
-    pub(crate) fn begin_fence(&mut self) {
-        let left =
-            (0..self.items.len()).filter(|item| self.items[*item].present && self.others.breaks(*item));
-        let left = left.map(|item| (item, self.places_of(item))).collect();
-        self.fence.begin(left, self.needs_fence(), self.mark);
+    pub(crate) fn start_fence(&mut self) {
+        let left = (0..self.items.len())
+            .filter(|item| self.items[*item].present && self.conflicts.is_exclusive(*item));
+        let left = left.map(|item| (item, self.link_addresses_of(item))).collect();
+        self.fence.start(left, self.needs_fence(), self.mark);
     }
 
     pub(crate) fn is_announcing(&self, item: usize) -> bool {
-        self.items[item].parts.clone().any(|part| self.voice.is_announcing(part))
+        self.items[item].addresses.clone().any(|part| self.announcer.is_announcing(part))
     }
 
     pub(crate) fn stop_announcing(&mut self, item: usize) {
-        self.items[item].parts.clone().for_each(|part| self.voice.stop(part));
+        self.items[item].addresses.clone().for_each(|part| self.announcer.stop(part));
     }
 
     pub(crate) fn load_links(&mut self) -> io::Result<()> {
         let links = self.netlink.links()?;
-        self.links = links.iter().filter_map(Link::from_message).map(|l| (l.index, l)).collect();
+        self.links = links.iter().filter_map(KernelLink::from_message).map(|l| (l.index, l)).collect();
         Ok(())
     }
 
     /// Returns whether all addresses of an item are here, as far as is known.
-    pub(crate) fn is_whole(&self, item: usize) -> bool {
-        self.parts[self.items[item].parts.clone()].iter().all(|part| part.present)
+    pub(crate) fn has_all_addresses(&self, item: usize) -> bool {
+        self.addresses[self.items[item].addresses.clone()].iter().all(|part| part.present)
     }
 
     /// Fails with the reason if an item cannot be announced: one of its addresses is not here, or
     /// its lifetime has ended.
-    pub(crate) fn check_here(&self, item: usize) -> Result<(), String> {
-        let here = |part: &Part| part.present && !part.is_over();
-        match self.items[item].parts.clone().find(|part| !here(&self.parts[*part])) {
-            Some(part) => Err(format!("{} is not on {}", self.parts[part].net, self.interface_of(part))),
+    pub(crate) fn ensure_present(&self, item: usize) -> Result<(), String> {
+        let here = |part: &ItemAddress| part.present && !part.is_expired();
+        match self.items[item].addresses.clone().find(|part| !here(&self.addresses[*part])) {
+            Some(part) => {
+                Err(format!("{} is not on {}", self.addresses[part].net, self.interface_name_of(part)))
+            }
             None => Ok(()),
         }
     }
@@ -155,64 +158,70 @@ impl AddressState {
     }
 
     /// Returns the link on which an address is, or on which it would be searched by name.
-    pub(crate) fn link_of(&self, part: &Part) -> Option<&Link> {
-        self.links.get(&plan::place(&part.wanted(), &self.links, &[])?)
+    pub(crate) fn link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
+        self.links.get(&plan::current_ifindex(&part.wanted(), &self.links, &[])?)
     }
 
     /// Returns the link over which neighbours are reached for an address: its own, or the interface
     /// on which it will be put.
-    pub(crate) fn talks_by(&self, part: &Part) -> Option<&Link> {
-        let parent =
-            || plan::place(&WantedAddress { own: None, at: None, ..part.wanted() }, &self.links, &self.there);
+    pub(crate) fn arp_link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
+        let parent = || {
+            plan::current_ifindex(
+                &WantedAddress { macvlan: None, ifindex: None, ..part.wanted() },
+                &self.links,
+                &self.kernel_addresses,
+            )
+        };
         self.link_of(part).or_else(|| self.links.get(&parent()?))
     }
 
     /// Returns the name of an address's interface for messages.
-    pub(crate) fn interface_of(&self, part: usize) -> String {
-        let part = &self.parts[part];
-        self.talks_by(part).map_or_else(|| part.interface.to_string(), |link| link.name.clone())
+    pub(crate) fn interface_name_of(&self, part: usize) -> String {
+        let part = &self.addresses[part];
+        self.arp_link_of(part).map_or_else(|| part.interface.to_string(), |link| link.name.clone())
     }
 
     /// Returns whether the link of some item depends on the host's addresses.
-    pub(crate) fn chooses_links(&self) -> bool {
-        self.parts.iter().any(|part| part.interface == Interface::Auto)
+    pub(crate) fn has_auto_interface(&self) -> bool {
+        self.addresses.iter().any(|part| part.interface == Interface::Auto)
     }
 
-    pub(crate) fn bound(&mut self) -> io::Result<Vec<Bound>> {
+    pub(crate) fn load_addresses(&mut self) -> io::Result<Vec<InterfaceAddress>> {
         let addresses = self.netlink.addresses()?;
-        let bound = addresses.iter().filter_map(|message| Bound::from_message(message, self.mark));
-        self.there = bound.collect();
-        self.own = self.there.iter().filter(|b| b.maker == Maker::Other).map(|b| b.net).collect();
-        Ok(self.there.clone())
+        let bound = addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, self.mark));
+        self.kernel_addresses = bound.collect();
+        self.host_addresses =
+            self.kernel_addresses.iter().filter(|b| b.owner == AddressOwner::Host).map(|b| b.net).collect();
+        Ok(self.kernel_addresses.clone())
     }
 
     /// Returns the existing entries for each address.
-    pub(crate) fn found(&self, bound: &[Bound]) -> Vec<There> {
-        plan::found(self.parts.iter().map(Part::wanted), &self.links, bound)
+    pub(crate) fn match_addresses(&self, bound: &[InterfaceAddress]) -> Vec<AddressMatch> {
+        plan::match_addresses(self.addresses.iter().map(ItemAddress::wanted), &self.links, bound)
     }
 
     /// Returns whether a notice differs from the known state. An address of another daemon of flip
     /// matters only if it was taken over from this one, and is deleted.
-    pub(crate) fn surprised(&self, bound: &Bound, present: bool) -> bool {
-        let differs = |part: usize| match bound.maker {
-            Maker::Us => self.parts[part].present != present,
-            Maker::Sibling => self.parts[part].present && !present,
-            Maker::Other => true,
+    pub(crate) fn is_unexpected_change(&self, bound: &InterfaceAddress, present: bool) -> bool {
+        let differs = |part: usize| match bound.owner {
+            AddressOwner::ThisDaemon => self.addresses[part].present != present,
+            AddressOwner::SiblingDaemon => self.addresses[part].present && !present,
+            AddressOwner::Host => true,
         };
-        self.others.parts_of(bound.net.addr()).any(differs)
+        self.conflicts.indexes_of(bound.net.addr()).any(differs)
     }
 
     /// Finds the addresses that an earlier life left. Keeps those that match the config, and
     /// removes the others if `remove` is true.
-    pub(crate) fn sort_leftovers(&mut self, remove: bool) -> io::Result<Vec<Leftover>> {
-        let bound = self.bound()?;
-        let wanted: Vec<_> = self.parts.iter().map(Part::wanted).collect();
+    pub(crate) fn reconcile_leftovers(&mut self, remove: bool) -> io::Result<Vec<Leftover>> {
+        let bound = self.load_addresses()?;
+        let wanted: Vec<_> = self.addresses.iter().map(ItemAddress::wanted).collect();
         // In a trial, nothing is to be here.
-        let items = self.items.iter().filter(|held| !held.trial).map(|held| held.parts.clone());
-        let sorted = plan::leftovers(&wanted, items, &self.links, &bound);
+        let items = self.items.iter().filter(|held| !held.trial).map(|held| held.addresses.clone());
+        let sorted = plan::classify_leftovers(&wanted, items, &self.links, &bound);
         let mut leftovers = Vec::new();
         for (b, adopted) in sorted {
-            let name = self.links.get(&b.index).map_or("?", |link| link.name.as_str());
+            let name = self.links.get(&b.ifindex).map_or("?", |link| link.name.as_str());
             let what = format!("{} on {name}", b.net);
             if adopted {
                 tracing::info!("found {what} of an earlier life: kept");
@@ -222,7 +231,7 @@ impl AddressState {
                 );
                 continue;
             } else {
-                match self.delete(b.net, b.index) {
+                match self.delete_address(b.net, b.ifindex) {
                     Ok(()) => tracing::info!("found {what} of an earlier life, not in the config: removed"),
                     Err(error) => {
                         tracing::warn!(%error, "found {what} of an earlier life, not in the config; cannot remove it");
@@ -232,16 +241,16 @@ impl AddressState {
             }
             leftovers.push(Leftover { what, adopted });
         }
-        let bound = self.bound()?;
-        for (part, found) in self.found(&bound).into_iter().enumerate() {
-            self.parts[part].present = found.ours.is_some();
+        let bound = self.load_addresses()?;
+        for (part, found) in self.match_addresses(&bound).into_iter().enumerate() {
+            self.addresses[part].present = found.ours.is_some();
         }
         for item in 0..self.items.len() {
-            self.items[item].present = self.is_whole(item);
+            self.items[item].present = self.has_all_addresses(item);
         }
         if remove {
-            self.remove_links_left();
-            self.remove_routes_left()?;
+            self.remove_leftover_macvlans();
+            self.remove_leftover_routes()?;
         }
         Ok(leftovers)
     }

@@ -6,21 +6,22 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use flip_core::Lifetime;
-use flip_core::config::{Config, HANDLERS, Item, Notify};
+use flip_core::config::{Config, HANDLERS, Item, NotifySettings};
 use flip_core::event::Reason;
 
-use super::address::ipv6_ready::LIMIT;
-use super::arp::announcer::{AnnounceQueue, Outside};
-use super::item::Holdings;
-use super::tcp::connections;
-use super::{World, address};
+use super::address::ipv6_ready::LOCAL_ROUTE_TIMEOUT;
+use super::arp::announcer::{AnnouncerHandle, AnnouncerState};
+use super::item::AssignedItems;
+use super::tcp::reset;
+use super::{IpManager, address};
 use crate::system::bus::topic;
 use crate::system::{
-    Assigned, Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, Opened, System,
+    Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
+    SystemAssignment,
 };
 
 /// How long ending connections may delay the removal of an address.
-const KILL: Duration = Duration::from_secs(1);
+const CONNECTION_KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The handler of `ip_up` and `ip_down`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,23 +38,23 @@ impl Handler for Ip {
 
     fn open(
         &self,
-        systems: &[Assigned<'_>],
+        systems: &[SystemAssignment<'_>],
         drift: &Arc<Drift>,
         bus: &Arc<Bus>,
-    ) -> Result<Opened, OpenError> {
-        let mut holdings = Holdings::default();
+    ) -> Result<OpenedSystems, OpenError> {
+        let mut holdings = AssignedItems::default();
         let mut settings = None;
         let mark = address::mark(systems.first().map_or(0, |assigned| assigned.siblings));
         for assigned in systems {
             holdings.push_system(assigned, mark)?;
-            let notify = Notify::read(&assigned.system.config);
-            settings = Some(settings.map_or(notify.clone(), |all: Notify| all.together(&notify)));
+            let notify = NotifySettings::read(&assigned.system.config);
+            settings = Some(settings.map_or(notify.clone(), |all: NotifySettings| all.together(&notify)));
         }
-        let present = World::on_bus(bus);
+        let present = IpManager::on_bus(bus);
         let (world, leftovers, places) = match present {
             // The node is running, and these items were added to its config.
             Some(world) => {
-                let places = world.extend(holdings)?;
+                let places = world.add_items(holdings)?;
                 (world, Vec::new(), places)
             }
             None => {
@@ -61,21 +62,21 @@ impl Handler for Ip {
                 // setting is enough.
                 let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
                 let peers = systems.first().map_or_else(Vec::new, |one| peers(one.config, bus));
-                let outside = Outside::new(Some(Arc::clone(bus)), peers);
-                let voice = AnnounceQueue::new(settings.unwrap_or_default());
+                let outside = AnnouncerHandle::new(Some(Arc::clone(bus)), peers);
+                let voice = AnnouncerState::new(settings.unwrap_or_default());
                 let places = 0..holdings.items.len();
                 let (world, leftovers) =
-                    World::open((holdings, mark, voice), remove, Arc::clone(drift), outside)?;
+                    IpManager::open((holdings, mark, voice), remove, Arc::clone(drift), outside)?;
                 world.attach_to(bus);
                 (world, leftovers, places.collect())
             }
         };
         let mut places = places.into_iter();
-        let make = |assigned: &Assigned<'_>| {
+        let make = |assigned: &SystemAssignment<'_>| {
             let items = places.by_ref().take(assigned.system.items.len()).collect();
             Arc::new(IpSystem::new(Arc::clone(&world), items, assigned)) as Arc<dyn System>
         };
-        Ok(Opened { systems: systems.iter().map(make).collect(), leftovers })
+        Ok(OpenedSystems { systems: systems.iter().map(make).collect(), leftovers })
     }
 }
 
@@ -92,7 +93,7 @@ pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, Vec<IpAddr>)> {
 }
 
 struct IpSystem {
-    world: Arc<World>,
+    manager: Arc<IpManager>,
     /// The positions of its items in the world's list.
     items: Vec<usize>,
     /// Its number, which is unique among all users of this world.
@@ -100,23 +101,23 @@ struct IpSystem {
 }
 
 impl IpSystem {
-    fn new(world: Arc<World>, items: Vec<usize>, assigned: &Assigned<'_>) -> Self {
-        let id = world.join();
+    fn new(world: Arc<IpManager>, items: Vec<usize>, assigned: &SystemAssignment<'_>) -> Self {
+        let id = world.register_system();
         let all: Vec<_> = assigned.system.items.iter().collect();
-        world.want(id, connections::wanted(assigned.system, &all));
-        world.tune(id, Notify::read(&assigned.system.config));
-        Self { world, items, id }
+        world.set_connection_handling(id, reset::connection_policy(assigned.system, &all));
+        world.set_notify_settings(id, NotifySettings::read(&assigned.system.config));
+        Self { manager: world, items, id }
     }
 
     /// Returns the position of an item in the world's list.
-    fn find(&self, item: usize) -> Option<(Arc<World>, usize)> {
-        Some((Arc::clone(&self.world), *self.items.get(item)?))
+    fn find(&self, item: usize) -> Option<(Arc<IpManager>, usize)> {
+        Some((Arc::clone(&self.manager), *self.items.get(item)?))
     }
 }
 
 impl Drop for IpSystem {
     fn drop(&mut self) {
-        self.world.leave(self.id);
+        self.manager.unregister_system(self.id);
     }
 }
 
@@ -130,19 +131,22 @@ impl System for IpSystem {
         let Some((world, item)) = self.find(item) else { return no_item(item) };
         Box::pin(async move {
             // The item may be coming back while its link is still being deleted.
-            world.unlinked(item).await;
-            tokio::join!(world.ask_first(item, reason), world.ask_former_holder(item, reason)).0?;
-            world.open_bridge(item, reason).await;
-            let result = match world.bring(item, lifetime, reason) {
-                Ok(Some(arrival)) => world.arrive(arrival, LIMIT.min(timeout / 2)).await,
+            world.wait_for_macvlan_deletion(item).await;
+            tokio::join!(world.probe_before_taking(item, reason), world.query_former_holder(item, reason))
+                .0?;
+            world.start_item_forwarding(item, reason).await;
+            let result = match world.bring_up(item, lifetime, reason) {
+                Ok(Some(arrival)) => {
+                    world.announce_when_ready(arrival, LOCAL_ROUTE_TIMEOUT.min(timeout / 2)).await
+                }
                 brought => brought.map(drop),
             };
             if result.is_err() {
-                world.abandon_bridge(item);
-                world.unlinked(item).await;
+                world.cancel_forwarding(item);
+                world.wait_for_macvlan_deletion(item).await;
             } else {
-                world.confirm_bridge(item);
-                world.ask_beside(item, reason);
+                world.confirm_forwarding(item);
+                world.probe_after_failover(item, reason);
             }
             result
         })
@@ -150,7 +154,7 @@ impl System for IpSystem {
 
     fn refresh(&self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
         let places: Vec<_> = items.iter().filter_map(|item| self.items.get(*item).copied()).collect();
-        let gone = self.world.refresh(&places, lifetime);
+        let gone = self.manager.refresh(&places, lifetime);
         let is_gone = |item: &usize| self.items.get(*item).is_none_or(|at| gone.contains(at));
         items.iter().copied().filter(is_gone).collect()
     }
@@ -158,27 +162,28 @@ impl System for IpSystem {
     fn down(&self, item: usize, context: &Context) -> HookFuture {
         let Some((world, item)) = self.find(item) else { return no_item(item) };
         let kill = world.connections.get().cloned().map(|connections| {
-            let addresses = connections.to_kill(world.lock().addresses_of(item));
+            let addresses = connections.to_kill(world.lock().ips_of(item));
             (connections, addresses)
         });
         // When a lease ends, nothing may delay the release.
-        let before = (context.reason != Reason::LeaseLost).then(|| KILL.min(context.timeout / 2));
+        let before =
+            (context.reason != Reason::LeaseLost).then(|| CONNECTION_KILL_TIMEOUT.min(context.timeout / 2));
         let reason = context.reason;
         Box::pin(async move {
             if reason == Reason::Redefined {
-                world.give(item).await;
+                world.hand_back(item).await;
             }
-            let kept = world.ask_new_holder(item, reason).await;
+            let kept = world.request_forwarding(item, reason).await;
             if let (Some((connections, mut addresses)), Some(limit)) = (kill, before) {
                 addresses.retain(|address| kept.iter().all(|(one, _)| one != address));
                 connections.kill(addresses, limit).await;
             }
-            let result = world.down(item, kept);
-            world.left_connections(item);
-            world.unlinked(item).await;
+            let result = world.take_down(item, kept);
+            world.report_draining(item);
+            world.wait_for_macvlan_deletion(item).await;
             if let Some(connections) = world.connections.get().filter(|_| result.is_ok()) {
-                let addresses: Vec<_> = world.lock().addresses_of(item).collect();
-                connections.left(addresses.into_iter());
+                let addresses: Vec<_> = world.lock().ips_of(item).collect();
+                connections.schedule_sweep(addresses.into_iter());
             }
             result
         })
@@ -193,50 +198,50 @@ impl System for IpSystem {
         if let Some((world, item)) = self.find(item) {
             let mut state = world.lock();
             state.stop_announcing(item);
-            world.leaves(&state, item);
+            world.stop_client_resets(&state, item);
         }
     }
 
     fn look(&self, item: usize) {
         if let Some((world, item)) = self.find(item) {
-            tokio::spawn(async move { world.look_for_holder(item).await });
+            tokio::spawn(async move { world.probe_for_holder(item).await });
         }
     }
 
     fn forget(&self, item: usize) {
         if let Some((world, item)) = self.find(item) {
-            world.vacate(item);
+            world.forget_item(item);
         }
     }
 
-    fn configure(&self, assigned: &Assigned<'_>, items: &[(usize, &Item)]) {
+    fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &Item)]) {
         let configured: Vec<_> = items.iter().map(|(_, item)| *item).collect();
-        self.world.want(self.id, connections::wanted(assigned.system, &configured));
-        self.world.tune(self.id, Notify::read(&assigned.system.config));
+        self.manager.set_connection_handling(self.id, reset::connection_policy(assigned.system, &configured));
+        self.manager.set_notify_settings(self.id, NotifySettings::read(&assigned.system.config));
         let places = items.iter().filter_map(|(at, item)| Some((*self.items.get(*at)?, *item)));
-        self.world.configure(assigned, places);
+        self.manager.reconfigure_items(assigned, places);
     }
 
     fn heard(&self, from: usize, topic: u8, data: &[u8]) {
         // All systems receive each message, but share their state, so only the first one handles
         // it.
-        if !self.world.is_first(self.id) {
+        if !self.manager.is_first_system(self.id) {
             return;
         }
         match topic {
-            topic::MACS => self.world.member_says(from, data),
-            topic::OLDER => self.world.heard_of_older(from, data),
+            topic::MACS => self.manager.handle_mac_report(from, data),
+            topic::DRAINING => self.manager.handle_drain_message(from, data),
             topic::CONNECTIONS => {
-                if let Some(connections) = self.world.connections.get() {
-                    connections.heard(from, data);
+                if let Some(connections) = self.manager.connections.get() {
+                    connections.handle_message(from, data);
                 }
             }
-            _ => self.world.heard(from, topic, data),
+            _ => self.manager.handle_announcer_message(from, topic, data),
         }
     }
 
     fn observe(&self) -> ObserveFuture {
-        let (world, items) = (Arc::clone(&self.world), self.items.clone());
+        let (world, items) = (Arc::clone(&self.manager), self.items.clone());
         Box::pin(async move {
             let present = world.observe(&items)?;
             Ok((0..items.len()).filter(|item| present[*item]).collect())
@@ -244,7 +249,7 @@ impl System for IpSystem {
     }
 }
 
-impl World {
+impl IpManager {
     /// Returns the state of the ip systems on a bus, if one of them is open.
     pub(crate) fn on_bus(bus: &Bus) -> Option<Arc<Self>> {
         let state = bus.ip_state.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.upgrade()?;

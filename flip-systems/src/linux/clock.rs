@@ -49,44 +49,44 @@ fn read(clock: ClockId) -> Time {
 /// Detects that the machine was suspended: CLOCK_BOOTTIME went on, while CLOCK_MONOTONIC and the
 /// kernel's own timers stood still (rule R7).
 #[derive(Debug)]
-pub struct Sleep {
+pub struct SuspendDetector {
     /// How far CLOCK_BOOTTIME is ahead.
-    ahead: Duration,
+    boottime_offset: Duration,
 }
 
 /// Smaller differences come from the time between reading the two clocks.
-const SLEPT: Duration = Duration::from_millis(1);
+const SUSPEND_DETECTION_MARGIN: Duration = Duration::from_millis(1);
 
-impl Default for Sleep {
+impl Default for SuspendDetector {
     fn default() -> Self {
-        Self { ahead: ahead() }
+        Self { boottime_offset: boottime_offset() }
     }
 }
 
-impl Sleep {
+impl SuspendDetector {
     /// Returns how long the machine was suspended since the last call, or since this was created;
     /// `None` if it was not.
     pub fn noticed(&mut self) -> Option<Duration> {
-        self.compare(ahead())
+        self.compare(boottime_offset())
     }
 
     fn compare(&mut self, ahead: Duration) -> Option<Duration> {
-        let by = ahead.checked_sub(self.ahead).filter(|by| *by >= SLEPT)?;
-        self.ahead = ahead;
+        let by = ahead.checked_sub(self.boottime_offset).filter(|by| *by >= SUSPEND_DETECTION_MARGIN)?;
+        self.boottime_offset = ahead;
         Some(by)
     }
 }
 
 /// Returns how far CLOCK_BOOTTIME is ahead of CLOCK_MONOTONIC. The result is never too large. It is
 /// too small only if this thread is interrupted between the two readings on every try.
-fn ahead() -> Duration {
+fn boottime_offset() -> Duration {
     let mut best = Duration::ZERO;
     for _ in 0..5 {
         let before = now();
         let monotonic = read(ClockId::Monotonic);
         let after = now();
         best = best.max(before.since(monotonic));
-        if after.since(before) < SLEPT / 2 {
+        if after.since(before) < SUSPEND_DETECTION_MARGIN / 2 {
             break;
         }
     }
@@ -154,13 +154,13 @@ mod tests {
     #[test]
     fn sleep_is_noticed_once() {
         let ms = Duration::from_millis;
-        let mut sleep = Sleep { ahead: ms(500) };
+        let mut sleep = SuspendDetector { boottime_offset: ms(500) };
         let table = [(500, None), (500, None), (700, Some(200)), (700, None), (699, None), (701, Some(1))];
         for (ahead, by) in table {
             assert_eq!(sleep.compare(ms(ahead)), by.map(ms), "{ahead}");
         }
         // This machine is not suspended during the test.
-        let mut sleep = Sleep::default();
+        let mut sleep = SuspendDetector::default();
         for _ in 0..1000 {
             assert_eq!(sleep.noticed(), None);
         }

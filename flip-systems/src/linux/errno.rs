@@ -3,7 +3,7 @@
 use std::io;
 
 /// Formats an error of the operating system without its number: "Connection refused".
-pub(crate) fn plain(error: &io::Error) -> String {
+pub(crate) fn describe_os_error(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_owned()
 }

@@ -4,29 +4,29 @@
 use std::io;
 
 use flip_core::config::Config;
-use flip_core::host::{self, Address, Duplicate, Finding, FixedSettings, Host, Nic};
+use flip_core::host::{self, DadState, HostFinding, HostNetwork, Nic, NicAddress, ReadOnlySysctls};
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use crate::linux::firewall;
-use crate::linux::interfaces::{Link, address_of};
+use crate::linux::interfaces::{KernelLink, address_of};
 use crate::linux::netlink::Netlink;
 
 /// Reads the interfaces of the calling thread's network namespace. Needs no privilege.
 ///
 /// # Errors
 /// When the kernel refuses a netlink socket or does not answer.
-pub fn read() -> io::Result<Host> {
+pub fn read() -> io::Result<HostNetwork> {
     let mut netlink = Netlink::open()?;
-    let links: Vec<Link> = netlink.links()?.iter().filter_map(Link::from_message).collect();
+    let links: Vec<KernelLink> = netlink.links()?.iter().filter_map(KernelLink::from_message).collect();
     let addresses = netlink.addresses()?;
     // The kernel uses the larger value (ip-sysctl.rst).
-    let effective = |interface: &str, key: &str| setting("all", key).max(setting(interface, key));
-    let nic = |link: Link| {
+    let effective = |interface: &str, key: &str| ipv4_sysctl("all", key).max(ipv4_sysctl(interface, key));
+    let nic = |link: KernelLink| {
         let here = addresses.iter().filter(|message| message.header.index == link.index);
-        let address = |message| Some(Address { net: address_of(message)?, duplicate: duplicate(message) });
+        let address = |message| Some(NicAddress { net: address_of(message)?, duplicate: dad_state(message) });
         Nic {
-            has_neighbours: link.up && link.announces(),
+            has_neighbours: link.up && link.has_arp(),
             addresses: here.filter_map(address).collect(),
             arp_ignore: effective(&link.name, "arp_ignore"),
             arp_announce: effective(&link.name, "arp_announce"),
@@ -37,71 +37,71 @@ pub fn read() -> io::Result<Host> {
         }
     };
     let is_fixed = statvfs("/proc/sys/net").is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY));
-    let fixed = is_fixed.then(|| FixedSettings {
+    let fixed = is_fixed.then(|| ReadOnlySysctls {
         arp_ignore: effective("default", "arp_ignore"),
         arp_announce: effective("default", "arp_announce"),
         rp_filter: effective("default", "rp_filter"),
         ipv6_off: ipv6_off("default"),
     });
-    Ok(Host { nics: links.into_iter().map(nic).collect(), fixed })
+    Ok(HostNetwork { nics: links.into_iter().map(nic).collect(), fixed })
 }
 
 /// Returns the problems of this host with the items that may come here, as far as this process may
 /// look.
 #[must_use]
-pub fn findings(config: &Config) -> Vec<Finding> {
+pub fn findings(config: &Config) -> Vec<HostFinding> {
     let Ok(host) = read() else { return Vec::new() };
     let mut found = host::findings(&host, config);
     // Without nftables, or without the right to read it, nothing is known.
-    found.extend(host::shut_out(&host, config, || firewall::named_interfaces().unwrap_or_default()));
+    found.extend(host::check_firewall(&host, config, || firewall::named_interfaces().unwrap_or_default()));
     found
 }
 
 /// Returns an IPv4 setting of an interface; 0 if it cannot be read.
-fn setting(interface: &str, key: &str) -> u8 {
-    read_setting("ipv4", interface, key).unwrap_or_default()
+fn ipv4_sysctl(interface: &str, key: &str) -> u8 {
+    read_sysctl("ipv4", interface, key).unwrap_or_default()
 }
 
 fn ipv6_off(interface: &str) -> bool {
-    read_setting("ipv6", interface, "disable_ipv6") == Some(1)
+    read_sysctl("ipv6", interface, "disable_ipv6") == Some(1)
 }
 
-fn read_setting(family: &str, interface: &str, key: &str) -> Option<u8> {
+fn read_sysctl(family: &str, interface: &str, key: &str) -> Option<u8> {
     let path = format!("/proc/sys/net/{family}/conf/{interface}/{key}");
     std::fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
-fn duplicate(message: &AddressMessage) -> Duplicate {
+fn dad_state(message: &AddressMessage) -> DadState {
     let flags = message.attributes.iter().find_map(|attribute| match attribute {
         AddressAttribute::Flags(flags) => Some(*flags),
         _ => None,
     });
     let has = |flag| flags.is_some_and(|flags: AddressFlags| flags.contains(flag));
     if has(AddressFlags::Dadfailed) {
-        Duplicate::Failed
+        DadState::Failed
     } else if has(AddressFlags::Tentative) && !has(AddressFlags::Optimistic) {
-        Duplicate::Tentative
+        DadState::Tentative
     } else {
-        Duplicate::None
+        DadState::None
     }
 }
 
 /// Returns why this host cannot listen on one of its addresses; `None` if it can, or does not have
 /// the address.
-pub(crate) fn unusable(ip: std::net::IpAddr) -> Option<String> {
+pub(crate) fn why_unusable(ip: std::net::IpAddr) -> Option<String> {
     let host = read().ok()?;
     let (nic, address) = host.nics.iter().find_map(|nic| {
         let address = nic.addresses.iter().find(|address| address.net.addr() == ip)?;
         Some((nic, address))
     })?;
     match address.duplicate {
-        Duplicate::None => None,
-        Duplicate::Tentative => Some(format!(
+        DadState::None => None,
+        DadState::Tentative => Some(format!(
             "{} has this address, but the kernel still looks for another host with it (tentative): start flip a second \
              later",
             nic.name
         )),
-        Duplicate::Failed => Some(format!(
+        DadState::Failed => Some(format!(
             "{} has this address, but another host has it as well (it failed its duplicate check): take it off that host, \
              then add it here anew",
             nic.name
@@ -118,6 +118,6 @@ mod tests {
         let host = read().unwrap();
         let lo = host.nic("lo").unwrap();
         assert!(!lo.has_neighbours);
-        assert_eq!(unusable([127, 0, 0, 1].into()), None);
+        assert_eq!(why_unusable([127, 0, 0, 1].into()), None);
     }
 }

@@ -16,11 +16,11 @@ use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 pub use crate::linux::mac::Mac;
-use crate::linux::netlink::{DATAGRAM, Netlink, messages};
+use crate::linux::netlink::{MAX_DATAGRAM_LEN, Netlink, messages};
 
 /// The size of the kernel's buffer for notices, in bytes: enough for several thousand changes while
 /// this process is busy.
-pub(crate) const KERNEL_BUFFER: usize = 1024 * 1024;
+pub(crate) const NOTIFICATION_BUFFER_SIZE: usize = 1024 * 1024;
 
 /// An interface as `flip check` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,13 +43,13 @@ pub struct InterfaceInfo {
 /// When the kernel refuses a netlink socket or does not answer.
 pub fn interfaces() -> io::Result<Vec<InterfaceInfo>> {
     let mut netlink = Netlink::open()?;
-    let links: Vec<Link> = netlink.links()?.iter().filter_map(Link::from_message).collect();
+    let links: Vec<KernelLink> = netlink.links()?.iter().filter_map(KernelLink::from_message).collect();
     let addresses = netlink.addresses()?;
     Ok(links
         .into_iter()
         .map(|link| InterfaceInfo {
             up: link.up,
-            has_arp: link.announces(),
+            has_arp: link.has_arp(),
             mac: link.mac,
             addresses: addresses
                 .iter()
@@ -87,11 +87,11 @@ impl AddressWatch {
     pub fn open() -> io::Result<Self> {
         let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
         // A smaller buffer only makes it more likely that notices are lost.
-        let _ = set_socket_recv_buffer_size_force(socket.socket_ref(), KERNEL_BUFFER);
+        let _ = set_socket_recv_buffer_size_force(socket.socket_ref(), NOTIFICATION_BUFFER_SIZE);
         let groups = (libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR).cast_unsigned();
         socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
         let present = Netlink::open()?.addresses()?.iter().filter_map(Self::entry).collect();
-        Ok(Self { socket, buffer: Vec::with_capacity(DATAGRAM), present })
+        Ok(Self { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN), present })
     }
 
     /// Returns whether some interface has this address.
@@ -156,7 +156,7 @@ pub fn with_network_of(interfaces: &[InterfaceInfo], address: IpAddr) -> Vec<&st
 
 /// The properties of a link that this crate uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Link {
+pub(crate) struct KernelLink {
     pub(crate) index: u32,
     pub(crate) name: String,
     /// IFLA_PROP_LIST: other names of the same link (`ip link property add dev eth0 altname …`).
@@ -175,10 +175,10 @@ pub(crate) struct Link {
     /// It is a VRF, whose links have addresses of their own.
     pub(crate) vrf: bool,
     ethernet: bool,
-    quiet: bool,
+    no_arp: bool,
 }
 
-impl Link {
+impl KernelLink {
     /// Returns `None` for messages about something other than the link itself, such as a bridge's
     /// message about one of its ports.
     pub(crate) fn from_message(message: &LinkMessage) -> Option<Self> {
@@ -232,7 +232,7 @@ impl Link {
             carrier: flags.contains(LinkFlags::LowerUp),
             mac,
             ethernet: message.header.link_layer_type == LinkLayerType::Ether,
-            quiet: flags.intersects(LinkFlags::Loopback | LinkFlags::Noarp),
+            no_arp: flags.intersects(LinkFlags::Loopback | LinkFlags::Noarp),
         })
     }
 
@@ -241,23 +241,23 @@ impl Link {
     pub(crate) fn of_kind(index: u32, name: &str, up: bool, ethernet: bool, mac: Option<Mac>) -> Self {
         let (name, altnames, alias, parent) = (name.to_owned(), Vec::new(), None, None);
         let (master, vrf, carrier, quiet) = (None, false, up, !ethernet);
-        Self { index, name, altnames, up, carrier, mac, alias, parent, master, vrf, ethernet, quiet }
+        Self { index, name, altnames, up, carrier, mac, alias, parent, master, vrf, ethernet, no_arp: quiet }
     }
 
     /// Returns whether this is the link's name or one of its alternative names.
-    pub(crate) fn is_called(&self, name: &str) -> bool {
+    pub(crate) fn has_name(&self, name: &str) -> bool {
         self.name == name || self.altnames.iter().any(|other| other == name)
     }
 
     /// Returns whether neighbours on this link have a cache that must be updated when an address
     /// moves.
-    pub(crate) fn announces(&self) -> bool {
-        self.ethernet && !self.quiet && self.mac.is_some()
+    pub(crate) fn has_arp(&self) -> bool {
+        self.ethernet && !self.no_arp && self.mac.is_some()
     }
 }
 
 /// Returns the message for an interface that does not exist.
-pub(crate) fn missing<'a>(name: &str, there: impl Iterator<Item = &'a str>) -> String {
+pub(crate) fn no_such_interface<'a>(name: &str, there: impl Iterator<Item = &'a str>) -> String {
     let there: Vec<&str> = there.collect();
     format!("no interface {name}; there are: {}", there.join(", "))
 }
@@ -291,7 +291,10 @@ mod tests {
 
     #[test]
     fn a_missing_interface_names_the_others() {
-        assert_eq!(missing("lo0", ["lo", "eth0"].into_iter()), "no interface lo0; there are: lo, eth0");
+        assert_eq!(
+            no_such_interface("lo0", ["lo", "eth0"].into_iter()),
+            "no interface lo0; there are: lo, eth0"
+        );
     }
 
     #[test]

@@ -28,18 +28,18 @@ use netlink_sys::{Socket, SocketAddr};
 use crate::linux::mac::Mac;
 
 /// The largest datagram that the kernel sends in a dump (NLMSG_GOODSIZE and its growth, 32 KiB).
-pub(crate) const DATAGRAM: usize = 64 * 1024;
+pub(crate) const MAX_DATAGRAM_LEN: usize = 64 * 1024;
 
 /// How long the kernel may take to answer. The answer is normally there at once; the limit is for a
 /// kernel that drops it for lack of memory.
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often an interrupted dump is retried.
 const DUMP_TRIES: usize = 5;
 
 /// How many addresses [`Netlink::set_addresses`] takes. Their answers fit into the socket's queue
 /// many times over.
-pub(crate) const BATCH: usize = 64;
+pub(crate) const MAX_ADDRESS_BATCH: usize = 64;
 
 /// A socket for requests.
 pub(crate) struct Netlink {
@@ -58,7 +58,7 @@ pub(crate) fn connect(protocol: isize) -> io::Result<Socket> {
     socket.bind_auto()?;
     // Only the kernel may answer.
     socket.connect(&SocketAddr::new(0, 0))?;
-    socket2::SockRef::from(&socket).set_read_timeout(Some(ANSWER))?;
+    socket2::SockRef::from(&socket).set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(socket)
 }
 
@@ -69,10 +69,10 @@ impl Netlink {
     /// Those of socket(2).
     pub(crate) fn open() -> io::Result<Self> {
         let socket = connect(NETLINK_ROUTE)?;
-        Ok(Self { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
+        Ok(Self { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
-    /// Adds addresses, or changes existing ones to match `wanted`: at most [`BATCH`], in one system
+    /// Adds addresses, or changes existing ones to match `wanted`: at most [`MAX_ADDRESS_BATCH`], in one system
     /// call. Returns for each how the kernel has it afterwards, or why it was not changed;
     /// `Ok(None)` if the kernel does not report it.
     ///
@@ -85,12 +85,12 @@ impl Netlink {
         &mut self,
         wanted: Vec<AddressMessage>,
     ) -> io::Result<Vec<io::Result<Option<AddressMessage>>>> {
-        debug_assert!(wanted.len() <= BATCH);
+        debug_assert!(wanted.len() <= MAX_ADDRESS_BATCH);
         let mut answers: Vec<_> = wanted.iter().map(|_| Ok(None)).collect();
         let mut bytes = Vec::with_capacity(wanted.len() * 160 + 16);
         let first = self.sequence.wrapping_add(1);
         for message in wanted {
-            let question = (message.header.family == AddressFamily::Inet6).then(|| question(&message));
+            let question = (message.header.family == AddressFamily::Inet6).then(|| address_query(&message));
             let set = RouteNetlinkMessage::NewAddress(message);
             let flags = NLM_F_REQUEST | NLM_F_ECHO | NLM_F_CREATE | NLM_F_REPLACE;
             self.push(NetlinkPayload::InnerMessage(set), flags, &mut bytes);
@@ -138,7 +138,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's; EADDRNOTAVAIL when there is no such address.
     pub(crate) fn delete_address(&mut self, message: AddressMessage) -> io::Result<()> {
-        self.ask(&RouteNetlinkMessage::DelAddress(message), NLM_F_REQUEST | NLM_F_ACK).map(drop)
+        self.request(&RouteNetlinkMessage::DelAddress(message), NLM_F_REQUEST | NLM_F_ACK).map(drop)
     }
 
     /// Lists all addresses of this network namespace.
@@ -244,13 +244,13 @@ impl Netlink {
     ///
     /// # Errors
     /// The kernel's; ENETUNREACH if there is none.
-    pub(crate) fn route_in(&mut self, ip: Ipv6Addr, index: u32) -> io::Result<Option<RouteMessage>> {
+    pub(crate) fn input_route(&mut self, ip: Ipv6Addr, index: u32) -> io::Result<Option<RouteMessage>> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet6;
         message.header.destination_prefix_length = 128;
         message.attributes =
             vec![RouteAttribute::Destination(RouteAddress::Inet6(ip)), RouteAttribute::Iif(index)];
-        let answers = self.ask(&RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST | NLM_F_ACK)?;
+        let answers = self.request(&RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST | NLM_F_ACK)?;
         Ok(answers
             .into_iter()
             .find_map(|m| if let RouteNetlinkMessage::NewRoute(r) = m { Some(r) } else { None }))
@@ -265,7 +265,7 @@ impl Netlink {
         message.header.address_family = if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
         message.attributes = vec![RouteAttribute::Destination(ip.into())];
-        match self.ask(&RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST | NLM_F_ACK) {
+        match self.request(&RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST | NLM_F_ACK) {
             Ok(answers) => Ok(answers.iter().any(
                 |answer| matches!(answer, RouteNetlinkMessage::NewRoute(r) if r.header.kind == RouteType::Local),
             )),
@@ -305,7 +305,7 @@ impl Netlink {
     }
 
     fn change(&mut self, request: &RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-        self.ask(request, NLM_F_REQUEST | NLM_F_ACK | flags).map(drop)
+        self.request(request, NLM_F_REQUEST | NLM_F_ACK | flags).map(drop)
     }
 
     /// Lists the neighbour caches of this network namespace: all entries that have a hardware
@@ -330,7 +330,7 @@ impl Netlink {
     fn dump(&mut self, request: &RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
         let mut tries = 1;
         loop {
-            match self.ask(request, NLM_F_REQUEST | NLM_F_DUMP) {
+            match self.request(request, NLM_F_REQUEST | NLM_F_DUMP) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted && tries < DUMP_TRIES => {
                     tries += 1;
                 }
@@ -339,7 +339,7 @@ impl Netlink {
         }
     }
 
-    fn ask(&mut self, request: &RouteNetlinkMessage, flags: u16) -> io::Result<Vec<RouteNetlinkMessage>> {
+    fn request(&mut self, request: &RouteNetlinkMessage, flags: u16) -> io::Result<Vec<RouteNetlinkMessage>> {
         let mut bytes = Vec::new();
         self.push(NetlinkPayload::InnerMessage(request.clone()), flags, &mut bytes);
         self.socket.send(&bytes, 0)?;
@@ -400,7 +400,7 @@ impl Netlink {
 
 /// Returns the requests that delete addresses, one after the other, for a sender that expects no
 /// answers.
-pub(crate) fn deletions(addresses: impl Iterator<Item = AddressMessage>) -> Vec<u8> {
+pub(crate) fn encode_deletions(addresses: impl Iterator<Item = AddressMessage>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for address in addresses {
         let payload = NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelAddress(address));
@@ -443,7 +443,7 @@ fn neighbour_of(message: &NeighbourMessage) -> Option<(u32, IpAddr, Mac)> {
 }
 
 /// Returns the request for one single address.
-fn question(set: &AddressMessage) -> AddressMessage {
+fn address_query(set: &AddressMessage) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header = set.header.clone();
     let named =
@@ -454,11 +454,11 @@ fn question(set: &AddressMessage) -> AddressMessage {
 
 /// Returns the messages of a datagram, without those that cannot be parsed.
 pub(crate) fn messages(datagram: &[u8]) -> impl Iterator<Item = NetlinkMessage<RouteNetlinkMessage>> {
-    const HEADER: usize = 16;
+    const NLMSG_HDRLEN: usize = 16;
     let mut rest = datagram;
     std::iter::from_fn(move || {
         let length = rest.first_chunk().map(|l| u32::from_ne_bytes(*l) as usize)?;
-        let message = rest.get(..length).filter(|_| length >= HEADER)?;
+        let message = rest.get(..length).filter(|_| length >= NLMSG_HDRLEN)?;
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(message)
     })
@@ -466,34 +466,34 @@ pub(crate) fn messages(datagram: &[u8]) -> impl Iterator<Item = NetlinkMessage<R
         Ok(message) => Some(message),
         Err(error) => {
             tracing::debug!(%error, "netlink message not understood");
-            link_alone(message)
+            parse_minimal_link(message)
         }
     })
 }
 
 /// Parses a message about a link with only the attributes that this program reads. Others, such as
 /// an alias (`ip link set dev eth0 alias …`), may not be valid UTF-8, and must not hide the link.
-fn link_alone(message: &[u8]) -> Option<NetlinkMessage<RouteNetlinkMessage>> {
+fn parse_minimal_link(message: &[u8]) -> Option<NetlinkMessage<RouteNetlinkMessage>> {
     /// The headers of a message and of a link.
-    const HEADERS: usize = 16 + 16;
+    const HEADERS_LEN: usize = 16 + 16;
     /// RTM_NEWLINK and RTM_DELLINK.
-    const KINDS: [u16; 2] = [16, 17];
+    const LINK_MESSAGE_TYPES: [u16; 2] = [16, 17];
     /// IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK.
-    const READ: [u16; 3] = [1, 3, 5];
+    const USED_ATTRIBUTES: [u16; 3] = [1, 3, 5];
     /// IFLA_PROP_LIST: other names of the link, which may be invalid UTF-8 too.
-    const NAMES: u16 = 52;
+    const IFLA_PROP_LIST: u16 = 52;
     let kind = u16::from_ne_bytes(*message.get(4..)?.first_chunk()?);
-    if !KINDS.contains(&kind) {
+    if !LINK_MESSAGE_TYPES.contains(&kind) {
         return None;
     }
     let with = |names: bool| {
-        let mut bytes = message.get(..HEADERS)?.to_vec();
-        let mut rest = &message[HEADERS..];
+        let mut bytes = message.get(..HEADERS_LEN)?.to_vec();
+        let mut rest = &message[HEADERS_LEN..];
         while let Some([a, b, c, d]) = rest.first_chunk() {
             let (length, kind) =
                 (usize::from(u16::from_ne_bytes([*a, *b])), u16::from_ne_bytes([*c, *d]) & 0x3fff);
             let Some(attribute) = rest.get(..length).filter(|_| length >= 4) else { break };
-            if READ.contains(&kind) || names && kind == NAMES {
+            if USED_ATTRIBUTES.contains(&kind) || names && kind == IFLA_PROP_LIST {
                 bytes.extend_from_slice(attribute);
                 bytes.resize(bytes.len().next_multiple_of(4), 0);
             }
@@ -554,13 +554,13 @@ mod tests {
             else {
                 panic!("{found:?}")
             };
-            let link = crate::linux::interfaces::Link::from_message(message).expect("a link");
+            let link = crate::linux::interfaces::KernelLink::from_message(message).expect("a link");
             assert_eq!(
                 (link.index, link.name.as_str(), link.mac),
                 (7, "eth0", Some(Mac([2, 0, 0, 0, 0, 1])))
             );
             assert_eq!(link.altnames.len(), others, "{attributes:?}");
-            assert!(others == 0 || link.is_called("enp0s3") && link.is_called("eth0"));
+            assert!(others == 0 || link.has_name("enp0s3") && link.has_name("eth0"));
         }
     }
 

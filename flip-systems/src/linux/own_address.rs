@@ -9,7 +9,7 @@ use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::linux::interfaces::address_of;
-use crate::linux::netlink::{DATAGRAM, Netlink};
+use crate::linux::netlink::{MAX_DATAGRAM_LEN, Netlink};
 
 /// Reports each time an address disappears from this host or comes back, until the receiver is
 /// closed. An address that is on no interface at the start is not watched: the kernel handles it by
@@ -42,7 +42,7 @@ async fn follow(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> 
         return Ok(());
     }
     let mut present = true;
-    let mut buffer = Vec::with_capacity(DATAGRAM);
+    let mut buffer = Vec::with_capacity(MAX_DATAGRAM_LEN);
     loop {
         buffer.clear();
         tokio::select! {
@@ -50,7 +50,7 @@ async fn follow(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> 
             // More notices arrived than the socket holds. The list shows the result.
             result = socket.recv(&mut buffer) => if result.is_err() { socket = subscribe()? },
         }
-        let names = own_bytes(own);
+        let names = octets(own);
         let concerns =
             buffer.is_empty() || buffer.windows(names.len()).any(|bytes| bytes == names) || !present;
         if concerns && is_there()? != present {
@@ -63,7 +63,7 @@ async fn follow(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> 
 }
 
 /// Returns an address in the form that netlink uses.
-fn own_bytes(own: IpAddr) -> Vec<u8> {
+fn octets(own: IpAddr) -> Vec<u8> {
     match own {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),

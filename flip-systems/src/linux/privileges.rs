@@ -9,7 +9,7 @@ use std::fmt;
 use std::io;
 
 use flip_core::config::Capability;
-use flip_core::config::privileges::Plan;
+use flip_core::config::privileges::PrivilegePlan;
 use nix::unistd::{Gid, Uid, User, getgrouplist};
 use rustix::process::geteuid;
 use rustix::thread::{
@@ -18,7 +18,7 @@ use rustix::thread::{
     set_keep_capabilities, set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
-use crate::linux::errno::plain;
+use crate::linux::errno::describe_os_error;
 
 /// A user of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Identity {
 
 /// The privileges of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct ProcessPrivileges {
     /// The user as which it runs: a name, or a number without one.
     pub user: String,
     /// Its capabilities, by the names of capabilities(7).
@@ -103,7 +103,7 @@ impl std::error::Error for Error {
 ///
 /// # Errors
 /// When no user has this name, or the list of users cannot be read.
-pub fn look_up(user: &str) -> Result<Identity, Error> {
+pub fn find_user(user: &str) -> Result<Identity, Error> {
     let list = |error: nix::Error| Error::Kernel { doing: "read the list of users", source: error.into() };
     let number = user.parse::<u32>().ok();
     let found = match number {
@@ -154,7 +154,7 @@ pub fn environment(identity: &Identity) -> Vec<(&'static str, OsString)> {
 ///
 /// # Errors
 /// When the process may not switch to that user, or the kernel refuses something.
-pub fn give_up(plan: &Plan, identity: Option<&Identity>) -> Result<(), Error> {
+pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Result<(), Error> {
     let kernel = |doing| move |error: rustix::io::Errno| Error::Kernel { doing, source: error.into() };
     let Some(keep) = &plan.keep else { return Ok(()) };
     let threads = std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count);
@@ -168,7 +168,7 @@ pub fn give_up(plan: &Plan, identity: Option<&Identity>) -> Result<(), Error> {
     {
         return Err(Error::NotAllowed(identity.name.clone()));
     }
-    let keep = set_of(keep) & has.permitted;
+    let keep = capability_set(keep) & has.permitted;
     // This limits programs that run as root later, too. It needs CAP_SETPCAP; a process without it
     // leaves the set as it is.
     if has.effective.contains(CapabilitySet::SETPCAP) {
@@ -185,7 +185,7 @@ pub fn give_up(plan: &Plan, identity: Option<&Identity>) -> Result<(), Error> {
         become_user(identity).map_err(|source| Error::Kernel { doing, source })?;
         set_keep_capabilities(false).map_err(kernel(doing))?;
     }
-    let pass_on = set_of(&plan.pass_on) & keep;
+    let pass_on = capability_set(&plan.pass_on) & keep;
     let sets = CapabilitySets { effective: keep, permitted: keep, inheritable: pass_on };
     set_capabilities(None, sets).map_err(kernel("give up capabilities"))?;
     clear_ambient_capability_set().map_err(kernel("give up capabilities"))?;
@@ -203,13 +203,13 @@ pub fn give_up(plan: &Plan, identity: Option<&Identity>) -> Result<(), Error> {
 ///
 /// # Errors
 /// When the kernel does not answer.
-pub fn held() -> Result<Held, Error> {
+pub fn current_privileges() -> Result<ProcessPrivileges, Error> {
     let kernel = |doing| move |error: rustix::io::Errno| Error::Kernel { doing, source: error.into() };
     let has = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
     let uid = geteuid().as_raw();
     // An unreadable list of users must not keep the daemon from running.
     let name = User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name);
-    Ok(Held {
+    Ok(ProcessPrivileges {
         user: name.unwrap_or_else(|| uid.to_string()),
         capabilities: has.effective.iter_names().map(|(name, _)| format!("CAP_{name}")).collect(),
         no_new_privileges: no_new_privs().map_err(kernel("read the privileges of this process"))?,
@@ -220,7 +220,7 @@ pub fn held() -> Result<Held, Error> {
 /// read no more than others, which surprises whoever looks at the file as root.
 #[must_use]
 pub fn why_unreadable(error: &io::Error) -> String {
-    let why = plain(error);
+    let why = describe_os_error(error);
     let reads_all = |has: CapabilitySets| {
         has.effective.intersects(CapabilitySet::DAC_READ_SEARCH | CapabilitySet::DAC_OVERRIDE)
     };
@@ -236,7 +236,7 @@ pub fn why_unreadable(error: &io::Error) -> String {
     why
 }
 
-fn set_of(capabilities: &[Capability]) -> CapabilitySet {
+fn capability_set(capabilities: &[Capability]) -> CapabilitySet {
     let one = |capability: &Capability| match capability {
         Capability::NetAdmin => CapabilitySet::NET_ADMIN,
         Capability::NetRaw => CapabilitySet::NET_RAW,
@@ -253,13 +253,13 @@ mod tests {
 
     #[test]
     fn users_are_found_by_name_and_number() {
-        let root = look_up("root").unwrap();
+        let root = find_user("root").unwrap();
         assert_eq!((root.uid, root.gid), (0, 0));
         assert!(root.groups.contains(&0), "{root:?}");
-        assert_eq!(look_up("0").unwrap(), root);
-        let stranger = look_up("3999999999").unwrap();
+        assert_eq!(find_user("0").unwrap(), root);
+        let stranger = find_user("3999999999").unwrap();
         assert_eq!((stranger.uid, stranger.gid, stranger.groups.len()), (3_999_999_999, 3_999_999_999, 0));
-        let error = look_up("no.such.user").unwrap_err().to_string();
+        let error = find_user("no.such.user").unwrap_err().to_string();
         assert!(error.contains("no.such.user") && error.contains("useradd"), "{error}");
     }
 
@@ -267,7 +267,7 @@ mod tests {
     fn threads_that_would_keep_everything_are_named() {
         // The test harness is another thread.
         let other = std::thread::spawn(std::thread::park);
-        let plan = Plan {
+        let plan = PrivilegePlan {
             user: None,
             keep: Some(Vec::new()),
             vital: Vec::new(),
@@ -275,7 +275,7 @@ mod tests {
             no_new_privileges: true,
             programs: None,
         };
-        let error = give_up(&plan, None).unwrap_err();
+        let error = drop_privileges(&plan, None).unwrap_err();
         assert!(matches!(error, Error::Threads(2..)), "{error}");
         other.thread().unpark();
         other.join().unwrap();

@@ -20,30 +20,31 @@ const NLMSG_DONE: u16 = 3;
 const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const NLM_F_DUMP: u16 = 0x300;
-const HEADER: usize = 16;
+const NLMSG_HDRLEN: usize = 16;
 
 /// The operations of a filter, and the attribute that carries it (linux/inet_diag.h).
-const BC_JMP: u8 = 1;
-const BC_S_COND: u8 = 7;
-const BC_D_COND: u8 = 8;
-const REQ_BYTECODE: u16 = 1;
+const INET_DIAG_BC_JMP: u8 = 1;
+const INET_DIAG_BC_S_COND: u8 = 7;
+const INET_DIAG_BC_D_COND: u8 = 8;
+const INET_DIAG_REQ_BYTECODE: u16 = 1;
 
 /// The sizes of `inet_diag_sockid`, of a request without filter, and of an answer without
 /// attributes.
-const ID: usize = 48;
-const REQUEST: usize = 8 + ID;
-const ANSWER: usize = 4 + ID + 20;
+const SOCKID_LEN: usize = 48;
+const REQUEST_LEN: usize = 8 + SOCKID_LEN;
+const RESPONSE_LEN: usize = 4 + SOCKID_LEN + 20;
 
 /// The most addresses in one request: offsets within a filter have 16 bits.
-pub(crate) const ADDRESSES: usize = 512;
+pub(crate) const MAX_FILTER_ADDRESSES: usize = 512;
 
 /// The most connections in one listing; the rest is ignored.
-const FOUND: usize = 100_000;
+const MAX_CONNECTIONS: usize = 100_000;
 
 /// Connections that may still transfer data: all states but LISTEN, TIME_WAIT and CLOSE.
-pub(crate) const OPEN: u32 = bit(1) | bit(2) | bit(3) | bit(4) | bit(5) | bit(8) | bit(9) | bit(11) | bit(12);
+pub(crate) const OPEN_STATES: u32 =
+    bit(1) | bit(2) | bit(3) | bit(4) | bit(5) | bit(8) | bit(9) | bit(11) | bit(12);
 /// ESTABLISHED and CLOSE_WAIT: the states in which the other end may wait forever.
-pub(crate) const ESTABLISHED: u32 = bit(1) | bit(8);
+pub(crate) const ESTABLISHED_STATES: u32 = bit(1) | bit(8);
 
 const fn bit(state: u32) -> u32 {
     1 << state
@@ -51,7 +52,7 @@ const fn bit(state: u32) -> u32 {
 
 /// A TCP connection of this network namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FoundConnection {
+pub(crate) struct TcpConnection {
     /// This end.
     pub(crate) local: (IpAddr, u16),
     /// The other end.
@@ -59,13 +60,13 @@ pub(crate) struct FoundConnection {
     /// AF_INET, or AF_INET6, which is also the family of an IPv6 socket with an IPv4 connection.
     family: u8,
     /// The kernel's id of the connection. It includes a cookie, so it matches no other one.
-    id: [u8; ID],
+    id: [u8; SOCKID_LEN],
 }
 
-impl FoundConnection {
+impl TcpConnection {
     /// Returns a connection that no socket of this host has.
-    pub(crate) const fn elsewhere(local: (IpAddr, u16), remote: (IpAddr, u16)) -> Self {
-        Self { local, remote, family: 0, id: [0; ID] }
+    pub(crate) const fn without_socket(local: (IpAddr, u16), remote: (IpAddr, u16)) -> Self {
+        Self { local, remote, family: 0, id: [0; SOCKID_LEN] }
     }
 }
 
@@ -92,11 +93,11 @@ impl SockDiag {
     /// Those of socket(2): EPROTONOSUPPORT if the kernel has no sock_diag.
     pub(crate) fn open() -> io::Result<Self> {
         let socket = netlink::connect(NETLINK_SOCK_DIAG)?;
-        Ok(Self { socket, sequence: 0, buffer: Vec::with_capacity(netlink::DATAGRAM) })
+        Ok(Self { socket, sequence: 0, buffer: Vec::with_capacity(netlink::MAX_DATAGRAM_LEN) })
     }
 
     /// Lists the connections in these `states` that have one of these addresses, of which there may
-    /// be at most [`ADDRESSES`].
+    /// be at most [`MAX_FILTER_ADDRESSES`].
     ///
     /// # Errors
     /// The kernel's; ENOENT if it has no inet_diag.
@@ -105,8 +106,8 @@ impl SockDiag {
         addresses: &[IpAddr],
         end: SocketEnd,
         states: u32,
-    ) -> io::Result<Vec<FoundConnection>> {
-        debug_assert!(addresses.len() <= ADDRESSES);
+    ) -> io::Result<Vec<TcpConnection>> {
+        debug_assert!(addresses.len() <= MAX_FILTER_ADDRESSES);
         let mut found = Vec::new();
         if addresses.is_empty() {
             return Ok(found);
@@ -118,7 +119,7 @@ impl SockDiag {
         };
         for family in families {
             let family = u8::try_from(*family).unwrap_or_default();
-            self.list(&list(family, states, &filter(addresses, end)), &mut found)?;
+            self.dump(&dump_request(family, states, &filter_bytecode(addresses, end)), &mut found)?;
         }
         let wanted = |end: &(IpAddr, u16)| addresses.contains(&end.0);
         found.retain(|one| wanted(&one.local) || (end == SocketEnd::Any && wanted(&one.remote)));
@@ -131,15 +132,15 @@ impl SockDiag {
     /// # Errors
     /// EOPNOTSUPP if the kernel was built without CONFIG_INET_DIAG_DESTROY, EPERM without
     /// CAP_NET_ADMIN.
-    pub(crate) fn destroy(&mut self, one: &FoundConnection) -> io::Result<()> {
-        let mut body = request(one.family, OPEN);
+    pub(crate) fn destroy(&mut self, one: &TcpConnection) -> io::Result<()> {
+        let mut body = request(one.family, OPEN_STATES);
         body[8..].copy_from_slice(&one.id);
         self.send(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, &body)?;
         loop {
             self.receive()?;
             for DiagMessage { kind, sequence, body } in messages(&self.buffer) {
                 if sequence == self.sequence && kind == NLMSG_ERROR {
-                    return match code(body) {
+                    return match error_code(body) {
                         0 | libc::ENOENT | libc::ESTALE => Ok(()),
                         code => Err(io::Error::from_raw_os_error(code)),
                     };
@@ -148,7 +149,7 @@ impl SockDiag {
         }
     }
 
-    fn list(&mut self, body: &[u8], found: &mut Vec<FoundConnection>) -> io::Result<()> {
+    fn dump(&mut self, body: &[u8], found: &mut Vec<TcpConnection>) -> io::Result<()> {
         self.send(SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST | NLM_F_DUMP, body)?;
         loop {
             self.receive()?;
@@ -158,11 +159,13 @@ impl SockDiag {
                 }
                 match kind {
                     // A listing that failed halfway also ends with NLMSG_DONE, with an error code.
-                    NLMSG_DONE if code(body) <= 0 || body.len() < 4 => return Ok(()),
-                    NLMSG_DONE | NLMSG_ERROR => return Err(io::Error::from_raw_os_error(code(body))),
+                    NLMSG_DONE if error_code(body) <= 0 || body.len() < 4 => return Ok(()),
+                    NLMSG_DONE | NLMSG_ERROR => return Err(io::Error::from_raw_os_error(error_code(body))),
                     // Connections come and go during a listing, but those that stayed are all in
                     // it.
-                    SOCK_DIAG_BY_FAMILY if found.len() < FOUND => found.extend(read(body)),
+                    SOCK_DIAG_BY_FAMILY if found.len() < MAX_CONNECTIONS => {
+                        found.extend(parse_connection(body))
+                    }
                     _ => {}
                 }
             }
@@ -171,7 +174,7 @@ impl SockDiag {
 
     fn send(&mut self, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
-        let bytes = frame(kind, flags, self.sequence, body);
+        let bytes = encode_message(kind, flags, self.sequence, body);
         self.socket.send(&bytes, 0).map(drop)
     }
 
@@ -191,8 +194,8 @@ impl SockDiag {
 }
 
 /// Builds a whole netlink message.
-fn frame(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADER + body.len()).unwrap_or(u32::MAX);
+fn encode_message(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(NLMSG_HDRLEN + body.len()).unwrap_or(u32::MAX);
     let mut bytes = length.to_ne_bytes().to_vec();
     bytes.extend(kind.to_ne_bytes());
     bytes.extend(flags.to_ne_bytes());
@@ -203,8 +206,8 @@ fn frame(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
 }
 
 /// Builds an `inet_diag_req_v2` with an empty id.
-fn request(family: u8, states: u32) -> [u8; REQUEST] {
-    let mut body = [0; REQUEST];
+fn request(family: u8, states: u32) -> [u8; REQUEST_LEN] {
+    let mut body = [0; REQUEST_LEN];
     body[0] = family;
     body[1] = u8::try_from(libc::IPPROTO_TCP).unwrap_or_default();
     body[4..8].copy_from_slice(&states.to_ne_bytes());
@@ -212,11 +215,11 @@ fn request(family: u8, states: u32) -> [u8; REQUEST] {
 }
 
 /// Builds a request for a listing.
-fn list(family: u8, states: u32, filter: &[u8]) -> Vec<u8> {
+fn dump_request(family: u8, states: u32, filter: &[u8]) -> Vec<u8> {
     let mut body = request(family, states).to_vec();
     let length = u16::try_from(4 + filter.len()).unwrap_or(u16::MAX);
     body.extend(length.to_ne_bytes());
-    body.extend(REQ_BYTECODE.to_ne_bytes());
+    body.extend(INET_DIAG_REQ_BYTECODE.to_ne_bytes());
     body.extend(filter);
     body
 }
@@ -226,10 +229,10 @@ fn list(family: u8, states: u32, filter: &[u8]) -> Vec<u8> {
 /// A condition that holds continues with a jump to the end, which accepts. One that fails skips
 /// this jump and continues with the next condition. The last condition leads to the end, or four
 /// bytes beyond it, which refuses (`inet_diag_bc_run` in net/ipv4/inet_diag.c).
-fn filter(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
+fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
     let ends: &[u8] = match end {
-        SocketEnd::Local => &[BC_S_COND],
-        SocketEnd::Any => &[BC_S_COND, BC_D_COND],
+        SocketEnd::Local => &[INET_DIAG_BC_S_COND],
+        SocketEnd::Any => &[INET_DIAG_BC_S_COND, INET_DIAG_BC_D_COND],
     };
     let conditions: Vec<_> =
         ends.iter().flat_map(|code| addresses.iter().map(move |address| (*code, *address))).collect();
@@ -256,7 +259,7 @@ fn filter(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
         one.extend(octets);
         if !last {
             let to_end = u16::try_from(4 + bytes.len()).unwrap_or(u16::MAX);
-            one.extend([BC_JMP, 4]);
+            one.extend([INET_DIAG_BC_JMP, 4]);
             one.extend(to_end.to_ne_bytes());
         }
         one.append(&mut bytes);
@@ -266,10 +269,10 @@ fn filter(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
 }
 
 /// Parses one `inet_diag_msg`.
-fn read(body: &[u8]) -> Option<FoundConnection> {
-    let body = body.get(..ANSWER)?;
+fn parse_connection(body: &[u8]) -> Option<TcpConnection> {
+    let body = body.get(..RESPONSE_LEN)?;
     let family = body[0];
-    let id: [u8; ID] = body[4..4 + ID].try_into().ok()?;
+    let id: [u8; SOCKID_LEN] = body[4..4 + SOCKID_LEN].try_into().ok()?;
     let port = |at: usize| u16::from_be_bytes([id[at], id[at + 1]]);
     let address = |at: usize| -> Option<IpAddr> {
         match i32::from(family) {
@@ -280,7 +283,7 @@ fn read(body: &[u8]) -> Option<FoundConnection> {
             _ => None,
         }
     };
-    Some(FoundConnection { local: (address(4)?, port(0)), remote: (address(20)?, port(2)), family, id })
+    Some(TcpConnection { local: (address(4)?, port(0)), remote: (address(20)?, port(2)), family, id })
 }
 
 struct DiagMessage<'a> {
@@ -293,18 +296,18 @@ struct DiagMessage<'a> {
 fn messages(mut rest: &[u8]) -> impl Iterator<Item = DiagMessage<'_>> {
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(*rest.first_chunk()?) as usize;
-        let message = rest.get(..length).filter(|_| length >= HEADER)?;
+        let message = rest.get(..length).filter(|_| length >= NLMSG_HDRLEN)?;
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(DiagMessage {
             kind: u16::from_ne_bytes([message[4], message[5]]),
             sequence: u32::from_ne_bytes([message[8], message[9], message[10], message[11]]),
-            body: &message[HEADER..],
+            body: &message[NLMSG_HDRLEN..],
         })
     })
 }
 
 /// Returns the error of an NLMSG_ERROR as a positive number; zero is success.
-fn code(body: &[u8]) -> i32 {
+fn error_code(body: &[u8]) -> i32 {
     body.first_chunk().map_or(libc::EBADMSG, |code| -i32::from_ne_bytes(*code))
 }
 
@@ -321,21 +324,22 @@ mod tests {
     #[test]
     fn requests_byte_by_byte() {
         // For little-endian machines only; all supported ones are.
-        let body = list(2, ESTABLISHED, &filter(&[ip("192.0.2.1")], SocketEnd::Local));
+        let body =
+            dump_request(2, ESTABLISHED_STATES, &filter_bytecode(&[ip("192.0.2.1")], SocketEnd::Local));
         let mut expected = vec![2, 6, 0, 0, 0x02, 0x01, 0, 0];
         expected.extend([0; 48]);
         expected.extend([20, 0, 1, 0]);
         expected.extend([7, 16, 20, 0, 2, 32, 0, 0, 255, 255, 255, 255, 192, 0, 2, 1]);
         assert_eq!(body, expected);
         assert_eq!(
-            frame(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, 9, &[1, 2, 3, 4]),
+            encode_message(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, 9, &[1, 2, 3, 4]),
             [20, 0, 0, 0, 21, 0, 5, 0, 9, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4]
         );
     }
 
     #[test]
     fn a_filter_for_several_addresses_jumps_to_its_end() {
-        let program = filter(&[ip("192.0.2.1"), ip("2001:db8::1")], SocketEnd::Local);
+        let program = filter_bytecode(&[ip("192.0.2.1"), ip("2001:db8::1")], SocketEnd::Local);
         let mut expected = vec![7, 16, 20, 0, 2, 32, 0, 0, 255, 255, 255, 255, 192, 0, 2, 1];
         expected.extend([1, 4, 32, 0]);
         expected.extend([7, 28, 32, 0, 10, 128, 0, 0, 255, 255, 255, 255, 0x20, 1, 0x0d, 0xb8]);
@@ -345,7 +349,7 @@ mod tests {
         // Runs the program as the kernel does: each path stops at the end, or four bytes beyond.
         for end in [SocketEnd::Local, SocketEnd::Any] {
             let addresses: Vec<_> = (1..=40).map(|n| ip(&format!("192.0.2.{n}"))).collect();
-            let program = filter(&addresses, end);
+            let program = filter_bytecode(&addresses, end);
             for wanted in 0..addresses.len() * if end == SocketEnd::Any { 2 } else { 1 } {
                 assert_eq!(run(&program, |n| n == wanted), 0, "{wanted}");
             }
@@ -361,7 +365,7 @@ mod tests {
             let yes = i64::from(program[at + 1]);
             let no = i64::from(u16::from_ne_bytes([program[at + 2], program[at + 3]]));
             let step = match program[at] {
-                BC_JMP => no,
+                INET_DIAG_BC_JMP => no,
                 _ => {
                     n += 1;
                     if holds(n - 1) { yes } else { no }
@@ -380,15 +384,15 @@ mod tests {
         body.extend([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 198, 51, 100, 7]);
         body.extend([3, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8]);
         body.extend([0; 20]);
-        let found = read(&body).unwrap();
+        let found = parse_connection(&body).unwrap();
         assert_eq!(found.local, (ip("192.0.2.1"), 8080));
         assert_eq!(found.remote, (ip("198.51.100.7"), 49_152));
         assert_eq!((found.family, &found.id[..]), (10, &body[4..52]));
         for length in 0..body.len() {
-            assert_eq!(read(&body[..length]), None, "{length}");
+            assert_eq!(parse_connection(&body[..length]), None, "{length}");
         }
         body[0] = 1;
-        assert_eq!(read(&body), None, "another family");
+        assert_eq!(parse_connection(&body), None, "another family");
         for datagram in [&[][..], &[1, 2], &[0; 16], &[255; 64], &[16, 0, 0, 0, 9]] {
             assert_eq!(messages(datagram).count(), 0, "{datagram:?}");
         }
@@ -407,18 +411,19 @@ mod tests {
             let client = TcpStream::connect(at).unwrap();
             let (_server, from) = listener.accept().unwrap();
             let mut diag = SockDiag::open().unwrap();
-            let found = diag.connections(&[ip(other), at.ip()], SocketEnd::Local, ESTABLISHED).unwrap();
-            let server = |one: &&FoundConnection| one.local == (at.ip(), at.port());
+            let found =
+                diag.connections(&[ip(other), at.ip()], SocketEnd::Local, ESTABLISHED_STATES).unwrap();
+            let server = |one: &&TcpConnection| one.local == (at.ip(), at.port());
             assert_eq!(found.iter().filter(server).count(), 1, "{found:?}");
             let one = found.iter().find(server).unwrap();
             assert_eq!(one.remote, (from.ip(), from.port()));
             // The client's socket has the address at its other end.
-            let found = diag.connections(&[at.ip()], SocketEnd::Any, ESTABLISHED).unwrap();
+            let found = diag.connections(&[at.ip()], SocketEnd::Any, ESTABLISHED_STATES).unwrap();
             let ends = found.iter().filter(|one| [one.local.1, one.remote.1].contains(&at.port()));
             assert_eq!(ends.count(), 2, "{found:?}");
             // A listening socket is never in the list.
             assert!(found.iter().all(|one| one.remote.1 != 0), "{found:?}");
-            assert!(diag.connections(&[ip(other)], SocketEnd::Any, OPEN).unwrap().is_empty());
+            assert!(diag.connections(&[ip(other)], SocketEnd::Any, OPEN_STATES).unwrap().is_empty());
             drop(client);
         }
     }

@@ -33,7 +33,7 @@ pub(crate) fn send_frame(socket: &Socket, index: u32, frame: &[u8]) -> io::Resul
 ///
 /// # Errors
 /// Those of waitid(2).
-pub(crate) fn ended_child() -> io::Result<Option<u32>> {
+pub(crate) fn peek_exited_child() -> io::Result<Option<u32>> {
     let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
     // SAFETY: `info` is a zeroed `siginfo_t`, which is a valid one, and the kernel writes no more
     // than that. `si_pid` reads a field that waitid(2) sets for every child that it reports, and
@@ -74,7 +74,7 @@ pub(crate) fn bind_packet(socket: &Socket, protocol: u16) -> io::Result<()> {
 ///
 /// # Errors
 /// Those of epoll_ctl(2).
-pub(crate) fn watch(socket: Socket) -> io::Result<AsyncFd<Socket>> {
+pub(crate) fn register_readable(socket: Socket) -> io::Result<AsyncFd<Socket>> {
     // SAFETY: a Socket is open and the same file until it is dropped, and the AsyncFd owns it.
     Ok(unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?)
 }

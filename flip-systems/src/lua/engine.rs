@@ -15,17 +15,17 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use super::api::ApiContext;
-use super::host::{Host, Log, Nobody, Traced};
+use super::host::{Host, Log, NullHost, TracingLog};
 use super::json;
-use super::limits::{self, Limits};
-use super::meter::{Meter, Metered, StopReason};
+use super::limits::{self, ScriptLimits};
+use super::meter::{Meter, MeteredCall, StopReason};
 use super::sandbox::{self, Sandbox};
 use super::script::{Script, Scripts};
-use crate::ip::Loose;
+use crate::ip::ScriptAddresses;
 
 /// The function of a script to call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hook {
+pub enum ScriptHook {
     /// Brings the item up.
     Alive,
     /// Takes the item down.
@@ -40,7 +40,7 @@ pub enum Hook {
     Post,
 }
 
-impl Hook {
+impl ScriptHook {
     /// Returns the name of the function in a script.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -62,11 +62,11 @@ impl Hook {
 
 /// One call.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct ScriptCall {
     /// The script to run.
     pub script: Arc<Script>,
     /// The function to call.
-    pub hook: Hook,
+    pub hook: ScriptHook,
     /// The system's name.
     pub system: String,
     /// The item's name.
@@ -81,11 +81,11 @@ pub struct Call {
     pub timeout: Duration,
 }
 
-impl Call {
+impl ScriptCall {
     /// Creates a call for an item without settings of its own, at the start of a node, with a
     /// timeout of ten seconds.
     #[must_use]
-    pub fn new(script: &Arc<Script>, hook: Hook, system: &str, item: &str) -> Self {
+    pub fn new(script: &Arc<Script>, hook: ScriptHook, system: &str, item: &str) -> Self {
         Self {
             script: Arc::clone(script),
             hook,
@@ -101,7 +101,7 @@ impl Call {
 
 /// The answer of a script.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum ScriptOutcome {
     /// Success.
     Yes,
     /// Failure: the reason, with the script's file.
@@ -112,9 +112,9 @@ pub enum Said {
 
 /// The result of a call, and the resources that it used.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub struct CallReport {
     /// The script's answer, or the error in it: one line with file and line.
-    pub result: Result<Said, String>,
+    pub result: Result<ScriptOutcome, String>,
     /// The time from its start to its end.
     pub wall: Duration,
     /// Processor time, if it is measured.
@@ -128,31 +128,31 @@ pub struct Report {
 }
 
 /// Everything that calls share.
-pub(in crate::lua) struct EngineShared {
+pub(in crate::lua) struct EngineContext {
     pub(in crate::lua) host: Arc<dyn Host>,
     pub(in crate::lua) log: Arc<dyn Log>,
-    pub(in crate::lua) limits: Limits,
+    pub(in crate::lua) limits: ScriptLimits,
     /// The id of this server.
     pub(in crate::lua) node: String,
-    pub(in crate::lua) account: bool,
+    pub(in crate::lua) measure_cpu: bool,
     siblings: usize,
-    addresses: OnceLock<Result<Loose, String>>,
+    addresses: OnceLock<Result<ScriptAddresses, String>>,
     prelude: Vec<u8>,
-    turns: Arc<Semaphore>,
+    call_permits: Arc<Semaphore>,
 }
 
-impl EngineShared {
+impl EngineContext {
     /// Returns the addresses for `flip.ip`, which are opened when a script first uses them.
-    pub(in crate::lua) fn addresses(&self) -> Result<&Loose, String> {
-        self.addresses.get_or_init(|| Loose::open(self.siblings)).as_ref().map_err(Clone::clone)
+    pub(in crate::lua) fn addresses(&self) -> Result<&ScriptAddresses, String> {
+        self.addresses.get_or_init(|| ScriptAddresses::open(self.siblings)).as_ref().map_err(Clone::clone)
     }
 }
 
 /// The parts from which an engine is built.
-pub struct Setup {
+pub struct EngineSetup {
     /// The id of this server, as `flip.node`.
     pub node: String,
-    /// How many servers before this one in the list share its address, as in `system::Assigned`.
+    /// How many servers before this one in the list share its address, as in `system::SystemAssignment`.
     pub siblings: usize,
     /// Whether calls measure their processor time: reading the clock of a thread is slow on some
     /// machines.
@@ -160,14 +160,14 @@ pub struct Setup {
     /// The scripts that hooks may name.
     pub scripts: Scripts,
     /// The limits for each call.
-    pub limits: Limits,
+    pub limits: ScriptLimits,
     /// The cluster.
     pub host: Arc<dyn Host>,
     /// Receives the lines of `flip.log`.
     pub log: Arc<dyn Log>,
 }
 
-impl Setup {
+impl EngineSetup {
     /// Creates a setup without scripts and without a cluster, with the default limits, and
     /// `tracing` for the log.
     #[must_use]
@@ -177,18 +177,18 @@ impl Setup {
             siblings: 0,
             account: true,
             scripts: Scripts::default(),
-            limits: Limits::default(),
-            host: Arc::new(Nobody),
-            log: Arc::new(Traced),
+            limits: ScriptLimits::default(),
+            host: Arc::new(NullHost),
+            log: Arc::new(TracingLog),
         }
     }
 }
 
-impl Setup {
+impl EngineSetup {
     /// Creates a setup for the scripts of a config, with the limits that it sets.
     #[must_use]
     pub fn of(config: &Config, scripts: Scripts) -> Self {
-        let mut limits = Limits { unsafe_lua: config.lua.unsafe_lua, ..Limits::default() };
+        let mut limits = ScriptLimits { unsafe_lua: config.lua.unsafe_lua, ..ScriptLimits::default() };
         limits.memory = config.lua.memory_mib.map_or(limits.memory, |mib| (mib as usize) << 20);
         limits.steps = config.lua.steps.unwrap_or(limits.steps);
         let siblings = config.siblings();
@@ -200,7 +200,7 @@ impl Setup {
 pub struct Engine {
     /// Set until the engine is dropped.
     runtime: Option<Runtime>,
-    pub(in crate::lua) shared: Arc<EngineShared>,
+    pub(in crate::lua) shared: Arc<EngineContext>,
     /// The scripts for new calls; running calls keep theirs.
     scripts: RwLock<Scripts>,
 }
@@ -219,7 +219,7 @@ impl Engine {
     ///
     /// # Errors
     /// When threads cannot be started.
-    pub fn new(setup: Setup) -> std::io::Result<Self> {
+    pub fn new(setup: EngineSetup) -> std::io::Result<Self> {
         let threads = std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 16);
         let runtime = Builder::new_multi_thread()
             .worker_threads(threads)
@@ -227,7 +227,7 @@ impl Engine {
             .enable_all()
             .build()?;
         let shared =
-            Arc::new(EngineShared::new(&setup).map_err(|error| std::io::Error::other(error.to_string()))?);
+            Arc::new(EngineContext::new(&setup).map_err(|error| std::io::Error::other(error.to_string()))?);
         Ok(Self { runtime: Some(runtime), shared, scripts: RwLock::new(setup.scripts) })
     }
 
@@ -250,12 +250,12 @@ impl Engine {
     }
 
     /// Runs a call. Dropping the future ends it, together with all processes that it started.
-    pub fn call(&self, call: Call) -> impl Future<Output = Report> + Send + use<> {
+    pub fn call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {
         let shared = Arc::clone(&self.shared);
         let work = async move {
             // The semaphore is never closed.
-            let _turn = shared.turns.clone().acquire_owned().await;
-            perform(&shared, &call).await
+            let _turn = shared.call_permits.clone().acquire_owned().await;
+            execute_call(&shared, &call).await
         };
         RunningCall(self.spawn(work))
     }
@@ -269,12 +269,12 @@ impl Engine {
 }
 
 /// A call on the engine's threads, which is aborted when this is dropped.
-struct RunningCall(Option<JoinHandle<Report>>);
+struct RunningCall(Option<JoinHandle<CallReport>>);
 
 impl Future for RunningCall {
-    type Output = Report;
+    type Output = CallReport;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Task<'_>) -> Poll<Report> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Task<'_>) -> Poll<CallReport> {
         let ended = match &mut self.0 {
             Some(handle) => match Pin::new(handle).poll(cx) {
                 Poll::Pending => return Poll::Pending,
@@ -284,7 +284,14 @@ impl Future for RunningCall {
             None => "flip ends".to_owned(),
         };
         let none = Duration::ZERO;
-        Poll::Ready(Report { result: Err(ended), wall: none, cpu: none, overrun: none, memory: 0, steps: 0 })
+        Poll::Ready(CallReport {
+            result: Err(ended),
+            wall: none,
+            cpu: none,
+            overrun: none,
+            memory: 0,
+            steps: 0,
+        })
     }
 }
 
@@ -296,18 +303,18 @@ impl Drop for RunningCall {
     }
 }
 
-impl EngineShared {
-    pub(in crate::lua) fn new(setup: &Setup) -> mlua::Result<Self> {
+impl EngineContext {
+    pub(in crate::lua) fn new(setup: &EngineSetup) -> mlua::Result<Self> {
         Ok(Self {
             host: Arc::clone(&setup.host),
             log: Arc::clone(&setup.log),
             limits: setup.limits,
             node: setup.node.clone(),
-            account: setup.account,
+            measure_cpu: setup.account,
             siblings: setup.siblings,
             addresses: OnceLock::new(),
-            prelude: sandbox::prelude()?,
-            turns: Arc::new(Semaphore::new(limits::CALLS)),
+            prelude: sandbox::compile_prelude()?,
+            call_permits: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_CALLS)),
         })
     }
 
@@ -321,28 +328,28 @@ impl EngineShared {
     }
 }
 
-async fn perform(shared: &Arc<EngineShared>, call: &Call) -> Report {
+async fn execute_call(shared: &Arc<EngineContext>, call: &ScriptCall) -> CallReport {
     let start = Instant::now();
-    let meter = Arc::new(Meter::new(shared.limits.steps, shared.account));
+    let meter = Arc::new(Meter::new(shared.limits.steps, shared.measure_cpu));
     let context = Arc::new(ApiContext {
         shared: Arc::clone(shared),
         meter: Arc::clone(&meter),
         file: call.script.file.clone(),
         system: call.system.clone(),
         item: call.item.clone(),
-        lines: AtomicU32::new(0),
-        probe: false,
+        logged_lines: AtomicU32::new(0),
+        is_dry_run: false,
         plugin: None,
     });
     let (result, memory) = match shared.sandbox(call.script.libraries, &context) {
         Ok(sandbox) => {
-            let result = run(shared, &sandbox, call).await;
-            meter.end();
+            let result = run_in_sandbox(shared, &sandbox, call).await;
+            meter.finish();
             (result, meter.memory())
         }
-        Err(error) => (Err(explain(&error, &call.script.file, &meter, &shared.limits)), 0),
+        Err(error) => (Err(describe_error(&error, &call.script.file, &meter, &shared.limits)), 0),
     };
-    Report {
+    CallReport {
         result,
         wall: start.elapsed(),
         cpu: meter.cpu(),
@@ -352,15 +359,19 @@ async fn perform(shared: &Arc<EngineShared>, call: &Call) -> Report {
     }
 }
 
-async fn run(shared: &EngineShared, sandbox: &Sandbox, call: &Call) -> Result<Said, String> {
-    if let Some(why) = call.script.trouble() {
+async fn run_in_sandbox(
+    shared: &EngineContext,
+    sandbox: &Sandbox,
+    call: &ScriptCall,
+) -> Result<ScriptOutcome, String> {
+    if let Some(why) = call.script.problem() {
         return Err(why);
     }
     let meter = &sandbox.meter;
     let file = &call.script.file;
     let broken = |error: mlua::Error| {
-        let why = explain(&error, file, meter, &shared.limits);
-        if shared.limits.unsafe_lua { why } else { call.script.with_remedy(why) }
+        let why = describe_error(&error, file, meter, &shared.limits);
+        if shared.limits.unsafe_lua { why } else { call.script.with_hint(why) }
     };
     meter.start(call.timeout);
     let arguments = || {
@@ -369,32 +380,32 @@ async fn run(shared: &EngineShared, sandbox: &Sandbox, call: &Call) -> Result<Sa
             Some(own) => Value::Table(json::object(&sandbox.lua, own, meter)?),
             None => Value::String(sandbox.lua.create_string(&call.item)?),
         };
-        let config = config(sandbox, call)?;
-        let given = given(shared, sandbox, call)?;
+        let config = config_table(sandbox, call)?;
+        let given = globals_table(shared, sandbox, call)?;
         Ok((chunk, call.hook.name(), call.hook.is_optional(), item, config, given))
     };
     // Not a Lua thread of our own: dropping this future also drops the futures that it awaits
     // within the state.
     let future =
         sandbox.run.call_async::<(Option<bool>, Option<mlua::LuaString>)>(arguments().map_err(broken)?);
-    let future = Metered { call: future, meter: Arc::clone(meter), lua: sandbox.lua.clone() };
+    let future = MeteredCall { call: future, meter: Arc::clone(meter), lua: sandbox.lua.clone() };
     let ended = tokio::time::timeout_at(meter.deadline().into(), future).await;
     match ended {
         // A script that was stopped counts as stopped, whatever it returns.
-        Ok(ended) if meter.stopped().is_none() => {
+        Ok(ended) if meter.stop_reason().is_none() => {
             let (verdict, why) = ended.map_err(broken)?;
-            let why = why.map(|why| clip(why.to_string_lossy())).unwrap_or_default();
+            let why = why.map(|why| truncate_message(why.to_string_lossy())).unwrap_or_default();
             match verdict {
-                Some(true) if why == "absent" => Ok(Said::Absent),
-                Some(true) => Ok(Said::Yes),
-                Some(false) => Ok(Said::No(format!("{file}: {why}"))),
+                Some(true) if why == "absent" => Ok(ScriptOutcome::Absent),
+                Some(true) => Ok(ScriptOutcome::Yes),
+                Some(false) => Ok(ScriptOutcome::No(format!("{file}: {why}"))),
                 None => Err(format!("{file}: {why}")),
             }
         }
         stopped => {
-            let computed = explain(&mlua::Error::runtime(""), file, meter, &shared.limits);
-            meter.end();
-            Err(match waited(sandbox, call.timeout) {
+            let computed = describe_error(&mlua::Error::runtime(""), file, meter, &shared.limits);
+            meter.finish();
+            Err(match wait_timeout_message(sandbox, call.timeout) {
                 Some(waited) => waited,
                 None if stopped.is_ok() => computed,
                 None => format!("{file}: took longer than {:?} and was stopped", call.timeout),
@@ -404,14 +415,14 @@ async fn run(shared: &EngineShared, sandbox: &Sandbox, call: &Call) -> Result<Sa
 }
 
 /// Returns the error for a script that was waiting at its deadline, with the place.
-fn waited(sandbox: &Sandbox, timeout: Duration) -> Option<String> {
+fn wait_timeout_message(sandbox: &Sandbox, timeout: Duration) -> Option<String> {
     type Where = (Option<String>, Option<String>, Option<u32>);
-    let (function, source, line) = sandbox.waits.call::<Where>(()).ok()?;
+    let (function, source, line) = sandbox.wait_location.call::<Where>(()).ok()?;
     let (function, source, line) = (function?, source?, line?);
     Some(format!("{source}:{line}: took longer than {timeout:?} and was stopped in flip.{function}"))
 }
 
-fn config(sandbox: &Sandbox, call: &Call) -> mlua::Result<Table> {
+fn config_table(sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
     let table = json::object(&sandbox.lua, &call.config, &sandbox.meter)?;
     for (key, value) in call.own.iter().flatten() {
         if key != "name" && key != "isolated" {
@@ -422,7 +433,7 @@ fn config(sandbox: &Sandbox, call: &Call) -> mlua::Result<Table> {
 }
 
 /// Returns the values of `flip` that are not functions.
-fn given(shared: &EngineShared, sandbox: &Sandbox, call: &Call) -> mlua::Result<Table> {
+fn globals_table(shared: &EngineContext, sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
     let table = sandbox.lua.create_table_with_capacity(0, 5)?;
     table.raw_set("node", shared.node.as_str())?;
     table.raw_set("system", call.system.as_str())?;
@@ -434,9 +445,14 @@ fn given(shared: &EngineShared, sandbox: &Sandbox, call: &Call) -> mlua::Result<
 
 /// Describes an error in one line for the operator, with the script's file and line if they are
 /// known.
-pub(in crate::lua) fn explain(error: &mlua::Error, file: &str, meter: &Meter, limits: &Limits) -> String {
-    if let Some(stop) = meter.stopped() {
-        let place = meter.place().unwrap_or_else(|| file.to_owned());
+pub(in crate::lua) fn describe_error(
+    error: &mlua::Error,
+    file: &str,
+    meter: &Meter,
+    limits: &ScriptLimits,
+) -> String {
+    if let Some(stop) = meter.stop_reason() {
+        let place = meter.stop_location().unwrap_or_else(|| file.to_owned());
         return match stop {
             StopReason::Time => format!("{place}: took longer than {:?} and was stopped", meter.timeout()),
             StopReason::Steps => {
@@ -448,9 +464,9 @@ pub(in crate::lua) fn explain(error: &mlua::Error, file: &str, meter: &Meter, li
         mlua::Error::MemoryError(_) => {
             format!("{file}: needs more memory than {} MiB (`lua_memory`)", limits.memory >> 20)
         }
-        mlua::Error::RuntimeError(text) => placed(text, file),
+        mlua::Error::RuntimeError(text) => prefix_with_file(text, file),
         mlua::Error::CallbackError { traceback, cause } => {
-            let cause = explain(cause, file, meter, limits);
+            let cause = describe_error(cause, file, meter, limits);
             match traceback.lines().find(|line| line.starts_with(file)) {
                 Some(line)
                     if !cause[file.len().min(cause.len())..].starts_with(':') || !cause.starts_with(file) =>
@@ -462,21 +478,22 @@ pub(in crate::lua) fn explain(error: &mlua::Error, file: &str, meter: &Meter, li
                 _ => cause,
             }
         }
-        other => placed(&other.to_string(), file),
+        other => prefix_with_file(&other.to_string(), file),
     }
 }
 
 /// Returns the message without its stack, beginning with the file.
-fn placed(text: &str, file: &str) -> String {
+fn prefix_with_file(text: &str, file: &str) -> String {
     let message = text.split("\nstack traceback:").next().unwrap_or(text);
     let message = message.strip_prefix("runtime error: ").unwrap_or(message).trim_end();
     let message: String = message.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    clip(if message.starts_with(file) { message } else { format!("{file}: {message}") })
+    truncate_message(if message.starts_with(file) { message } else { format!("{file}: {message}") })
 }
 
-fn clip(mut text: String) -> String {
-    if text.len() > limits::ERROR {
-        let end = (0..=limits::ERROR).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
+fn truncate_message(mut text: String) -> String {
+    if text.len() > limits::MAX_ERROR_BYTES {
+        let end =
+            (0..=limits::MAX_ERROR_BYTES).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
         text.truncate(end);
         text.push('…');
     }
@@ -503,12 +520,14 @@ mod tests {
             scripts.add(Script::compile(name, "t.lua", text.as_bytes()).unwrap());
         }
         let names: Vec<_> = ["ends", "fails", "sleeps", "runs", "spins", "sorts"].to_vec();
-        let engine = Engine::new(Setup { scripts, ..Setup::new("a") }).unwrap();
+        let engine = Engine::new(EngineSetup { scripts, ..EngineSetup::new("a") }).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         for name in names {
             let script = engine.script(name).unwrap();
-            let call =
-                Call { timeout: Duration::from_millis(50), ..Call::new(&script, Hook::Alive, "s", "x") };
+            let call = ScriptCall {
+                timeout: Duration::from_millis(50),
+                ..ScriptCall::new(&script, ScriptHook::Alive, "s", "x")
+            };
             runtime.block_on(engine.call(call));
             // The task that ran it drops its reference after it has answered.
             let start = Instant::now();

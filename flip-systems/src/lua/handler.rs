@@ -8,9 +8,9 @@ use flip_core::Lifetime;
 use flip_core::event::Reason;
 use serde_json::Map;
 
-use super::engine::{Call, Engine, Hook, Report, Said};
+use super::engine::{CallReport, Engine, ScriptCall, ScriptHook, ScriptOutcome};
 use super::script::Script;
-use crate::system::programs::reason;
+use crate::system::program_hooks::reason;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 
 /// A system whose hooks are scripts.
@@ -52,9 +52,9 @@ impl LuaSystem {
 
     /// Creates the call of `hook` for an item; `None` if there is no such item.
     #[must_use]
-    pub fn call(&self, hook: Hook, item: usize, context: &Context) -> Option<Call> {
+    pub fn call(&self, hook: ScriptHook, item: usize, context: &Context) -> Option<ScriptCall> {
         let spec = self.items.get(item)?;
-        Some(Call {
+        Some(ScriptCall {
             script: self.script(hook)?,
             hook,
             system: self.system.clone(),
@@ -66,64 +66,64 @@ impl LuaSystem {
         })
     }
 
-    fn script(&self, hook: Hook) -> Option<Arc<Script>> {
-        self.engine.script(if hook == Hook::Down { &self.down } else { &self.alive })
+    fn script(&self, hook: ScriptHook) -> Option<Arc<Script>> {
+        self.engine.script(if hook == ScriptHook::Down { &self.down } else { &self.alive })
     }
 
-    fn has(&self, hook: Hook) -> bool {
+    fn has(&self, hook: ScriptHook) -> bool {
         self.script(hook).is_some_and(|script| script.has(hook))
     }
 
-    fn hook(&self, hook: Hook, item: usize, context: &Context) -> HookFuture {
-        if hook == Hook::Announce && !self.has(hook) {
+    fn run_hook(&self, hook: ScriptHook, item: usize, context: &Context) -> HookFuture {
+        if hook == ScriptHook::Announce && !self.has(hook) {
             return Box::pin(std::future::ready(Ok(())));
         }
         let Some(call) = self.call(hook, item, context) else {
             return Box::pin(std::future::ready(Err(format!("no item {item}"))));
         };
         let engine = Arc::clone(&self.engine);
-        Box::pin(async move { verdict(engine.call(call).await) })
+        Box::pin(async move { hook_result(engine.call(call).await) })
     }
 }
 
 /// Converts a report into the result of a hook.
-pub(super) fn verdict(report: Report) -> Result<(), String> {
+pub(super) fn hook_result(report: CallReport) -> Result<(), String> {
     match report.result {
-        Ok(Said::Yes | Said::Absent) => Ok(()),
-        Ok(Said::No(why)) | Err(why) => Err(why),
+        Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => Ok(()),
+        Ok(ScriptOutcome::No(why)) | Err(why) => Err(why),
     }
 }
 
 impl System for LuaSystem {
     fn alive(&self, item: usize, context: &Context) -> HookFuture {
-        self.hook(Hook::Alive, item, context)
+        self.run_hook(ScriptHook::Alive, item, context)
     }
 
     fn down(&self, item: usize, context: &Context) -> HookFuture {
-        self.hook(Hook::Down, item, context)
+        self.run_hook(ScriptHook::Down, item, context)
     }
 
     fn announce(&self, item: usize, context: &Context) -> HookFuture {
-        self.hook(Hook::Announce, item, context)
+        self.run_hook(ScriptHook::Announce, item, context)
     }
 
     /// Calls the script's `observe` for each item, if it has one. If it fails, the item counts as
     /// not here, and the log says so.
     fn observe(&self) -> ObserveFuture {
-        if !self.has(Hook::Observe) {
+        if !self.has(ScriptHook::Observe) {
             return Box::pin(std::future::ready(Ok(Vec::new())));
         }
         let context = Context { reason: Reason::Adopted, timeout: self.timeout, lifetime: Lifetime::ENDLESS };
         let calls: Vec<_> =
-            (0..self.items.len()).filter_map(|item| self.call(Hook::Observe, item, &context)).collect();
+            (0..self.items.len()).filter_map(|item| self.call(ScriptHook::Observe, item, &context)).collect();
         let engine = Arc::clone(&self.engine);
         Box::pin(async move {
             let mut here = Vec::new();
             for (item, call) in calls.into_iter().enumerate() {
                 let name = call.item.clone();
                 match engine.call(call).await.result {
-                    Ok(Said::Yes) => here.push(item),
-                    Ok(Said::No(_) | Said::Absent) => {}
+                    Ok(ScriptOutcome::Yes) => here.push(item),
+                    Ok(ScriptOutcome::No(_) | ScriptOutcome::Absent) => {}
                     Err(error) => {
                         tracing::warn!(item = name, error, "observe failed: counting the item as not here")
                     }

@@ -6,34 +6,36 @@ use std::sync::Arc;
 
 use flip_core::status::Status;
 
+pub use crate::aliases::lua_host::*;
+
 /// An answer that may take a moment.
-pub type Answer<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
+pub type HostFuture<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
 /// The cluster as scripts see it. Errors are one line for the operator.
 pub trait Host: Send + Sync {
     /// Returns the status of the cluster, which may be some milliseconds old.
-    fn status(&self) -> Answer<Arc<Status>>;
+    fn status(&self) -> HostFuture<Arc<Status>>;
 
     /// Publishes a fact about this node to all servers: a value as JSON text, or `None` to withdraw
     /// it.
-    fn set_fact(&self, key: String, value: Option<String>) -> Answer<()>;
+    fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()>;
 
     /// Declares whether this node is fit for items, with a named reason. It gets no items while any
     /// reason says that it is not.
-    fn set_active(&self, active: bool, reason: String) -> Answer<()>;
+    fn set_active(&self, active: bool, reason: String) -> HostFuture<()>;
 }
 
 /// Receives the lines that scripts write to the log.
 pub trait Log: Send + Sync {
     /// Writes one line.
-    fn line(&self, line: &Line<'_>);
+    fn line(&self, line: &ScriptLogLine<'_>);
 }
 
 /// A line that a script wrote.
 #[derive(Clone, Copy, Debug)]
-pub struct Line<'a> {
+pub struct ScriptLogLine<'a> {
     /// Its severity.
-    pub level: Level,
+    pub level: ScriptLogLevel,
     /// The script's file.
     pub script: &'a str,
     /// The system whose hook runs; empty for a plugin.
@@ -46,7 +48,7 @@ pub struct Line<'a> {
 
 /// The severity of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
+pub enum ScriptLogLevel {
     /// For the author of the script.
     Debug,
     /// For information.
@@ -57,7 +59,7 @@ pub enum Level {
     Error,
 }
 
-impl Level {
+impl ScriptLogLevel {
     /// The names of the functions under `flip.log`.
     pub const NAMES: [(&'static str, Self); 4] =
         [("debug", Self::Debug), ("info", Self::Info), ("warn", Self::Warn), ("error", Self::Error)];
@@ -65,34 +67,34 @@ impl Level {
 
 /// Passes lines on to `tracing`, with their fields.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Traced;
+pub struct TracingLog;
 
-impl Log for Traced {
-    fn line(&self, line: &Line<'_>) {
-        let Line { level, script, system, item, text } = *line;
+impl Log for TracingLog {
+    fn line(&self, line: &ScriptLogLine<'_>) {
+        let ScriptLogLine { level, script, system, item, text } = *line;
         match level {
-            Level::Debug => tracing::debug!(script, system, item, "{text}"),
-            Level::Info => tracing::info!(script, system, item, "{text}"),
-            Level::Warn => tracing::warn!(script, system, item, "{text}"),
-            Level::Error => tracing::error!(script, system, item, "{text}"),
+            ScriptLogLevel::Debug => tracing::debug!(script, system, item, "{text}"),
+            ScriptLogLevel::Info => tracing::info!(script, system, item, "{text}"),
+            ScriptLogLevel::Warn => tracing::warn!(script, system, item, "{text}"),
+            ScriptLogLevel::Error => tracing::error!(script, system, item, "{text}"),
         }
     }
 }
 
 /// Stands for a missing cluster: all calls fail.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Nobody;
+pub struct NullHost;
 
-impl Host for Nobody {
-    fn status(&self) -> Answer<Arc<Status>> {
+impl Host for NullHost {
+    fn status(&self) -> HostFuture<Arc<Status>> {
         Box::pin(std::future::ready(Err(NO_CLUSTER.to_owned())))
     }
 
-    fn set_fact(&self, _: String, _: Option<String>) -> Answer<()> {
+    fn set_fact(&self, _: String, _: Option<String>) -> HostFuture<()> {
         Box::pin(std::future::ready(Err(NO_CLUSTER.to_owned())))
     }
 
-    fn set_active(&self, _: bool, _: String) -> Answer<()> {
+    fn set_active(&self, _: bool, _: String) -> HostFuture<()> {
         Box::pin(std::future::ready(Err(NO_CLUSTER.to_owned())))
     }
 }

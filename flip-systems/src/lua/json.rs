@@ -10,7 +10,7 @@ use super::meter::Meter;
 type Json = serde_json::Value;
 
 /// Registry key of the metatable that marks an empty table as an array.
-const ARRAY: &str = "flip array";
+const ARRAY_METATABLE_KEY: &str = "flip array";
 
 /// Converts JSON to a Lua value. Fails when the script's time is over.
 pub(super) fn to_lua(lua: &Lua, json: &Json, meter: &Meter) -> mlua::Result<Value> {
@@ -47,12 +47,12 @@ pub(super) fn object(lua: &Lua, map: &Map<String, Json>, meter: &Meter) -> mlua:
 
 /// Returns the metatable that marks arrays.
 pub(super) fn array(lua: &Lua) -> mlua::Result<Table> {
-    if let Value::Table(table) = lua.named_registry_value::<Value>(ARRAY)? {
+    if let Value::Table(table) = lua.named_registry_value::<Value>(ARRAY_METATABLE_KEY)? {
         return Ok(table);
     }
     let table = lua.create_table()?;
     table.raw_set("__metatable", "array")?;
-    lua.set_named_registry_value(ARRAY, &table)?;
+    lua.set_named_registry_value(ARRAY_METATABLE_KEY, &table)?;
     Ok(table)
 }
 
@@ -72,14 +72,17 @@ struct JsonReader<'m> {
 impl JsonReader<'_> {
     fn read(&mut self, value: &Value, depth: usize) -> Result<Json, String> {
         self.values += 1;
-        if self.values > limits::VALUES {
-            return Err(format!("more than {} values", limits::VALUES));
+        if self.values > limits::MAX_JSON_VALUES {
+            return Err(format!("more than {} values", limits::MAX_JSON_VALUES));
         }
         if self.values.is_multiple_of(64) && self.meter.expired() {
             return Err("the time is over".to_owned());
         }
-        if depth > limits::DEPTH {
-            return Err(format!("deeper than {} levels, or a table that holds itself", limits::DEPTH));
+        if depth > limits::MAX_JSON_DEPTH {
+            return Err(format!(
+                "deeper than {} levels, or a table that holds itself",
+                limits::MAX_JSON_DEPTH
+            ));
         }
         match value {
             Value::Nil => Ok(Json::Null),
@@ -95,8 +98,8 @@ impl JsonReader<'_> {
 
     #[expect(clippy::cast_possible_truncation, reason = "checked to be a whole number that fits")]
     fn number(&self, number: f64) -> Result<Json, String> {
-        const EXACT: f64 = 9_007_199_254_740_992.0;
-        if number.fract() == 0.0 && number.abs() <= EXACT {
+        const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
+        if number.fract() == 0.0 && number.abs() <= MAX_EXACT_INTEGER {
             return Ok(Json::from(number as i64));
         }
         Number::from_f64(number).map(Json::Number).ok_or_else(|| format!("{number} has no form in JSON"))
@@ -105,8 +108,8 @@ impl JsonReader<'_> {
     fn text(&mut self, text: &mlua::LuaString) -> Result<String, String> {
         let bytes = text.as_bytes();
         self.bytes += bytes.len();
-        if self.bytes > limits::TEXT {
-            return Err(format!("more than {} bytes of text", limits::TEXT));
+        if self.bytes > limits::MAX_TEXT_BYTES {
+            return Err(format!("more than {} bytes of text", limits::MAX_TEXT_BYTES));
         }
         let text = std::str::from_utf8(&bytes).map_err(|_| "a string that is not UTF-8".to_owned())?;
         Ok(text.to_owned())
@@ -115,8 +118,8 @@ impl JsonReader<'_> {
     fn table(&mut self, table: &Table, depth: usize) -> Result<Json, String> {
         let broken = |error: mlua::Error| error.to_string();
         let len = table.raw_len();
-        if len > limits::VALUES {
-            return Err(format!("more than {} values", limits::VALUES));
+        if len > limits::MAX_JSON_VALUES {
+            return Err(format!("more than {} values", limits::MAX_JSON_VALUES));
         }
         if len > 0 || table.metatable().is_some_and(|given| given == self.array) {
             let mut values = Vec::with_capacity(len);

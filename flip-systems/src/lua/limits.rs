@@ -3,45 +3,45 @@
 
 use std::time::Duration;
 
-use flip_core::config::{LUA_MEMORY, LUA_STEPS};
+use flip_core::config::{DEFAULT_LUA_MEMORY_MIB, DEFAULT_LUA_STEPS};
 
 /// Memory of one call's state, in bytes (config: `lua_memory`, MiB).
-pub const MEMORY: usize = (LUA_MEMORY as usize) << 20;
+pub const DEFAULT_MEMORY_LIMIT: usize = (DEFAULT_LUA_MEMORY_MIB as usize) << 20;
 /// Loop iterations and function calls of one call (config: `lua_steps`).
-pub const STEPS: u64 = LUA_STEPS;
+pub const DEFAULT_STEP_LIMIT: u64 = DEFAULT_LUA_STEPS;
 /// The time after which a busy script lets others on its thread run.
-pub const TURN: Duration = Duration::from_millis(1);
+pub const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 /// How many calls run at the same time; further ones wait.
-pub const CALLS: usize = 64;
+pub const MAX_CONCURRENT_CALLS: usize = 64;
 /// Longest script, in bytes.
-pub const SCRIPT: usize = 1 << 20;
+pub const MAX_SCRIPT_BYTES: usize = 1 << 20;
 /// Scripts of one config.
-pub const SCRIPTS: usize = 256;
+pub const MAX_SCRIPTS: usize = 256;
 /// The longest text that `flip.json.decode` accepts and `flip.json.encode` creates, and the longest
 /// file, HTTP body or process output.
-pub const TEXT: usize = 1 << 20;
+pub const MAX_TEXT_BYTES: usize = 1 << 20;
 /// Depth of a JSON value.
-pub const DEPTH: usize = 64;
+pub const MAX_JSON_DEPTH: usize = 64;
 /// Values in a JSON value.
-pub const VALUES: usize = 50_000;
+pub const MAX_JSON_VALUES: usize = 50_000;
 /// The longest line of the log, in bytes. The rest is left out, and the line says so.
-pub const LOG_LINE: usize = 2048;
+pub const MAX_LOG_LINE_BYTES: usize = 2048;
 /// Lines of the log that one call may write.
-pub const LOG_LINES: u32 = 1000;
+pub const MAX_LOG_LINES: u32 = 1000;
 /// Default of `timeout` of `flip.exec` and `flip.http`; the call's own deadline comes first.
-pub const WAIT: Duration = Duration::from_secs(10);
+pub const DEFAULT_IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest error of a hook, in bytes.
-pub const ERROR: usize = 1024;
+pub const MAX_ERROR_BYTES: usize = 1024;
 /// Handlers and timers of one plugin.
-pub const HANDLERS: usize = 64;
+pub const MAX_PLUGIN_HANDLERS: usize = 64;
 /// Shortest interval of `flip.every`.
-pub const EVERY: Duration = Duration::from_millis(10);
+pub const MIN_TIMER_INTERVAL: Duration = Duration::from_millis(10);
 /// How many events may wait for one plugin. Older ones are dropped, and the log says so.
-pub const EVENTS: usize = 1024;
+pub const PLUGIN_QUEUE_CAPACITY: usize = 1024;
 
 /// The limits that a config may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct ScriptLimits {
     /// Memory of one call's state, in bytes.
     pub memory: usize,
     /// Loop iterations and function calls of one call.
@@ -50,8 +50,19 @@ pub struct Limits {
     pub unsafe_lua: bool,
 }
 
-impl Default for Limits {
+impl Default for ScriptLimits {
     fn default() -> Self {
-        Self { memory: MEMORY, steps: STEPS, unsafe_lua: false }
+        Self { memory: DEFAULT_MEMORY_LIMIT, steps: DEFAULT_STEP_LIMIT, unsafe_lua: false }
     }
 }
+
+// Released names. They are not in `aliases`, because the fuzzers include this file alone.
+#[doc(hidden)]
+pub use self::{
+    DEFAULT_IO_TIMEOUT as WAIT, DEFAULT_MEMORY_LIMIT as MEMORY, DEFAULT_STEP_LIMIT as STEPS,
+    MAX_CONCURRENT_CALLS as CALLS, MAX_ERROR_BYTES as ERROR, MAX_JSON_DEPTH as DEPTH,
+    MAX_JSON_VALUES as VALUES, MAX_LOG_LINE_BYTES as LOG_LINE, MAX_LOG_LINES as LOG_LINES,
+    MAX_PLUGIN_HANDLERS as HANDLERS, MAX_SCRIPT_BYTES as SCRIPT, MAX_SCRIPTS as SCRIPTS,
+    MAX_TEXT_BYTES as TEXT, MIN_TIMER_INTERVAL as EVERY, PLUGIN_QUEUE_CAPACITY as EVENTS,
+    ScriptLimits as Limits, YIELD_INTERVAL as TURN,
+};

@@ -28,20 +28,20 @@ pub(super) struct Meter {
     deadline: AtomicU64,
     timeout: AtomicU64,
     /// The start of the script's turn on its thread.
-    turn: AtomicU64,
+    slice_start: AtomicU64,
     steps: AtomicU64,
     max_steps: u64,
     /// Whether processor time is measured.
-    account: bool,
+    measure_cpu: bool,
     /// 0: running; 1: stopped by time; 2: stopped by steps; 3: finished, nothing is counted.
     stop: AtomicU8,
     /// The coroutine in which the call runs. Only this one can yield to other scripts.
-    main: AtomicUsize,
+    main_coroutine: AtomicUsize,
     /// True if a stopped script was asked to yield and did not, because it was in a place that
     /// cannot yield.
-    asked: AtomicBool,
+    yield_requested: AtomicBool,
     /// The place where it was stopped.
-    place: Mutex<Option<String>>,
+    stop_location: Mutex<Option<String>>,
     /// Memory of the state when the script ended.
     memory: AtomicU64,
     cpu: AtomicU64,
@@ -54,14 +54,14 @@ impl Meter {
             base: Instant::now(),
             deadline: AtomicU64::new(u64::MAX),
             timeout: AtomicU64::new(0),
-            turn: AtomicU64::new(0),
+            slice_start: AtomicU64::new(0),
             steps: AtomicU64::new(0),
             max_steps,
-            account,
+            measure_cpu: account,
             stop: AtomicU8::new(0),
-            main: AtomicUsize::new(0),
-            asked: AtomicBool::new(false),
-            place: Mutex::new(None),
+            main_coroutine: AtomicUsize::new(0),
+            yield_requested: AtomicBool::new(false),
+            stop_location: Mutex::new(None),
             memory: AtomicU64::new(0),
             cpu: AtomicU64::new(0),
             overrun: AtomicU64::new(0),
@@ -73,22 +73,22 @@ impl Meter {
         let now = self.now();
         self.deadline.store(now.saturating_add(nanos(timeout)), Relaxed);
         self.timeout.store(nanos(timeout), Relaxed);
-        self.turn.store(now, Relaxed);
-        self.main.store(0, Relaxed);
-        self.asked.store(false, Relaxed);
+        self.slice_start.store(now, Relaxed);
+        self.main_coroutine.store(0, Relaxed);
+        self.yield_requested.store(false, Relaxed);
         for counter in [&self.steps, &self.cpu, &self.overrun] {
             counter.store(0, Relaxed);
         }
         self.stop.store(0, Relaxed);
-        *self.place.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.stop_location.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Ends the call: code that runs in the state after this belongs to flip, and is not counted.
-    pub(super) fn end(&self) {
+    pub(super) fn finish(&self) {
         self.stop.store(3, Relaxed);
     }
 
-    pub(super) fn stopped(&self) -> Option<StopReason> {
+    pub(super) fn stop_reason(&self) -> Option<StopReason> {
         match self.stop.load(Relaxed) {
             1 => Some(StopReason::Time),
             2 => Some(StopReason::Steps),
@@ -96,12 +96,12 @@ impl Meter {
         }
     }
 
-    pub(super) fn place(&self) -> Option<String> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn stop_location(&self) -> Option<String> {
+        self.stop_location.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.base + Duration::from_nanos(self.deadline.load(Relaxed).min(nanos(FAR)))
+        self.base + Duration::from_nanos(self.deadline.load(Relaxed).min(nanos(MAX_CALL_TIMEOUT)))
     }
 
     /// Returns the time limit of the call.
@@ -141,7 +141,7 @@ impl Meter {
         match self.stop.load(Relaxed) {
             0 => {}
             3 => return Ok(VmState::Continue),
-            _ => return self.stop_it(lua),
+            _ => return self.abort_script(lua),
         }
         let steps = self.steps.load(Relaxed) + 1;
         self.steps.store(steps, Relaxed);
@@ -150,39 +150,43 @@ impl Meter {
             1
         } else if steps > self.max_steps {
             2
-        } else if now - self.turn.load(Relaxed) >= limits::TURN.as_nanos() as u64 {
-            self.turn.store(now, Relaxed);
-            return Ok(if self.in_main(lua) && !between_poll_and_yield(lua) {
+        } else if now - self.slice_start.load(Relaxed) >= limits::YIELD_INTERVAL.as_nanos() as u64 {
+            self.slice_start.store(now, Relaxed);
+            return Ok(if self.in_main_coroutine(lua) && !between_poll_and_yield(lua) {
                 VmState::Yield
             } else {
                 VmState::Continue
             });
         } else {
-            if self.main.load(Relaxed) == 0 {
-                self.in_main(lua);
+            if self.main_coroutine.load(Relaxed) == 0 {
+                self.in_main_coroutine(lua);
             }
             return Ok(VmState::Continue);
         };
         self.stop.store(stop, Relaxed);
-        *self.place.lock().unwrap_or_else(PoisonError::into_inner) = place(lua);
-        self.stop_it(lua)
+        *self.stop_location.lock().unwrap_or_else(PoisonError::into_inner) = script_location(lua);
+        self.abort_script(lua)
     }
 
     /// Stops a script. A yield that is never resumed ends the call in a way that no `pcall` can
     /// catch, at no cost however deep the script is. During pattern matching and in the script's
     /// own coroutines it cannot yield; there an error unwinds it towards a place where it can.
-    fn stop_it(&self, lua: &Lua) -> mlua::Result<VmState> {
-        let asked = self.asked.fetch_xor(true, Relaxed);
-        if !asked && self.in_main(lua) { Ok(VmState::Yield) } else { Err(mlua::Error::runtime("stopped")) }
+    fn abort_script(&self, lua: &Lua) -> mlua::Result<VmState> {
+        let asked = self.yield_requested.fetch_xor(true, Relaxed);
+        if !asked && self.in_main_coroutine(lua) {
+            Ok(VmState::Yield)
+        } else {
+            Err(mlua::Error::runtime("stopped"))
+        }
     }
 
     /// Returns whether the call's own coroutine is running: a yield in another one would return to
     /// the script. The first coroutine seen is the call's own, because it starts all others.
-    fn in_main(&self, lua: &Lua) -> bool {
+    fn in_main_coroutine(&self, lua: &Lua) -> bool {
         let running = lua.current_thread().to_pointer() as usize;
-        match self.main.load(Relaxed) {
+        match self.main_coroutine.load(Relaxed) {
             0 => {
-                self.main.store(running, Relaxed);
+                self.main_coroutine.store(running, Relaxed);
                 true
             }
             main => main == running,
@@ -190,7 +194,7 @@ impl Meter {
     }
 }
 
-const FAR: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
@@ -207,7 +211,7 @@ fn between_poll_and_yield(lua: &Lua) -> bool {
 }
 
 /// Returns the innermost line of the script itself.
-fn place(lua: &Lua) -> Option<String> {
+fn script_location(lua: &Lua) -> Option<String> {
     (0..20).find_map(|level| {
         lua.inspect_stack(level, |debug| {
             let source = debug.source();
@@ -215,20 +219,20 @@ fn place(lua: &Lua) -> Option<String> {
             let line = debug.current_line()?;
             (source.what == "Lua" || source.what == "main")
                 .then(|| file.into_owned())
-                .filter(|file| file != super::sandbox::PRELUDE && !file.starts_with("__mlua"))
+                .filter(|file| file != super::sandbox::PRELUDE_NAME && !file.starts_with("__mlua"))
                 .map(|file| format!("{file}:{line}"))
         })?
     })
 }
 
 /// A running call whose processor time is measured.
-pub(super) struct Metered<F> {
+pub(super) struct MeteredCall<F> {
     pub(super) call: F,
     pub(super) meter: Arc<Meter>,
     pub(super) lua: Lua,
 }
 
-impl<F> Drop for Metered<F> {
+impl<F> Drop for MeteredCall<F> {
     fn drop(&mut self) {
         self.meter.memory.store(self.lua.used_memory() as u64, Relaxed);
         // The coroutine is about to be reset, and mlua does not expect the state to be out of
@@ -237,14 +241,14 @@ impl<F> Drop for Metered<F> {
     }
 }
 
-impl<T, F: Future<Output = mlua::Result<T>> + Unpin> Future for Metered<F> {
+impl<T, F: Future<Output = mlua::Result<T>> + Unpin> Future for MeteredCall<F> {
     type Output = mlua::Result<T>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<mlua::Result<T>> {
-        let account = self.meter.account;
+        let account = self.meter.measure_cpu;
         let cpu = if account { thread_cpu() } else { 0 };
         let start = self.meter.now();
-        self.meter.turn.store(start, Relaxed);
+        self.meter.slice_start.store(start, Relaxed);
         let result = Pin::new(&mut self.call).poll(cx);
         let used = if account { thread_cpu().saturating_sub(cpu) } else { 0 };
         let meter = &self.meter;
@@ -252,7 +256,7 @@ impl<T, F: Future<Output = mlua::Result<T>> + Unpin> Future for Metered<F> {
         // At most the time until the deadline was used before it.
         let until = meter.deadline.load(Relaxed).saturating_sub(start);
         meter.overrun.fetch_add(used.saturating_sub(until), Relaxed);
-        if result.is_pending() && meter.stopped().is_some() {
+        if result.is_pending() && meter.stop_reason().is_some() {
             return Poll::Ready(Err(mlua::Error::runtime("stopped")));
         }
         result

@@ -21,25 +21,26 @@
 //! it started.
 
 mod api;
-mod aside;
+mod dry_run;
 mod engine;
 mod handler;
 pub mod host;
 mod json;
 pub mod limits;
+mod lint;
 mod meter;
 pub mod plugin;
-mod probe;
+mod post_and_checks;
 mod sandbox;
 pub mod script;
-mod slips;
 
-pub use aside::{LuaChecks, LuaPost};
-pub use engine::{Call, Engine, Hook, Report, Said, Setup};
+pub use engine::{CallReport, Engine, EngineSetup, ScriptCall, ScriptHook, ScriptOutcome};
 pub use handler::LuaSystem;
 pub use host::{Host, Log};
-pub use limits::Limits;
+pub use limits::ScriptLimits;
 pub use plugin::Plugins;
+pub use post_and_checks::{LuaChecks, LuaPost};
 pub use script::{Script, Scripts};
 
-pub use crate::system::programs::reason;
+pub use crate::aliases::lua::*;
+pub use crate::system::program_hooks::reason;

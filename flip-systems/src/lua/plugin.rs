@@ -11,17 +11,19 @@ use mlua::{Function, Lua, Table, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::api::{ApiContext, cluster, give, millis, text};
-use super::engine::{Engine, EngineShared, explain};
-use super::host::{Level, Line};
+use super::api::{ApiContext, cluster, millis, text, to_lua_result};
+use super::engine::{Engine, EngineContext, describe_error};
+use super::host::{ScriptLogLevel, ScriptLogLine};
 use super::limits;
-use super::meter::{Meter, Metered};
+use super::meter::{Meter, MeteredCall};
 use super::sandbox::Sandbox;
 use super::script::{Script, Scripts};
 
+pub use crate::aliases::lua_plugin::*;
+
 /// Whether a hook is about to run, or has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum HookPhase {
     /// The hook is about to run.
     Will,
     /// The hook ended.
@@ -30,13 +32,13 @@ pub enum Phase {
 
 /// An event for plugins.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum PluginEvent {
     /// An item comes up here (`up`) or goes down (`down`).
     Item {
         /// True if it comes up.
         up: bool,
         /// Before or after the hook.
-        phase: Phase,
+        phase: HookPhase,
         /// The system.
         system: String,
         /// The item.
@@ -50,7 +52,7 @@ pub enum Event {
     View,
 }
 
-impl Event {
+impl PluginEvent {
     const fn name(&self) -> &'static str {
         match self {
             Self::Item { up: true, .. } => "up",
@@ -61,34 +63,34 @@ impl Event {
 }
 
 /// The events for which a plugin may register.
-const EVENTS: [&str; 4] = ["up", "down", "view", "stop"];
+const EVENT_NAMES: [&str; 4] = ["up", "down", "view", "stop"];
 
 /// The functions that a plugin has registered.
 #[derive(Default)]
-pub(in crate::lua) struct Desk {
-    registered: Mutex<Registered>,
+pub(in crate::lua) struct PluginRegistry {
+    callbacks: Mutex<PluginCallbacks>,
 }
 
 #[derive(Default)]
-struct Registered {
+struct PluginCallbacks {
     handlers: Vec<(&'static str, Function)>,
-    timers: Vec<Timer>,
+    timers: Vec<PluginTimer>,
 }
 
-struct Timer {
-    every: Duration,
+struct PluginTimer {
+    interval: Duration,
     due: Instant,
     function: Function,
 }
 
-impl Desk {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Registered> {
-        self.registered.lock().unwrap_or_else(PoisonError::into_inner)
+impl PluginRegistry {
+    fn lock(&self) -> std::sync::MutexGuard<'_, PluginCallbacks> {
+        self.callbacks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Creates `flip.every` and `flip.on`, which only plugins have.
-pub(in crate::lua) fn make(
+pub(in crate::lua) fn create_function(
     lua: &Lua,
     name: &str,
     context: &Arc<ApiContext>,
@@ -96,43 +98,43 @@ pub(in crate::lua) fn make(
     let Some(desk) = context.plugin.clone() else { return Ok(None) };
     let f = match name {
         "every" => lua.create_function(move |lua, (ms, function): (Value, Value)| {
-            give(lua, every(&desk, &ms, function))
+            to_lua_result(lua, register_timer(&desk, &ms, function))
         })?,
         "on" => lua.create_function(move |lua, (event, function): (Value, Value)| {
-            give(lua, on(&desk, &event, function))
+            to_lua_result(lua, register_handler(&desk, &event, function))
         })?,
         _ => return Ok(None),
     };
     Ok(Some((Value::Function(f), false)))
 }
 
-fn every(desk: &Desk, ms: &Value, function: Value) -> Result<(), String> {
+fn register_timer(desk: &PluginRegistry, ms: &Value, function: Value) -> Result<(), String> {
     let every = millis("every", ms)?;
-    if every < limits::EVERY {
-        return Err(format!("every: expected at least {:?}, found {every:?}", limits::EVERY));
+    if every < limits::MIN_TIMER_INTERVAL {
+        return Err(format!("every: expected at least {:?}, found {every:?}", limits::MIN_TIMER_INTERVAL));
     }
     let Value::Function(function) = function else {
         return Err(format!("every: expected a function, found {}", function.type_name()));
     };
     let mut registered = desk.lock();
-    if registered.timers.len() >= limits::HANDLERS {
-        return Err(format!("every: more than {} timers", limits::HANDLERS));
+    if registered.timers.len() >= limits::MAX_PLUGIN_HANDLERS {
+        return Err(format!("every: more than {} timers", limits::MAX_PLUGIN_HANDLERS));
     }
-    registered.timers.push(Timer { every, due: Instant::now() + every, function });
+    registered.timers.push(PluginTimer { interval: every, due: Instant::now() + every, function });
     Ok(())
 }
 
-fn on(desk: &Desk, event: &Value, function: Value) -> Result<(), String> {
+fn register_handler(desk: &PluginRegistry, event: &Value, function: Value) -> Result<(), String> {
     let event = text("on", event)?;
-    let Some(event) = EVENTS.iter().find(|known| **known == event) else {
-        return Err(format!("on: unknown event {event:?}; there are: {}", EVENTS.join(", ")));
+    let Some(event) = EVENT_NAMES.iter().find(|known| **known == event) else {
+        return Err(format!("on: unknown event {event:?}; there are: {}", EVENT_NAMES.join(", ")));
     };
     let Value::Function(function) = function else {
         return Err(format!("on: expected a function, found {}", function.type_name()));
     };
     let mut registered = desk.lock();
-    if registered.handlers.len() >= limits::HANDLERS {
-        return Err(format!("on: more than {} handlers", limits::HANDLERS));
+    if registered.handlers.len() >= limits::MAX_PLUGIN_HANDLERS {
+        return Err(format!("on: more than {} handlers", limits::MAX_PLUGIN_HANDLERS));
     }
     registered.handlers.push((event, function));
     Ok(())
@@ -140,40 +142,41 @@ fn on(desk: &Desk, event: &Value, function: Value) -> Result<(), String> {
 
 /// The running plugins of a node. Dropping it ends them.
 pub struct Plugins {
-    all: Vec<RunningPlugin>,
+    running: Vec<RunningPlugin>,
     /// The time limit for each call of a handler or timer.
     timeout: Duration,
 }
 
 struct RunningPlugin {
     script: Arc<Script>,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<PluginEvent>,
     /// Asks the plugin to stop. It answers when its `stop` handlers have run.
     stop: Option<oneshot::Sender<oneshot::Sender<()>>>,
     /// True if events were dropped since the log last said so.
-    lost: bool,
+    is_dropping_events: bool,
 }
 
 /// The plugin's ends of its channels.
 struct PluginInbox {
-    events: mpsc::Receiver<Event>,
-    stopped: oneshot::Receiver<oneshot::Sender<()>>,
+    events: mpsc::Receiver<PluginEvent>,
+    stop_request: oneshot::Receiver<oneshot::Sender<()>>,
 }
 
 /// The result of loading a plugin. On failure: the reason, and the channels for another version of
 /// it.
-type Loaded = Result<(), (String, PluginInbox)>;
+type PluginLoadResult = Result<(), (String, PluginInbox)>;
 
 impl RunningPlugin {
     fn new(script: &Arc<Script>) -> (Self, PluginInbox) {
-        let (events, inbox) = mpsc::channel(limits::EVENTS);
+        let (events, inbox) = mpsc::channel(limits::PLUGIN_QUEUE_CAPACITY);
         let (stop, stopped) = oneshot::channel();
-        let running = Self { script: Arc::clone(script), events, stop: Some(stop), lost: false };
-        (running, PluginInbox { events: inbox, stopped })
+        let running =
+            Self { script: Arc::clone(script), events, stop: Some(stop), is_dropping_events: false };
+        (running, PluginInbox { events: inbox, stop_request: stopped })
     }
 
     /// Asks the plugin to stop; returns `None` if it is not running.
-    fn end(&mut self) -> Option<oneshot::Receiver<()>> {
+    fn request_stop(&mut self) -> Option<oneshot::Receiver<()>> {
         let (done, ended) = oneshot::channel();
         self.stop.take()?.send(done).is_ok().then_some(ended)
     }
@@ -190,21 +193,21 @@ impl Plugins {
         for name in names {
             let script = engine.script(name).ok_or_else(|| name.clone())?;
             let (running, inbox) = RunningPlugin::new(&script);
-            let load = run(Arc::clone(&engine.shared), Arc::clone(&script), timeout, inbox, None);
+            let load = run_plugin(Arc::clone(&engine.shared), Arc::clone(&script), timeout, inbox, None);
             engine.spawn(load);
             all.push(running);
         }
-        Ok(Self { all, timeout })
+        Ok(Self { running: all, timeout })
     }
 
     /// Passes an event to all plugins. Never waits: a plugin that is too slow misses events, and
     /// the log says so.
-    pub fn tell(&mut self, event: &Event) {
-        for plugin in &mut self.all {
+    pub fn notify(&mut self, event: &PluginEvent) {
+        for plugin in &mut self.running {
             match plugin.events.try_send(event.clone()) {
-                Ok(()) => plugin.lost = false,
-                Err(mpsc::error::TrySendError::Full(_)) if !plugin.lost => {
-                    plugin.lost = true;
+                Ok(()) => plugin.is_dropping_events = false,
+                Err(mpsc::error::TrySendError::Full(_)) if !plugin.is_dropping_events => {
+                    plugin.is_dropping_events = true;
                     tracing::warn!(plugin = plugin.script.name, "too slow: it misses events");
                 }
                 // The plugin could not be loaded, which was logged before.
@@ -215,7 +218,7 @@ impl Plugins {
 
     /// Runs the `stop` handlers and waits for their end. Each may take as long as any other call.
     pub fn stop(&mut self) -> impl Future<Output = ()> + Send + use<> {
-        let ends: Vec<_> = self.all.iter_mut().filter_map(RunningPlugin::end).collect();
+        let ends: Vec<_> = self.running.iter_mut().filter_map(RunningPlugin::request_stop).collect();
         async move {
             for end in ends {
                 // This ends in time, because every call has a time limit.
@@ -238,7 +241,7 @@ impl Plugins {
     ) -> Result<Vec<String>, String> {
         let changed: Vec<_> = {
             let running = lock(plugins);
-            let newer = running.all.iter().map(|running| {
+            let newer = running.running.iter().map(|running| {
                 scripts.get(&running.script.name).filter(|script| !script.is_same(&running.script)).cloned()
             });
             newer.enumerate().filter_map(|(at, script)| Some((at, script?))).collect()
@@ -246,11 +249,11 @@ impl Plugins {
         let mut before: Vec<(usize, Arc<Script>)> = Vec::new();
         let mut names = Vec::new();
         for (at, script) in changed {
-            match Self::exchange(plugins, engine, at, &script).await {
+            match Self::replace_plugin(plugins, engine, at, &script).await {
                 Ok(old) => before.push((at, old)),
                 Err(why) => {
                     for (at, old) in before {
-                        if let Err(error) = Self::exchange(plugins, engine, at, &old).await {
+                        if let Err(error) = Self::replace_plugin(plugins, engine, at, &old).await {
                             tracing::error!(plugin = old.name, error, "the plugin does not run");
                         }
                     }
@@ -264,7 +267,7 @@ impl Plugins {
 
     /// Stops the plugin at this position, and starts another version of it. Returns the previous
     /// version, which is started again if the other one cannot be loaded.
-    async fn exchange(
+    async fn replace_plugin(
         plugins: &Mutex<Self>,
         engine: &Engine,
         at: usize,
@@ -274,9 +277,9 @@ impl Plugins {
             let mut plugins = lock(plugins);
             let timeout = plugins.timeout;
             // Asked before its event channel closes, so that it ends through this request.
-            let ended = plugins.all[at].end();
+            let ended = plugins.running[at].request_stop();
             let (running, inbox) = RunningPlugin::new(script);
-            let old = std::mem::replace(&mut plugins.all[at], running);
+            let old = std::mem::replace(&mut plugins.running[at], running);
             (ended, inbox, old.script, timeout)
         };
         if let Some(ended) = ended {
@@ -284,14 +287,14 @@ impl Plugins {
         }
         let (loaded, told) = oneshot::channel();
         let shared = || Arc::clone(&engine.shared);
-        engine.spawn(run(shared(), Arc::clone(script), timeout, inbox, Some(loaded)));
+        engine.spawn(run_plugin(shared(), Arc::clone(script), timeout, inbox, Some(loaded)));
         let (why, inbox) = match told.await {
             Ok(Ok(())) => return Ok(old),
             Ok(Err(refused)) => refused,
             Err(_) => return Err("the engine of scripts ends".to_owned()),
         };
-        lock(plugins).all[at].script = Arc::clone(&old);
-        engine.spawn(run(shared(), old, timeout, inbox, None));
+        lock(plugins).running[at].script = Arc::clone(&old);
+        engine.spawn(run_plugin(shared(), old, timeout, inbox, None));
         Err(why)
     }
 }
@@ -300,12 +303,12 @@ fn lock(plugins: &Mutex<Plugins>) -> std::sync::MutexGuard<'_, Plugins> {
     plugins.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn run(
-    shared: Arc<EngineShared>,
+async fn run_plugin(
+    shared: Arc<EngineContext>,
     script: Arc<Script>,
     timeout: Duration,
     inbox: PluginInbox,
-    loaded: Option<oneshot::Sender<Loaded>>,
+    loaded: Option<oneshot::Sender<PluginLoadResult>>,
 ) {
     let plugin = match (Plugin::load(shared, &script, timeout).await, loaded) {
         (Ok(plugin), loaded) => {
@@ -324,9 +327,9 @@ async fn run(
             return;
         }
     };
-    let PluginInbox { mut events, mut stopped } = inbox;
+    let PluginInbox { mut events, stop_request: mut stopped } = inbox;
     loop {
-        let due = plugin.desk.lock().timers.iter().map(|timer| timer.due).min();
+        let due = plugin.registry.lock().timers.iter().map(|timer| timer.due).min();
         let timer = async {
             match due {
                 Some(due) => tokio::time::sleep_until(due).await,
@@ -338,9 +341,9 @@ async fn run(
             end = &mut stopped => {
                 // Earlier events are handled before the end.
                 while let Ok(event) = events.try_recv() {
-                    plugin.event(&event).await;
+                    plugin.handle_event(&event).await;
                 }
-                plugin.handle("stop", |_| Ok(Value::Nil)).await;
+                plugin.call_handlers("stop", |_| Ok(Value::Nil)).await;
                 if let Ok(end) = end {
                     // The daemon may no longer wait.
                     let _ = end.send(());
@@ -348,41 +351,42 @@ async fn run(
                 return;
             }
             event = events.recv() => match event {
-                Some(event) => plugin.event(&event).await,
+                Some(event) => plugin.handle_event(&event).await,
                 None => return,
             },
-            () = timer => plugin.timers().await,
+            () = timer => plugin.run_due_timers().await,
         }
     }
 }
 
 struct Plugin {
     sandbox: Sandbox,
-    desk: Arc<Desk>,
+    registry: Arc<PluginRegistry>,
     context: Arc<ApiContext>,
     timeout: Duration,
 }
 
 impl Plugin {
-    async fn load(shared: Arc<EngineShared>, script: &Script, timeout: Duration) -> Result<Self, String> {
-        let desk = Arc::new(Desk::default());
+    async fn load(shared: Arc<EngineContext>, script: &Script, timeout: Duration) -> Result<Self, String> {
+        let desk = Arc::new(PluginRegistry::default());
         let context = Arc::new(ApiContext {
             meter: Arc::new(Meter::new(shared.limits.steps, false)),
             shared: Arc::clone(&shared),
             file: script.file.clone(),
             system: String::new(),
             item: String::new(),
-            lines: AtomicU32::new(0),
-            probe: false,
+            logged_lines: AtomicU32::new(0),
+            is_dry_run: false,
             plugin: Some(Arc::clone(&desk)),
         });
-        let broken = |error: mlua::Error| explain(&error, &script.file, &context.meter, &shared.limits);
+        let broken =
+            |error: mlua::Error| describe_error(&error, &script.file, &context.meter, &shared.limits);
         let sandbox = shared.sandbox(script.libraries, &context).map_err(broken)?;
         let chunk = sandbox.load(script).map_err(broken)?;
         let given = sandbox.lua.create_table().map_err(broken)?;
         given.raw_set("node", shared.node.as_str()).map_err(broken)?;
-        let plugin = Self { sandbox, desk, context: Arc::clone(&context), timeout };
-        plugin.sandbox.given.call::<()>(given).map_err(broken)?;
+        let plugin = Self { sandbox, registry: desk, context: Arc::clone(&context), timeout };
+        plugin.sandbox.set_globals.call::<()>(given).map_err(broken)?;
         plugin.call(&chunk, Value::Nil).await?;
         Ok(plugin)
     }
@@ -393,39 +397,41 @@ impl Plugin {
         let file = &self.context.file;
         self.sandbox.lua.set_memory_limit(self.context.shared.limits.memory).map_err(|e| e.to_string())?;
         meter.start(self.timeout);
-        self.context.lines.store(0, std::sync::atomic::Ordering::Relaxed);
+        self.context.logged_lines.store(0, std::sync::atomic::Ordering::Relaxed);
         let call = self.sandbox.enter.call_async::<Value>((function, argument));
         let ended = tokio::time::timeout_at(
             meter.deadline().into(),
-            Metered { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() },
+            MeteredCall { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() },
         )
         .await;
         let result = match ended {
-            Ok(Ok(_)) if meter.stopped().is_none() => Ok(()),
-            Ok(Err(error)) => Err(explain(&error, file, meter, &self.context.shared.limits)),
-            Ok(Ok(_)) => Err(explain(&mlua::Error::runtime(""), file, meter, &self.context.shared.limits)),
+            Ok(Ok(_)) if meter.stop_reason().is_none() => Ok(()),
+            Ok(Err(error)) => Err(describe_error(&error, file, meter, &self.context.shared.limits)),
+            Ok(Ok(_)) => {
+                Err(describe_error(&mlua::Error::runtime(""), file, meter, &self.context.shared.limits))
+            }
             Err(_) => Err(format!("{file}: took longer than {:?} and was stopped", self.timeout)),
         };
-        meter.end();
+        meter.finish();
         result
     }
 
-    async fn event(&self, event: &Event) {
+    async fn handle_event(&self, event: &PluginEvent) {
         match event {
-            Event::Item { phase, system, item, reason, error, .. } => {
+            PluginEvent::Item { phase, system, item, reason, error, .. } => {
                 let make = |lua: &Lua| {
                     let table = lua.create_table()?;
-                    table.raw_set("phase", if *phase == Phase::Will { "will" } else { "did" })?;
+                    table.raw_set("phase", if *phase == HookPhase::Will { "will" } else { "did" })?;
                     table.raw_set("system", system.as_str())?;
                     table.raw_set("item", item.as_str())?;
                     table.raw_set("reason", reason.as_str())?;
                     table.raw_set("error", error.as_deref())?;
                     Ok(Value::Table(table))
                 };
-                self.handle(event.name(), make).await;
+                self.call_handlers(event.name(), make).await;
             }
-            Event::View => {
-                let wants = self.desk.lock().handlers.iter().any(|(name, _)| *name == "view");
+            PluginEvent::View => {
+                let wants = self.registry.lock().handlers.iter().any(|(name, _)| *name == "view");
                 if !wants {
                     return;
                 }
@@ -435,18 +441,18 @@ impl Plugin {
                             let list: Table = cluster::members(lua, &status)?;
                             Ok(Value::Table(list))
                         };
-                        self.handle("view", make).await;
+                        self.call_handlers("view", make).await;
                     }
-                    Err(error) => self.complain(&error),
+                    Err(error) => self.log_error(&error),
                 }
             }
         }
     }
 
     /// Calls all handlers of an event, in the order of their registration.
-    async fn handle(&self, name: &str, make: impl Fn(&Lua) -> mlua::Result<Value>) {
+    async fn call_handlers(&self, name: &str, make: impl Fn(&Lua) -> mlua::Result<Value>) {
         let handlers: Vec<Function> = {
-            let registered = self.desk.lock();
+            let registered = self.registry.lock();
             registered.handlers.iter().filter(|(on, _)| *on == name).map(|(_, f)| f.clone()).collect()
         };
         for handler in handlers {
@@ -455,33 +461,38 @@ impl Plugin {
                 Err(error) => Err(error.to_string()),
             };
             if let Err(error) = result {
-                self.complain(&error);
+                self.log_error(&error);
             }
         }
     }
 
-    async fn timers(&self) {
+    async fn run_due_timers(&self) {
         let now = Instant::now();
         let due: Vec<Function> = {
-            let mut registered = self.desk.lock();
+            let mut registered = self.registry.lock();
             let due = registered.timers.iter_mut().filter(|timer| timer.due <= now);
             due.map(|timer| {
                 // Missed intervals are not made up for.
-                timer.due = now + timer.every;
+                timer.due = now + timer.interval;
                 timer.function.clone()
             })
             .collect()
         };
         for function in due {
             if let Err(error) = self.call(&function, Value::Nil).await {
-                self.complain(&error);
+                self.log_error(&error);
             }
         }
     }
 
-    fn complain(&self, error: &str) {
-        let line =
-            Line { level: Level::Error, script: &self.context.file, system: "", item: "", text: error };
+    fn log_error(&self, error: &str) {
+        let line = ScriptLogLine {
+            level: ScriptLogLevel::Error,
+            script: &self.context.file,
+            system: "",
+            item: "",
+            text: error,
+        };
         self.context.shared.log.line(&line);
     }
 }

@@ -10,11 +10,11 @@ use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{Function, Lua, LuaOptions, StdLib};
 
 use super::api::{self, ApiContext};
-use super::limits::Limits;
+use super::limits::ScriptLimits;
 use super::meter::Meter;
 
 /// The name of the prelude in stack traces.
-pub(super) const PRELUDE: &str = "flip";
+pub(super) const PRELUDE_NAME: &str = "flip";
 
 /// A state in which no script has run yet.
 pub(super) struct Sandbox {
@@ -23,9 +23,9 @@ pub(super) struct Sandbox {
     /// The prelude's `run`.
     pub(super) run: Function,
     /// Returns which function of flip is waiting, and where.
-    pub(super) waits: Function,
+    pub(super) wait_location: Function,
     /// The prelude's `begin`, which takes the values of `flip` that are not functions.
-    pub(super) given: Function,
+    pub(super) set_globals: Function,
     /// The prelude's `enter`, which calls an existing function.
     pub(super) enter: Function,
 }
@@ -33,7 +33,7 @@ pub(super) struct Sandbox {
 /// Returns the libraries that a script can name. Most scripts name few, and opening one that reads
 /// a clock, such as `math`, costs as much as the rest of a state. A global whose name is not in the
 /// text can only be reached through `_G`.
-pub(super) fn libraries(text: &str) -> StdLib {
+pub(super) fn required_libraries(text: &str) -> StdLib {
     let optional = [
         ("math", StdLib::MATH),
         ("bit32", StdLib::BIT),
@@ -49,23 +49,23 @@ pub(super) fn libraries(text: &str) -> StdLib {
 }
 
 /// Compiles the prelude.
-pub(super) fn prelude() -> Result<Vec<u8>, mlua::Error> {
+pub(super) fn compile_prelude() -> Result<Vec<u8>, mlua::Error> {
     Compiler::new().set_optimization_level(2).set_debug_level(1).compile(include_str!("prelude.luau"))
 }
 
 impl Sandbox {
-    /// Creates a state. `libraries` comes from [`libraries`].
+    /// Creates a state. `libraries` comes from [`required_libraries`].
     pub(super) fn new(
         prelude: &[u8],
-        limits: &Limits,
+        limits: &ScriptLimits,
         libraries: StdLib,
         context: &Arc<ApiContext>,
     ) -> mlua::Result<Self> {
         let libraries = if limits.unsafe_lua { StdLib::ALL } else { libraries };
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let meter = Arc::clone(&context.meter);
-        let native = api::native(&lua, Arc::clone(context))?;
-        let chunk = lua.load(prelude).set_name(format!("={PRELUDE}")).set_mode(ChunkMode::Binary);
+        let native = api::create_native_loader(&lua, Arc::clone(context))?;
+        let chunk = lua.load(prelude).set_name(format!("={PRELUDE_NAME}")).set_mode(ChunkMode::Binary);
         let (run, waits, given, enter) = chunk.call((native, limits.unsafe_lua))?;
         if !limits.unsafe_lua {
             lua.sandbox(true)?;
@@ -73,7 +73,7 @@ impl Sandbox {
         lua.set_memory_limit(limits.memory)?;
         let account = Arc::clone(&meter);
         lua.set_interrupt(move |lua| account.interrupt(lua));
-        Ok(Self { lua, meter, run, waits, given, enter })
+        Ok(Self { lua, meter, run, wait_location: waits, set_globals: given, enter })
     }
 
     /// Loads a script as a function.

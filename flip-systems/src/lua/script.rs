@@ -12,8 +12,9 @@ use mlua::chunk::Compiler;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use super::engine::Hook;
-use super::{limits, probe, sandbox, slips};
+use super::engine::ScriptHook;
+use super::{dry_run, limits, lint, sandbox};
+pub use crate::aliases::lua_script::*;
 use crate::process::trust;
 
 /// The form of a script, which its chunk reveals when it is read.
@@ -38,9 +39,9 @@ pub struct Script {
     pub form: Form,
     pub(super) libraries: StdLib,
     /// The function for a hook that its author has forgotten to return.
-    forgotten: Option<&'static str>,
+    unreturned_hook: Option<&'static str>,
     /// The remedies for functions that scripts do not have, by line.
-    remedies: BTreeMap<usize, String>,
+    hints: BTreeMap<usize, String>,
 }
 
 impl std::fmt::Debug for Script {
@@ -55,8 +56,12 @@ impl Script {
     /// # Errors
     /// One line for the operator, with file and line.
     pub fn compile(name: &str, file: &str, text: &[u8]) -> Result<Self, String> {
-        if text.len() > limits::SCRIPT {
-            return Err(format!("{file}: {} bytes, expected at most {}", text.len(), limits::SCRIPT));
+        if text.len() > limits::MAX_SCRIPT_BYTES {
+            return Err(format!(
+                "{file}: {} bytes, expected at most {}",
+                text.len(),
+                limits::MAX_SCRIPT_BYTES
+            ));
         }
         let text = std::str::from_utf8(text).map_err(|error| {
             let line = text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
@@ -73,23 +78,23 @@ impl Script {
             // The message begins with the line number.
             format!("{file}:{}", message.lines().next().unwrap_or(" syntax error"))
         })?;
-        let libraries = sandbox::libraries(text);
-        let (form, gives_nothing) = probe::form(&bytecode, file, libraries);
+        let libraries = sandbox::required_libraries(text);
+        let (form, gives_nothing) = dry_run::detect_form(&bytecode, file, libraries);
         Ok(Self {
             name: name.to_owned(),
             file: file.to_owned(),
             bytecode,
             form,
             libraries,
-            forgotten: slips::unused(text).filter(|_| gives_nothing),
-            remedies: slips::remedies(text),
+            unreturned_hook: lint::unused_hook(text).filter(|_| gives_nothing),
+            hints: lint::hints_by_line(text),
         })
     }
 
     /// Returns why none of its functions can ever run; none if they can.
     #[must_use]
-    pub fn trouble(&self) -> Option<String> {
-        let (file, name) = (&self.file, self.forgotten?);
+    pub fn problem(&self) -> Option<String> {
+        let (file, name) = (&self.file, self.unreturned_hook?);
         Some(format!(
             "{file}: nothing runs, because the function `{name}` is not returned; end the script with `return {{ \
              {name} = {name} }}`, or with `return M` if the function belongs to a table M"
@@ -98,10 +103,10 @@ impl Script {
 
     /// Adds the remedy to an error that begins with file and line, if the line uses a function that
     /// scripts do not have.
-    pub(super) fn with_remedy(&self, error: String) -> String {
+    pub(super) fn with_hint(&self, error: String) -> String {
         let line = error.strip_prefix(&self.file).and_then(|rest| rest.strip_prefix(':'));
         let line = line.and_then(|rest| rest.split(':').next()?.parse::<usize>().ok());
-        match line.and_then(|line| self.remedies.get(&line)) {
+        match line.and_then(|line| self.hints.get(&line)) {
             Some(remedy) => format!("{error}; {remedy}"),
             None => error,
         }
@@ -123,9 +128,11 @@ impl Script {
     /// Returns whether it has something to run for this hook. The body of a hook works for bringing
     /// items up, taking them down and checking them, whatever its name.
     #[must_use]
-    pub fn has(&self, hook: Hook) -> bool {
+    pub fn has(&self, hook: ScriptHook) -> bool {
         match &self.form {
-            Form::Body => matches!(hook, Hook::Alive | Hook::Down | Hook::Check | Hook::Post),
+            Form::Body => {
+                matches!(hook, ScriptHook::Alive | ScriptHook::Down | ScriptHook::Check | ScriptHook::Post)
+            }
             Form::Functions(names) => names.iter().any(|name| name == hook.name()),
         }
     }
@@ -185,24 +192,24 @@ impl Scripts {
 
 /// Returns whether a name is allowed for scripts: letters, digits, `.`, `_` and `-`, not hidden.
 #[must_use]
-pub fn is_plain(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     (1..=64).contains(&name.len())
         && !name.starts_with('.')
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 /// Returns the names of all scripts in `dir`, ascending. If there are more than
-/// [`limits::SCRIPTS`], the first ones are returned.
+/// [`limits::MAX_SCRIPTS`], the first ones are returned.
 #[must_use]
 pub fn list(dir: &Path) -> Vec<String> {
-    let Ok(entries) = std::fs::read_dir(dir_or_here(dir)) else { return Vec::new() };
+    let Ok(entries) = std::fs::read_dir(dir_or_cwd(dir)) else { return Vec::new() };
     let name = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
-        name.strip_suffix(".lua").filter(|name| is_plain(name)).map(str::to_owned)
+        name.strip_suffix(".lua").filter(|name| is_valid_name(name)).map(str::to_owned)
     };
     let mut names: Vec<_> = entries.filter_map(|entry| name(entry.ok()?)).collect();
     names.sort_unstable();
-    names.truncate(limits::SCRIPTS);
+    names.truncate(limits::MAX_SCRIPTS);
     names
 }
 
@@ -213,7 +220,7 @@ pub fn list(dir: &Path) -> Vec<String> {
 pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
     let path = dir.join(format!("{name}.lua"));
     let file = path.display().to_string();
-    if !is_plain(name) {
+    if !is_valid_name(name) {
         return Err(format!(
             "\"{}\" is not a plain name; expected letters, digits, `.`, `_` and `-`: scripts are looked for in {} only",
             name.escape_default(),
@@ -240,7 +247,7 @@ pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
 /// Reads a file that really is in `dir`: the kernel itself refuses links that lead out of it.
 fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-    let dir = rustix::fs::openat(CWD, dir_or_here(dir), flags | OFlags::DIRECTORY, Mode::empty())?;
+    let dir = rustix::fs::openat(CWD, dir_or_cwd(dir), flags | OFlags::DIRECTORY, Mode::empty())?;
     // Opened without blocking, so that a FIFO of this name cannot hold up the caller.
     let (flags, name) = (flags | OFlags::NONBLOCK, format!("{name}.lua"));
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
@@ -255,7 +262,7 @@ fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }
     let mut text = Vec::new();
-    file.take(limits::SCRIPT as u64 + 1).read_to_end(&mut text)?;
+    file.take(limits::MAX_SCRIPT_BYTES as u64 + 1).read_to_end(&mut text)?;
     Ok(text)
 }
 
@@ -271,7 +278,7 @@ fn open_beneath(dir: &OwnedFd, name: &str, flags: OFlags) -> rustix::io::Result<
     }
 }
 
-fn dir_or_here(dir: &Path) -> PathBuf {
+fn dir_or_cwd(dir: &Path) -> PathBuf {
     if dir.as_os_str().is_empty() { PathBuf::from(".") } else { dir.to_owned() }
 }
 
@@ -282,10 +289,10 @@ mod tests {
     #[test]
     fn plain_names() {
         for name in ["a", "web_up", "web-2.old", "A9"] {
-            assert!(is_plain(name), "{name}");
+            assert!(is_valid_name(name), "{name}");
         }
         for name in ["", ".", "..", ".hidden", "a/b", "../a", "/etc/x", "a b", "ä", "a\0"] {
-            assert!(!is_plain(name), "{name}");
+            assert!(!is_valid_name(name), "{name}");
         }
     }
 
@@ -341,7 +348,7 @@ mod tests {
 
     #[test]
     fn functions_that_are_not_returned_are_found() {
-        let trouble = |text: &str| Script::compile("x", "x.lua", text.as_bytes()).unwrap().trouble();
+        let trouble = |text: &str| Script::compile("x", "x.lua", text.as_bytes()).unwrap().problem();
         let why = trouble("function alive(item) return true end").unwrap();
         assert!(
             why.starts_with("x.lua: nothing runs, because the function `alive` is not returned"),

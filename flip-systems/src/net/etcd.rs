@@ -18,28 +18,28 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use flip_core::config::Pool;
+use flip_core::config::EtcdPool;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::net::http::{self, Answered, HttpRequest};
+use crate::net::http::{self, HttpRequest, HttpResponse};
 use crate::net::one_line;
 
 /// How long a member may take for an answer. It hashes the password for each request of version 2,
 /// which takes a busy server long.
-const LIMIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many bytes an answer may have.
-const LONGEST: usize = 16 << 20;
+const MAX_RESPONSE_LEN: usize = 16 << 20;
 /// The code of version 2 for an entry that is not there.
-const NOT_THERE: u64 = 100;
+const ECODE_KEY_NOT_FOUND: u64 = 100;
 /// The code of version 2 for an entry that is not a folder.
-const NO_FOLDER: u64 = 104;
+const ECODE_NOT_DIR: u64 = 104;
 /// The value of an entry of version 3 that was copied from version 2.
-const COPY: &str = "from version 2";
+const V2_COPY_MARKER: &str = "from version 2";
 
 /// The content of a pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listed {
+pub struct PoolListing {
     /// The addresses, each with the name of its holder, if one has marked it.
     pub addresses: BTreeMap<IpAddr, Option<String>>,
     /// Entries that are no addresses.
@@ -77,15 +77,15 @@ impl Revision {
 /// A client of one pool. It asks the member that answered last, and the others if that one fails.
 #[derive(Debug)]
 pub struct Etcd {
-    pool: Arc<Pool>,
+    pool: Arc<EtcdPool>,
     member: usize,
-    access: Option<Access>,
+    credentials: Option<EtcdCredentials>,
 }
 
 /// The proofs of the user's identity, for both versions of the API. Each version has users of its
 /// own.
 #[derive(Clone, Debug)]
-struct Access {
+struct EtcdCredentials {
     /// None if version 3 knows no users.
     token: Option<String>,
     basic: String,
@@ -93,20 +93,20 @@ struct Access {
 
 /// An answer of version 3.
 #[derive(Debug, Deserialize)]
-struct Range {
-    header: Header,
+struct RangeResponse {
+    header: EtcdResponseHeader,
     #[serde(default)]
-    kvs: Vec<Entry>,
+    kvs: Vec<EtcdKeyValue>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Header {
+struct EtcdResponseHeader {
     cluster_id: String,
     revision: String,
 }
 
 #[derive(Debug, Deserialize)]
-struct Entry {
+struct EtcdKeyValue {
     key: String,
     #[serde(default)]
     value: String,
@@ -114,38 +114,38 @@ struct Entry {
 
 /// The answer to a request with a condition.
 #[derive(Debug, Deserialize)]
-struct EtcdAnswer {
+struct TxnResponse {
     #[serde(default)]
     succeeded: bool,
     #[serde(default)]
-    responses: Vec<Response>,
+    responses: Vec<TxnResponseOp>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Response {
-    response_range: Option<FoundEntries>,
+struct TxnResponseOp {
+    response_range: Option<TxnRangeResponse>,
 }
 
 /// Entries without the state of the database.
 #[derive(Debug, Deserialize)]
-struct FoundEntries {
+struct TxnRangeResponse {
     #[serde(default)]
-    kvs: Vec<Entry>,
+    kvs: Vec<EtcdKeyValue>,
 }
 
 impl Etcd {
     /// Returns a client that has asked nothing yet.
     #[must_use]
-    pub const fn new(pool: Arc<Pool>) -> Self {
-        Self { pool, member: 0, access: None }
+    pub const fn new(pool: Arc<EtcdPool>) -> Self {
+        Self { pool, member: 0, credentials: None }
     }
 
     /// Returns the content of the pool.
     ///
     /// # Errors
     /// The reason of the last member, if none answers as expected.
-    pub async fn list(&mut self) -> Result<Listed, String> {
-        self.of_any(Self::list_of_member).await
+    pub async fn list(&mut self) -> Result<PoolListing, String> {
+        self.try_members(Self::list_from_member).await
     }
 
     /// Returns the value of an entry, and makes the entry with this value if there is none.
@@ -160,7 +160,8 @@ impl Etcd {
             "failure": [{ "request_range": { "key": key } }],
         });
         let body = body.to_string();
-        let done: EtcdAnswer = self.of_any(async |etcd| etcd.ask_3("/v3/kv/txn", &body).await).await?;
+        let done: TxnResponse =
+            self.try_members(async |etcd| etcd.request_v3("/v3/kv/txn", &body).await).await?;
         if done.succeeded {
             return Ok(value.to_owned());
         }
@@ -175,7 +176,7 @@ impl Etcd {
     /// As [`Etcd::list`].
     pub async fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         let body = json!({ "key": self.key(name), "value": STANDARD.encode(value) }).to_string();
-        self.of_any(async |etcd| etcd.ask_3::<Value>("/v3/kv/put", &body).await.map(drop)).await
+        self.try_members(async |etcd| etcd.request_v3::<Value>("/v3/kv/put", &body).await.map(drop)).await
     }
 
     /// Returns the entries of a folder, by their names in it.
@@ -184,8 +185,8 @@ impl Etcd {
     /// As [`Etcd::list`].
     pub async fn folder(&mut self, name: &str) -> Result<BTreeMap<String, String>, String> {
         let folder = format!("{}{name}/", self.pool.service);
-        let range: Range = self.of_any(async |etcd| etcd.range(&folder).await).await?;
-        let entry = |entry: Entry| {
+        let range: RangeResponse = self.try_members(async |etcd| etcd.range(&folder).await).await?;
+        let entry = |entry: EtcdKeyValue| {
             let key = decode(&entry.key)?;
             Ok((key.strip_prefix(&folder).unwrap_or(&key).to_owned(), decode(&entry.value)?))
         };
@@ -198,12 +199,12 @@ impl Etcd {
     }
 
     /// Asks one member after the other, until one answers as expected.
-    async fn of_any<T>(&mut self, ask: impl AsyncFn(&Self) -> Result<T, String>) -> Result<T, String> {
+    async fn try_members<T>(&mut self, ask: impl AsyncFn(&Self) -> Result<T, String>) -> Result<T, String> {
         let mut why = "it has no members".to_owned();
         for _ in 0..self.pool.etcd.len() {
             let ready = match &self.pool.login {
-                Some(_) if self.access.is_none() => {
-                    self.log_in().await.map(|access| self.access = Some(access))
+                Some(_) if self.credentials.is_none() => {
+                    self.log_in().await.map(|access| self.credentials = Some(access))
                 }
                 _ => Ok(()),
             };
@@ -216,25 +217,25 @@ impl Etcd {
                 Err(error) => why = error,
             }
             self.member = (self.member + 1) % self.pool.etcd.len();
-            self.access = None;
+            self.credentials = None;
         }
         Err(why)
     }
 
     /// Asks for all entries whose keys begin with a folder, which ends with a slash.
-    async fn range(&self, folder: &str) -> Result<Range, String> {
+    async fn range(&self, folder: &str) -> Result<RangeResponse, String> {
         // The first key after all that begin with the folder: `0` follows the slash.
         let end = format!("{}0", folder.trim_end_matches('/'));
         let body = json!({ "key": STANDARD.encode(folder), "range_end": STANDARD.encode(end) });
-        self.ask_3("/v3/kv/range", &body.to_string()).await
+        self.request_v3("/v3/kv/range", &body.to_string()).await
     }
 
     /// Sends a request of version 3.
-    async fn ask_3<T: serde::de::DeserializeOwned>(&self, path: &str, body: &str) -> Result<T, String> {
-        read(&self.ask("POST", path, body.to_owned()).await?)
+    async fn request_v3<T: serde::de::DeserializeOwned>(&self, path: &str, body: &str) -> Result<T, String> {
+        parse_response(&self.request("POST", path, body.to_owned()).await?)
     }
 
-    async fn list_of_member(&self) -> Result<Listed, String> {
+    async fn list_from_member(&self) -> Result<PoolListing, String> {
         let folder = format!("{}ips/", self.pool.service);
         let range = self.range(&folder).await?;
         let number =
@@ -243,25 +244,25 @@ impl Etcd {
             cluster: number(&range.header.cluster_id)?,
             revision: number(&range.header.revision)?,
         };
-        let mut listed = Listed { at, ..Listed::default() };
-        for Entry { key, value } in range.kvs {
+        let mut listed = PoolListing { at, ..PoolListing::default() };
+        for EtcdKeyValue { key, value } in range.kvs {
             let (key, value) = (decode(&key)?, decode(&value)?);
             let path = key.strip_prefix(&folder).unwrap_or_default();
-            let is_copy = value == COPY;
+            let is_copy = value == V2_COPY_MARKER;
             if let Some(address) = listed.add(path, Some(value)) {
                 listed.in_3.insert(address, is_copy);
             }
         }
         let path = format!("/v2/keys{}ips?recursive=true&quorum=true", self.pool.service);
-        let answered = self.ask("GET", &path, String::new()).await?;
+        let answered = self.request("GET", &path, String::new()).await?;
         let answer: Option<Value> = serde_json::from_slice(&answered.body).ok();
-        let is_empty = answer.as_ref().is_some_and(|answer| answer["errorCode"] == NOT_THERE);
+        let is_empty = answer.as_ref().is_some_and(|answer| answer["errorCode"] == ECODE_KEY_NOT_FOUND);
         match (answered.status, answer) {
-            (200, Some(answer)) => listed.add_all(&answer["node"], &folder),
+            (200, Some(answer)) => listed.add_v2_tree(&answer["node"], &folder),
             // The server has only version 3.
             (404, None) => return Ok(listed),
             (404, Some(_)) if is_empty => {}
-            _ => return Err(strange(&answered)),
+            _ => return Err(describe_unexpected(&answered)),
         }
         listed.has_marks = true;
         Ok(listed)
@@ -273,25 +274,25 @@ impl Etcd {
     ///
     /// # Errors
     /// The reason, if an entry could not be copied or removed.
-    pub async fn align(&self, listed: &mut Listed, before: Option<&Listed>) -> Result<(), String> {
-        for (address, step) in listed.steps(before) {
+    pub async fn align(&self, listed: &mut PoolListing, before: Option<&PoolListing>) -> Result<(), String> {
+        for (address, step) in listed.sync_steps(before) {
             let key = STANDARD.encode(format!("{}ips/{address}", self.pool.service));
             let (compare, change) = match step {
                 SyncStep::Copy => (
                     json!({ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" }),
-                    json!({ "request_put": { "key": key, "value": STANDARD.encode(COPY) } }),
+                    json!({ "request_put": { "key": key, "value": STANDARD.encode(V2_COPY_MARKER) } }),
                 ),
                 SyncStep::RemoveCopy => (
-                    json!({ "key": key, "target": "VALUE", "result": "EQUAL", "value": STANDARD.encode(COPY) }),
+                    json!({ "key": key, "target": "VALUE", "result": "EQUAL", "value": STANDARD.encode(V2_COPY_MARKER) }),
                     json!({ "request_delete_range": { "key": key } }),
                 ),
                 SyncStep::RemoveOriginal => {
-                    self.remove_from_2(address).await?;
+                    self.delete_v2(address).await?;
                     continue;
                 }
             };
             let body = json!({ "compare": [compare], "success": [change] }).to_string();
-            let _: EtcdAnswer = self.ask_3("/v3/kv/txn", &body).await?;
+            let _: TxnResponse = self.request_v3("/v3/kv/txn", &body).await?;
             if step == SyncStep::Copy {
                 // It may be removed before the next look.
                 listed.in_3.insert(address, true);
@@ -300,10 +301,10 @@ impl Etcd {
         Ok(())
     }
 
-    async fn remove_from_2(&self, address: IpAddr) -> Result<(), String> {
+    async fn delete_v2(&self, address: IpAddr) -> Result<(), String> {
         let path = format!("/v2/keys{}ips/{address}?recursive=true", self.pool.service);
-        let answered = self.ask("DELETE", &path, String::new()).await?;
-        if matches!(answered.status, 200 | 404) { Ok(()) } else { Err(strange(&answered)) }
+        let answered = self.request("DELETE", &path, String::new()).await?;
+        if matches!(answered.status, 200 | 404) { Ok(()) } else { Err(describe_unexpected(&answered)) }
     }
 
     /// Tells other programs that a server is healthy, and which addresses of the pool it holds.
@@ -315,11 +316,11 @@ impl Etcd {
         &self,
         server: &str,
         held: &[IpAddr],
-        listed: &Listed,
+        listed: &PoolListing,
         seconds: u64,
     ) -> Result<(), String> {
         let node = format!("/v2/keys{}nodes/{server}", self.pool.service);
-        self.put(&node, &format!("value=healthy&ttl={seconds}")).await?;
+        self.put_v2(&node, &format!("value=healthy&ttl={seconds}")).await?;
         self.mark_held(server, held, listed, seconds).await
     }
 
@@ -331,35 +332,35 @@ impl Etcd {
         &self,
         server: &str,
         held: &[IpAddr],
-        listed: &Listed,
+        listed: &PoolListing,
         seconds: u64,
     ) -> Result<(), String> {
         for (address, _) in listed.remains.iter().filter(|(_, by)| *by == server) {
-            self.remove_from_2(*address).await?;
+            self.delete_v2(*address).await?;
         }
         for address in held {
-            let Some(condition) = listed.may_mark(*address, server) else { continue };
+            let Some(condition) = listed.mark_condition(*address, server) else { continue };
             let path = format!("/v2/keys{}ips/{address}/marked?{condition}", self.pool.service);
-            self.put(&path, &format!("value={server}&ttl={seconds}")).await?;
+            self.put_v2(&path, &format!("value={server}&ttl={seconds}")).await?;
         }
         Ok(())
     }
 
     /// Sends an entry. It is not an error if its condition does not hold, or if its folder is an
     /// entry without a place for marks.
-    async fn put(&self, path: &str, body: &str) -> Result<(), String> {
-        let answered = self.ask("PUT", path, body.to_owned()).await?;
+    async fn put_v2(&self, path: &str, body: &str) -> Result<(), String> {
+        let answered = self.request("PUT", path, body.to_owned()).await?;
         let code = serde_json::from_slice::<Value>(&answered.body).map(|answer| answer["errorCode"].clone());
         match answered.status {
             200 | 201 | 404 | 412 => Ok(()),
-            _ if code.is_ok_and(|code| code == NO_FOLDER) => Ok(()),
-            _ => Err(strange(&answered)),
+            _ if code.is_ok_and(|code| code == ECODE_NOT_DIR) => Ok(()),
+            _ => Err(describe_unexpected(&answered)),
         }
     }
 
-    async fn log_in(&self) -> Result<Access, String> {
+    async fn log_in(&self) -> Result<EtcdCredentials, String> {
         #[derive(Deserialize)]
-        struct Token {
+        struct AuthenticateResponse {
             token: String,
         }
         let Some([user, file]) = self.pool.login.clone() else { return Err("it has no user".to_owned()) };
@@ -370,30 +371,37 @@ impl Etcd {
         let password = content.await.map_err(|error| error.to_string())??;
         let password = password.trim_end_matches(['\r', '\n']);
         let body = json!({ "name": user, "password": password });
-        let answered = self.ask("POST", "/v3/auth/authenticate", body.to_string()).await?;
+        let answered = self.request("POST", "/v3/auth/authenticate", body.to_string()).await?;
         // With this answer, version 3 says that it has no users. Version 2 may have some.
-        let token = if answered.status == 412 { None } else { Some(read::<Token>(&answered)?.token) };
-        Ok(Access { token, basic: format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))) })
+        let token = if answered.status == 412 {
+            None
+        } else {
+            Some(parse_response::<AuthenticateResponse>(&answered)?.token)
+        };
+        Ok(EtcdCredentials {
+            token,
+            basic: format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
+        })
     }
 
-    async fn ask(&self, method: &str, path: &str, body: String) -> Result<Answered, String> {
+    async fn request(&self, method: &str, path: &str, body: String) -> Result<HttpResponse, String> {
         let version_2 = path.starts_with("/v2/");
         let kind = if version_2 { "application/x-www-form-urlencoded" } else { "application/json" };
         let mut headers = vec![("Content-Type".to_owned(), kind.as_bytes().to_vec())];
-        let proof = self.access.as_ref().and_then(|access| match version_2 {
+        let proof = self.credentials.as_ref().and_then(|access| match version_2 {
             true => Some(&access.basic),
             false => access.token.as_ref(),
         });
         headers.extend(proof.map(|proof| ("Authorization".to_owned(), proof.as_bytes().to_vec())));
-        http::ask(HttpRequest {
+        http::send(HttpRequest {
             method: method.to_owned(),
             url: format!("{}{path}", self.pool.etcd[self.member]),
             headers,
             body: body.into_bytes(),
-            timeout: LIMIT,
+            timeout: REQUEST_TIMEOUT,
             ca_file: self.pool.ca_file.clone(),
             identity: self.pool.identity.clone(),
-            longest: LONGEST,
+            max_response_len: MAX_RESPONSE_LEN,
         })
         .await
     }
@@ -410,11 +418,11 @@ enum SyncStep {
     RemoveOriginal,
 }
 
-impl Listed {
+impl PoolListing {
     /// Returns how to make the two versions list the same. Only what `before` lists can have been
     /// removed since: everything else may come from a backup, or from a server that had lost a part
     /// of its data.
-    fn steps(&self, before: Option<&Self>) -> Vec<(IpAddr, SyncStep)> {
+    fn sync_steps(&self, before: Option<&Self>) -> Vec<(IpAddr, SyncStep)> {
         if !self.has_marks {
             return Vec::new();
         }
@@ -451,7 +459,7 @@ impl Listed {
 
     /// Returns the condition under which a server may mark an address. A mark makes the entry of
     /// the address anew, so it must not be written where there is none.
-    fn may_mark(&self, address: IpAddr, server: &str) -> Option<String> {
+    fn mark_condition(&self, address: IpAddr, server: &str) -> Option<String> {
         if !self.in_2.contains(&address) {
             return None;
         }
@@ -462,7 +470,7 @@ impl Listed {
     }
 
     /// Adds an entry of version 2, and all below it.
-    fn add_all(&mut self, node: &Value, folder: &str) {
+    fn add_v2_tree(&mut self, node: &Value, folder: &str) {
         let below = || node["nodes"].as_array().into_iter().flatten();
         if let Some(path) = node["key"].as_str().and_then(|key| key.strip_prefix(folder)) {
             // A folder that was made in the same step as the mark in it is not an entry of its own.
@@ -475,13 +483,13 @@ impl Listed {
             let address = self.add(path, node["value"].as_str().map(str::to_owned));
             self.in_2.extend(address);
         }
-        below().for_each(|node| self.add_all(node, folder));
+        below().for_each(|node| self.add_v2_tree(node, folder));
     }
 }
 
-fn read<T: serde::de::DeserializeOwned>(answered: &Answered) -> Result<T, String> {
+fn parse_response<T: serde::de::DeserializeOwned>(answered: &HttpResponse) -> Result<T, String> {
     let answer = (answered.status == 200).then(|| serde_json::from_slice(&answered.body).ok());
-    answer.flatten().ok_or_else(|| strange(answered))
+    answer.flatten().ok_or_else(|| describe_unexpected(answered))
 }
 
 /// Returns a key or value of version 3 as text.
@@ -491,7 +499,7 @@ fn decode(coded: &str) -> Result<String, String> {
 }
 
 /// Describes an answer that nobody expects.
-fn strange(answered: &Answered) -> String {
+fn describe_unexpected(answered: &HttpResponse) -> String {
     let body = String::from_utf8_lossy(&answered.body);
     let begin: String = body.trim().chars().take(100).collect();
     let help = match (answered.status, serde_json::from_slice::<Value>(&answered.body)) {
@@ -511,7 +519,7 @@ mod tests {
     #[test]
     fn entries_of_both_versions_are_addresses_with_their_holders() {
         let folder = "/yaim_service/ips/";
-        let mut listed = Listed { has_marks: true, ..Listed::default() };
+        let mut listed = PoolListing { has_marks: true, ..PoolListing::default() };
         for (path, value) in
             [("10.0.0.1", ""), ("10.0.0.2/marked", "db1"), ("web", "x"), ("web/marked", "x"), ("", "")]
         {
@@ -523,7 +531,7 @@ mod tests {
             ]},
             {"key": "/yaim_service/ips/fd00::4", "dir": true},
         ]});
-        listed.add_all(&node, folder);
+        listed.add_v2_tree(&node, folder);
         let found: Vec<_> = listed
             .addresses
             .iter()
@@ -532,13 +540,16 @@ mod tests {
             .collect();
         assert_eq!(found, ["10.0.0.1 -", "10.0.0.2 db1", "10.0.0.3 db2", "fd00::4 -"]);
         assert_eq!(listed.strange, ["web"]);
-        let may_mark = |address: &str| listed.may_mark(address.parse().unwrap(), "db1");
+        let may_mark = |address: &str| listed.mark_condition(address.parse().unwrap(), "db1");
         assert_eq!(may_mark("10.0.0.1"), None, "version 2 does not list it, and the mark would stay there");
         assert_eq!(may_mark("fd00::4").as_deref(), Some("prevExist=false"));
         assert_eq!(may_mark("10.0.0.3"), None, "it is another's");
         assert_eq!(may_mark("10.0.0.9"), None, "its entry was removed");
         listed.in_2.insert("10.0.0.2".parse().unwrap());
-        assert_eq!(listed.may_mark("10.0.0.2".parse().unwrap(), "db1").as_deref(), Some("prevValue=db1"));
+        assert_eq!(
+            listed.mark_condition("10.0.0.2".parse().unwrap(), "db1").as_deref(),
+            Some("prevValue=db1")
+        );
     }
 
     #[test]
@@ -546,8 +557,8 @@ mod tests {
         let folder = |made: u64, marked: u64| {
             let mark = json!({"key": "/s/ips/10.0.0.9/marked", "value": "db1", "createdIndex": marked});
             let node = json!({"key": "/s/ips/10.0.0.9", "dir": true, "createdIndex": made, "nodes": [mark]});
-            let mut listed = Listed::default();
-            listed.add_all(&node, "/s/ips/");
+            let mut listed = PoolListing::default();
+            listed.add_v2_tree(&node, "/s/ips/");
             (listed.addresses.len(), listed.in_2.len(), listed.remains.len())
         };
         assert_eq!(folder(4, 5), (1, 1, 0));
@@ -558,12 +569,12 @@ mod tests {
     fn what_one_version_lists_or_loses_counts_for_both() {
         let address = "10.0.0.9".parse().unwrap();
         // What each version lists: an entry of its own, a copy, or nothing.
-        let listed = |in_3: &str, in_2: &str, revision| Listed {
+        let listed = |in_3: &str, in_2: &str, revision| PoolListing {
             at: Revision { cluster: 1, revision },
             has_marks: in_2 != "missing",
             in_3: (in_3 != "-").then_some((address, in_3 == "copy")).into_iter().collect(),
             in_2: (in_2 == "entry").then_some(address).into_iter().collect(),
-            ..Listed::default()
+            ..PoolListing::default()
         };
         for (before, now, step) in [
             (None, ("-", "entry", 5), Some(SyncStep::Copy)),
@@ -578,7 +589,7 @@ mod tests {
             (None, ("copy", "-", 5), None),
         ] {
             let before = before.map(|(in_3, in_2)| listed(in_3, in_2, 5));
-            let steps = listed(now.0, now.1, now.2).steps(before.as_ref());
+            let steps = listed(now.0, now.1, now.2).sync_steps(before.as_ref());
             assert_eq!(steps, step.map(|step| (address, step)).into_iter().collect::<Vec<_>>(), "{now:?}");
         }
     }

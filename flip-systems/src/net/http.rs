@@ -14,7 +14,7 @@ use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::net::tls::{self, Trust};
+use crate::net::tls::{self, TrustAnchors};
 
 /// A request.
 pub(crate) struct HttpRequest {
@@ -28,18 +28,18 @@ pub(crate) struct HttpRequest {
     /// The files of a certificate and its key, to show to the server.
     pub(crate) identity: Option<[String; 2]>,
     /// How many bytes the body of the answer may have.
-    pub(crate) longest: usize,
+    pub(crate) max_response_len: usize,
 }
 
 /// The answer.
-pub(crate) struct Answered {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) headers: Vec<(String, Vec<u8>)>,
     pub(crate) body: Vec<u8>,
 }
 
 /// Sends a request, and reads the whole answer.
-pub(crate) async fn ask(ask: HttpRequest) -> Result<Answered, String> {
+pub(crate) async fn send(ask: HttpRequest) -> Result<HttpResponse, String> {
     let (url, timeout) = (origin(&ask.url), ask.timeout);
     match tokio::time::timeout(timeout, exchange(ask)).await {
         Ok(Ok(answered)) => Ok(answered),
@@ -58,7 +58,7 @@ fn origin(url: &str) -> String {
     origin.unwrap_or_else(|| "`url`".to_owned())
 }
 
-async fn exchange(ask: HttpRequest) -> Result<Answered, String> {
+async fn exchange(ask: HttpRequest) -> Result<HttpResponse, String> {
     let uri: Uri = ask.url.parse().map_err(|error| format!("not a URL: {error}"))?;
     let host = uri.host().ok_or("expected a whole URL, like http://host/path")?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -68,14 +68,14 @@ async fn exchange(ask: HttpRequest) -> Result<Answered, String> {
         _ => return Err("expected a URL that begins with http:// or https://".to_owned()),
     };
     let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
-    let (request, longest) = (request(&ask, &uri)?, ask.longest);
+    let (request, longest) = (request(&ask, &uri)?, ask.max_response_len);
     let stream =
         TcpStream::connect((host, port)).await.map_err(|error| format!("cannot connect: {error}"))?;
     if !tls {
-        return speak(stream, request, longest).await;
+        return send_on_stream(stream, request, longest).await;
     }
-    let client = client(ask.ca_file, ask.identity).await?;
-    speak(tls::wrap(stream, host, client).await?, request, longest).await
+    let client = tls_config(ask.ca_file, ask.identity).await?;
+    send_on_stream(tls::handshake(stream, host, client).await?, request, longest).await
 }
 
 fn request(ask: &HttpRequest, uri: &Uri) -> Result<Request<Full<Bytes>>, String> {
@@ -93,14 +93,14 @@ fn request(ask: &HttpRequest, uri: &Uri) -> Result<Request<Full<Bytes>>, String>
         let value = HeaderValue::from_str(authority).map_err(|error| error.to_string())?;
         request.headers_mut().insert(HOST, value);
     }
-    Ok(if ask.body.is_empty() { say_length(request) } else { request })
+    Ok(if ask.body.is_empty() { with_content_length(request) } else { request })
 }
 
-async fn speak(
+async fn send_on_stream(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Full<Bytes>>,
     longest: usize,
-) -> Result<Answered, String> {
+) -> Result<HttpResponse, String> {
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     let talk = async {
@@ -111,7 +111,7 @@ async fn speak(
             .await
             .map_err(|error| format!("the body: {error} (at most {longest} bytes)"))?;
         let headers = parts.headers.iter();
-        Ok(Answered {
+        Ok(HttpResponse {
             status: parts.status.as_u16(),
             headers: headers.map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect(),
             body: body.to_bytes().to_vec(),
@@ -131,7 +131,10 @@ async fn speak(
 
 /// Returns the TLS settings for the certificates of a file, or for those of this host, which are
 /// built once.
-async fn client(ca_file: Option<String>, identity: Option<[String; 2]>) -> Result<Arc<ClientConfig>, String> {
+async fn tls_config(
+    ca_file: Option<String>,
+    identity: Option<[String; 2]>,
+) -> Result<Arc<ClientConfig>, String> {
     static HOST: OnceLock<Arc<ClientConfig>> = OnceLock::new();
     if ca_file.is_none()
         && identity.is_none()
@@ -141,15 +144,16 @@ async fn client(ca_file: Option<String>, identity: Option<[String; 2]>) -> Resul
     }
     let made = tokio::task::spawn_blocking(move || {
         if let Some([certificate, key]) = identity {
-            let client = tls::client(ca_file.as_deref().map_or(Trust::Host, Trust::File))?;
+            let client =
+                tls::client_config(ca_file.as_deref().map_or(TrustAnchors::Host, TrustAnchors::File))?;
             return tls::with_identity(client, &certificate, &key).map(Arc::new);
         }
         match ca_file {
             None => Ok(Arc::clone(HOST.get_or_init({
-                let client = Arc::new(tls::client(Trust::Host)?);
+                let client = Arc::new(tls::client_config(TrustAnchors::Host)?);
                 move || client
             }))),
-            Some(file) => tls::client(Trust::File(&file)).map(Arc::new),
+            Some(file) => tls::client_config(TrustAnchors::File(&file)).map(Arc::new),
         }
     });
     made.await.map_err(|error| error.to_string())?
@@ -157,7 +161,7 @@ async fn client(ca_file: Option<String>, identity: Option<[String; 2]>) -> Resul
 
 /// Adds `Content-Length: 0` to a request without a body if its method has one; some servers refuse
 /// the request otherwise.
-pub(crate) fn say_length<B>(mut request: Request<B>) -> Request<B> {
+pub(crate) fn with_content_length<B>(mut request: Request<B>) -> Request<B> {
     if [Method::POST, Method::PUT, Method::PATCH].contains(request.method()) {
         request.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from_static("0"));
     }

@@ -7,28 +7,28 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use flip_core::catalog::Catalog;
-use flip_core::config::{ClusterKey, Config, Peer};
-use flip_core::join::{Asking, Heard, Joiner, Next, NoAnswer};
+use flip_core::config::{ClusterKey, Config, SeedAddress};
+use flip_core::join::{InvalidResponse, JoinStep, Joiner, ProgramQuery, ProgramQueryStep};
 use serde_json::{Map, Value};
 use tokio::time::{sleep, timeout_at};
 
 use crate::linux::entropy::entropy;
-use crate::net::lookup::look_up_with_port;
+use crate::net::lookup::resolve_with_port;
 use crate::net::stream;
 use crate::net::stream::StuckExchange;
 
 /// Pause before the same question is repeated while an edit is in progress.
-const SOON: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause before another attempt.
-const LATER: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Added after a round in which no member has answered: they may all wait for each other.
-const NO_CLUSTER: &str =
+const NO_CLUSTER_HINT: &str =
     ". If there is no cluster yet, begin it on one server, whose config has `servers` and `cluster`";
 
 /// Has this server admitted to a cluster by one of `members`, which are tried in turn, and returns
 /// the catalog to start with. `config` and `entry` come from the server's own file
-/// ([`flip_core::config::Joining`]). Failures that may be temporary are retried for as long as
+/// ([`flip_core::config::JoinConfig`]). Failures that may be temporary are retried for as long as
 /// `patience`. `told` is called with each new reason.
 ///
 /// # Errors
@@ -40,7 +40,7 @@ pub async fn join(
     patience: Duration,
     told: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    ask_in_turn(AskedMembers::At(members), Joiner::new(config, entry, random()?), patience, told).await
+    try_members(SeedMembers::Addresses(members), Joiner::new(config, entry, random()?), patience, told).await
 }
 
 /// Like [`join`], for members with host names. They are looked up again for each round, because a
@@ -49,13 +49,13 @@ pub async fn join(
 /// # Errors
 /// As [`join`].
 pub async fn join_by_name(
-    members: &[Peer],
+    members: &[SeedAddress],
     config: &Config,
     entry: &Map<String, Value>,
     patience: Duration,
     told: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    ask_in_turn(AskedMembers::Named(members), Joiner::new(config, entry, random()?), patience, told).await
+    try_members(SeedMembers::HostNames(members), Joiner::new(config, entry, random()?), patience, told).await
 }
 
 /// Fetches the current catalog of a cluster from one of `members`, for a server that belongs to it.
@@ -63,7 +63,7 @@ pub async fn join_by_name(
 /// # Errors
 /// One line for the operator: why there is no catalog.
 pub async fn catalog(members: &[SocketAddr], config: &Config, patience: Duration) -> Result<Catalog, String> {
-    ask_in_turn(AskedMembers::At(members), Joiner::of_member(config, random()?), patience, |_| {}).await
+    try_members(SeedMembers::Addresses(members), Joiner::of_member(config, random()?), patience, |_| {}).await
 }
 
 /// Asks the program that runs the node at an address, and returns its answer. The node's cluster has
@@ -78,18 +78,18 @@ pub async fn ask_program(
     patience: Duration,
 ) -> Result<String, String> {
     let end = Instant::now() + patience;
-    let mut asking = Asking::new(key, cluster_id, text, random()?);
+    let mut asking = ProgramQuery::new(key, cluster_id, text, random()?);
     loop {
         // A host without power says nothing at all, and the caller has no more time than this.
         let question = asking.question(random()?);
         let exchange = timeout_at(end.into(), stream::exchange(None, to, &question));
         let why = match exchange.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(answer) => match asking.answer(&answer) {
-                Ok(Heard::Answer(text)) => return Ok(text),
-                Ok(Heard::Refused(why)) => return Err(why),
-                Ok(Heard::Ask) => continue,
-                Ok(Heard::Wait) => "it has not answered in time".to_owned(),
-                Err(NoAnswer) => "it answered something else".to_owned(),
+                Ok(ProgramQueryStep::Answer(text)) => return Ok(text),
+                Ok(ProgramQueryStep::Refused(why)) => return Err(why),
+                Ok(ProgramQueryStep::Ask) => continue,
+                Ok(ProgramQueryStep::Wait) => "it has not answered in time".to_owned(),
+                Err(InvalidResponse) => "it answered something else".to_owned(),
             },
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Err(
@@ -98,29 +98,29 @@ pub async fn ask_program(
             }
             Err(error) => format!("it does not answer: {error}"),
         };
-        if Instant::now() + SOON >= end {
+        if Instant::now() + POLL_INTERVAL >= end {
             return Err(why);
         }
-        sleep(SOON).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The members to ask, as they are known.
-enum AskedMembers<'a> {
-    At(&'a [SocketAddr]),
-    Named(&'a [Peer]),
+enum SeedMembers<'a> {
+    Addresses(&'a [SocketAddr]),
+    HostNames(&'a [SeedAddress]),
 }
 
-impl AskedMembers<'_> {
+impl SeedMembers<'_> {
     /// Returns the present addresses of all members, or why there is none.
-    async fn find(&self) -> Result<Vec<SocketAddr>, String> {
+    async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
         let members = match self {
-            Self::At(members) => return Ok(members.to_vec()),
-            Self::Named(members) => members,
+            Self::Addresses(members) => return Ok(members.to_vec()),
+            Self::HostNames(members) => members,
         };
         let (mut all, mut faults) = (Vec::new(), Vec::new());
-        for Peer { host, port } in *members {
-            match look_up_with_port(host, *port).await {
+        for SeedAddress { host, port } in *members {
+            match resolve_with_port(host, *port).await {
                 Ok(found) => all.extend(found),
                 Err(why) => faults.push(format!("cannot find the address of {host}: {why}")),
             }
@@ -129,8 +129,8 @@ impl AskedMembers<'_> {
     }
 }
 
-async fn ask_in_turn(
-    asked: AskedMembers<'_>,
+async fn try_members(
+    asked: SeedMembers<'_>,
     mut joiner: Joiner,
     patience: Duration,
     mut told: impl FnMut(&str),
@@ -143,7 +143,7 @@ async fn ask_in_turn(
         let mut fault = String::new();
         if members.is_empty() {
             silent = !std::mem::take(&mut answered);
-            match timeout_at(end.into(), asked.find()).await {
+            match timeout_at(end.into(), asked.resolve()).await {
                 Ok(Ok(found)) if found.is_empty() => {
                     return Err("no address of a member was given".to_owned());
                 }
@@ -153,10 +153,10 @@ async fn ask_in_turn(
             }
         }
         let why = match members.pop_front() {
-            Some(member) => match ask(member, &mut joiner, end).await? {
+            Some(member) => match try_member(member, &mut joiner, end).await? {
                 JoinAttempt::Joined(catalog) => return Ok(*catalog),
-                JoinAttempt::Silent(error) => {
-                    let begin = if silent { NO_CLUSTER } else { "" };
+                JoinAttempt::Unreachable(error) => {
+                    let begin = if silent { NO_CLUSTER_HINT } else { "" };
                     format!("{member}: it does not answer: {error}{begin}")
                 }
                 JoinAttempt::Failed(why) => {
@@ -166,14 +166,14 @@ async fn ask_in_turn(
             },
             None => fault,
         };
-        if Instant::now() + LATER >= end {
+        if Instant::now() + RETRY_DELAY >= end {
             return Err(why);
         }
         if why != last {
             told(&why);
             last = why;
         }
-        sleep(LATER).await;
+        sleep(RETRY_DELAY).await;
         joiner.again(random()?);
     }
 }
@@ -182,13 +182,13 @@ async fn ask_in_turn(
 enum JoinAttempt {
     Joined(Box<Catalog>),
     /// The member is not reached.
-    Silent(io::Error),
+    Unreachable(io::Error),
     /// It is reached, and does not admit this server now.
     Failed(String),
 }
 
 /// Makes one attempt with one member. After an error, no other attempt can succeed.
-async fn ask(member: SocketAddr, joiner: &mut Joiner, end: Instant) -> Result<JoinAttempt, String> {
+async fn try_member(member: SocketAddr, joiner: &mut Joiner, end: Instant) -> Result<JoinAttempt, String> {
     let why = loop {
         let answer = match stream::exchange(None, member, &joiner.question(random()?)).await {
             Ok(answer) => answer,
@@ -198,16 +198,16 @@ async fn ask(member: SocketAddr, joiner: &mut Joiner, end: Instant) -> Result<Jo
                     .to_owned();
             }
             Err(error) if StuckExchange::is(&error) => break error.to_string(),
-            Err(error) => return Ok(JoinAttempt::Silent(error)),
+            Err(error) => return Ok(JoinAttempt::Unreachable(error)),
         };
         match joiner.answer(&answer) {
-            Ok(Next::Ask) => {}
-            Ok(Next::Wait) if Instant::now() < end => sleep(SOON).await,
-            Ok(Next::Wait) => break "it is still adding this server".to_owned(),
-            Ok(Next::Refused { why, again: true }) => break why,
-            Ok(Next::Refused { why, again: false }) => return Err(format!("{member}: {why}")),
-            Ok(Next::Joined(catalog)) => return Ok(JoinAttempt::Joined(catalog)),
-            Err(NoAnswer) => break "it answered something else".to_owned(),
+            Ok(JoinStep::Ask) => {}
+            Ok(JoinStep::Wait) if Instant::now() < end => sleep(POLL_INTERVAL).await,
+            Ok(JoinStep::Wait) => break "it is still adding this server".to_owned(),
+            Ok(JoinStep::Refused { why, again: true }) => break why,
+            Ok(JoinStep::Refused { why, again: false }) => return Err(format!("{member}: {why}")),
+            Ok(JoinStep::Joined(catalog)) => return Ok(JoinAttempt::Joined(catalog)),
+            Err(InvalidResponse) => break "it answered something else".to_owned(),
         }
     };
     Ok(JoinAttempt::Failed(why))

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
 use tokio::sync::oneshot;
 
-use crate::linux::errno::plain;
+use crate::linux::errno::describe_os_error;
 
 /// Returns all addresses of a host name.
 ///
@@ -15,7 +15,7 @@ use crate::linux::errno::plain;
 ///
 /// # Errors
 /// One line for the operator: why there is no address.
-pub async fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
+pub async fn resolve_host(name: &str) -> Result<Vec<IpAddr>, String> {
     let (done, found) = oneshot::channel();
     let of = name.to_owned();
     let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
@@ -26,13 +26,13 @@ pub async fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
         // The caller may be gone.
         let _ = done.send((of.as_str(), 0).to_socket_addrs().map(|all| all.map(|addr| addr.ip()).collect()));
     });
-    let thread = thread.map_err(|error| format!("cannot start a thread: {}", plain(&error)))?;
+    let thread = thread.map_err(|error| format!("cannot start a thread: {}", describe_os_error(&error)))?;
     let found: io::Result<Vec<IpAddr>> =
         found.await.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()));
     // It has nothing left to do. The caller may need to be the only thread.
     let _ = thread.join();
     found.map_err(|error| {
-        let text = plain(&error);
+        let text = describe_os_error(&error);
         text.strip_prefix("failed to lookup address information: ").unwrap_or(&text).to_owned()
     })
 }
@@ -40,11 +40,11 @@ pub async fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
 /// Returns all addresses of a host name or address, with a port.
 ///
 /// # Errors
-/// As [`look_up`].
-pub async fn look_up_with_port(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+/// As [`resolve_host`].
+pub async fn resolve_with_port(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     let found = match host.parse() {
         Ok(ip) => vec![ip],
-        Err(_) => look_up(host).await?,
+        Err(_) => resolve_host(host).await?,
     };
     Ok(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
 }

@@ -13,13 +13,13 @@ pub mod udp;
 pub mod witness;
 
 /// The longest text from outside that an error quotes, in characters.
-const LONGEST: usize = 300;
+const MAX_ERROR_CHARS: usize = 300;
 
 /// Turns a text from outside into one line for a log.
 pub(crate) fn one_line(text: &str) -> String {
     let mut line: String =
-        text.trim().chars().map(|c| if c.is_control() { ' ' } else { c }).take(LONGEST).collect();
-    if text.trim().chars().nth(LONGEST).is_some() {
+        text.trim().chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_ERROR_CHARS).collect();
+    if text.trim().chars().nth(MAX_ERROR_CHARS).is_some() {
         line.push('…');
     }
     line

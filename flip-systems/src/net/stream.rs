@@ -12,7 +12,7 @@
 //! have connections and slots of their own: however many there are, members of the cluster do not
 //! have to wait for them.
 
-mod door;
+mod limiter;
 
 use std::fmt;
 use std::io;
@@ -21,21 +21,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::io::StreamFault;
-use flip_core::limits::{self, FRAME};
-use flip_core::wire::filter::Filter;
-use flip_core::wire::seal::HEADER;
+use flip_core::limits::{self, MAX_FRAME_LEN};
+use flip_core::wire::filter::HeaderFilter;
+use flip_core::wire::seal::HEADER_LEN;
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-use door::{Door, Place};
+use limiter::{ConnectionLimiter, ConnectionPermit};
 
 /// How long the length and the header of a request may take.
-const FIRST: Duration = Duration::from_secs(1);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long one exchange may take, on either side.
-pub const LIMIT: Duration = limits::STREAM;
+pub const EXCHANGE_TIMEOUT: Duration = limits::STREAM_TIMEOUT;
 
 /// The error of an exchange that began and did not end.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl std::error::Error for StuckExchange {}
 
 /// A result that the streams hand to the loop.
 #[derive(Debug)]
-pub enum Frame {
+pub enum StreamEvent {
     /// A peer's request: `Input::StreamRequest`.
     Request {
         /// The frame.
@@ -82,7 +82,7 @@ pub enum Frame {
 }
 
 /// Listens at an address that this host may only get later.
-pub(crate) fn listen_ahead(addr: SocketAddr) -> io::Result<TcpListener> {
+pub(crate) fn listen_freebind(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM.nonblocking().cloexec(), None)?;
     if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
     socket.set_reuse_address(true)?;
@@ -93,20 +93,24 @@ pub(crate) fn listen_ahead(addr: SocketAddr) -> io::Result<TcpListener> {
 
 /// Serves peers until it is dropped; exchanges in progress are then completed. `filter` follows the
 /// filter of the node, which may be replaced.
-pub async fn serve(listener: TcpListener, filter: watch::Receiver<Arc<Filter>>, frames: mpsc::Sender<Frame>) {
-    let door = Arc::new(Door::default());
+pub async fn serve(
+    listener: TcpListener,
+    filter: watch::Receiver<Arc<HeaderFilter>>,
+    frames: mpsc::Sender<StreamEvent>,
+) {
+    let door = Arc::new(ConnectionLimiter::default());
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
                 let servers = filter.borrow().servers_at(from.ip());
-                let Some(place) = door.enter(from.ip(), servers) else {
+                let Some(place) = door.admit(from.ip(), servers) else {
                     tracing::debug!(%from, "closed a connection: too many come from that address");
                     continue;
                 };
                 let (filter, frames) = (filter.clone(), frames.clone());
                 tokio::spawn(async move {
                     // A peer asks again after a failure.
-                    if let Err(error) = answer(stream, &place, &filter, frames).await {
+                    if let Err(error) = serve_connection(stream, &place, &filter, frames).await {
                         tracing::debug!(%from, %error, "closed a connection");
                     }
                 });
@@ -120,49 +124,49 @@ pub async fn serve(listener: TcpListener, filter: watch::Receiver<Arc<Filter>>, 
     }
 }
 
-async fn answer(
+async fn serve_connection(
     mut stream: TcpStream,
-    place: &Place,
-    filter: &watch::Receiver<Arc<Filter>>,
-    frames: mpsc::Sender<Frame>,
+    place: &ConnectionPermit,
+    filter: &watch::Receiver<Arc<HeaderFilter>>,
+    frames: mpsc::Sender<StreamEvent>,
 ) -> io::Result<()> {
-    let mut first = [0; 4 + HEADER];
-    timeout(FIRST, stream.read_exact(&mut first)).await??;
+    let mut first = [0; 4 + HEADER_LEN];
+    timeout(HEADER_TIMEOUT, stream.read_exact(&mut first)).await??;
     let (len, head) = first.split_first_chunk().expect("the length comes first");
     let (len, head) = (u32::from_be_bytes(*len) as usize, head.first_chunk().expect("the header follows"));
     let admitted = filter.borrow().frame(head, len);
     admitted.map_err(|why| io::Error::other(format!("a frame of {len} bytes is refused: {why:?}")))?;
     let exchange = async {
-        let _slot = place.slot().await;
-        let data = read(&mut stream, head.to_vec(), len).await?;
+        let _slot = place.acquire_slot().await;
+        let data = read_frame_rest(&mut stream, head.to_vec(), len).await?;
         let (reply, answer) = oneshot::channel();
-        if frames.send(Frame::Request { data, reply }).await.is_err() {
+        if frames.send(StreamEvent::Request { data, reply }).await.is_err() {
             return Ok(());
         }
         match answer.await {
-            Ok(data) => write(&mut stream, &data).await,
+            Ok(data) => write_frame(&mut stream, &data).await,
             // Refused: the connection is closed without an answer.
             Err(_) => Ok(()),
         }
     };
-    timeout(LIMIT, exchange).await?
+    timeout(EXCHANGE_TIMEOUT, exchange).await?
 }
 
 /// Sends one frame to a peer, and hands in its answer or the reason why there is none. `from` is
 /// the address of this server in the config, by which the peer recognises a member.
-pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: mpsc::Sender<Frame>) {
-    let frame = match talk(Some(from), to, &data).await {
-        Ok(data) => Frame::Reply(data),
+pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: mpsc::Sender<StreamEvent>) {
+    let frame = match connect_and_exchange(Some(from), to, &data).await {
+        Ok(data) => StreamEvent::Reply(data),
         Err((error, connected)) => {
             tracing::debug!(%to, %error, "no answer to a stream");
             let fault = match connected {
                 None => StreamFault::Unreachable(error.to_string()),
                 // A peer that refuses to answer closes the connection at once. One that gives up
-                // after `FIRST` did not receive the question.
-                Some(since) if since.elapsed() < FIRST * 9 / 10 => StreamFault::Closed,
+                // after `HEADER_TIMEOUT` did not receive the question.
+                Some(since) if since.elapsed() < HEADER_TIMEOUT * 9 / 10 => StreamFault::Closed,
                 Some(_) => StreamFault::Stuck,
             };
-            Frame::Failed { to, fault }
+            StreamEvent::Failed { to, fault }
         }
     };
     // The loop only ends with the daemon.
@@ -172,10 +176,10 @@ pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: mpsc::Send
 /// Sends one frame, from the given address or one that the kernel chooses, and returns the answer.
 ///
 /// # Errors
-/// When there is no answer within [`LIMIT`], with a text of its own if the peer was reached. A peer
+/// When there is no answer within [`EXCHANGE_TIMEOUT`], with a text of its own if the peer was reached. A peer
 /// that refuses the frame closes the connection: [`io::ErrorKind::UnexpectedEof`].
 pub async fn exchange(from: Option<IpAddr>, to: SocketAddr, data: &[u8]) -> io::Result<Vec<u8>> {
-    talk(from, to, data).await.map_err(|(error, connected)| match error.kind() {
+    connect_and_exchange(from, to, data).await.map_err(|(error, connected)| match error.kind() {
         late @ io::ErrorKind::TimedOut if connected.is_some() => io::Error::new(late, StuckExchange),
         _ => error,
     })
@@ -183,7 +187,7 @@ pub async fn exchange(from: Option<IpAddr>, to: SocketAddr, data: &[u8]) -> io::
 
 /// Sends one frame and returns the answer. An error comes with the time at which the peer accepted
 /// the connection, if it did.
-async fn talk(
+async fn connect_and_exchange(
     from: Option<IpAddr>,
     to: SocketAddr,
     data: &[u8],
@@ -192,9 +196,10 @@ async fn talk(
     let exchange = async {
         let mut stream = connect(from, to).await?;
         connected = Some(Instant::now());
-        converse(&mut stream, data).await
+        round_trip(&mut stream, data).await
     };
-    let answer = timeout(LIMIT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let answer =
+        timeout(EXCHANGE_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     answer.map_err(|error| (error, connected))
 }
 
@@ -207,14 +212,14 @@ async fn connect(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> 
 }
 
 /// Sends one frame on a connection and reads one.
-async fn converse(stream: &mut TcpStream, data: &[u8]) -> io::Result<Vec<u8>> {
+async fn round_trip(stream: &mut TcpStream, data: &[u8]) -> io::Result<Vec<u8>> {
     let answer = async {
-        write(stream, data).await?;
+        write_frame(stream, data).await?;
         let len = stream.read_u32().await? as usize;
-        if len > FRAME {
-            return Err(io::Error::other(format!("a frame of {len} bytes, the limit is {FRAME}")));
+        if len > MAX_FRAME_LEN {
+            return Err(io::Error::other(format!("a frame of {len} bytes, the limit is {MAX_FRAME_LEN}")));
         }
-        read(stream, Vec::new(), len).await
+        read_frame_rest(stream, Vec::new(), len).await
     };
     answer.await.map_err(|error| match error.kind() {
         // The peer closed the connection before it had read everything.
@@ -223,14 +228,14 @@ async fn converse(stream: &mut TcpStream, data: &[u8]) -> io::Result<Vec<u8>> {
     })
 }
 
-async fn write(stream: &mut TcpStream, data: &[u8]) -> io::Result<()> {
+async fn write_frame(stream: &mut TcpStream, data: &[u8]) -> io::Result<()> {
     let len = u32::try_from(data.len()).map_err(io::Error::other)?;
     stream.write_all(&len.to_be_bytes()).await?;
     stream.write_all(data).await
 }
 
 /// Reads the rest of a frame of `len` bytes that begins with `data`.
-async fn read(stream: &mut TcpStream, mut data: Vec<u8>, len: usize) -> io::Result<Vec<u8>> {
+async fn read_frame_rest(stream: &mut TcpStream, mut data: Vec<u8>, len: usize) -> io::Result<Vec<u8>> {
     // The buffer grows with the data that arrives: a claimed length costs the receiver nothing.
     stream.take((len - data.len()) as u64).read_to_end(&mut data).await?;
     if data.len() < len {

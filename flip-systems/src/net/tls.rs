@@ -27,25 +27,24 @@ use crate::linux::privileges::why_unreadable;
 
 /// The certificates to accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trust<'a> {
+pub(crate) enum TrustAnchors<'a> {
     /// Those that this host trusts.
     Host,
     /// Those of a PEM file, which is read each time, so that it may be replaced.
     File(&'a str),
     /// Any certificate.
-    Anyone,
+    AcceptAny,
 }
 
 /// Builds the client's TLS settings. This reads files, so do not call it on the thread of a loop.
-pub(crate) fn client(trust: Trust<'_>) -> Result<ClientConfig, String> {
+pub(crate) fn client_config(trust: TrustAnchors<'_>) -> Result<ClientConfig, String> {
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
-        Trust::Anyone => Arc::new(Anyone),
-        Trust::File(file) => {
-            read(file).map_err(|error| format!("cannot use the certificates of {file}: {error}"))?
+        TrustAnchors::AcceptAny => Arc::new(AcceptAnyVerifier),
+        TrustAnchors::File(file) => {
+            file_verifier(file).map_err(|error| format!("cannot use the certificates of {file}: {error}"))?
         }
-        Trust::Host => {
-            trusted().ok_or("this host trusts no certificates: install ca-certificates, or set `ca_file`")?
-        }
+        TrustAnchors::Host => cached_host_verifier()
+            .ok_or("this host trusts no certificates: install ca-certificates, or set `ca_file`")?,
     };
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?;
@@ -60,10 +59,11 @@ pub(crate) fn with_identity(
     key: &str,
 ) -> Result<ClientConfig, String> {
     let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
-    let chain: Vec<_> =
-        chain.map_err(|error| format!("cannot use the certificate {certificate}: {}", of_file(&error)))?;
+    let chain: Vec<_> = chain.map_err(|error| {
+        format!("cannot use the certificate {certificate}: {}", describe_pem_error(&error))
+    })?;
     let wrong = |error: String| format!("cannot use the key {key}: {error}");
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(of_file(&error)))?;
+    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(describe_pem_error(&error)))?;
     let identity = CertifiedKey::from_der(chain, private, &provider()).map_err(|e| wrong(e.to_string()))?;
     client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
     Ok(client)
@@ -81,7 +81,7 @@ pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, String> {
 }
 
 /// Runs TLS over a connection to a server of this name.
-pub(crate) async fn wrap<S: AsyncRead + AsyncWrite + Unpin>(
+pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     name: &str,
     client: Arc<ClientConfig>,
@@ -93,9 +93,9 @@ pub(crate) async fn wrap<S: AsyncRead + AsyncWrite + Unpin>(
 
 /// The place for trusted certificates: the key of a config or script, and the option of the command
 /// line.
-const INTO: &str = "into `ca_file` (or --ca)";
-/// The remedy for a certificate without a subjectAltName; [`INTO`] follows.
-const MAKE_ANEW: &str = "make it anew with one, or put the server's certificate itself";
+const CA_FILE_HINT: &str = "into `ca_file` (or --ca)";
+/// The remedy for a certificate without a subjectAltName; [`CA_FILE_HINT`] follows.
+const REISSUE_HINT: &str = "make it anew with one, or put the server's certificate itself";
 
 /// Explains why there is no TLS with a server, and what helps.
 #[must_use]
@@ -112,19 +112,19 @@ pub fn explain(error: &io::Error) -> String {
         }
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
             format!(
-                "no trusted authority signed it; put that authority's certificate, or the server's own, {INTO}"
+                "no trusted authority signed it; put that authority's certificate, or the server's own, {CA_FILE_HINT}"
             )
         }
         rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
             expected,
             presented,
         }) => match presented.as_slice() {
-            [] => format!("it has no subjectAltName; {MAKE_ANEW} {INTO}"),
-            names => wrong_name(names.iter().map(|name| bare(name)), expected),
+            [] => format!("it has no subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"),
+            names => wrong_name(names.iter().map(|name| bare_name(name)), expected),
         },
         rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(other))) => {
-            match other.downcast_ref::<Refused>() {
-                Some(Refused(remedy)) => remedy.clone(),
+            match other.downcast_ref::<CertificateRejection>() {
+                Some(CertificateRejection(remedy)) => remedy.clone(),
                 None => return cause.to_string(),
             }
         }
@@ -134,7 +134,7 @@ pub fn explain(error: &io::Error) -> String {
 }
 
 /// Extracts the name from the notation of rustls: `DnsName("db.test")`, `IpAddress(10.0.0.1)`.
-fn bare(name: &str) -> &str {
+fn bare_name(name: &str) -> &str {
     let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     inner.unwrap_or(name).trim_matches('"')
 }
@@ -147,7 +147,7 @@ fn wrong_name<'a>(names: impl Iterator<Item = &'a str>, expected: &ServerName<'_
 
 /// Returns a verifier with the certificates that this host trusts, which are read once; `None` if
 /// there are none.
-fn trusted() -> Option<Arc<dyn ServerCertVerifier>> {
+fn cached_host_verifier() -> Option<Arc<dyn ServerCertVerifier>> {
     static HOST: OnceLock<Arc<dyn ServerCertVerifier>> = OnceLock::new();
     if let Some(verifier) = HOST.get() {
         return Some(Arc::clone(verifier));
@@ -157,13 +157,13 @@ fn trusted() -> Option<Arc<dyn ServerCertVerifier>> {
     Some(Arc::clone(HOST.get_or_init(|| verifier)))
 }
 
-fn read(file: &str) -> Result<Arc<dyn ServerCertVerifier>, String> {
+fn file_verifier(file: &str) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    verifier(read.map_err(|error| of_file(&error))?)
+    verifier(read.map_err(|error| describe_pem_error(&error))?)
 }
 
 /// Returns why a PEM file is of no use.
-fn of_file(error: &pem::Error) -> String {
+fn describe_pem_error(error: &pem::Error) -> String {
     match error {
         pem::Error::Io(error) => why_unreadable(error),
         other => other.to_string(),
@@ -178,7 +178,7 @@ pub fn host_verifier() -> Result<Arc<dyn ServerCertVerifier>, String> {
     let mut roots = RootCertStore::empty();
     let own = rustls_native_certs::load_native_certs().certs;
     roots.add_parsable_certificates(own.iter().cloned());
-    Ok(Arc::new(Verifier::new(roots, own)?))
+    Ok(Arc::new(TrustStoreVerifier::new(roots, own)?))
 }
 
 /// Returns a verifier that accepts servers by these certificates; each may be an authority's or a
@@ -191,19 +191,19 @@ pub fn verifier(trusted: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ServerC
     for certificate in &trusted {
         roots.add(certificate.clone()).map_err(|error| error.to_string())?;
     }
-    Ok(Arc::new(Verifier::new(roots, trusted)?))
+    Ok(Arc::new(TrustStoreVerifier::new(roots, trusted)?))
 }
 
 /// Accepts certificates that an authority signed, as rustls does, and those that are trusted
 /// themselves, as OpenSSL does. The latter may belong to an authority, be of X.509 version 1, or
 /// have only a common name.
 #[derive(Debug)]
-struct Verifier {
+struct TrustStoreVerifier {
     authorities: Arc<WebPkiServerVerifier>,
     trusted: Vec<CertificateDer<'static>>,
 }
 
-impl Verifier {
+impl TrustStoreVerifier {
     fn new(roots: RootCertStore, trusted: Vec<CertificateDer<'static>>) -> Result<Self, String> {
         if roots.is_empty() {
             return Err("there is none".to_owned());
@@ -221,19 +221,19 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         if !read.is_valid_at(now) {
-            return Err(refused("it is expired, or not valid yet"));
+            return Err(rejection("it is expired, or not valid yet"));
         }
         if read.has_alt_names {
             return verify_server_name(&ParsedCertificate::try_from(der)?, name);
         }
-        if read.is_for(&name.to_str()) {
+        if read.matches_common_name(&name.to_str()) {
             return Ok(());
         }
-        Err(refused(wrong_name(read.common_name.into_iter(), name)))
+        Err(rejection(wrong_name(read.common_name.into_iter(), name)))
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for TrustStoreVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -252,7 +252,7 @@ impl ServerCertVerifier for Verifier {
             Ok(verified) => return Ok(verified),
             Err(error) => error,
         };
-        let Some(read) = Certificate::read(end_entity) else { return Err(error) };
+        let Some(read) = Certificate::parse(end_entity) else { return Err(error) };
         let purpose = matches!(
             error,
             rustls::Error::InvalidCertificate(
@@ -265,10 +265,12 @@ impl ServerCertVerifier for Verifier {
         }
         // These errors come from the library below rustls, without a readable message.
         let rustls::Error::InvalidCertificate(CertificateError::Other(_)) = error else { return Err(error) };
-        Err(if read.old {
-            refused(format!("it is of X.509 version 1, without a subjectAltName; {MAKE_ANEW} {INTO}"))
+        Err(if read.is_pre_v3 {
+            rejection(format!(
+                "it is of X.509 version 1, without a subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"
+            ))
         } else if read.self_issued {
-            refused(format!("it signed itself, and is not trusted; put it {INTO}"))
+            rejection(format!("it signed itself, and is not trusted; put it {CA_FILE_HINT}"))
         } else {
             error
         })
@@ -280,7 +282,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let Some(old) = Certificate::read(cert).filter(|read| read.old) else {
+        let Some(old) = Certificate::parse(cert).filter(|read| read.is_pre_v3) else {
             return self.authorities.verify_tls12_signature(message, cert, dss);
         };
         let (algorithm, key) = old.key_parts().ok_or(CertificateError::BadEncoding)?;
@@ -303,7 +305,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        match Certificate::read(cert).filter(|read| read.old) {
+        match Certificate::parse(cert).filter(|read| read.is_pre_v3) {
             None => self.authorities.verify_tls13_signature(message, cert, dss),
             Some(old) => {
                 let known = provider().signature_verification_algorithms;
@@ -319,26 +321,26 @@ impl ServerCertVerifier for Verifier {
 
 /// The reason for refusing a certificate, and what helps.
 #[derive(Debug)]
-struct Refused(String);
+struct CertificateRejection(String);
 
-impl fmt::Display for Refused {
+impl fmt::Display for CertificateRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for CertificateRejection {}
 
-fn refused(remedy: impl Into<String>) -> rustls::Error {
-    CertificateError::Other(OtherError(Arc::new(Refused(remedy.into())))).into()
+fn rejection(remedy: impl Into<String>) -> rustls::Error {
+    CertificateError::Other(OtherError(Arc::new(CertificateRejection(remedy.into())))).into()
 }
 
 /// Accepts any certificate. Signatures are not checked either: a man in the middle would sign with
 /// a key of its own, so they prove nothing, and rustls cannot verify some kinds of keys.
 #[derive(Debug)]
-struct Anyone;
+struct AcceptAnyVerifier;
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for AcceptAnyVerifier {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

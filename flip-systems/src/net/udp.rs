@@ -18,11 +18,11 @@ use tokio::io::unix::AsyncFd;
 use crate::linux::sys;
 
 /// A size for the receive buffer, in bytes. No datagram of flip is longer.
-pub const BUFFER: usize = 2048;
+pub const RECV_BUFFER_SIZE: usize = 2048;
 
 /// The requested size of the kernel's buffers, in bytes: enough for a burst of the whole cluster
 /// while this process is briefly busy.
-const KERNEL_BUFFER: usize = 1024 * 1024;
+const SOCKET_BUFFER_SIZE: usize = 1024 * 1024;
 
 /// CS6, network control (RFC 4594 §3.2), in the upper six bits of the traffic class.
 const TRAFFIC_CLASS: u32 = 48 << 2;
@@ -53,7 +53,7 @@ const PRIORITY: u32 = 6;
 pub struct UdpPort {
     /// Registered for reading only: otherwise each datagram that has left would wake the process.
     socket: AsyncFd<Socket>,
-    counters: Counters,
+    counters: AtomicUdpCounters,
 }
 
 // It has no state that a panic could leave half changed, but `AsyncFd` does not say so.
@@ -62,7 +62,7 @@ impl std::panic::RefUnwindSafe for UdpPort {}
 
 /// The result of [`UdpPort::try_recv`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Received {
+pub enum UdpEvent {
     /// A datagram; its bytes are at the start of the buffer.
     Datagram {
         /// The sender.
@@ -102,7 +102,7 @@ pub struct UdpCounters {
 }
 
 #[derive(Debug, Default)]
-struct Counters {
+struct AtomicUdpCounters {
     sent: AtomicU64,
     received: AtomicU64,
     send_full: AtomicU64,
@@ -121,28 +121,32 @@ fn count(counter: &AtomicU64) {
 /// Returns whether this host has an address on which it can listen. If the attempt fails for
 /// another reason, it counts as here.
 #[must_use]
-pub fn is_here(ip: IpAddr) -> bool {
+pub fn is_local_address(ip: IpAddr) -> bool {
     let tried = std::net::UdpSocket::bind((ip, 0));
-    !tried.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable) && is_listed(ip)
+    !tried.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable) && is_on_interface(ip)
 }
 
 /// Returns the first address of a server that this host has, or else its first one.
-pub(crate) fn first_here(server: &flip_core::config::Server) -> IpAddr {
+pub(crate) fn first_local_address(server: &flip_core::config::Server) -> IpAddr {
     let first = server.addr.ip();
-    if server.more.is_empty() { first } else { server.ips().find(|ip| is_here(*ip)).unwrap_or(first) }
+    if server.more.is_empty() {
+        first
+    } else {
+        server.ips().find(|ip| is_local_address(*ip)).unwrap_or(first)
+    }
 }
 
 /// Returns whether an address is on an interface. A bind alone does not tell: with
 /// `ip_nonlocal_bind`, which flip switches on itself, it succeeds for every address.
 #[cfg(feature = "ip")]
-fn is_listed(ip: IpAddr) -> bool {
+fn is_on_interface(ip: IpAddr) -> bool {
     ip.is_loopback()
         || ip.is_unspecified()
         || crate::linux::interfaces::addresses().map_or(true, |here| here.contains(&ip))
 }
 
 #[cfg(not(feature = "ip"))]
-const fn is_listed(_ip: IpAddr) -> bool {
+const fn is_on_interface(_ip: IpAddr) -> bool {
     true
 }
 
@@ -192,21 +196,21 @@ impl UdpPort {
     pub fn bind(addr: SocketAddr) -> Result<Self, BindError> {
         let explain = |source: io::Error| match source.kind() {
             #[cfg(feature = "ip")]
-            io::ErrorKind::AddrNotAvailable => crate::linux::host::unusable(addr.ip())
+            io::ErrorKind::AddrNotAvailable => crate::linux::host::why_unusable(addr.ip())
                 .map_or(source, |why| io::Error::new(io::ErrorKind::AddrNotAvailable, why)),
             _ => source,
         };
         let socket = Self::open(addr).map_err(|source| BindError { addr, source: explain(source) })?;
-        Ok(Self { socket, counters: Counters::default() })
+        Ok(Self { socket, counters: AtomicUdpCounters::default() })
     }
 
     /// Binds a socket to an address that this machine may only get later.
     ///
     /// # Errors
     /// As [`UdpPort::bind`].
-    pub(crate) fn bind_ahead(addr: SocketAddr) -> Result<Self, BindError> {
+    pub(crate) fn bind_freebind(addr: SocketAddr) -> Result<Self, BindError> {
         let socket = Self::open_at(addr, true).map_err(|source| BindError { addr, source })?;
-        Ok(Self { socket, counters: Counters::default() })
+        Ok(Self { socket, counters: AtomicUdpCounters::default() })
     }
 
     fn open(addr: SocketAddr) -> io::Result<AsyncFd<Socket>> {
@@ -218,10 +222,10 @@ impl UdpPort {
             Socket::new(Domain::for_address(addr), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
         sys::enable_error_queue(socket.as_fd(), addr.is_ipv6())?;
         // The remaining options are improvements only, so failures are ignored.
-        if rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, KERNEL_BUFFER).is_err() {
-            drop(socket.set_recv_buffer_size(KERNEL_BUFFER));
+        if rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
+            drop(socket.set_recv_buffer_size(SOCKET_BUFFER_SIZE));
         }
-        drop(socket.set_send_buffer_size(KERNEL_BUFFER));
+        drop(socket.set_send_buffer_size(SOCKET_BUFFER_SIZE));
         if addr.is_ipv6() {
             socket.set_only_v6(true)?;
             drop(socket.set_tclass_v6(TRAFFIC_CLASS));
@@ -230,14 +234,14 @@ impl UdpPort {
         }
         // Must follow the traffic class, which sets a priority too.
         drop(socket.set_priority(PRIORITY));
-        if !ahead && !is_listed(addr.ip()) {
+        if !ahead && !is_on_interface(addr.ip()) {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
         if ahead {
             if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
         }
         socket.bind(&addr.into())?;
-        sys::watch(socket)
+        sys::register_readable(socket)
     }
 
     /// Returns the address to which the socket is bound.
@@ -258,7 +262,7 @@ impl UdpPort {
 
     /// Returns the next datagram or unreachable address; `None` if there are no more, after which
     /// [`UdpPort::readable`] waits. Makes one system call per datagram.
-    pub fn try_recv(&self, buffer: &mut [u8]) -> Option<Received> {
+    pub fn try_recv(&self, buffer: &mut [u8]) -> Option<UdpEvent> {
         // Errors come first: they are rare and urgent, and asking for them costs nothing while
         // there are none.
         while let Ok(error) =
@@ -274,7 +278,7 @@ impl UdpPort {
             match self.socket.try_io(Interest::READABLE, |socket| recv_from(socket, buffer)) {
                 Ok((len, from)) => {
                     count(&self.counters.received);
-                    return Some(Received::Datagram { from, len });
+                    return Some(UdpEvent::Datagram { from, len });
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
                 Err(_) => {
@@ -293,7 +297,7 @@ impl UdpPort {
     ///
     /// # Errors
     /// Only when the runtime shuts down.
-    pub async fn recv(&self, buffer: &mut [u8]) -> io::Result<Received> {
+    pub async fn recv(&self, buffer: &mut [u8]) -> io::Result<UdpEvent> {
         loop {
             if let Some(received) = self.try_recv(buffer) {
                 return Ok(received);
@@ -302,7 +306,7 @@ impl UdpPort {
         }
     }
 
-    fn unreachable(&self, error: sys::QueuedError) -> Option<Received> {
+    fn unreachable(&self, error: sys::QueuedError) -> Option<UdpEvent> {
         let port_unreachable = matches!(
             (error.origin, error.kind, error.code),
             (libc::SO_EE_ORIGIN_ICMP, 3, 3) | (libc::SO_EE_ORIGIN_ICMP6, 1, 4)
@@ -310,7 +314,7 @@ impl UdpPort {
         match error.to {
             Some(addr) if port_unreachable && error.offender == Some(addr.ip()) => {
                 count(&self.counters.port_unreachable);
-                Some(Received::Unreachable { addr })
+                Some(UdpEvent::Unreachable { addr })
             }
             Some(_) | None => {
                 count(&self.counters.other_errors);
@@ -395,10 +399,10 @@ mod tests {
             for i in 0..3u8 {
                 a.send_to(&[i; 5], b.local_addr().unwrap());
             }
-            let mut buffer = [0; BUFFER];
+            let mut buffer = [0; RECV_BUFFER_SIZE];
             for i in 0..3u8 {
                 let received = b.recv(&mut buffer).await.unwrap();
-                assert_eq!(received, Received::Datagram { from: a.local_addr().unwrap(), len: 5 });
+                assert_eq!(received, UdpEvent::Datagram { from: a.local_addr().unwrap(), len: 5 });
                 assert_eq!(buffer[..5], [i; 5]);
             }
             assert_eq!(b.try_recv(&mut buffer), None);
@@ -416,25 +420,25 @@ mod tests {
                 };
                 let other = UdpPort::bind(addr).unwrap();
                 let gone = UdpPort::bind(addr).unwrap().local_addr().unwrap();
-                let mut buffer = [0; BUFFER];
+                let mut buffer = [0; RECV_BUFFER_SIZE];
                 port.send_to(b"anybody?", gone);
-                assert_eq!(port.recv(&mut buffer).await.unwrap(), Received::Unreachable { addr: gone });
+                assert_eq!(port.recv(&mut buffer).await.unwrap(), UdpEvent::Unreachable { addr: gone });
 
                 // The pending error of the first must not prevent the second from being sent.
                 port.send_to(b"anybody?", gone);
                 port.send_to(b"you?", other.local_addr().unwrap());
                 let received = other.recv(&mut buffer).await.unwrap();
-                assert_eq!(received, Received::Datagram { from: port.local_addr().unwrap(), len: 4 });
-                assert_eq!(port.recv(&mut buffer).await.unwrap(), Received::Unreachable { addr: gone });
+                assert_eq!(received, UdpEvent::Datagram { from: port.local_addr().unwrap(), len: 4 });
+                assert_eq!(port.recv(&mut buffer).await.unwrap(), UdpEvent::Unreachable { addr: gone });
                 let counters = port.counters();
                 assert_eq!((counters.sent, counters.send_retried, counters.port_unreachable), (3, 1, 2));
 
                 // A datagram behind an error is not lost either.
                 port.send_to(b"anybody?", gone);
                 other.send_to(b"me", port.local_addr().unwrap());
-                assert_eq!(port.recv(&mut buffer).await.unwrap(), Received::Unreachable { addr: gone });
+                assert_eq!(port.recv(&mut buffer).await.unwrap(), UdpEvent::Unreachable { addr: gone });
                 let from = other.local_addr().unwrap();
-                assert_eq!(port.recv(&mut buffer).await.unwrap(), Received::Datagram { from, len: 2 });
+                assert_eq!(port.recv(&mut buffer).await.unwrap(), UdpEvent::Datagram { from, len: 2 });
             });
         }
     }

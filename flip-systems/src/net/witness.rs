@@ -10,11 +10,11 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
 /// Type of an echo request and of its reply (RFC 792, "Echo or Echo Reply Message"; RFC 4443 §4).
-const V4: (u8, u8) = (8, 0);
-const V6: (u8, u8) = (128, 129);
+const ICMP_ECHO_TYPES: (u8, u8) = (8, 0);
+const ICMPV6_ECHO_TYPES: (u8, u8) = (128, 129);
 /// Type, code, checksum, identifier and sequence number.
-const HEADER: usize = 8;
-const COOKIE: usize = 8;
+const HEADER_LEN: usize = 8;
+const COOKIE_LEN: usize = 8;
 
 /// A socket that pings one address and receives its answers.
 #[derive(Debug)]
@@ -24,9 +24,9 @@ pub struct Witness {
     socket: UdpSocket,
     /// Identifies answers to this socket: other processes on this host ping too, and a stranger
     /// can't guess it.
-    cookie: [u8; COOKIE],
+    cookie: [u8; COOKIE_LEN],
     /// True if the kernel also passes on the IP header.
-    headers: bool,
+    includes_ip_header: bool,
 }
 
 impl Witness {
@@ -48,21 +48,21 @@ impl Witness {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => (open(Type::RAW)?, true),
             Err(error) => return Err(error),
         };
-        let mut cookie = [0; COOKIE];
+        let mut cookie = [0; COOKIE_LEN];
         rustix::rand::getrandom(&mut cookie[..], rustix::rand::GetRandomFlags::empty())?;
         let socket = UdpSocket::from_std(socket.into())?;
-        Ok(Self { addr, socket, cookie, headers: raw && addr.is_ipv4() })
+        Ok(Self { addr, socket, cookie, includes_ip_header: raw && addr.is_ipv4() })
     }
 
     /// Sends one echo request, without waiting and without failing. A request that can't be sent
     /// simply gets no answer.
     pub fn ping(&self, nonce: u16) {
         let (request, _) = self.types();
-        let mut message = [0; HEADER + COOKIE];
+        let mut message = [0; HEADER_LEN + COOKIE_LEN];
         message[0] = request;
         message[4..6].copy_from_slice(&self.cookie[..2]);
         message[6..8].copy_from_slice(&nonce.to_be_bytes());
-        message[HEADER..].copy_from_slice(&self.cookie);
+        message[HEADER_LEN..].copy_from_slice(&self.cookie);
         if self.addr.is_ipv4() {
             // The checksum of IPv6 covers addresses that only the kernel knows, so the kernel
             // computes it.
@@ -99,21 +99,21 @@ impl Witness {
 
     const fn types(&self) -> (u8, u8) {
         match self.addr {
-            IpAddr::V4(_) => V4,
-            IpAddr::V6(_) => V6,
+            IpAddr::V4(_) => ICMP_ECHO_TYPES,
+            IpAddr::V6(_) => ICMPV6_ECHO_TYPES,
         }
     }
 
     /// Returns the nonce of a packet if it answers this socket.
     fn nonce(&self, packet: &[u8]) -> Option<u16> {
-        let message = match self.headers {
+        let message = match self.includes_ip_header {
             // The low half of the first byte is the header's length in words of four bytes (RFC 791
             // §3.1).
             true => packet.get(usize::from(packet.first()? & 0xf) * 4..)?,
             false => packet,
         };
-        let answers = message.first() == Some(&self.types().1) && message.get(HEADER..)? == self.cookie;
-        let nonce = message.get(6..HEADER)?.try_into().ok()?;
+        let answers = message.first() == Some(&self.types().1) && message.get(HEADER_LEN..)? == self.cookie;
+        let nonce = message.get(6..HEADER_LEN)?.try_into().ok()?;
         answers.then_some(u16::from_be_bytes(nonce))
     }
 }
@@ -171,8 +171,8 @@ mod tests {
             let Ok(witness) = Witness::open("127.0.0.1".parse().unwrap()) else {
                 return eprintln!("SKIPPED: no ICMP socket");
             };
-            let answer = |kind: u8, cookie: [u8; COOKIE], more: &[u8]| {
-                let mut packet = if witness.headers { vec![0x45; 20] } else { Vec::new() };
+            let answer = |kind: u8, cookie: [u8; COOKIE_LEN], more: &[u8]| {
+                let mut packet = if witness.includes_ip_header { vec![0x45; 20] } else { Vec::new() };
                 packet.extend([kind, 0, 0, 0, 9, 9, 0x12, 0x34]);
                 packet.extend(cookie);
                 packet.extend(more);

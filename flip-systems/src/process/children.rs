@@ -28,34 +28,34 @@ use crate::process::trust;
 
 /// Held for reading while a process is started, so that [`reap`] does not look at it before its
 /// number is known.
-static STARTING: RwLock<()> = RwLock::new(());
+static SPAWN_LOCK: RwLock<()> = RwLock::new(());
 /// The numbers of processes for which code in this program waits. A number may be there twice for a
 /// moment: the kernel reuses it as soon as it is free.
-static OWN: Mutex<BTreeMap<u32, usize>> = Mutex::new(BTreeMap::new());
+static OWN_PIDS: Mutex<BTreeMap<u32, usize>> = Mutex::new(BTreeMap::new());
 /// Notified after each start, and after each wait for such a process.
-static CHANGED: Notify = Notify::const_new();
+static OWN_PIDS_CHANGED: Notify = Notify::const_new();
 
 /// A process that was started here. Dropping it ends the process, and waits for it.
 #[derive(Debug)]
-pub(crate) struct Started {
+pub(crate) struct ChildProcess {
     child: Option<Child>,
-    number: Option<Number>,
+    pid: Option<RegisteredPid>,
 }
 
 /// The number of a process, registered from its start until it was waited for.
 #[derive(Debug)]
-struct Number(u32);
+struct RegisteredPid(u32);
 
-impl Number {
+impl RegisteredPid {
     fn new(number: u32) -> Self {
-        *OWN.lock().unwrap_or_else(PoisonError::into_inner).entry(number).or_default() += 1;
+        *OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner).entry(number).or_default() += 1;
         Self(number)
     }
 }
 
-impl Drop for Number {
+impl Drop for RegisteredPid {
     fn drop(&mut self) {
-        let mut own = OWN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = own.get_mut(&self.0) {
             *count -= 1;
             if *count == 0 {
@@ -63,19 +63,19 @@ impl Drop for Number {
             }
         }
         drop(own);
-        CHANGED.notify_one();
+        OWN_PIDS_CHANGED.notify_one();
     }
 }
 
 /// Variables through which a service manager talks to this process alone. A program that has them
 /// could send messages in the daemon's name.
-const MANAGER: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
+const SERVICE_MANAGER_VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
 
 /// Starts a process. Needs a runtime.
 ///
 /// # Errors
 /// Those of [`Command::spawn`], and `PermissionDenied` if other users may change the program.
-pub(crate) fn start(command: &mut Command) -> io::Result<Started> {
+pub(crate) fn spawn(command: &mut Command) -> io::Result<ChildProcess> {
     // A name without a path is looked up in directories of the operating system.
     let program = Path::new(command.as_std().get_program());
     if program.components().count() > 1
@@ -83,21 +83,21 @@ pub(crate) fn start(command: &mut Command) -> io::Result<Started> {
     {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
-    for name in MANAGER {
+    for name in SERVICE_MANAGER_VARIABLES {
         let given = command.as_std().get_envs().any(|(given, _)| given == name);
         if !given {
             command.env_remove(name);
         }
     }
-    let starting = STARTING.read().unwrap_or_else(PoisonError::into_inner);
+    let starting = SPAWN_LOCK.read().unwrap_or_else(PoisonError::into_inner);
     let child = command.spawn()?;
-    let number = child.id().map(Number::new);
+    let number = child.id().map(RegisteredPid::new);
     drop(starting);
-    CHANGED.notify_one();
-    Ok(Started { child: Some(child), number })
+    OWN_PIDS_CHANGED.notify_one();
+    Ok(ChildProcess { child: Some(child), pid: number })
 }
 
-impl Started {
+impl ChildProcess {
     /// Returns the process, for its number and its pipes.
     pub(crate) const fn child(&mut self) -> Option<&mut Child> {
         self.child.as_mut()
@@ -107,14 +107,14 @@ impl Started {
     pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let Some(child) = &mut self.child else { return Err(io::ErrorKind::NotFound.into()) };
         let status = child.wait().await;
-        self.number = None;
+        self.pid = None;
         status
     }
 }
 
-impl Drop for Started {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
-        let (Some(mut child), Some(number)) = (self.child.take(), self.number.take()) else { return };
+        let (Some(mut child), Some(number)) = (self.child.take(), self.pid.take()) else { return };
         // The process may have ended by itself.
         let _ = child.start_kill();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
@@ -135,21 +135,21 @@ impl Drop for Started {
 pub async fn reap() -> io::Result<Infallible> {
     let mut ended = signal(SignalKind::child())?;
     loop {
-        reap_ended();
+        reap_zombies();
         tokio::select! {
             _ = ended.recv() => {}
-            () = CHANGED.notified() => {}
+            () = OWN_PIDS_CHANGED.notified() => {}
         }
     }
 }
 
 /// Waits for inherited processes that have ended. If one of our own is first in the queue and its
 /// starter has not waited for it yet, those behind it stay until then.
-fn reap_ended() {
-    // A start in progress notifies `CHANGED` when it is done.
-    let Ok(_nobody_starts) = STARTING.try_write() else { return };
-    while let Ok(Some(number)) = sys::ended_child() {
-        let own = OWN.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&number);
+fn reap_zombies() {
+    // A start in progress notifies `OWN_PIDS_CHANGED` when it is done.
+    let Ok(_nobody_starts) = SPAWN_LOCK.try_write() else { return };
+    while let Ok(Some(number)) = sys::peek_exited_child() {
+        let own = OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&number);
         let pid = i32::try_from(number).ok().and_then(Pid::from_raw);
         let Some(pid) = pid.filter(|_| !own) else { return };
         if let Err(error) = waitpid(Some(pid), WaitOptions::NOHANG) {
@@ -180,12 +180,12 @@ mod tests {
         for code in 0..50 {
             let mut command = Command::new("sh");
             command.args(["-c", &format!("exit {code}")]).stdin(Stdio::null());
-            let mut started = start(&mut command).unwrap();
+            let mut started = spawn(&mut command).unwrap();
             tokio::task::yield_now().await;
             assert_eq!(started.wait().await.unwrap().code(), Some(code));
         }
-        let dropped = start(Command::new("sleep").arg("60")).unwrap();
-        let number = dropped.number.as_ref().unwrap().0;
+        let dropped = spawn(Command::new("sleep").arg("60")).unwrap();
+        let number = dropped.pid.as_ref().unwrap().0;
         drop(dropped);
         let gone = async {
             while is_defunct(foreign) || std::fs::exists(format!("/proc/{number}")).unwrap() {

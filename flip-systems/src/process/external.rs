@@ -12,31 +12,31 @@ use rustix::process::Pid;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::linux::errno::plain;
-use crate::process::group::Group;
-use crate::process::{children, outputs, program, unkilled};
+use crate::linux::errno::describe_os_error;
+use crate::process::group::ProcessGroup;
+use crate::process::{background_output, children, spawn_error, stuck_processes};
 
 /// How many bytes at the end of the output are searched for a reason.
-const OUTPUT: usize = 4096;
+const STDERR_TAIL_BYTES: usize = 4096;
 /// How long to wait for output that is still in the pipe when the program has ended. Programs that
 /// it left in the background may keep the pipe open forever, and write on.
-const DRAIN: Duration = Duration::from_millis(100);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The exit code of `env` and of shells for a program that is not there.
-const NOT_FOUND: i32 = 127;
+const EXIT_NOT_FOUND: i32 = 127;
 
 /// The variables that tell two runs of a program from each other.
-const WHICH: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
+const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
 
 /// The end of what a program has written to standard error.
 #[derive(Clone, Default)]
-struct Said(Arc<Mutex<Vec<u8>>>);
+struct StderrTail(Arc<Mutex<Vec<u8>>>);
 
-impl Said {
-    fn add(&self, chunk: &[u8]) {
+impl StderrTail {
+    fn append(&self, chunk: &[u8]) {
         let mut output = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         output.extend_from_slice(chunk);
-        let surplus = output.len().saturating_sub(OUTPUT);
+        let surplus = output.len().saturating_sub(STDERR_TAIL_BYTES);
         output.drain(..surplus);
     }
 
@@ -49,7 +49,7 @@ impl Said {
 
 tokio::task_local! {
     /// Where [`run`] puts the output, so that it outlives a program that is ended.
-    static SAID: Said;
+    static SAID: StderrTail;
 }
 
 /// Waits for a future that may run a program, but not longer than `limit`.
@@ -57,12 +57,12 @@ tokio::task_local! {
 /// # Errors
 /// If the time is up, the program is ended. The error is `what`, with the last line that the
 /// program wrote to standard error.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     what: &str,
     work: impl Future<Output = T>,
 ) -> Result<T, String> {
-    let said = Said::default();
+    let said = StderrTail::default();
     let done = tokio::time::timeout(limit, SAID.scope(said.clone(), work)).await;
     done.map_err(|_elapsed| match said.last_line() {
         Some(line) => format!("{what}: {line}"),
@@ -93,22 +93,22 @@ pub(crate) async fn run(
         .stderr(Stdio::piped())
         .process_group(0)
         .kill_on_drop(true);
-    let what = name_of(command, args, environment);
-    if let Some(group) = unkilled::left_of(&what) {
-        return Err(still_runs(command, group).await);
+    let what = run_key(command, args, environment);
+    if let Some(group) = stuck_processes::surviving_group(&what) {
+        return Err(still_running_fault(command, group).await);
     }
-    let mut child = children::start(&mut order)
-        .map_err(|error| CheckFault::NotAsked(program::not_started(command, &error)))?;
+    let mut child = children::spawn(&mut order)
+        .map_err(|error| CheckFault::NotAsked(spawn_error::describe_spawn_error(command, &error)))?;
     let mut stdin = child.child().and_then(|child| child.stdin.take());
     let mut stderr = child.child().and_then(|child| child.stderr.take());
-    let mut group = Group::of(&mut child).known_as(what);
-    let output = SAID.try_with(Said::clone).unwrap_or_default();
+    let mut group = ProcessGroup::of(&mut child).with_key(what);
+    let output = SAID.try_with(StderrTail::clone).unwrap_or_default();
     let read = async {
         if let Some(pipe) = &mut stderr {
             let mut chunk = [0; 1024];
             // A read error is no reason to fail a check.
             while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
-                output.add(&chunk[..length]);
+                output.append(&chunk[..length]);
             }
         }
     };
@@ -129,23 +129,24 @@ pub(crate) async fn run(
                 () = &mut write, if writing => writing = false,
             }
         };
-        group.reaped();
+        group.mark_reaped();
         if reading {
-            reading = tokio::time::timeout(DRAIN, &mut read).await.is_err();
+            reading = tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, &mut read).await.is_err();
         }
         status
     };
     if reading {
-        outputs::keep_reading(stderr);
+        background_output::drain_in_background(stderr);
     }
-    let status = status.map_err(|error| format!("cannot wait for {command}: {}", plain(&error)))?;
+    let status =
+        status.map_err(|error| format!("cannot wait for {command}: {}", describe_os_error(&error)))?;
     let said = output.last_line();
     if status.success() {
         return Ok(said);
     }
     // `#!/usr/bin/env sh` with a Windows line end starts, and does not find the interpreter.
-    if status.code() == Some(NOT_FOUND)
-        && let Some(why) = program::trouble(Path::new(command))
+    if status.code() == Some(EXIT_NOT_FOUND)
+        && let Some(why) = spawn_error::diagnose(Path::new(command))
     {
         return Err(CheckFault::NotAsked(format!("cannot run {command}: {why}")));
     }
@@ -158,14 +159,14 @@ pub(crate) async fn run(
 }
 
 /// Returns a text that tells this run from those of other programs, and for other items.
-fn name_of(command: &str, args: &[String], environment: &[(&'static str, String)]) -> String {
-    let about: Vec<_> = environment.iter().filter(|(name, _)| WHICH.contains(name)).collect();
+fn run_key(command: &str, args: &[String], environment: &[(&'static str, String)]) -> String {
+    let about: Vec<_> = environment.iter().filter(|(name, _)| RUN_KEY_VARIABLES.contains(name)).collect();
     format!("{command} {args:?} {about:?}")
 }
 
 /// Returns why a program is not started while its last run, which was killed, has not ended.
-async fn still_runs(command: &str, group: Pid) -> CheckFault {
-    let at_disk = tokio::task::spawn_blocking(move || unkilled::waits_for_disk(group)).await;
+async fn still_running_fault(command: &str, group: Pid) -> CheckFault {
+    let at_disk = tokio::task::spawn_blocking(move || stuck_processes::is_in_disk_sleep(group)).await;
     if at_disk.unwrap_or(false) {
         // Another run would hang as well.
         return CheckFault::Failed(format!(
@@ -191,7 +192,7 @@ mod tests {
         let run = || runtime.block_on(run(command, &[], &[], ""));
         // It stands for a killed one that gets no processor time.
         let mut last = std::process::Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
-        unkilled::note(name_of(command, &[], &[]), Pid::from_child(&last));
+        stuck_processes::record(run_key(command, &[], &[]), Pid::from_child(&last));
         let Err(CheckFault::NotAsked(why)) = run() else { panic!("it is not started twice") };
         assert!(why.contains("too busy"), "{why}");
         last.kill().unwrap();
@@ -231,7 +232,8 @@ mod tests {
             ("exec sleep 60", "too slow"),
         ] {
             let args = ["-c".to_owned(), script.to_owned()];
-            let error = within(Duration::from_millis(500), "too slow", run("/bin/sh", &args, &[], "")).await;
+            let error =
+                with_timeout(Duration::from_millis(500), "too slow", run("/bin/sh", &args, &[], "")).await;
             assert_eq!(error.unwrap_err(), expected);
         }
     }

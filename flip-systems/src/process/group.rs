@@ -2,49 +2,49 @@
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::process::children::Started;
-use crate::process::unkilled;
+use crate::process::children::ChildProcess;
+use crate::process::stuck_processes;
 
 /// Kills a whole process group if it is dropped before its leader was waited for. The leader must
 /// have been started as one (`process_group(0)`).
-pub(crate) struct Group {
+pub(crate) struct ProcessGroup {
     leader: Option<Pid>,
     /// The name under which it is [noted](unkilled) when it is killed.
-    what: Option<String>,
+    key: Option<String>,
 }
 
-impl Group {
-    pub(crate) fn of(leader: &mut Started) -> Self {
+impl ProcessGroup {
+    pub(crate) fn of(leader: &mut ChildProcess) -> Self {
         let id = leader.child().and_then(|leader| leader.id());
         let leader = id.and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        Self { leader, what: None }
+        Self { leader, key: None }
     }
 
     #[cfg(test)]
     pub(crate) const fn led_by(leader: Pid) -> Self {
-        Self { leader: Some(leader), what: None }
+        Self { leader: Some(leader), key: None }
     }
 
     /// Lets the same program start again only if nothing is left of this group.
-    pub(crate) fn known_as(mut self, what: String) -> Self {
-        self.what = Some(what);
+    pub(crate) fn with_key(mut self, what: String) -> Self {
+        self.key = Some(what);
         self
     }
 
     /// Notes that the leader was waited for: its number may belong to another process from here on.
-    pub(crate) const fn reaped(&mut self) {
+    pub(crate) const fn mark_reaped(&mut self) {
         self.leader = None;
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(leader) = self.leader {
             // The whole group may be gone already. The leader is not reaped yet, so the number is
             // still its own.
             let _ = kill_process_group(leader, Signal::KILL);
-            if let Some(what) = self.what.take() {
-                unkilled::note(what, leader);
+            if let Some(what) = self.key.take() {
+                stuck_processes::record(what, leader);
             }
         }
     }

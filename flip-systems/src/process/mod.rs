@@ -1,9 +1,9 @@
 //! Child processes: how they are started, limited and reaped.
 
+pub(crate) mod background_output;
 pub mod children;
 pub(crate) mod external;
 pub(crate) mod group;
-pub(crate) mod outputs;
-pub mod program;
+pub mod spawn_error;
+pub(crate) mod stuck_processes;
 pub mod trust;
-pub(crate) mod unkilled;

@@ -13,19 +13,19 @@ use rustix::thread::capabilities;
 /// is a number that no user has.
 static CONFIG_OWNER: AtomicU32 = AtomicU32::new(u32::MAX);
 /// The owner that the kernel reports for files of users that a container does not have.
-const UNKNOWN: u32 = 65_534;
+const OVERFLOW_UID: u32 = 65_534;
 
 /// The relevant properties of a file or directory.
 #[derive(Clone, Copy)]
-struct PathFacts {
+struct PathPermissions {
     owner: u32,
     group: u32,
     mode: u32,
-    is_folder: bool,
+    is_dir: bool,
 }
 
 /// The users and groups that may change scripts and programs.
-struct Trusted {
+struct TrustedWriters {
     owners: Vec<u32>,
     groups: [u32; 2],
 }
@@ -41,7 +41,7 @@ pub(crate) fn trust_owner_of(config: &Path) {
 /// run it.
 #[must_use]
 pub fn refusal(file: &Path) -> Option<String> {
-    has_rights().then(|| others_may_write(file)).flatten()
+    is_privileged().then(|| others_may_write(file)).flatten()
 }
 
 /// The same check, regardless of this process's privileges.
@@ -51,22 +51,22 @@ fn others_may_write(file: &Path) -> Option<String> {
     let file = std::fs::canonicalize(file).ok()?;
     let mut owners = vec![0, geteuid().as_raw(), CONFIG_OWNER.load(Ordering::Relaxed)];
     owners.extend(owners_of_program());
-    if !has_all_users() {
-        owners.push(UNKNOWN);
+    if !has_full_uid_map() {
+        owners.push(OVERFLOW_UID);
     }
-    let trusted = Trusted { owners, groups: [0, getegid().as_raw()] };
+    let trusted = TrustedWriters { owners, groups: [0, getegid().as_raw()] };
     // A link can be replaced as well as its target.
     let places = file.ancestors().chain(folder.ancestors()).filter_map(|path| {
         let found = std::fs::metadata(path).ok()?;
-        let place = PathFacts {
+        let place = PathPermissions {
             owner: found.uid(),
             group: found.gid(),
             mode: found.mode(),
-            is_folder: found.is_dir(),
+            is_dir: found.is_dir(),
         };
         Some((path.to_owned(), place))
     });
-    let mut wrong = places.filter_map(|(path, place)| judge(&path, place, &trusted));
+    let mut wrong = places.filter_map(|(path, place)| check_permissions(&path, place, &trusted));
     let (culprit, command) = wrong.next()?;
     let what = if culprit == file { "it".to_owned() } else { culprit.display().to_string() };
     Some(format!(
@@ -76,13 +76,17 @@ fn others_may_write(file: &Path) -> Option<String> {
 }
 
 /// Returns the command that removes write access of others, if they have it.
-fn judge(path: &Path, place: PathFacts, trusted: &Trusted) -> Option<(PathBuf, String)> {
+fn check_permissions(
+    path: &Path,
+    place: PathPermissions,
+    trusted: &TrustedWriters,
+) -> Option<(PathBuf, String)> {
     let shown = path.display();
     if !trusted.owners.contains(&place.owner) {
         return Some((path.to_owned(), format!("chown root {shown}")));
     }
     // In a sticky directory, users can change only their own files.
-    let is_sticky = place.is_folder && place.mode & 0o1000 != 0;
+    let is_sticky = place.is_dir && place.mode & 0o1000 != 0;
     let by_group = place.mode & 0o020 != 0 && !trusted.groups.contains(&place.group);
     let by_all = place.mode & 0o002 != 0;
     (!is_sticky && (by_group || by_all)).then(|| (path.to_owned(), format!("chmod go-w {shown}")))
@@ -99,13 +103,13 @@ fn owners_of_program() -> &'static [u32] {
     })
 }
 
-fn has_rights() -> bool {
+fn is_privileged() -> bool {
     geteuid().is_root() || capabilities(None).is_ok_and(|has| !has.effective.is_empty())
 }
 
 /// Returns whether the kernel shows the owners of all users' files here; in some containers it does
 /// not.
-fn has_all_users() -> bool {
+fn has_full_uid_map() -> bool {
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     map.split_whitespace().last().is_none_or(|count| count == "4294967295")
 }
@@ -118,10 +122,14 @@ mod tests {
 
     #[test]
     fn who_may_write() {
-        let trusted = Trusted { owners: vec![0, 7], groups: [0, 7] };
+        let trusted = TrustedWriters { owners: vec![0, 7], groups: [0, 7] };
         let command = |owner, group, mode, is_folder| {
-            judge(Path::new("/x"), PathFacts { owner, group, mode, is_folder }, &trusted)
-                .map(|(_, command)| command)
+            check_permissions(
+                Path::new("/x"),
+                PathPermissions { owner, group, mode, is_dir: is_folder },
+                &trusted,
+            )
+            .map(|(_, command)| command)
         };
         let table = [
             ((0, 0, 0o755, false), None),

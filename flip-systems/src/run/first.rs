@@ -6,9 +6,9 @@
 //! ```
 //!
 //! Processes that a `start` leaves behind end with `flip run` in any case: the kernel or systemd
-//! sees to that ([`Shelter`](super::fuse::Shelter)). Units of systemd and mounted disks do not. So
-//! a [`Book`] names what has started until its `stop` has succeeded, and if `flip run` was killed,
-//! the next one goes on there ([`Book::undo`]).
+//! sees to that ([`Containment`](super::supervisor::Containment)). Units of systemd and mounted disks do not. So
+//! a [`UndoLog`] names what has started until its `stop` has succeeded, and if `flip run` was killed,
+//! the next one goes on there ([`UndoLog::undo`]).
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -16,36 +16,38 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use flip_core::config::StartStop;
+use flip_core::config::StartStopCommands;
 use serde::{Deserialize, Serialize};
 
-use super::fuse::{Arrived, Ended, Shell, Signals, TERMINATE, complain, wait};
+use super::supervisor::{CommandExit, ReceivedSignal, SIGTERM, ShellProcess, SignalFd, print_error, wait};
+
+pub use crate::aliases::run_first::*;
 
 /// The pause before a `stop` that has failed runs again.
-pub const AGAIN: Duration = Duration::from_secs(1);
+pub const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Where the kernel tells the id of this start of the machine.
-const BOOT: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The commands that have started and not stopped yet, in a file that outlives `flip run`.
 #[derive(Debug)]
-pub struct Book {
+pub struct UndoLog {
     path: PathBuf,
-    started: Started,
+    content: UndoLogContent,
 }
 
 /// The content of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Started {
+struct UndoLogContent {
     boot: String,
-    first: Vec<StartStop>,
+    first: Vec<StartStopCommands>,
     /// True if the last `start` has not succeeded yet. Then its `stop` may fail.
     #[serde(default)]
     half: bool,
 }
 
-/// The result of [`Book::undo`].
+/// The result of [`UndoLog::undo`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Undone {
+pub enum UndoOutcome {
     /// Nothing is left.
     All,
     /// This `stop` fails, for this reason.
@@ -54,14 +56,14 @@ pub enum Undone {
     Told,
 }
 
-impl Book {
+impl UndoLog {
     /// Returns the book of a `flip run` that has started nothing.
     ///
     /// # Errors
     /// If the kernel does not say when it started.
     pub fn new(path: &Path) -> io::Result<Self> {
-        let boot = fs::read_to_string(BOOT)?;
-        Ok(Self { path: path.to_owned(), started: Started { boot, ..Started::default() } })
+        let boot = fs::read_to_string(BOOT_ID_PATH)?;
+        Ok(Self { path: path.to_owned(), content: UndoLogContent { boot, ..UndoLogContent::default() } })
     }
 
     /// Reads what an earlier `flip run` has left.
@@ -73,10 +75,10 @@ impl Book {
         match fs::read(path) {
             // Half a file is as old as the crash of the machine that left it.
             Ok(text) => {
-                if let Ok(started) = serde_json::from_slice::<Started>(&text)
-                    && started.boot == book.started.boot
+                if let Ok(started) = serde_json::from_slice::<UndoLogContent>(&text)
+                    && started.boot == book.content.boot
                 {
-                    book.started = started;
+                    book.content = started;
                 }
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -86,30 +88,30 @@ impl Book {
     }
 
     fn write(&self) -> io::Result<()> {
-        if self.started.first.is_empty() {
+        if self.content.first.is_empty() {
             return match fs::remove_file(&self.path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             };
         }
         let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.path)?;
-        Ok(serde_json::to_writer(file, &self.started)?)
+        Ok(serde_json::to_writer(file, &self.content)?)
     }
 
-    fn begins(&mut self, command: &StartStop) -> io::Result<()> {
-        self.started.first.push(command.clone());
-        self.started.half = true;
+    fn record_starting(&mut self, command: &StartStopCommands) -> io::Result<()> {
+        self.content.first.push(command.clone());
+        self.content.half = true;
         self.write()
     }
 
-    fn has_started(&mut self) -> io::Result<()> {
-        self.started.half = false;
+    fn record_started(&mut self) -> io::Result<()> {
+        self.content.half = false;
         self.write()
     }
 
-    fn has_stopped(&mut self) {
-        self.started.first.pop();
-        self.started.half = false;
+    fn record_stopped(&mut self) {
+        self.content.first.pop();
+        self.content.half = false;
         // An old one only means that this `stop` runs once more.
         drop(self.write());
     }
@@ -118,42 +120,42 @@ impl Book {
     ///
     /// # Errors
     /// Those of signalfd(2).
-    pub fn undo(&mut self, limit: Duration) -> io::Result<Undone> {
-        let mut runner = Runner { signals: Signals::open()?, told: false };
-        while let Some(command) = self.started.first.last() {
+    pub fn undo(&mut self, limit: Duration) -> io::Result<UndoOutcome> {
+        let mut runner = PrerequisiteRunner { signals: SignalFd::open()?, got_sigterm: false };
+        while let Some(command) = self.content.first.last() {
             if let Some(why) = runner.try_to_stop(command, limit) {
-                complain(&why);
-                if !self.started.half {
-                    return Ok(if runner.told { Undone::Told } else { Undone::Fails(why) });
+                print_error(&why);
+                if !self.content.half {
+                    return Ok(if runner.got_sigterm { UndoOutcome::Told } else { UndoOutcome::Fails(why) });
                 }
             }
-            self.has_stopped();
-            if runner.told {
-                return Ok(Undone::Told);
+            self.record_stopped();
+            if runner.got_sigterm {
+                return Ok(UndoOutcome::Told);
             }
         }
         self.write()?;
-        Ok(Undone::All)
+        Ok(UndoOutcome::All)
     }
 }
 
 /// Runs the commands until SIGTERM comes or one fails. Returns the exit code.
-pub(super) fn carry_out(commands: &[StartStop], report: &File, path: &Path) -> i32 {
-    let opened = Signals::open().and_then(|signals| Ok((signals, Book::new(path)?)));
+pub(super) fn run_prerequisites(commands: &[StartStopCommands], report: &File, path: &Path) -> i32 {
+    let opened = SignalFd::open().and_then(|signals| Ok((signals, UndoLog::new(path)?)));
     let (signals, mut book) = match opened {
         Ok(opened) => opened,
         Err(error) => {
-            complain(&format!("cannot run the commands of `first`: {error}"));
+            print_error(&format!("cannot run the commands of `first`: {error}"));
             return 125;
         }
     };
-    let mut runner = Runner { signals, told: false };
+    let mut runner = PrerequisiteRunner { signals, got_sigterm: false };
     for command in commands {
         let start = &command.start;
-        say(report, &format!("starts {start}"));
-        let result = book.begins(command).and_then(|()| runner.run(start, None));
+        report_progress(report, &format!("starts {start}"));
+        let result = book.record_starting(command).and_then(|()| runner.run(start, None));
         let failed = match result {
-            Ok(Some(Ended::Code(0))) => match book.has_started() {
+            Ok(Some(CommandExit::Code(0))) => match book.record_started() {
                 Ok(()) => continue,
                 Err(error) => Some(format!("cannot write {}: {error}", path.display())),
             },
@@ -162,16 +164,16 @@ pub(super) fn carry_out(commands: &[StartStop], report: &File, path: &Path) -> i
             Err(error) => Some(format!("cannot run `{start}`: {error}")),
         };
         if let Some(why) = &failed {
-            complain(why);
+            print_error(why);
         }
         runner.stop_all(&mut book, report);
         if let Some(why) = &failed {
-            say(report, &format!("failed {why}"));
+            report_progress(report, &format!("failed {why}"));
         }
         return i32::from(failed.is_some());
     }
-    say(report, "ready");
-    while !runner.hears_end() {
+    report_progress(report, "ready");
+    while !runner.poll_sigterm() {
         // A failure means that it looks again.
         drop(wait(&runner.signals, None, Duration::from_secs(3600)));
     }
@@ -179,33 +181,33 @@ pub(super) fn carry_out(commands: &[StartStop], report: &File, path: &Path) -> i
     0
 }
 
-struct Runner {
-    signals: Signals,
+struct PrerequisiteRunner {
+    signals: SignalFd,
     /// True if SIGTERM has come.
-    told: bool,
+    got_sigterm: bool,
 }
 
-impl Runner {
-    fn hears_end(&mut self) -> bool {
+impl PrerequisiteRunner {
+    fn poll_sigterm(&mut self) -> bool {
         while let Some(signal) = self.signals.next() {
-            self.told |= signal == Arrived::ForCommand(TERMINATE);
+            self.got_sigterm |= signal == ReceivedSignal::ForCommand(SIGTERM);
         }
-        self.told
+        self.got_sigterm
     }
 
     /// Runs a command to its end. Without a limit, SIGTERM ends it. Returns none if it was killed.
-    fn run(&mut self, text: &str, limit: Option<Duration>) -> io::Result<Option<Ended>> {
-        let shell = Shell::start(text)?;
+    fn run(&mut self, text: &str, limit: Option<Duration>) -> io::Result<Option<CommandExit>> {
+        let shell = ShellProcess::start(text)?;
         let ends = limit.map(|limit| crate::linux::clock::now() + limit);
         loop {
-            let is_over = self.hears_end() && limit.is_none();
-            if let Some(ended) = shell.ended()? {
+            let is_over = self.poll_sigterm() && limit.is_none();
+            if let Some(ended) = shell.try_wait()? {
                 return Ok(Some(ended));
             }
             let left = ends.map_or(Duration::from_secs(3600), |ends| ends.since(crate::linux::clock::now()));
             if is_over || left.is_zero() {
                 shell.kill();
-                while shell.ended()?.is_none() {
+                while shell.try_wait()?.is_none() {
                     wait(&self.signals, None, Duration::from_millis(10))?;
                 }
                 return Ok(None);
@@ -217,30 +219,30 @@ impl Runner {
     /// Runs each `stop` in reverse. One that fails runs again until it succeeds, or until
     /// `flip run` has waited long enough and kills this process. What has started only half may
     /// fail to stop.
-    fn stop_all(&mut self, book: &mut Book, report: &File) {
+    fn stop_all(&mut self, book: &mut UndoLog, report: &File) {
         let mut is_stuck = false;
-        while let Some(command) = book.started.first.last() {
+        while let Some(command) = book.content.first.last() {
             if let Some(why) = self.try_to_stop(command, Duration::from_secs(3600)) {
-                complain(&why);
-                if !book.started.half {
-                    say(report, &format!("stuck {why}"));
+                print_error(&why);
+                if !book.content.half {
+                    report_progress(report, &format!("stuck {why}"));
                     is_stuck = true;
-                    std::thread::sleep(AGAIN);
+                    std::thread::sleep(STOP_RETRY_DELAY);
                     continue;
                 }
             }
-            book.has_stopped();
+            book.record_stopped();
         }
         if is_stuck {
-            say(report, "clean");
+            report_progress(report, "clean");
         }
     }
 
     /// Runs a `stop`, and returns why it has failed.
-    fn try_to_stop(&mut self, command: &StartStop, limit: Duration) -> Option<String> {
+    fn try_to_stop(&mut self, command: &StartStopCommands, limit: Duration) -> Option<String> {
         let stop = command.stop.as_ref()?;
         match self.run(stop, Some(limit)) {
-            Ok(Some(Ended::Code(0))) => None,
+            Ok(Some(CommandExit::Code(0))) => None,
             Ok(Some(ended)) => Some(format!("`{stop}` {ended}")),
             Ok(None) => Some(format!(
                 "`{stop}` has not ended after {limit:?}; `flip run --grace SECONDS` gives it more time"
@@ -250,7 +252,7 @@ impl Runner {
     }
 }
 
-fn say(mut report: &File, what: &str) {
+fn report_progress(mut report: &File, what: &str) {
     // Without a reader, `flip run` is gone, and so is this process in a moment.
     let _ = report.write_all(format!("{what}\n").as_bytes());
 }

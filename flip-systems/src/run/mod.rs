@@ -7,21 +7,22 @@
 //! ```
 //!
 //! Any item can have commands. Items of the handler `run_up` have nothing else. A command ends with
-//! the lease of its item even if neither the daemon nor `flip run` gets to act: see [`fuse`].
+//! the lease of its item even if neither the daemon nor `flip run` gets to act: see [`supervisor`].
 
 pub(crate) mod commands;
+#[expect(unsafe_code, reason = "bpf(2) has no safe wrapper")]
+pub mod egress_fence;
 pub mod first;
 #[expect(unsafe_code, reason = "processes, namespaces and timers have no safe wrappers")]
-pub mod fuse;
-#[expect(unsafe_code, reason = "bpf(2) has no safe wrapper")]
-pub mod silence;
+pub mod supervisor;
 
 use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub use commands::{Progress, Seat, Start};
+pub use commands::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 
+pub use crate::aliases::run::*;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 
 /// A system whose items only say where commands run. The loop ends the commands of every item

@@ -15,15 +15,19 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use flip_core::id::ItemRef;
-use flip_core::{Answered, limits};
+use flip_core::{AddressResponder, limits};
 use tokio::sync::Notify;
+
+pub use crate::aliases::system_bus::*;
 
 /// How many messages may wait for the loop. It takes them as fast as it can, so this only has to
 /// hold a burst.
-pub const WAITING: usize = 1024;
+pub const BUS_QUEUE_CAPACITY: usize = 1024;
 
 /// The topics of messages. Numbers from 128 up are for the systems of programs that embed a node.
 pub mod topic {
+    pub use crate::aliases::system_bus_topic::*;
+
     /// Neighbours that a server's interfaces have seen.
     pub const NEIGHBOURS: u8 = 1;
     /// Asks the receiver to resolve addresses afresh.
@@ -35,31 +39,31 @@ pub mod topic {
     /// The clients that are connected to an address (`ip::connections`).
     pub const CONNECTIONS: u8 = 16;
     /// Connections that stay with the former holder of an address (`ip::older`).
-    pub const OLDER: u8 = 17;
+    pub const DRAINING: u8 = 17;
 }
 
 /// A message for systems of other servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct BusMessage {
     /// Number of the receiving server; `None` for all.
     pub to: Option<usize>,
     /// One of the numbers in [`topic`], or one of the program's own.
     pub topic: u8,
-    /// At most [`limits::ASIDE`] bytes.
+    /// At most [`limits::MAX_USER_MESSAGE_LEN`] bytes.
     pub data: Vec<u8>,
 }
 
 /// Takes the messages that systems send. Handed to [`Handler::open`](crate::system::Handler::open).
 #[derive(Debug, Default)]
 pub struct Bus {
-    waiting: Mutex<VecDeque<Said>>,
-    notify: Notify,
+    messages: Mutex<VecDeque<BusMessage>>,
+    message_ready: Notify,
     /// The numbers of the other servers that are up.
     members: Mutex<Vec<usize>>,
     /// Notified when the list of members changes.
-    moved: Notify,
-    confirmed: Mutex<VecDeque<Confirmed>>,
-    confirms: Notify,
+    membership_changed: Notify,
+    confirmations: Mutex<VecDeque<TakeoverCheckResult>>,
+    confirmation_ready: Notify,
     /// The numbers of the servers, by position in the config. If empty, each position is the
     /// number.
     numbers: Mutex<Vec<usize>>,
@@ -67,20 +71,20 @@ pub struct Bus {
     pub(crate) ip_state: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
     /// True if other connections stayed with former holders than the node knows of.
     #[cfg(feature = "ip")]
-    pub(crate) older_changed: AtomicBool,
+    pub(crate) draining_changed: AtomicBool,
     /// True if something ends their addresses exactly when a lease ends.
     pub(crate) fenced: Arc<AtomicBool>,
 }
 
 /// The result of another server's look at an item that is here, for `Input::Confirmed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct TakeoverCheckResult {
     /// The item.
     pub item: ItemRef,
     /// Number of the server that looked.
     pub by: usize,
     /// The host that answered.
-    pub answered: Answered,
+    pub answered: AddressResponder,
 }
 
 impl Bus {
@@ -103,17 +107,17 @@ impl Bus {
 
     /// Sends a message to the server with the number `to`, or to all that are up. Returns false,
     /// and sends nothing, if the message is too long or too many are waiting.
-    pub fn say(&self, to: Option<usize>, topic: u8, data: Vec<u8>) -> bool {
-        if data.len() > limits::ASIDE {
+    pub fn send(&self, to: Option<usize>, topic: u8, data: Vec<u8>) -> bool {
+        if data.len() > limits::MAX_USER_MESSAGE_LEN {
             return false;
         }
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        if waiting.len() >= WAITING {
+        let mut waiting = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
+        if waiting.len() >= BUS_QUEUE_CAPACITY {
             return false;
         }
-        waiting.push_back(Said { to, topic, data });
+        waiting.push_back(BusMessage { to, topic, data });
         drop(waiting);
-        self.notify.notify_one();
+        self.message_ready.notify_one();
         true
     }
 
@@ -125,50 +129,50 @@ impl Bus {
 
     pub(crate) fn set_members(&self, members: Vec<usize>) {
         *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
-        self.moved.notify_one();
+        self.membership_changed.notify_one();
     }
 
     /// Completes when the members that are up may have changed since the last call. Only one task
     /// at a time may wait.
     pub(crate) async fn members_changed(&self) {
-        self.moved.notified().await;
+        self.membership_changed.notified().await;
     }
 
     /// Reports to the core what another server saw of an item that is here. If too many reports
     /// wait, the oldest are dropped.
-    pub fn confirm(&self, confirmed: Confirmed) {
-        let mut all = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() >= WAITING {
+    pub fn confirm(&self, confirmed: TakeoverCheckResult) {
+        let mut all = self.confirmations.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() >= BUS_QUEUE_CAPACITY {
             all.pop_front();
         }
         all.push_back(confirmed);
         drop(all);
-        self.confirms.notify_one();
+        self.confirmation_ready.notify_one();
     }
 
-    pub(crate) fn take_confirmed(&self) -> Option<Confirmed> {
-        self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+    pub(crate) fn take_confirmation(&self) -> Option<TakeoverCheckResult> {
+        self.confirmations.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 
-    pub(crate) fn take(&self) -> Option<Said> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+    pub(crate) fn take_message(&self) -> Option<BusMessage> {
+        self.messages.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 
-    pub(crate) async fn next_confirmed(&self) -> Confirmed {
+    pub(crate) async fn next_confirmation(&self) -> TakeoverCheckResult {
         loop {
-            if let Some(next) = self.take_confirmed() {
+            if let Some(next) = self.take_confirmation() {
                 return next;
             }
-            self.confirms.notified().await;
+            self.confirmation_ready.notified().await;
         }
     }
 
-    pub(crate) async fn next(&self) -> Said {
+    pub(crate) async fn next_message(&self) -> BusMessage {
         loop {
-            if let Some(said) = self.take() {
+            if let Some(said) = self.take_message() {
                 return said;
             }
-            self.notify.notified().await;
+            self.message_ready.notified().await;
         }
     }
 }
@@ -180,20 +184,20 @@ mod tests {
     #[test]
     fn what_is_said_comes_in_order_and_has_limits() {
         let bus = Bus::default();
-        assert!(!bus.say(None, 1, vec![0; limits::ASIDE + 1]));
-        for n in 0..WAITING {
-            assert!(bus.say(Some(n), 1, vec![0; limits::ASIDE]));
+        assert!(!bus.send(None, 1, vec![0; limits::MAX_USER_MESSAGE_LEN + 1]));
+        for n in 0..BUS_QUEUE_CAPACITY {
+            assert!(bus.send(Some(n), 1, vec![0; limits::MAX_USER_MESSAGE_LEN]));
         }
-        assert!(!bus.say(None, 1, Vec::new()), "no more than that");
+        assert!(!bus.send(None, 1, Vec::new()), "no more than that");
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
-            for n in 0..WAITING {
-                assert_eq!(bus.next().await.to, Some(n));
+            for n in 0..BUS_QUEUE_CAPACITY {
+                assert_eq!(bus.next_message().await.to, Some(n));
             }
             // A waiting receiver is woken.
-            let (sent, said) = tokio::join!(async { bus.say(None, 7, vec![1]) }, bus.next());
+            let (sent, said) = tokio::join!(async { bus.send(None, 7, vec![1]) }, bus.next_message());
             assert!(sent);
-            assert_eq!(said, Said { to: None, topic: 7, data: vec![1] });
+            assert_eq!(said, BusMessage { to: None, topic: 7, data: vec![1] });
         });
     }
 }

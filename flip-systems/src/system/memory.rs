@@ -9,12 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use flip_core::HookAction;
 use flip_core::id::ItemRef;
 
+pub use crate::aliases::system_memory::*;
 use crate::system::{
-    Assigned, Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, Opened, System,
+    Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
+    SystemAssignment,
 };
 
 /// How many calls are remembered; older ones are forgotten.
-pub const CALLS: usize = 4096;
+pub const MAX_RECORDED_CALLS: usize = 4096;
 
 /// The handler of `memory_up` and `memory_down`. Clones share their memory.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +37,7 @@ impl Memory {
         self.lock().up.clone()
     }
 
-    /// Returns the last [`CALLS`] hooks in the order in which they ran.
+    /// Returns the last [`MAX_RECORDED_CALLS`] hooks in the order in which they ran.
     #[must_use]
     pub fn calls(&self) -> Vec<(ItemRef, HookAction)> {
         self.lock().calls.iter().copied().collect()
@@ -56,24 +58,29 @@ impl Handler for Memory {
         "memory_down"
     }
 
-    fn open(&self, systems: &[Assigned<'_>], _: &Arc<Drift>, _: &Arc<Bus>) -> Result<Opened, OpenError> {
+    fn open(
+        &self,
+        systems: &[SystemAssignment<'_>],
+        _: &Arc<Drift>,
+        _: &Arc<Bus>,
+    ) -> Result<OpenedSystems, OpenError> {
         let systems = systems
             .iter()
             .map(|assigned| {
-                let one = OneMemory { memory: self.clone(), system: assigned.position };
+                let one = MemorySystem { memory: self.clone(), system: assigned.position };
                 Arc::new(one) as Arc<dyn System>
             })
             .collect();
-        Ok(Opened { systems, leftovers: Vec::new() })
+        Ok(OpenedSystems { systems, leftovers: Vec::new() })
     }
 }
 
-struct OneMemory {
+struct MemorySystem {
     memory: Memory,
     system: usize,
 }
 
-impl OneMemory {
+impl MemorySystem {
     fn record(&self, item: usize, action: HookAction) -> HookFuture {
         let item = ItemRef { system: self.system, item };
         let memory = self.memory.clone();
@@ -84,7 +91,7 @@ impl OneMemory {
                 HookAction::Down => drop(state.up.remove(&item)),
                 HookAction::Announce => {}
             }
-            if state.calls.len() == CALLS {
+            if state.calls.len() == MAX_RECORDED_CALLS {
                 state.calls.pop_front();
             }
             state.calls.push_back((item, action));
@@ -93,7 +100,7 @@ impl OneMemory {
     }
 }
 
-impl System for OneMemory {
+impl System for MemorySystem {
     fn alive(&self, item: usize, _: &Context) -> HookFuture {
         self.record(item, HookAction::Alive)
     }

@@ -3,7 +3,7 @@
 pub mod bus;
 pub mod memory;
 pub mod post;
-pub(crate) mod programs;
+pub(crate) mod program_hooks;
 pub mod tasks;
 pub(crate) mod trial;
 
@@ -20,7 +20,7 @@ use flip_core::event::Reason;
 use flip_core::id::ItemRef;
 use tokio::sync::Notify;
 
-pub use self::bus::{Bus, Confirmed, Said};
+pub use self::bus::{Bus, BusMessage, TakeoverCheckResult};
 pub use crate::aliases::system::*;
 
 /// A running hook. It does nothing before it is polled; `Err` carries one line for the operator.
@@ -80,7 +80,7 @@ pub trait System: Send + Sync {
 
     /// Finds out whether a member answers for the item on the wire, because it is to be taken over
     /// from a server that is not heard (`arp_witness`). Runs in the background and reports
-    /// [`Word::Looked`]. The default is for systems without a wire: the node waits two seconds at
+    /// [`SystemReport::Looked`]. The default is for systems without a wire: the node waits two seconds at
     /// most.
     fn look(&self, item: usize) {
         let _ = item;
@@ -98,11 +98,11 @@ pub trait System: Send + Sync {
     /// Takes a change of the node's config. `items` are those that this instance continues to
     /// serve: the position and the current entry of each. The properties that hooks see are
     /// unchanged; other settings may be read again. Servers may have come and gone.
-    fn configure(&self, assigned: &Assigned<'_>, items: &[(usize, &flip_core::config::Item)]) {
+    fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &flip_core::config::Item)]) {
         let _ = (assigned, items);
     }
 
-    /// Receives a message that a system on another server sent with [`Bus::say`]. `from` is that
+    /// Receives a message that a system on another server sent with [`Bus::send`]. `from` is that
     /// server's number ([`Bus::number`]). The message comes from a holder of the cluster's key, and
     /// arrives once, late or never. All systems receive all topics, and ignore those of others. The
     /// loop waits for this call, so it must not block.
@@ -113,7 +113,7 @@ pub trait System: Send + Sync {
 
 /// A system that this server takes part in, passed to [`Handler::open`].
 #[derive(Clone, Copy, Debug)]
-pub struct Assigned<'a> {
+pub struct SystemAssignment<'a> {
     /// Its number, which is the `system` of its `ItemRef`s: the position in the config with which
     /// the node was started. Each instance that is opened later has another number.
     pub position: usize,
@@ -140,12 +140,16 @@ pub trait Handler: Send + Sync {
     ///
     /// # Errors
     /// When one of them can't work here; then none is created.
-    fn open(&self, systems: &[Assigned<'_>], drift: &Arc<Drift>, bus: &Arc<Bus>)
-    -> Result<Opened, OpenError>;
+    fn open(
+        &self,
+        systems: &[SystemAssignment<'_>],
+        drift: &Arc<Drift>,
+        bus: &Arc<Bus>,
+    ) -> Result<OpenedSystems, OpenError>;
 }
 
 /// The result of [`Handler::open`].
-pub struct Opened {
+pub struct OpenedSystems {
     /// One system for each assigned one, in the same order.
     pub systems: Vec<Arc<dyn System>>,
     /// Everything found that an earlier life had left.
@@ -163,7 +167,7 @@ pub struct Leftover {
 
 /// An unsolicited report of a system about an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Word {
+pub enum SystemReport {
     /// Whether the links and other resources that the item needs here are available. If not, one
     /// line for the operator gives the reason.
     Usable(Option<String>),
@@ -183,12 +187,12 @@ pub enum Word {
         give_up: bool,
     },
     /// The result of [`System::look`]: the holder of the item; `None` if nobody answered.
-    Looked(Option<Found>),
+    Looked(Option<RespondingHost>),
 }
 
 /// A member that answers for an item on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct RespondingHost {
     /// Its number ([`Bus::number`]); `None` for an unknown host, which may be a member that has not
     /// sent its hardware addresses yet.
     pub server: Option<usize>,
@@ -196,27 +200,27 @@ pub struct Found {
     pub mac: [u8; 6],
 }
 
-/// The unsolicited reports of systems: changes that no hook made, and [`Word`]s. Only the last of
+/// The unsolicited reports of systems: changes that no hook made, and [`SystemReport`]s. Only the last of
 /// each kind is kept for each item.
 #[derive(Debug, Default)]
 pub struct Drift {
     // There is at most one entry of a kind for each item, so no map needs a limit.
     changes: Mutex<BTreeMap<ItemRef, bool>>,
-    notify: Notify,
-    words: Mutex<BTreeMap<(ItemRef, Kind), Word>>,
-    spoken: Notify,
+    change_ready: Notify,
+    reports: Mutex<BTreeMap<(ItemRef, SystemReportKind), SystemReport>>,
+    report_ready: Notify,
 }
 
 /// The kind of a report. A later one replaces an earlier one of the same kind that was not taken
 /// yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum SystemReportKind {
     Usable,
     Quiet,
     SameMac,
     HostHas,
     Conflict,
-    Looked,
+    ProbeResult,
 }
 
 impl Drift {
@@ -224,7 +228,7 @@ impl Drift {
     /// not taken yet.
     pub fn put(&self, item: ItemRef, present: bool) {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner).insert(item, present);
-        self.notify.notify_one();
+        self.change_ready.notify_one();
     }
 
     /// Discards a pending report about `item`, which is out of date because its system has changed
@@ -235,40 +239,40 @@ impl Drift {
 
     /// Makes a report about an item. This replaces an earlier one of the same kind that was not
     /// taken yet.
-    pub fn say(&self, item: ItemRef, word: Word) {
+    pub fn report(&self, item: ItemRef, word: SystemReport) {
         let kind = match word {
-            Word::Usable(_) => Kind::Usable,
-            Word::Quiet(_) => Kind::Quiet,
-            Word::SameMac(_) => Kind::SameMac,
-            Word::HostHas(_) => Kind::HostHas,
-            Word::Conflict { .. } => Kind::Conflict,
-            Word::Looked(_) => Kind::Looked,
+            SystemReport::Usable(_) => SystemReportKind::Usable,
+            SystemReport::Quiet(_) => SystemReportKind::Quiet,
+            SystemReport::SameMac(_) => SystemReportKind::SameMac,
+            SystemReport::HostHas(_) => SystemReportKind::HostHas,
+            SystemReport::Conflict { .. } => SystemReportKind::Conflict,
+            SystemReport::Looked(_) => SystemReportKind::ProbeResult,
         };
-        self.words.lock().unwrap_or_else(PoisonError::into_inner).insert((item, kind), word);
-        self.spoken.notify_one();
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner).insert((item, kind), word);
+        self.report_ready.notify_one();
     }
 
-    pub(crate) fn take_word(&self) -> Option<(ItemRef, Word)> {
-        let first = self.words.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
+    pub(crate) fn take_report(&self) -> Option<(ItemRef, SystemReport)> {
+        let first = self.reports.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
         first.map(|((item, _), word)| (item, word))
     }
 
-    pub(crate) async fn next_word(&self) -> (ItemRef, Word) {
+    pub(crate) async fn next_report(&self) -> (ItemRef, SystemReport) {
         loop {
-            if let Some(word) = self.take_word() {
+            if let Some(word) = self.take_report() {
                 return word;
             }
-            self.spoken.notified().await;
+            self.report_ready.notified().await;
         }
     }
 
-    pub(crate) async fn next(&self) -> (ItemRef, bool) {
+    pub(crate) async fn next_change(&self) -> (ItemRef, bool) {
         loop {
             let change = self.changes.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
             if let Some(change) = change {
                 return change;
             }
-            self.notify.notified().await;
+            self.change_ready.notified().await;
         }
     }
 }

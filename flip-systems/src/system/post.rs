@@ -21,7 +21,7 @@ impl<F: Fn(&flip_core::config::System, &PostCall) -> HookFuture + Send + Sync> P
 }
 
 /// The `post` hook of one system.
-pub(crate) struct PostOf {
+pub(crate) struct SystemPostHook {
     pub(crate) system: flip_core::config::System,
     pub(crate) post: Arc<dyn Post>,
 }

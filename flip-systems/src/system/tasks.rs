@@ -19,12 +19,13 @@ use flip_core::id::ItemRef;
 use serde_json::{Map, Value};
 use tokio::task::{AbortHandle, JoinHandle};
 
+pub use crate::aliases::system_tasks::*;
 use crate::system::{
-    Assigned, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, Opened, System,
+    Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System, SystemAssignment,
 };
 
 /// The pause before a task that ended by itself is started again.
-pub const RESTART: Duration = Duration::from_secs(1);
+pub const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The item for which a task runs.
 #[derive(Clone, Debug)]
@@ -39,27 +40,27 @@ pub struct Task {
     pub config: Arc<Map<String, Value>>,
 }
 
-type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
-type Make = dyn Fn(Task) -> Work + Send + Sync;
+type TaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+type TaskFactory = dyn Fn(Task) -> TaskFuture + Send + Sync;
 
 /// The handler that [`Registry::register_tasks`](crate::flip::registry::Registry::register_tasks) adds.
-pub(crate) struct Tasks {
+pub(crate) struct TaskHandler {
     alive: String,
     down: String,
-    make: Arc<Make>,
+    factory: Arc<TaskFactory>,
 }
 
-impl Tasks {
+impl TaskHandler {
     pub(crate) fn new<F: Future<Output = ()> + Send + 'static>(
         name: &str,
         make: impl Fn(Task) -> F + Send + Sync + 'static,
     ) -> Self {
         let (alive, down) = (format!("{name}_up"), format!("{name}_down"));
-        Self { alive, down, make: Arc::new(move |task| Box::pin(make(task))) }
+        Self { alive, down, factory: Arc::new(move |task| Box::pin(make(task))) }
     }
 }
 
-impl Handler for Tasks {
+impl Handler for TaskHandler {
     fn alive(&self) -> &str {
         &self.alive
     }
@@ -70,11 +71,11 @@ impl Handler for Tasks {
 
     fn open(
         &self,
-        systems: &[Assigned<'_>],
+        systems: &[SystemAssignment<'_>],
         drift: &Arc<Drift>,
         _: &Arc<crate::system::bus::Bus>,
-    ) -> Result<Opened, OpenError> {
-        let open = |assigned: &Assigned<'_>| {
+    ) -> Result<OpenedSystems, OpenError> {
+        let open = |assigned: &SystemAssignment<'_>| {
             let config = Arc::new(assigned.system.config.clone());
             let items = assigned.system.items.iter().enumerate();
             let tasks = items.map(|(position, item)| Task {
@@ -84,41 +85,41 @@ impl Handler for Tasks {
                 config: Arc::clone(&config),
             });
             let running = Arc::default();
-            Arc::new(OneSystem {
+            Arc::new(TaskSystem {
                 position: assigned.position,
                 tasks: tasks.collect(),
-                make: Arc::clone(&self.make),
+                factory: Arc::clone(&self.factory),
                 drift: Arc::clone(drift),
                 running,
             }) as Arc<dyn System>
         };
-        Ok(Opened { systems: systems.iter().map(open).collect(), leftovers: Vec::new() })
+        Ok(OpenedSystems { systems: systems.iter().map(open).collect(), leftovers: Vec::new() })
     }
 }
 
-struct OneSystem {
+struct TaskSystem {
     position: usize,
     tasks: Vec<Task>,
-    make: Arc<Make>,
+    factory: Arc<TaskFactory>,
     drift: Arc<Drift>,
     running: Arc<RunningTasks>,
 }
 
 /// The running tasks, by position of their items. Dropping this ends them.
 #[derive(Default)]
-struct RunningTasks(Mutex<BTreeMap<usize, OneTask>>);
+struct RunningTasks(Mutex<BTreeMap<usize, RunningTask>>);
 
-struct OneTask {
+struct RunningTask {
     abort: AbortHandle,
     /// True if the task was asked to end.
-    ending: bool,
+    is_stopping: bool,
     /// Held by the call that waits for the task's end. If that call is cancelled, the next one
     /// waits instead.
-    end: Arc<tokio::sync::Mutex<Option<JoinHandle<()>>>>,
+    join_handle: Arc<tokio::sync::Mutex<Option<JoinHandle<()>>>>,
 }
 
 impl RunningTasks {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, OneTask>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, RunningTask>> {
         // No code panics between two changes that belong together.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -130,24 +131,24 @@ impl Drop for RunningTasks {
     }
 }
 
-impl System for OneSystem {
+impl System for TaskSystem {
     fn alive(&self, item: usize, _: &Context) -> HookFuture {
         let Some(task) = self.tasks.get(item).cloned() else {
             return Box::pin(ready(Err(format!("no item {item}"))));
         };
-        let (make, running) = (Arc::clone(&self.make), Arc::clone(&self.running));
+        let (make, running) = (Arc::clone(&self.factory), Arc::clone(&self.running));
         let (drift, at) = (Arc::clone(&self.drift), ItemRef { system: self.position, item });
         Box::pin(async move {
             let mine = Arc::downgrade(&running);
             let mut running = running.lock();
             if let Some(one) = running.get(&item).filter(|one| !one.abort.is_finished()) {
-                return if one.ending { Err("it has not ended yet".to_owned()) } else { Ok(()) };
+                return if one.is_stopping { Err("it has not ended yet".to_owned()) } else { Ok(()) };
             }
             drift.forget(at);
-            let handle = tokio::spawn(run(make, task, drift, at, mine));
+            let handle = tokio::spawn(supervise_task(make, task, drift, at, mine));
             let abort = handle.abort_handle();
             let end = Arc::new(tokio::sync::Mutex::new(Some(handle)));
-            running.insert(item, OneTask { abort, ending: false, end });
+            running.insert(item, RunningTask { abort, is_stopping: false, join_handle: end });
             Ok(())
         })
     }
@@ -156,9 +157,9 @@ impl System for OneSystem {
         let running = Arc::clone(&self.running);
         Box::pin(async move {
             let end = running.lock().get_mut(&item).map(|one| {
-                one.ending = true;
+                one.is_stopping = true;
                 one.abort.abort();
-                Arc::clone(&one.end)
+                Arc::clone(&one.join_handle)
             });
             if let Some(end) = end {
                 let mut end = end.lock().await;
@@ -181,9 +182,15 @@ impl System for OneSystem {
 }
 
 /// Runs a task to its end, and after a pause reports that it is gone.
-async fn run(make: Arc<Make>, task: Task, drift: Arc<Drift>, at: ItemRef, mine: Weak<RunningTasks>) {
+async fn supervise_task(
+    make: Arc<TaskFactory>,
+    task: Task,
+    drift: Arc<Drift>,
+    at: ItemRef,
+    mine: Weak<RunningTasks>,
+) {
     let name = task.item.clone();
-    let mut work: Option<Work> = None;
+    let mut work: Option<TaskFuture> = None;
     let ended = std::future::poll_fn(|cx| {
         let polled = catch_unwind(AssertUnwindSafe(|| {
             work.get_or_insert_with(|| make(task.clone())).as_mut().poll(cx)
@@ -203,7 +210,7 @@ async fn run(make: Arc<Make>, task: Task, drift: Arc<Drift>, at: ItemRef, mine: 
     } else {
         tracing::error!(item = name, "the task panicked: it is started again");
     }
-    tokio::time::sleep(RESTART).await;
+    tokio::time::sleep(RESTART_DELAY).await;
     // Removed before the report, so that a call that brings the item up again does not find this
     // task.
     if let Some(running) = mine.upgrade() {

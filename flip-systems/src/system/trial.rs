@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 use flip_core::Lifetime;
 
-use crate::system::{Assigned, Context, HookFuture, ObserveFuture, System};
+use crate::system::{Context, HookFuture, ObserveFuture, System, SystemAssignment};
 
 /// A system whose hooks do nothing. It still sees what there is on this host and reports it.
-pub(crate) struct Trial(pub(crate) Arc<dyn System>);
+pub(crate) struct TrialSystem(pub(crate) Arc<dyn System>);
 
-fn done() -> HookFuture {
+fn noop_hook() -> HookFuture {
     Box::pin(ready(Ok(())))
 }
 
-impl System for Trial {
+impl System for TrialSystem {
     fn alive(&self, _: usize, _: &Context) -> HookFuture {
-        done()
+        noop_hook()
     }
 
     fn refresh(&self, _: &[usize], _: Lifetime) -> Vec<usize> {
@@ -25,7 +25,7 @@ impl System for Trial {
     }
 
     fn down(&self, _: usize, _: &Context) -> HookFuture {
-        done()
+        noop_hook()
     }
 
     fn observe(&self) -> ObserveFuture {
@@ -36,7 +36,7 @@ impl System for Trial {
         self.0.forget(item);
     }
 
-    fn configure(&self, assigned: &Assigned<'_>, items: &[(usize, &flip_core::config::Item)]) {
+    fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &flip_core::config::Item)]) {
         self.0.configure(assigned, items);
     }
 

@@ -6,13 +6,13 @@ mod servers;
 use std::path::Path;
 
 use flip_core::config::CheckKind;
-use flip_core::config::checks::{Encryption, Login, Role};
+use flip_core::config::checks::{DatabaseLogin, DatabaseTlsMode, PostgresRole};
 use servers::{POOLER, Pooler, Postgres, installed, shell};
 
 use super::{on_runtime, run_patiently as run};
 
-fn login(server: &Postgres, tls: Encryption) -> Login {
-    Login {
+fn login(server: &Postgres, tls: DatabaseTlsMode) -> DatabaseLogin {
+    DatabaseLogin {
         host: server.address.to_string(),
         port: server.port,
         user: "postgres".into(),
@@ -23,12 +23,12 @@ fn login(server: &Postgres, tls: Encryption) -> Login {
     }
 }
 
-fn postgres(login: Login) -> CheckKind {
+fn postgres(login: DatabaseLogin) -> CheckKind {
     CheckKind::Postgres { login, query: "SELECT 1".into(), role: None }
 }
 
-fn verify(name: &str, ca_file: &Path) -> Encryption {
-    Encryption::Verify { name: Some(name.into()), ca_file: Some(ca_file.display().to_string()) }
+fn verify(name: &str, ca_file: &Path) -> DatabaseTlsMode {
+    DatabaseTlsMode::Verify { name: Some(name.into()), ca_file: Some(ca_file.display().to_string()) }
 }
 
 /// Runs a check, and expects a text in its error, or success without one.
@@ -81,7 +81,7 @@ fn certificates_are_taken_as_psql_takes_them_or_refused_with_a_remedy() {
         for version in ["TLSv1.2", "TLSv1.3"] {
             let what = format!("{what}, {version}");
             server.start(&["ssl=on", &format!("ssl_max_protocol_version={version}")]);
-            for mode in [Encryption::Prefer, Encryption::Require] {
+            for mode in [DatabaseTlsMode::Prefer, DatabaseTlsMode::Require] {
                 // TLS 1.2 requires keys on curves that the client supports.
                 let expected = by_itself.filter(|_| version == "TLSv1.2");
                 expect(&what, postgres(login(&server, mode)), expected);
@@ -124,12 +124,13 @@ fn checks_leave_nothing_in_the_log_of_a_database() {
     server.self_signed();
     server.start(&["ssl=on"]);
     let before = server.log();
-    for tls in [Encryption::Off, Encryption::Prefer, Encryption::Require] {
+    for tls in [DatabaseTlsMode::Off, DatabaseTlsMode::Prefer, DatabaseTlsMode::Require] {
         for _ in 0..5 {
             expect("well", postgres(login(&server, tls.clone())), None);
         }
         let query = "SELECT 1".into();
-        let standby = CheckKind::Postgres { login: login(&server, tls), query, role: Some(Role::Standby) };
+        let standby =
+            CheckKind::Postgres { login: login(&server, tls), query, role: Some(PostgresRole::Standby) };
         expect("a primary", standby, Some("it is a primary, expected a standby"));
     }
     // A session writes its last line before it ends.
@@ -138,7 +139,7 @@ fn checks_leave_nothing_in_the_log_of_a_database() {
     assert_eq!(after.strip_prefix(before.as_str()), Some(""), "{after}");
 
     let pooler = Pooler::start(&server, "app = host={address} port={port} dbname=postgres");
-    let mut console = login(&server, Encryption::Off);
+    let mut console = login(&server, DatabaseTlsMode::Off);
     (console.port, console.user, console.database) = (POOLER, "pgbouncer".into(), "pgbouncer".into());
     let check = CheckKind::Pgbouncer { login: console, pool: Some("app".into()), max_waiting: Some(0) };
     expect("a pooler", check, None);
@@ -155,16 +156,16 @@ fn prefer_goes_on_without_tls_where_that_alone_is_allowed() {
     let mut server = Postgres::new("hostnossl postgres all 0.0.0.0/0 trust");
     server.self_signed();
     server.start(&["ssl=on"]);
-    expect("prefer", postgres(login(&server, Encryption::Prefer)), None);
-    expect("off", postgres(login(&server, Encryption::Off)), None);
+    expect("prefer", postgres(login(&server, DatabaseTlsMode::Prefer)), None);
+    expect("off", postgres(login(&server, DatabaseTlsMode::Off)), None);
     let refused = "no pg_hba.conf entry";
-    expect("require", postgres(login(&server, Encryption::Require)), Some(refused));
-    let other = Login { database: "template1".into(), ..login(&server, Encryption::Prefer) };
+    expect("require", postgres(login(&server, DatabaseTlsMode::Require)), Some(refused));
+    let other = DatabaseLogin { database: "template1".into(), ..login(&server, DatabaseTlsMode::Prefer) };
     expect("prefer, another database", postgres(other), Some("; without TLS: no pg_hba.conf entry"));
     // A server without TLS is asked only once.
     server.start(&["ssl=off"]);
-    expect("no TLS", postgres(login(&server, Encryption::Prefer)), None);
-    expect("no TLS", postgres(login(&server, Encryption::Require)), Some("does not support TLS"));
+    expect("no TLS", postgres(login(&server, DatabaseTlsMode::Prefer)), None);
+    expect("no TLS", postgres(login(&server, DatabaseTlsMode::Require)), Some("does not support TLS"));
 }
 
 #[test]
@@ -175,7 +176,7 @@ fn a_pooler_that_is_paused_is_seen_and_databases_of_the_star_are_known() {
     let mut server = Postgres::new("host all all 0.0.0.0/0 trust");
     server.start(&[]);
     let check = |pool: &str| {
-        let mut console = login(&server, Encryption::Off);
+        let mut console = login(&server, DatabaseTlsMode::Off);
         (console.port, console.user, console.database) = (POOLER, "pgbouncer".into(), "pgbouncer".into());
         CheckKind::Pgbouncer { login: console, pool: Some(pool.into()), max_waiting: None }
     };

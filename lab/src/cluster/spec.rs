@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use serde_json::{Map, Value, json};
 
 use super::name;
@@ -28,8 +28,8 @@ pub struct ClusterSpec {
     /// The config's `profile`.
     pub profile: String,
     /// The policy of servers that see no quorum; none means the default.
-    pub isolated: Option<Isolated>,
-    /// The config's `lease`, for addresses with `Isolated::Drop`; none means the default.
+    pub isolated: Option<IsolationPolicy>,
+    /// The config's `lease`, for addresses with `IsolationPolicy::Drop`; none means the default.
     pub lease: Option<Duration>,
     /// `on_daemon_death`, as an expiry; none means the default.
     pub orphan: Option<Duration>,
@@ -89,7 +89,8 @@ impl ClusterSpec {
         });
         let system = &mut config["cluster"]["system"]["ip"];
         if let Some(isolated) = self.isolated {
-            let word = Isolated::NAMES.iter().find(|(_, each)| *each == isolated).map(|(word, _)| *word);
+            let word =
+                IsolationPolicy::NAMES.iter().find(|(_, each)| *each == isolated).map(|(word, _)| *word);
             system["isolated"] = json!(word);
         }
         if let Some(orphan) = self.orphan {

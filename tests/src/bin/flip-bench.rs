@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use flip_tests::arp_bench;
 use flip_tests::catalog_bench;
 use flip_tests::cluster::flip_binary;
@@ -78,7 +78,7 @@ struct Rest {
     profile: String,
     /// The policies of servers that see no quorum.
     #[arg(long, value_delimiter = ',', default_value = "keep", value_parser = policy)]
-    policy: Vec<Isolated>,
+    policy: Vec<IsolationPolicy>,
     /// How often keepalived advertises, milliseconds.
     #[arg(long, default_value_t = 100)]
     advert: u64,
@@ -205,7 +205,7 @@ struct Matrix {
     at_once: usize,
     /// The policies of servers that see no quorum.
     #[arg(long, value_delimiter = ',', default_value = "keep,take,drop", value_parser = policy)]
-    policy: Vec<Isolated>,
+    policy: Vec<IsolationPolicy>,
     /// Only these faults.
     #[arg(long, value_delimiter = ',', value_parser = fault)]
     only: Vec<Fault>,
@@ -272,8 +272,8 @@ fn fault(name: &str) -> Result<Fault, String> {
     one_of(&Fault::ALL, name)
 }
 
-fn policy(name: &str) -> Result<Isolated, String> {
-    one_of(&Isolated::NAMES, name)
+fn policy(name: &str) -> Result<IsolationPolicy, String> {
+    one_of(&IsolationPolicy::NAMES, name)
 }
 
 fn one_of<T: Copy>(all: &[(&str, T)], name: &str) -> Result<T, String> {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use flip_core::status::MemberState;
 
 use super::{Fault, Settings, VIPS};
@@ -42,7 +42,7 @@ pub struct Run {
 ///
 /// # Errors
 /// When a lab cannot be built, or the cluster does not become healthy before or after the fault.
-pub fn run(policy: Isolated, fault: Fault, settings: &Settings, flip: &Path) -> anyhow::Result<Run> {
+pub fn run(policy: IsolationPolicy, fault: Fault, settings: &Settings, flip: &Path) -> anyhow::Result<Run> {
     let mut cluster = Cluster::start(settings.spec(policy), flip)?;
     wait_home(&cluster, settings.limit)?;
     thread::sleep(REST);
@@ -59,7 +59,7 @@ pub fn run(policy: Isolated, fault: Fault, settings: &Settings, flip: &Path) -> 
     thread::sleep(REST);
     // A fence silences addresses that the kernel still has for a moment.
     let (held, answered) = (holders.stop()?, answers.stop()?);
-    let held = if policy == Isolated::Drop { answered } else { held };
+    let held = if policy == IsolationPolicy::Drop { answered } else { held };
     let over = held.observed().to;
     let longest = |spans: fn(&HoldersReport, std::net::IpAddr, Instant, Instant) -> Vec<Span>| {
         let all = (0..VIPS).flat_map(|k| spans(&held, vip(k), from, over));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flip_core::config::Isolated;
+use flip_core::config::IsolationPolicy;
 use serde_json::{Value, json};
 
 use super::{Fault, Options, Run, VIPS};
@@ -10,7 +10,7 @@ use crate::spread::Spread;
 
 /// All runs of one cell.
 pub(super) struct Row {
-    pub(super) policy: Isolated,
+    pub(super) policy: IsolationPolicy,
     pub(super) fault: Fault,
     pub(super) runs: Vec<Run>,
 }
@@ -61,8 +61,8 @@ impl Row {
 }
 
 /// Returns the name of a policy in the config.
-pub(super) fn policy_name(policy: Isolated) -> &'static str {
-    Isolated::NAMES.iter().find(|(_, each)| *each == policy).map_or("?", |(name, _)| name)
+pub(super) fn policy_name(policy: IsolationPolicy) -> &'static str {
+    IsolationPolicy::NAMES.iter().find(|(_, each)| *each == policy).map_or("?", |(name, _)| name)
 }
 
 /// Returns all settings and all single figures. Times are in milliseconds, `null` if something did
@@ -105,7 +105,7 @@ mod tests {
             settings: Settings::default(),
             runs: 1,
             at_once: 1,
-            policies: vec![Isolated::Drop],
+            policies: vec![IsolationPolicy::Drop],
             faults: vec![Fault::Sigkill],
             json: true,
         };
@@ -117,7 +117,8 @@ mod tests {
             detected: Some(Duration::from_millis(300)),
             taken: 2,
         };
-        let json = json(&options, &[Row { policy: Isolated::Drop, fault: Fault::Sigkill, runs: vec![run] }]);
+        let json =
+            json(&options, &[Row { policy: IsolationPolicy::Drop, fault: Fault::Sigkill, runs: vec![run] }]);
         let cell = &json["cells"][0];
         assert_eq!((&cell["policy"], &cell["fault"]), (&json!("drop"), &json!("sigkill")));
         let expected = json!({

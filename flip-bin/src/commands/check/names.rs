@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::config::{Config, HostAnswers, Peer, is_reached};
-use flip_core::hint::listed;
-use flip_systems::lookup::look_up as find;
-use flip_systems::udp::is_here;
+use flip_core::config::{Config, ResolvedHosts, SeedAddress, is_routable};
+use flip_core::hint::join_names;
+use flip_systems::lookup::resolve_host as find;
+use flip_systems::udp::is_local_address;
 use tokio::time::{Instant, timeout_at};
 
 /// How long all lookups may take together.
-const LIMIT: Duration = Duration::from_secs(10);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Something that is wrong with a name.
-pub struct NameTrouble {
+pub struct HostNameProblem {
     /// The key that has the name.
-    pub path: Vec<String>,
+    pub key_path: Vec<String>,
     pub message: String,
     pub help: String,
 }
@@ -24,11 +24,11 @@ pub struct NameTrouble {
 /// Sets the addresses of servers with host names. Returns a line for each name that leads
 /// somewhere, and what is wrong with the others and with the `members` of a server that joins.
 /// `elsewhere` is true if this host is not one of the servers.
-pub fn look_up(
+pub fn resolve_hosts(
     config: &mut Config,
-    members: &[Peer],
+    members: &[SeedAddress],
     elsewhere: bool,
-) -> std::io::Result<(Vec<String>, Vec<NameTrouble>)> {
+) -> std::io::Result<(Vec<String>, Vec<HostNameProblem>)> {
     let named = members.iter().filter(|member| member.host.parse::<IpAddr>().is_err());
     let members: Vec<_> = named.map(|member| member.host.clone()).collect();
     let names: Vec<_> = config.hosts().map(|(_, host)| host.name.to_string()).collect();
@@ -36,9 +36,9 @@ pub fn look_up(
         return Ok(Default::default());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let (mut answers, mut faults) = (HostAnswers::default(), BTreeMap::new());
+    let (mut answers, mut faults) = (ResolvedHosts::default(), BTreeMap::new());
     runtime.block_on(async {
-        let end = Instant::now() + LIMIT;
+        let end = Instant::now() + RESOLVE_TIMEOUT;
         for name in names.iter().chain(&members) {
             match timeout_at(end, find(name)).await {
                 Ok(Ok(found)) => drop(answers.set(name, found)),
@@ -51,15 +51,16 @@ pub fn look_up(
     let mut troubles = Vec::new();
     if let Some(own) = own {
         let found = answers.of(&own.name);
-        let here: Vec<_> = found.iter().copied().filter(|ip| is_reached(ip) && is_here(*ip)).collect();
-        let leads_away = found.iter().any(is_reached);
+        let here: Vec<_> =
+            found.iter().copied().filter(|ip| is_routable(ip) && is_local_address(*ip)).collect();
+        let leads_away = found.iter().any(is_routable);
         if let Some(here) = here.iter().min_by_key(|ip| ip.is_ipv6()) {
             answers = answers.at(*here);
         } else if leads_away {
             let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-            troubles.push(NameTrouble {
-                path: path(config, config.me),
-                message: format!("{} leads to {}, which is not this host", own.name, listed(&found)),
+            troubles.push(HostNameProblem {
+                key_path: server_ip_key_path(config, config.me),
+                message: format!("{} leads to {}, which is not this host", own.name, join_names(&found)),
                 help: format!("correct {} in DNS or in /etc/hosts, or give this host the address", own.name),
             });
         }
@@ -68,16 +69,18 @@ pub fn look_up(
     let mut places = Vec::new();
     for (server, host) in config.hosts() {
         let (spec, name) = (&config.servers[server], &host.name);
-        let mut trouble =
-            |message, help| troubles.push(NameTrouble { path: path(config, server), message, help });
+        let mut trouble = |message, help| {
+            troubles.push(HostNameProblem { key_path: server_ip_key_path(config, server), message, help })
+        };
         if let Some(why) = faults.get(&**name) {
-            trouble(format!("cannot find {name}: {why}"), missing(name));
-        } else if spec.is_found() {
+            trouble(format!("cannot find {name}: {why}"), unresolved_help(name));
+        } else if spec.is_resolved() {
             let others: Vec<_> = host.leads_to.iter().filter(|ip| **ip != spec.addr.ip()).collect();
             let others: Vec<_> = others.into_iter().map(ToString::to_string).collect();
-            let then = if others.is_empty() { String::new() } else { format!(", then {}", listed(&others)) };
+            let then =
+                if others.is_empty() { String::new() } else { format!(", then {}", join_names(&others)) };
             places.push(format!("{name} leads to server {} at {}{then}", spec.id, spec.addr.ip()));
-            let first = config.servers.iter().find(|first| first.is_found());
+            let first = config.servers.iter().find(|first| first.is_resolved());
             if let Some(first) = first.filter(|first| first.addr.is_ipv4() != spec.addr.is_ipv4()) {
                 let (id, ip) = (&first.id, first.addr.ip());
                 trouble(
@@ -90,7 +93,7 @@ pub fn look_up(
             }
         } else if elsewhere || server != config.me {
             // Many hosts know themselves by an address that only they can reach, and that is fine.
-            if let Some((message, help)) = answers.trouble(config, server) {
+            if let Some((message, help)) = answers.problem(config, server) {
                 trouble(message, help);
             }
         }
@@ -98,16 +101,20 @@ pub fn look_up(
     for name in members {
         if let Some(why) = faults.get(&name) {
             let message = format!("cannot find {name}: {why}");
-            troubles.push(NameTrouble { path: vec!["join".to_owned()], message, help: missing(&name) });
+            troubles.push(HostNameProblem {
+                key_path: vec!["join".to_owned()],
+                message,
+                help: unresolved_help(&name),
+            });
         }
     }
     Ok((places, troubles))
 }
 
-fn path(config: &Config, server: usize) -> Vec<String> {
+fn server_ip_key_path(config: &Config, server: usize) -> Vec<String> {
     ["servers", &config.servers[server].id, "ip"].map(str::to_owned).to_vec()
 }
 
-fn missing(name: &str) -> String {
+fn unresolved_help(name: &str) -> String {
     format!("correct the name, or add a line such as \"10.0.0.1 {name}\" to /etc/hosts on each server")
 }

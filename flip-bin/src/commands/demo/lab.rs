@@ -11,12 +11,12 @@ use flip_lab::lab::{Who, available, vip};
 use flip_lab::probe::{Probe, Report, wait_held};
 use rustix::thread::{CapabilitySet, capabilities};
 
-use super::{LIMIT, show, span, tell};
+use super::{STEP_TIMEOUT, format_duration, print_status, print_step};
 
 /// How often the client sends a datagram.
-const EACH: Duration = Duration::from_millis(2);
+const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// How long the client goes on after an address has arrived.
-const REST: Duration = Duration::from_millis(300);
+const SETTLE_DELAY: Duration = Duration::from_millis(300);
 /// The server that fails, which is the home of the first address.
 const HOME: usize = 0;
 /// The server whose status is shown.
@@ -44,44 +44,44 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
 pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     let (ip, profile) = (vip(0), &cluster.spec().profile);
     writeln!(io::stdout(), "Three servers in network namespaces, with the profile {profile}.")?;
-    tell(&format!("They start. A client asks {ip} every {} ms.", EACH.as_millis()))?;
+    print_step(&format!("They start. A client asks {ip} every {} ms.", PROBE_INTERVAL.as_millis()))?;
     (0..cluster.lab().hosts()).try_for_each(|n| cluster.restart(n))?;
     show_at_home(&cluster)?;
-    let probe = Probe::start(cluster.lab(), ip, EACH)?;
-    probe.wait_answered(LIMIT)?;
+    let probe = Probe::start(cluster.lab(), ip, PROBE_INTERVAL)?;
+    probe.wait_answered(STEP_TIMEOUT)?;
 
-    tell(&format!("h{HOME} loses power. The others agree that it is down, and take over."))?;
+    print_step(&format!("h{HOME} loses power. The others agree that it is down, and take over."))?;
     let dead = probe.mark();
     // The daemon is suspended first: if it lived a moment longer than its link, it would release
     // the addresses.
     cluster.stop(HOME)?;
     cluster.lab().unplug(HOME)?;
     cluster.kill(HOME)?;
-    show(&cluster.wait_settled(LIMIT)?[&OBSERVER])?;
-    std::thread::sleep(REST);
+    print_status(&cluster.wait_settled(STEP_TIMEOUT)?[&OBSERVER])?;
+    std::thread::sleep(SETTLE_DELAY);
 
-    tell(&format!("h{HOME} has power again, and takes its address back."))?;
+    print_step(&format!("h{HOME} has power again, and takes its address back."))?;
     let back = probe.mark();
     // A host that loses its power also loses its addresses.
     cluster.lab().delete_address(Who::Host(HOME), ip)?;
     cluster.lab().plug(HOME)?;
     cluster.restart(HOME)?;
     show_at_home(&cluster)?;
-    std::thread::sleep(REST);
+    std::thread::sleep(SETTLE_DELAY);
 
-    tell(&format!("h{HOME} is stopped (SIGTERM), and hands its address over first."))?;
+    print_step(&format!("h{HOME} is stopped (SIGTERM), and hands its address over first."))?;
     let term = probe.mark();
     cluster.term(HOME)?;
-    let exit = cluster.wait_exit(HOME, LIMIT)?;
+    let exit = cluster.wait_exit(HOME, STEP_TIMEOUT)?;
     ensure!(exit.success(), "h{HOME} ended with {exit}\n{}", cluster.log(HOME));
-    show(&cluster.wait_settled(LIMIT)?[&OBSERVER])?;
-    std::thread::sleep(REST);
+    print_status(&cluster.wait_settled(STEP_TIMEOUT)?[&OBSERVER])?;
+    std::thread::sleep(SETTLE_DELAY);
     let end = probe.mark();
 
     let seen = probe.stop()?;
-    tell(&format!("The client got {} answers to {} requests:", seen.answered(), seen.sent()))?;
+    print_step(&format!("The client got {} answers to {} requests:", seen.answered(), seen.sent()))?;
     for (what, from, to) in [("power lost", dead, back), ("power back", back, term), ("SIGTERM", term, end)] {
-        let (outage, served) = (span(seen.outage(from, to)), served(&seen, from, to));
+        let (outage, served) = (format_duration(seen.outage(from, to)), describe_responders(&seen, from, to));
         writeln!(io::stdout(), "    {what:10}  no answer for {outage:>7}  ({served})")?;
     }
     Ok(())
@@ -89,13 +89,13 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
 
 /// Waits until the cluster is healthy and the address is at home alone, and shows that.
 fn show_at_home(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.wait_healthy(LIMIT)?;
-    wait_held(cluster.lab(), vip(0), LIMIT, |hosts| hosts.iter().eq([&HOME]))
+    cluster.wait_healthy(STEP_TIMEOUT)?;
+    wait_held(cluster.lab(), vip(0), STEP_TIMEOUT, |hosts| hosts.iter().eq([&HOME]))
         .context("waiting for the address to come home")?;
-    Ok(show(&cluster.wait_settled(LIMIT)?[&OBSERVER])?)
+    Ok(print_status(&cluster.wait_settled(STEP_TIMEOUT)?[&OBSERVER])?)
 }
 
-fn served(seen: &Report, from: Instant, to: Instant) -> String {
+fn describe_responders(seen: &Report, from: Instant, to: Instant) -> String {
     let hosts: Vec<_> =
         seen.answered_by(from, to).iter().map(|service| format!("h{}", service.host)).collect();
     format!("answered by {}", hosts.join(", then "))

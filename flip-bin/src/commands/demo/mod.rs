@@ -15,7 +15,7 @@ use crate::cli::DemoArgs;
 use crate::shared::outcome::Outcome;
 
 /// The limit of every wait: far longer than any of them takes.
-const LIMIT: Duration = Duration::from_secs(15);
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub fn run(args: &DemoArgs) -> Outcome {
     let binary = std::env::current_exe()?;
@@ -31,14 +31,14 @@ pub fn run(args: &DemoArgs) -> Outcome {
 }
 
 /// Prints a step of the demo.
-fn tell(text: &str) -> io::Result<()> {
+fn print_step(text: &str) -> io::Result<()> {
     let bold = io::stdout().is_terminal();
     let (on, off) = if bold { ("\x1b[1m", "\x1b[0m") } else { ("", "") };
     writeln!(io::stdout(), "\n{on}==> {text}{off}")
 }
 
 /// Prints in one line the state of each server, and where the first item is.
-fn show(status: &Status) -> io::Result<()> {
+fn print_status(status: &Status) -> io::Result<()> {
     let state = |state| match state {
         MemberState::Unknown => "not seen yet",
         MemberState::Up => "up",
@@ -62,7 +62,7 @@ fn holder(item: &ItemStatus) -> Option<&str> {
 }
 
 /// Formats a time: in milliseconds below one second.
-fn span(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     if time < Duration::from_secs(1) {
         format!("{} ms", time.as_millis())
     } else {

@@ -9,109 +9,110 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use flip_core::Time;
-use flip_core::config::StartStop;
+use flip_core::config::StartStopCommands;
 use flip_systems::clock;
-pub use flip_systems::run::first::AGAIN;
-use flip_systems::run::first::{Book, Undone};
-use flip_systems::run::fuse::{Running, Shelter};
+pub use flip_systems::run::first::STOP_RETRY_DELAY;
+use flip_systems::run::first::{UndoLog, UndoOutcome};
+use flip_systems::run::supervisor::{Containment, ProcessTree};
 
-use crate::client::encoded;
+use crate::client::percent_encode;
 
 /// What has to run before the address of an item.
 #[derive(Debug, Default)]
-pub struct First {
+pub struct Prerequisites {
     /// The commands, once the daemon has named them.
-    commands: Vec<StartStop>,
+    commands: Vec<StartStopCommands>,
     /// Beside the socket of the daemon, which is another one for each server.
-    book: PathBuf,
+    undo_log: PathBuf,
     /// The remains of an earlier `flip run` of this item; none before somebody has looked.
-    left: Option<Undone>,
+    undo_outcome: Option<UndoOutcome>,
     /// When it was tried last to undo that.
-    tried: Option<Time>,
+    last_undo_attempt: Option<Time>,
     /// True if a `stop` has failed, and the daemon knows why.
     pub is_stuck: bool,
-    words: Option<File>,
-    unread: Vec<u8>,
+    progress_pipe: Option<File>,
+    buffer: Vec<u8>,
     /// True if the address may come.
     pub ready: bool,
 }
 
-impl First {
-    pub fn name(&mut self, commands: Vec<StartStop>) {
+impl Prerequisites {
+    pub fn set_commands(&mut self, commands: Vec<StartStopCommands>) {
         self.commands = commands;
     }
 
     /// Names the daemon by its socket.
-    pub fn of(&mut self, socket: &Path, item: &str) {
-        self.book = socket.with_file_name(format!("first-{}", encoded(item)));
+    pub fn set_undo_log_path(&mut self, socket: &Path, item: &str) {
+        self.undo_log = socket.with_file_name(format!("first-{}", percent_encode(item)));
     }
 
     /// Undoes what an earlier `flip run` of this item has left. Returns false if it is not due.
-    pub fn clean(&mut self, limit: Duration) -> anyhow::Result<bool> {
-        let is_due = self.tried.is_none_or(|last| clock::now().since(last) >= AGAIN);
-        if self.left == Some(Undone::All) || !is_due {
+    pub fn undo_leftovers(&mut self, limit: Duration) -> anyhow::Result<bool> {
+        let is_due = self.last_undo_attempt.is_none_or(|last| clock::now().since(last) >= STOP_RETRY_DELAY);
+        if self.undo_outcome == Some(UndoOutcome::All) || !is_due {
             return Ok(false);
         }
-        let mut book =
-            Book::read(&self.book).with_context(|| format!("cannot read {}", self.book.display()))?;
-        self.left = Some(book.undo(limit).context("cannot undo what an earlier `flip run` has started")?);
-        self.tried = Some(clock::now());
+        let mut book = UndoLog::read(&self.undo_log)
+            .with_context(|| format!("cannot read {}", self.undo_log.display()))?;
+        self.undo_outcome =
+            Some(book.undo(limit).context("cannot undo what an earlier `flip run` has started")?);
+        self.last_undo_attempt = Some(clock::now());
         Ok(true)
     }
 
     /// Returns whether something is left that an earlier `flip run` has started.
-    pub fn is_left(&self) -> bool {
-        self.left != Some(Undone::All)
+    pub fn has_leftovers(&self) -> bool {
+        self.undo_outcome != Some(UndoOutcome::All)
     }
 
     /// Returns whether SIGTERM came meanwhile.
-    pub fn is_told(&self) -> bool {
-        self.left == Some(Undone::Told)
+    pub fn got_sigterm(&self) -> bool {
+        self.undo_outcome == Some(UndoOutcome::Told)
     }
 
     /// Returns the word for the daemon on what is left.
-    pub fn word(&self) -> String {
-        match &self.left {
-            Some(Undone::Fails(why)) => format!("stuck {why}"),
+    pub fn cleanup_report(&self) -> String {
+        match &self.undo_outcome {
+            Some(UndoOutcome::Fails(why)) => format!("stuck {why}"),
             _ => "clean".to_owned(),
         }
     }
 
     /// Starts the commands.
-    pub fn start(&mut self, shelter: Shelter) -> anyhow::Result<Running> {
-        (self.left, self.is_stuck) = (Some(Undone::All), false);
+    pub fn start(&mut self, shelter: Containment) -> anyhow::Result<ProcessTree> {
+        (self.undo_outcome, self.is_stuck) = (Some(UndoOutcome::All), false);
         let (words, report) = io::pipe().context("cannot make a pipe")?;
         rustix::fs::fcntl_setfl(&words, rustix::fs::OFlags::NONBLOCK).context("cannot set up a pipe")?;
-        self.words = Some(File::from(std::os::fd::OwnedFd::from(words)));
+        self.progress_pipe = Some(File::from(std::os::fd::OwnedFd::from(words)));
         let report = File::from(std::os::fd::OwnedFd::from(report));
-        let running = Running::start_first(&self.commands, &report, &self.book, shelter);
+        let running = ProcessTree::start_first(&self.commands, &report, &self.undo_log, shelter);
         running.context("cannot start the commands")
     }
 
     /// Returns what the commands have said since the last call, one line each.
-    pub fn said(&mut self) -> Vec<String> {
-        let Some(words) = &mut self.words else { return Vec::new() };
+    pub fn read_progress(&mut self) -> Vec<String> {
+        let Some(words) = &mut self.progress_pipe else { return Vec::new() };
         let mut chunk = [0; 4096];
         loop {
             match words.read(&mut chunk) {
                 Ok(0) => {
-                    self.words = None;
+                    self.progress_pipe = None;
                     break;
                 }
-                Ok(read) => self.unread.extend_from_slice(&chunk[..read]),
+                Ok(read) => self.buffer.extend_from_slice(&chunk[..read]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
         }
-        let end = self.unread.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        let whole: Vec<u8> = self.unread.drain(..end).collect();
+        let end = self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let whole: Vec<u8> = self.buffer.drain(..end).collect();
         let lines: Vec<_> = String::from_utf8_lossy(&whole).lines().map(str::to_owned).collect();
         self.ready |= lines.iter().any(|line| line == "ready");
         self.is_stuck |= lines.iter().any(|line| line.starts_with("stuck "));
         lines
     }
 
-    pub fn file(&self) -> Option<BorrowedFd<'_>> {
-        self.words.as_ref().map(File::as_fd)
+    pub fn progress_fd(&self) -> Option<BorrowedFd<'_>> {
+        self.progress_pipe.as_ref().map(File::as_fd)
     }
 }

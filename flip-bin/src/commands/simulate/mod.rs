@@ -1,7 +1,7 @@
 //! `flip simulate`: runs the user's own cluster in the simulator.
 
-mod figures;
 mod progress;
+mod results;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -9,23 +9,25 @@ use std::process::ExitCode;
 use flip_core::sim;
 
 use crate::cli::SimulateArgs;
-use crate::config::{self, Refused};
+use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::{Failure, Outcome};
-use flip_systems::files::Read;
+use flip_systems::files::ConfigBundle;
 
-use figures::Figures;
-use progress::Progress;
+use progress::ProgressBar;
+use results::SimulationResults;
 
 pub fn run(args: &SimulateArgs) -> Outcome {
-    let config = match config::look(&args.config).and_then(|read| config::whole(&args.config, read)) {
-        Err(Refused(text)) => {
+    let config = match config::read_on_any_host(&args.config)
+        .and_then(|read| config::require_cluster_config(&args.config, read))
+    {
+        Err(ConfigLoadError(text)) => {
             writeln!(io::stderr(), "{text}")?;
             return Ok(ExitCode::from(2));
         }
-        Ok(Read { config, .. }) => config,
+        Ok(ConfigBundle { config, .. }) => config,
     };
-    if config.servers.len() > sim::LARGEST {
-        let (servers, most) = (config.servers.len(), sim::LARGEST);
+    if config.servers.len() > sim::MAX_LINK_FAULT_SERVERS {
+        let (servers, most) = (config.servers.len(), sim::MAX_LINK_FAULT_SERVERS);
         let error = anyhow::anyhow!("the config has {servers} servers; up to {most} can be simulated");
         return Err(Failure { code: 2, error });
     }
@@ -34,8 +36,8 @@ pub fn run(args: &SimulateArgs) -> Outcome {
             anyhow::anyhow!("the config has no items: there is nothing to measure; add `data` to a system");
         return Err(Failure { code: 2, error });
     }
-    let mut figures = Figures::new(&config);
-    let mut progress = Progress::new(args.faults.len() as u64 * args.seeds);
+    let mut figures = SimulationResults::new(&config);
+    let mut progress = ProgressBar::new(args.faults.len() as u64 * args.seeds);
     for kind in &args.faults {
         for seed in 1..=args.seeds {
             if let Some(outcome) = sim::simulate(&config, kind, seed) {
@@ -47,5 +49,5 @@ pub fn run(args: &SimulateArgs) -> Outcome {
     progress.clear();
     let text = if args.json { figures.json()? } else { figures.table(args.seeds) };
     writeln!(io::stdout(), "{text}")?;
-    Ok(ExitCode::from(u8::from(figures.broken())))
+    Ok(ExitCode::from(u8::from(figures.has_violations())))
 }

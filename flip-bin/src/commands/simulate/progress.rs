@@ -2,32 +2,32 @@
 
 use std::io::{IsTerminal, Write, stderr};
 
-const WIDTH: u64 = 30;
+const BAR_WIDTH: u64 = 30;
 
-pub struct Progress {
-    of: u64,
+pub struct ProgressBar {
+    total: u64,
     done: u64,
-    shows: bool,
+    visible: bool,
 }
 
-impl Progress {
+impl ProgressBar {
     pub fn new(of: u64) -> Self {
-        Self { of: of.max(1), done: 0, shows: stderr().is_terminal() }
+        Self { total: of.max(1), done: 0, visible: stderr().is_terminal() }
     }
 
     /// Counts one more run, of this kind of fault.
     pub fn step(&mut self, kind: &str) {
         self.done += 1;
-        if self.shows {
-            let full = usize::try_from(self.done * WIDTH / self.of).unwrap_or(0);
-            let bar = "#".repeat(full) + &" ".repeat(WIDTH as usize - full);
+        if self.visible {
+            let full = usize::try_from(self.done * BAR_WIDTH / self.total).unwrap_or(0);
+            let bar = "#".repeat(full) + &" ".repeat(BAR_WIDTH as usize - full);
             // A missing progress bar is no error.
-            let _ = write!(stderr(), "\r\x1b[K[{bar}] {}/{} {kind}", self.done, self.of);
+            let _ = write!(stderr(), "\r\x1b[K[{bar}] {}/{} {kind}", self.done, self.total);
         }
     }
 
     pub fn clear(&self) {
-        if self.shows {
+        if self.visible {
             let _ = write!(stderr(), "\r\x1b[K");
         }
     }

@@ -12,22 +12,22 @@ use anyhow::anyhow;
 use flip_core::status::Status;
 
 pub use table::{
-    BOLD, Cell, RED, YELLOW, has_loss, head, items_table, member_row, painted, render, sites, still_serves,
-    table,
+    BOLD, RED, TableCell, YELLOW, colourize, describe_draining, header_row, is_loss_measured, items_table,
+    member_row, render, write_sites, write_table,
 };
 
 use crate::cli::StatusArgs;
-use crate::client::{Client, Error, parse};
+use crate::client::{ApiClient, ClientError, parse_response};
 use crate::shared::outcome::Outcome;
 
 pub fn run(args: &StatusArgs) -> Outcome {
-    let client = Client::of(&args.daemon)?;
-    if args.watch { watch(client, args) } else { once(&client, args) }
+    let client = ApiClient::from_args(&args.daemon)?;
+    if args.watch { watch(client, args) } else { print_once(&client, args) }
 }
 
-fn once(client: &Client, args: &StatusArgs) -> Outcome {
-    let line = client.text("/v1/status")?;
-    let status: Status = parse(&line)?;
+fn print_once(client: &ApiClient, args: &StatusArgs) -> Outcome {
+    let line = client.get_text("/v1/status")?;
+    let status: Status = parse_response(&line)?;
     let mut out = io::stdout().lock();
     if args.vippy {
         out.write_all(vippy::render(&status).as_bytes())?;
@@ -37,7 +37,7 @@ fn once(client: &Client, args: &StatusArgs) -> Outcome {
     if args.json {
         out.write_all(line.as_bytes())?;
     } else {
-        out.write_all(render(&status, Duration::ZERO, colour()).as_bytes())?;
+        out.write_all(render(&status, Duration::ZERO, use_colour()).as_bytes())?;
     }
     out.flush()?;
     Ok(ExitCode::from(u8::from(!status.healthy())))
@@ -45,8 +45,8 @@ fn once(client: &Client, args: &StatusArgs) -> Outcome {
 
 /// Shows every change. On a terminal it redraws the table in place, and once a second because ages
 /// grow.
-fn watch(client: Client, args: &StatusArgs) -> Outcome {
-    let inbox = client.statuses()?;
+fn watch(client: ApiClient, args: &StatusArgs) -> Outcome {
+    let inbox = client.watch_status()?;
     let redraw = io::stdout().is_terminal() && !args.json;
     let mut shown: Option<(Status, Instant)> = None;
     loop {
@@ -54,24 +54,25 @@ fn watch(client: Client, args: &StatusArgs) -> Outcome {
             // This event has the reason why the stream ends. It is the last one.
             Ok(event) if event.kind == "error" => {}
             Ok(event) => {
-                let status = parse(&event.data)?;
+                let status = parse_response(&event.data)?;
                 if args.json {
                     writeln!(io::stdout(), "{}", event.data)?;
                 } else if !redraw {
-                    writeln!(io::stdout(), "{}", render(&status, Duration::ZERO, colour()))?;
+                    writeln!(io::stdout(), "{}", render(&status, Duration::ZERO, use_colour()))?;
                 }
                 shown = Some((status, Instant::now()));
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                return Err(
-                    Error::NoDaemon(anyhow!("the daemon has ended, or its answer was cut off")).into()
-                );
+                return Err(ClientError::NoDaemon(anyhow!(
+                    "the daemon has ended, or its answer was cut off"
+                ))
+                .into());
             }
         }
         if let (true, Some((status, at))) = (redraw, &shown) {
             // Moves to the top, draws the table, and clears the rest of a longer one.
-            let table = render(status, at.elapsed(), colour()).replace('\n', "\x1b[K\n");
+            let table = render(status, at.elapsed(), use_colour()).replace('\n', "\x1b[K\n");
             write!(io::stdout(), "\x1b[H{table}\x1b[J")?;
             io::stdout().flush()?;
         }
@@ -79,6 +80,6 @@ fn watch(client: Client, args: &StatusArgs) -> Outcome {
 }
 
 /// Returns whether to write colours to standard output.
-pub fn colour() -> bool {
+pub fn use_colour() -> bool {
     io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::shared::spans::age;
+use crate::shared::durations::format_age;
 use flip_core::event::ItemState;
 use flip_core::status::{
-    AnnouncedStatus, CatalogStatus, CheckHealth, ItemStatus, MemberState, MemberStatus, PrivilegeStatus,
-    Sites, Status,
+    AnnouncementStatus, CatalogStatus, CheckHealth, FederationStatus, ItemStatus, MemberState, MemberStatus,
+    PrivilegeStatus, Status,
 };
 
 const GREEN: &str = "32";
@@ -18,9 +18,9 @@ const DIM: &str = "2";
 pub const BOLD: &str = "1";
 
 /// One cell: its text, and its colour on a terminal.
-pub struct Cell(pub String, pub Option<&'static str>);
+pub struct TableCell(pub String, pub Option<&'static str>);
 
-impl Cell {
+impl TableCell {
     pub fn plain(text: impl Into<String>) -> Self {
         Self(text.into(), None)
     }
@@ -34,7 +34,7 @@ pub fn render(status: &Status, older: Duration, colour: bool) -> String {
         true => format!("quorum {}", status.quorum),
         false => format!("NO QUORUM (needs {})", status.quorum),
     };
-    let verdict = painted(word, Some(if status.has_quorum { paint } else { RED }), colour);
+    let verdict = colourize(word, Some(if status.has_quorum { paint } else { RED }), colour);
     let (live, all) = (status.live, status.members.len());
     // Writing to a string does not fail.
     let _ = writeln!(
@@ -42,7 +42,7 @@ pub fn render(status: &Status, older: Duration, colour: bool) -> String {
         "{verdict}: {live} of {all} members live, {quorum}, view {}, seen by {}",
         status.view, status.node
     );
-    if let Some(troubles) = status.named_troubles() {
+    if let Some(troubles) = status.problem_summary() {
         let _ = writeln!(out, "because {troubles}");
     }
     if let Some(then) = status.if_one_more_dies() {
@@ -51,62 +51,65 @@ pub fn render(status: &Status, older: Duration, colour: bool) -> String {
     out.push('\n');
 
     let mut rows =
-        vec![head(&["MEMBER", "STATE", "SINCE", "ADDRESS", "PRIORITY", "GENERATION", "LOSS", "NOTES"])];
+        vec![header_row(&["MEMBER", "STATE", "SINCE", "ADDRESS", "PRIORITY", "GENERATION", "LOSS", "NOTES"])];
     rows.extend(status.members.iter().map(|member| member_row(member, older)));
-    table(&mut out, &rows, colour);
+    write_table(&mut out, &rows, colour);
     for member in &status.members {
-        if let Some(text) = still_serves(status, &member.id, older) {
+        if let Some(text) = describe_draining(status, &member.id, older) {
             let _ = writeln!(out, "\n{text}");
         }
     }
     if !status.items.is_empty() {
         out.push('\n');
-        table(&mut out, &items_table(status, older), colour);
+        write_table(&mut out, &items_table(status, older), colour);
     }
     if let Some(federation) = status.federation.as_ref().filter(|federation| federation.sites.len() > 1) {
         out.push('\n');
-        sites(&mut out, federation, true, colour);
+        write_sites(&mut out, federation, true, colour);
     }
     if !status.hints.is_empty() {
         out.push('\n');
         for hint in &status.hints {
-            let _ = writeln!(out, "{} {hint}", painted("hint:", Some(YELLOW), colour));
+            let _ = writeln!(out, "{} {hint}", colourize("hint:", Some(YELLOW), colour));
         }
     }
     if let Some(catalog) = &status.catalog {
-        let _ = writeln!(out, "\n{}", consists_of(catalog));
+        let _ = writeln!(out, "\n{}", describe_catalog(catalog));
     }
     if let Some(fence) = &status.fence {
         let _ = writeln!(out, "\nfence of leased addresses: {fence}");
     }
     if let Some(privileges) = &status.privileges {
-        let _ = writeln!(out, "\n{}", runs_as(privileges));
+        let _ = writeln!(out, "\n{}", describe_privileges(privileges));
     }
     out
 }
 
 /// Appends the sites as a table; with `items` also what each of them holds.
-pub fn sites(out: &mut String, sites: &Sites, items: bool, colour: bool) {
+pub fn write_sites(out: &mut String, sites: &FederationStatus, items: bool, colour: bool) {
     let titles: &[&str] = &["SITE", "ADDRESS", "STATE", "GLOBAL ITEMS"];
-    let mut rows = vec![head(&titles[..if items { 4 } else { 3 }])];
+    let mut rows = vec![header_row(&titles[..if items { 4 } else { 3 }])];
     for site in &sites.sites {
         let paint = match site.state.as_str() {
             "up" => GREEN,
             "down" => RED,
             _ => YELLOW,
         };
-        let mut row =
-            vec![Cell::plain(&site.name), Cell::plain(&site.address), Cell(site.state.clone(), Some(paint))];
+        let mut row = vec![
+            TableCell::plain(&site.name),
+            TableCell::plain(&site.address),
+            TableCell(site.state.clone(), Some(paint)),
+        ];
         if items {
-            row.push(Cell::plain(site.items.join(", ")));
+            row.push(TableCell::plain(site.items.join(", ")));
         }
         rows.push(row);
     }
-    table(out, &rows, colour);
+    write_table(out, &rows, colour);
 }
 
 /// Describes the catalog in brief. The hints have its problems.
-fn consists_of(catalog: &CatalogStatus) -> String {
+fn describe_catalog(catalog: &CatalogStatus) -> String {
     let file = match &catalog.hash {
         Some(hash) => format!("config file of version {} ({hash})", catalog.version),
         None => "no config file".to_owned(),
@@ -126,7 +129,7 @@ fn consists_of(catalog: &CatalogStatus) -> String {
 }
 
 /// Describes the user of the daemon and its privileges.
-fn runs_as(privileges: &PrivilegeStatus) -> String {
+fn describe_privileges(privileges: &PrivilegeStatus) -> String {
     let PrivilegeStatus { user, capabilities, kept_everything, .. } = privileges;
     match kept_everything {
         Some(why) if !capabilities.is_empty() => format!("runs as {user} with all its privileges: {why}"),
@@ -135,11 +138,11 @@ fn runs_as(privileges: &PrivilegeStatus) -> String {
     }
 }
 
-pub fn head(names: &[&str]) -> Vec<Cell> {
-    names.iter().map(|name| Cell((*name).to_owned(), Some(BOLD))).collect()
+pub fn header_row(names: &[&str]) -> Vec<TableCell> {
+    names.iter().map(|name| TableCell((*name).to_owned(), Some(BOLD))).collect()
 }
 
-pub fn member_row(member: &MemberStatus, older: Duration) -> Vec<Cell> {
+pub fn member_row(member: &MemberStatus, older: Duration) -> Vec<TableCell> {
     let (state, paint) = match member.state {
         MemberState::Unknown => ("unknown", YELLOW),
         MemberState::Up => ("up", GREEN),
@@ -163,7 +166,7 @@ pub fn member_row(member: &MemberStatus, older: Duration) -> Vec<Cell> {
         notes.push(format!("inactive: {}", member.inactive.join(", ")));
     }
     if let Some(immature) = member.immature_ms {
-        notes.push(format!("not up for long enough: no items for {}", left(immature, older)));
+        notes.push(format!("not up for long enough: no items for {}", format_remaining(immature, older)));
     }
     // A trouble of all systems is the same text several times.
     let troubles: BTreeSet<_> = member.troubles.values().cloned().collect();
@@ -179,46 +182,49 @@ pub fn member_row(member: &MemberStatus, older: Duration) -> Vec<Cell> {
             if case.down_ballots.is_empty() { "none".to_owned() } else { case.down_ballots.join(", ") };
         notes.push(format!(
             "case {} old: {} of {} ballots down ({voters})",
-            age(case.since_ms, older),
+            format_age(case.since_ms, older),
             case.down_ballots.len(),
             case.quorum
         ));
     }
     let loss = format!("{:.0} %", member.loss * 100.0);
     vec![
-        Cell::plain(&member.id),
-        Cell(state.to_owned(), Some(paint)),
-        Cell::plain(age(member.since_ms, older)),
-        Cell::plain(&member.address),
-        Cell::plain(member.priority.map_or_else(|| "-".to_owned(), |priority| priority.to_string())),
-        Cell::plain(if member.generation == 0 { "-".to_owned() } else { member.generation.to_string() }),
+        TableCell::plain(&member.id),
+        TableCell(state.to_owned(), Some(paint)),
+        TableCell::plain(format_age(member.since_ms, older)),
+        TableCell::plain(&member.address),
+        TableCell::plain(member.priority.map_or_else(|| "-".to_owned(), |priority| priority.to_string())),
+        TableCell::plain(if member.generation == 0 { "-".to_owned() } else { member.generation.to_string() }),
         // Without any answer, there is no loss to measure.
-        Cell(if has_loss(member) { loss } else { "-".to_owned() }, (member.loss > 0.05).then_some(YELLOW)),
-        Cell::plain(notes.join(", ")),
+        TableCell(
+            if is_loss_measured(member) { loss } else { "-".to_owned() },
+            (member.loss > 0.05).then_some(YELLOW),
+        ),
+        TableCell::plain(notes.join(", ")),
     ]
 }
 
 /// Returns whether the loss was measured: the member answers, or did so until a moment ago.
-pub fn has_loss(member: &MemberStatus) -> bool {
+pub fn is_loss_measured(member: &MemberStatus) -> bool {
     !member.is_self && !matches!(member.state, MemberState::Unknown | MemberState::Down | MemberState::Left)
 }
 
 /// Says how many connections a server still serves for items that have moved, and for how long at
 /// most. None if it serves none.
-pub fn still_serves(status: &Status, server: &str, age: Duration) -> Option<String> {
+pub fn describe_draining(status: &Status, server: &str, age: Duration) -> Option<String> {
     let all = status.items.iter().flat_map(|item| &item.older).filter(|older| older.server == server);
     let connections: u32 = all.clone().map(|older| older.connections).sum();
     let longest = all.map(|older| older.left_ms).max()?;
-    let (many, verb) = (older_connections(connections, "open"), if connections == 1 { "is" } else { "are" });
-    Some(format!("{many} {verb} still served by {server}, for {} at most", left(longest, age)))
+    let (many, verb) = (count_connections(connections, "open"), if connections == 1 { "is" } else { "are" });
+    Some(format!("{many} {verb} still served by {server}, for {} at most", format_remaining(longest, age)))
 }
 
-fn older_connections(many: u32, kind: &str) -> String {
+fn count_connections(many: u32, kind: &str) -> String {
     if many == 1 { format!("1 {kind} connection") } else { format!("{many} {kind} connections") }
 }
 
 /// Returns who has an item of a trial, and where flip would have it.
-pub fn trial(item: &ItemStatus) -> String {
+pub fn describe_trial(item: &ItemStatus) -> String {
     let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
     let flip: Vec<_> = active.map(|holder| holder.server.as_str()).collect();
     let has =
@@ -234,14 +240,14 @@ pub fn trial(item: &ItemStatus) -> String {
 
 /// Returns the table of all items. A server that cannot hold several items of a system for one
 /// reason has one row for all of them.
-pub fn items_table(status: &Status, older: Duration) -> Vec<Vec<Cell>> {
+pub fn items_table(status: &Status, older: Duration) -> Vec<Vec<TableCell>> {
     let mut rows = Vec::new();
     let mut kept_away: BTreeMap<[String; 3], usize> = BTreeMap::new();
     for item in &status.items {
         let is_held = item.holders.iter().any(|holder| holder.state == ItemState::Active);
         for mut row in item_rows(item, &status.node, older) {
             // The answering server has a row of its own for what failed.
-            if row[6].0 == "unhealthy" || row[6].0 == HOOKS_FAIL && row[3].0 != status.node {
+            if row[6].0 == "unhealthy" || row[6].0 == HOOKS_FAIL_NOTE && row[3].0 != status.node {
                 let server = status.members.iter().find(|member| member.id == row[3].0);
                 let own = format!("{}/{}", item.system, item.item);
                 let told = server.map(|member| &member.troubles);
@@ -256,12 +262,14 @@ pub fn items_table(status: &Status, older: Duration) -> Vec<Vec<Cell>> {
             rows.push((group, row));
         }
     }
-    let mut table = vec![head(&["SYSTEM", "ITEM", "ISOLATED", "HOLDER", "STATE", "SINCE", "NOTES"])];
+    let mut table = vec![header_row(&["SYSTEM", "ITEM", "ISOLATED", "HOLDER", "STATE", "SINCE", "NOTES"])];
     for (group, mut row) in rows {
         match group.and_then(|group| kept_away.get_mut(&group)).map(std::mem::take) {
             // Another row stands for this one.
             Some(0) => continue,
-            Some(many @ 2..) => (row[1], row[2]) = (Cell::plain(format!("{many} items")), Cell::plain("-")),
+            Some(many @ 2..) => {
+                (row[1], row[2]) = (TableCell::plain(format!("{many} items")), TableCell::plain("-"))
+            }
             Some(1) | None => {}
         }
         table.push(row);
@@ -270,18 +278,24 @@ pub fn items_table(status: &Status, older: Duration) -> Vec<Vec<Cell>> {
 }
 
 /// The note on a server that gave an item up although its checks and its link are well.
-const HOOKS_FAIL: &str = "its hooks fail there";
+const HOOKS_FAIL_NOTE: &str = "its hooks fail there";
 
 /// Returns one row for each server that reports a state of the item, or a row that says that no
 /// server does.
-fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<Cell>> {
-    let start = || vec![Cell::plain(&item.system), Cell::plain(shown(item)), Cell::plain(&item.isolated)];
+fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>> {
+    let start = || {
+        vec![
+            TableCell::plain(&item.system),
+            TableCell::plain(display_name(item)),
+            TableCell::plain(&item.isolated),
+        ]
+    };
     if item.trial {
         let mut row = start();
-        row.push(Cell::plain(item.outside.as_deref().unwrap_or("-")));
-        row.push(Cell("trial".to_owned(), Some(DIM)));
-        row.push(Cell::plain("-"));
-        row.push(Cell::plain(trial(item)));
+        row.push(TableCell::plain(item.outside.as_deref().unwrap_or("-")));
+        row.push(TableCell("trial".to_owned(), Some(DIM)));
+        row.push(TableCell::plain("-"));
+        row.push(TableCell::plain(describe_trial(item)));
         return vec![row];
     }
     let wanted = |server: &String| item.wanted.contains(server);
@@ -298,9 +312,9 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<Cell>> {
                 ItemState::Unclean => ("unclean", RED),
             };
             let mut row = start();
-            row.push(Cell::plain(&holder.server));
-            row.push(Cell(state.to_owned(), Some(paint)));
-            row.push(Cell::plain(age(holder.since_ms, older)));
+            row.push(TableCell::plain(&holder.server));
+            row.push(TableCell(state.to_owned(), Some(paint)));
+            row.push(TableCell::plain(format_age(holder.since_ms, older)));
             let mut notes = Vec::new();
             let gave_up = holder.state == ItemState::Failing;
             if item.outside.as_ref() == Some(&holder.server) {
@@ -309,54 +323,54 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<Cell>> {
                 notes.push("not its place".to_owned());
             }
             if item.unhealthy_on.contains(&holder.server) {
-                let why = item.trouble_here().filter(|_| holder.server == me);
+                let why = item.local_problem().filter(|_| holder.server == me);
                 notes.push(why.map_or_else(|| "unhealthy".to_owned(), |why| format!("unhealthy: {why}")));
             } else if gave_up {
-                notes.push(HOOKS_FAIL.to_owned());
+                notes.push(HOOKS_FAIL_NOTE.to_owned());
             }
             if holder.server == me {
-                notes.extend(unanswered(item));
+                notes.extend(describe_unanswered_checks(item));
             }
             if let Some(announced) = item.announced.as_ref().filter(|_| holder.server == me) {
-                notes.push(self::announced(announced));
+                notes.push(self::describe_announcement(announced));
             }
             if holder.state == ItemState::Active {
                 notes.extend(item.older.iter().map(|older| {
-                    format!("{} at {}", older_connections(older.connections, "older"), older.server)
+                    format!("{} at {}", count_connections(older.connections, "older"), older.server)
                 }));
             }
             if item.commands > 0 && holder.server == me {
-                notes.push(commands(item.commands, holder.state));
+                notes.push(describe_commands(item.commands, holder.state));
             }
             if let Some(lease) = item.lease_ms.filter(|_| holder.server == me) {
-                notes.push(format!("lease for {}", left(lease, older)));
+                notes.push(format!("lease for {}", format_remaining(lease, older)));
             }
-            row.push(Cell::plain(notes.join(", ")));
+            row.push(TableCell::plain(notes.join(", ")));
             row
         })
         .collect();
     for server in &item.silent_on {
         let mut row = start();
-        row.push(Cell::plain(server));
-        row.push(Cell("silent".to_owned(), Some(RED)));
-        row.push(Cell::plain("-"));
-        row.push(Cell::plain(format!("probably lost: {server} had it and does not answer")));
+        row.push(TableCell::plain(server));
+        row.push(TableCell("silent".to_owned(), Some(RED)));
+        row.push(TableCell::plain("-"));
+        row.push(TableCell::plain(format!("probably lost: {server} had it and does not answer")));
         rows.push(row);
     }
     let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active).count();
     if let Some(outside) = item.outside.as_ref().filter(|_| active == 0) {
         let mut row = start();
-        row.push(Cell::plain(outside));
-        row.push(Cell("outside".to_owned(), Some(GREEN)));
-        row.push(Cell::plain("-"));
-        row.push(Cell::plain("set up outside of flip, which leaves it alone"));
+        row.push(TableCell::plain(outside));
+        row.push(TableCell("outside".to_owned(), Some(GREEN)));
+        row.push(TableCell::plain("-"));
+        row.push(TableCell::plain("set up outside of flip, which leaves it alone"));
         rows.push(row);
     } else if rows.is_empty() || (active == 0 && item.wanted.is_empty()) {
         let mut row = start();
-        row.push(Cell("-".to_owned(), Some(RED)));
-        row.push(Cell("nowhere".to_owned(), Some(RED)));
-        row.push(Cell::plain("-"));
-        row.push(Cell::plain(match item.wanted.as_slice() {
+        row.push(TableCell("-".to_owned(), Some(RED)));
+        row.push(TableCell("nowhere".to_owned(), Some(RED)));
+        row.push(TableCell::plain("-"));
+        row.push(TableCell::plain(match item.wanted.as_slice() {
             [] if item.checks.iter().any(|check| check.health == CheckHealth::Unproven) => {
                 "its health checks have not ended yet".to_owned()
             }
@@ -372,34 +386,38 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<Cell>> {
         && let Some(wait) = unusable.returns_in_ms
     {
         let mut row = start();
-        row.push(Cell::plain(me));
-        row.push(Cell("returning".to_owned(), Some(YELLOW)));
-        row.push(Cell::plain(age(unusable.since_ms, older)));
-        row.push(Cell::plain(format!("may be here again in {} ({})", left(wait, older), unusable.why)));
+        row.push(TableCell::plain(me));
+        row.push(TableCell("returning".to_owned(), Some(YELLOW)));
+        row.push(TableCell::plain(format_age(unusable.since_ms, older)));
+        row.push(TableCell::plain(format!(
+            "may be here again in {} ({})",
+            format_remaining(wait, older),
+            unusable.why
+        )));
         rows.push(row);
     }
     if let Some(failure) = &item.failure {
         let mut row = start();
-        row.push(Cell::plain(me));
-        row.push(Cell("failed".to_owned(), Some(RED)));
-        row.push(Cell::plain("-"));
+        row.push(TableCell::plain(me));
+        row.push(TableCell("failed".to_owned(), Some(RED)));
+        row.push(TableCell::plain("-"));
         let times = match failure.failures {
             0 => String::new(),
             1 => "once: ".to_owned(),
             times => format!("{times} times: "),
         };
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
-            format!("; again in {}, or now by flip retry {}", left(retry, older), item.item)
+            format!("; again in {}, or now by flip retry {}", format_remaining(retry, older), item.item)
         });
-        row.push(Cell(format!("{times}{}{again}", failure.error), Some(RED)));
+        row.push(TableCell(format!("{times}{}{again}", failure.error), Some(RED)));
         rows.push(row);
     }
     if let Some(server) = &item.unclean_on {
         let mut row = start();
-        row.push(Cell(server.clone(), Some(RED)));
-        row.push(Cell("unclean".to_owned(), Some(RED)));
-        row.push(Cell::plain("-"));
-        row.push(Cell(
+        row.push(TableCell(server.clone(), Some(RED)));
+        row.push(TableCell("unclean".to_owned(), Some(RED)));
+        row.push(TableCell::plain("-"));
+        row.push(TableCell(
             format!(
                 "may still be there: make sure that it is released, then run flip confirm-released {}",
                 item.item
@@ -415,7 +433,7 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<Cell>> {
 
 /// Describes how other hosts see an item of the answering node.
 /// Describes the commands of an item that run here.
-fn commands(count: usize, state: ItemState) -> String {
+fn describe_commands(count: usize, state: ItemState) -> String {
     let commands = if count == 1 { "1 command".to_owned() } else { format!("{count} commands") };
     match state {
         ItemState::Releasing => format!("waits for the end of {commands}"),
@@ -423,15 +441,15 @@ fn commands(count: usize, state: ItemState) -> String {
     }
 }
 
-fn announced(status: &AnnouncedStatus) -> String {
+fn describe_announcement(status: &AnnouncementStatus) -> String {
     match status {
-        AnnouncedStatus { no_arp_on: Some(link), .. } => {
+        AnnouncementStatus { no_arp_on: Some(link), .. } => {
             format!(
                 "not announced: {link} has no ARP, and peers find it only by a route or a `notify` script"
             )
         }
-        AnnouncedStatus { confirmed_by: Some(by), .. } => format!("announced, confirmed by {by}"),
-        AnnouncedStatus { other: Some(mac), seen_by: Some(by), .. } => {
+        AnnouncementStatus { confirmed_by: Some(by), .. } => format!("announced, confirmed by {by}"),
+        AnnouncementStatus { other: Some(mac), seen_by: Some(by), .. } => {
             format!("announced, but {by} sees {mac} answer")
         }
         _ => "announced".to_owned(),
@@ -439,7 +457,7 @@ fn announced(status: &AnnouncedStatus) -> String {
 }
 
 /// Describes the checks of an item on the answering node that could not ask.
-fn unanswered(item: &ItemStatus) -> impl Iterator<Item = String> {
+fn describe_unanswered_checks(item: &ItemStatus) -> impl Iterator<Item = String> {
     let checks = item.checks.iter().filter(|check| check.unanswered);
     checks.map(|check| {
         format!("not checked now, {}: {}", check.check, check.error.as_deref().unwrap_or("no answer"))
@@ -447,7 +465,7 @@ fn unanswered(item: &ItemStatus) -> impl Iterator<Item = String> {
 }
 
 /// Appends rows as a table. Each column is as wide as its widest cell.
-pub fn table(out: &mut String, rows: &[Vec<Cell>], colour: bool) {
+pub fn write_table(out: &mut String, rows: &[Vec<TableCell>], colour: bool) {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.0.chars().count()).max().unwrap_or(0)
@@ -456,7 +474,7 @@ pub fn table(out: &mut String, rows: &[Vec<Cell>], colour: bool) {
     for row in rows {
         let last = row.iter().rposition(|cell| !cell.0.is_empty()).unwrap_or(0);
         for (at, cell) in row.iter().enumerate().take(last + 1) {
-            out.push_str(&painted(&cell.0, cell.1, colour));
+            out.push_str(&colourize(&cell.0, cell.1, colour));
             if at < last {
                 let pad = widths[at] - cell.0.chars().count() + 2;
                 out.push_str(&" ".repeat(pad));
@@ -467,7 +485,7 @@ pub fn table(out: &mut String, rows: &[Vec<Cell>], colour: bool) {
 }
 
 /// Colours a text, but only on a terminal.
-pub fn painted(text: &str, paint: Option<&str>, colour: bool) -> String {
+pub fn colourize(text: &str, paint: Option<&str>, colour: bool) -> String {
     match paint {
         Some(paint) if colour => format!("\x1b[{paint}m{text}\x1b[0m"),
         _ => text.to_owned(),
@@ -475,13 +493,13 @@ pub fn painted(text: &str, paint: Option<&str>, colour: bool) -> String {
 }
 
 /// Formats the rest of a time, in its two largest units.
-fn left(ms: u64, older: Duration) -> String {
-    age(ms.saturating_sub(u64::try_from(older.as_millis()).unwrap_or(u64::MAX)), Duration::ZERO)
+fn format_remaining(ms: u64, older: Duration) -> String {
+    format_age(ms.saturating_sub(u64::try_from(older.as_millis()).unwrap_or(u64::MAX)), Duration::ZERO)
 }
 
 /// Returns the name of an item; of one that LINK's API made, its address, because that name is a
 /// random number.
-fn shown(item: &ItemStatus) -> String {
+fn display_name(item: &ItemStatus) -> String {
     match &item.addresses[..] {
         [address] if item.item.starts_with("vip-") => address.clone(),
         _ => item.item.clone(),
@@ -490,7 +508,7 @@ fn shown(item: &ItemStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use flip_core::status::{CaseStatus, CheckStatus, FailureStatus, HolderStatus, OlderStatus};
+    use flip_core::status::{CaseStatus, CheckStatus, DrainingStatus, FailureStatus, HolderStatus};
 
     use super::*;
 
@@ -563,11 +581,11 @@ mod tests {
                     unusable: None,
                     failure: None,
                     commands: 1,
-                    older: vec![OlderStatus { server: "c".to_owned(), connections: 23, left_ms: 598_000 }],
-                    announced: Some(AnnouncedStatus {
+                    older: vec![DrainingStatus { server: "c".to_owned(), connections: 23, left_ms: 598_000 }],
+                    announced: Some(AnnouncementStatus {
                         confirmed_by: Some("bee".to_owned()),
                         since_ms: Some(80),
-                        ..AnnouncedStatus::default()
+                        ..AnnouncementStatus::default()
                     }),
                     system: "ip".to_owned(),
                     item: "192.0.2.7".to_owned(),
@@ -692,21 +710,21 @@ hint: datagrams from 192.0.2.9 do not open
 catalog: config file of version 3 (00c0ffee00c0ffee), 1 edit, 2 not saved everywhere yet
 ";
         assert_eq!(render(&status, Duration::ZERO, false), expected);
-        let other = AnnouncedStatus {
+        let other = AnnouncementStatus {
             other: Some("02:00:00:00:00:07".to_owned()),
             seen_by: Some("bee".to_owned()),
-            ..AnnouncedStatus::default()
+            ..AnnouncementStatus::default()
         };
-        assert_eq!(announced(&other), "announced, but bee sees 02:00:00:00:00:07 answer");
-        assert_eq!(announced(&AnnouncedStatus::default()), "announced");
-        assert_eq!(commands(2, ItemState::Releasing), "waits for the end of 2 commands");
+        assert_eq!(describe_announcement(&other), "announced, but bee sees 02:00:00:00:00:07 answer");
+        assert_eq!(describe_announcement(&AnnouncementStatus::default()), "announced");
+        assert_eq!(describe_commands(2, ItemState::Releasing), "waits for the end of 2 commands");
         let coloured = render(&status, Duration::ZERO, true);
         assert!(coloured.contains("\x1b[33msuspect\x1b[0m"), "{coloured}");
     }
 
     #[test]
     fn on_a_link_without_arp_nothing_counts_as_announced() {
-        let quiet = AnnouncedStatus { no_arp_on: Some("wg0".to_owned()), ..AnnouncedStatus::default() };
-        assert!(announced(&quiet).starts_with("not announced: wg0 has no ARP"));
+        let quiet = AnnouncementStatus { no_arp_on: Some("wg0".to_owned()), ..AnnouncementStatus::default() };
+        assert!(describe_announcement(&quiet).starts_with("not announced: wg0 has no ARP"));
     }
 }

@@ -20,7 +20,7 @@ use flip_core::status::{ItemStatus, Status};
 pub fn render(status: &Status) -> String {
     let mut out = String::new();
     // Writing to a string does not fail.
-    match inactive(status) {
+    match inactive_reason(status) {
         None => out.push_str("State:  active\n"),
         Some(reason) => {
             let _ = write!(out, "State:  inactive\nReason: {reason}\n");
@@ -37,7 +37,7 @@ pub fn render(status: &Status) -> String {
 }
 
 /// Returns why this node gets no items, in vippy's words if it has any for that.
-fn inactive(status: &Status) -> Option<String> {
+fn inactive_reason(status: &Status) -> Option<String> {
     let me = status.members.iter().find(|member| member.is_self)?;
     if me.drained {
         Some("administrative".to_owned())

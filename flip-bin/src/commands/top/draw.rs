@@ -10,32 +10,38 @@ use ratatui::widgets::{
     Block, Cell, Clear, List, ListItem, ListState, Paragraph, Row, Table, TableState, Wrap,
 };
 
-use super::model::{Model, Popup, ScreenPart};
-use crate::commands::status::has_loss;
-use crate::shared::spans::span;
+use super::model::{TopModel, TopPane, TopPopup};
+use crate::commands::status::is_loss_measured;
+use crate::shared::durations::format_millis;
 
 /// The maximum number of lines for members, with their heading.
-const MEMBERS: u16 = 9;
+const MAX_MEMBER_LINES: u16 = 9;
 /// The maximum number of lines for the sites of a federation, with their heading.
-const SITES: u16 = 5;
+const MAX_SITE_LINES: u16 = 5;
 /// Events that say the same are joined if at most this many others are in between.
-const NEAR: usize = 3;
+const MAX_GROUPING_DISTANCE: usize = 3;
 /// The number of lines for events, with their heading, on a small terminal.
-const EVENTS: u16 = 6;
+const MIN_EVENT_LINES: u16 = 6;
 
-pub fn draw(frame: &mut Frame, model: &Model) {
+pub fn draw(frame: &mut Frame, model: &TopModel) {
     let Some(status) = &model.status else {
-        let text = model.lost.clone().unwrap_or_else(|| "asking the daemon".to_owned());
+        let text = model.connection_error.clone().unwrap_or_else(|| "asking the daemon".to_owned());
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: false }), frame.area());
         return;
     };
-    let members = u16::try_from(status.members.len()).unwrap_or(MEMBERS).saturating_add(1).min(MEMBERS);
+    let members = u16::try_from(status.members.len())
+        .unwrap_or(MAX_MEMBER_LINES)
+        .saturating_add(1)
+        .min(MAX_MEMBER_LINES);
     let open = status.members.iter().filter(|m| m.case.is_some()).count();
     let cases = u16::try_from(open).unwrap_or(3).min(3);
-    let events = if frame.area().height > 40 { frame.area().height / 4 } else { EVENTS };
+    let events = if frame.area().height > 40 { frame.area().height / 4 } else { MIN_EVENT_LINES };
     let others = status.federation.iter().flat_map(|federation| &federation.sites).count();
-    let sites =
-        if others > 1 { u16::try_from(others).unwrap_or(SITES).saturating_add(1).min(SITES) } else { 0 };
+    let sites = if others > 1 {
+        u16::try_from(others).unwrap_or(MAX_SITE_LINES).saturating_add(1).min(MAX_SITE_LINES)
+    } else {
+        0
+    };
     let rows = [
         Constraint::Length(1),
         Constraint::Length(1),
@@ -49,25 +55,28 @@ pub fn draw(frame: &mut Frame, model: &Model) {
     ];
     let [head, answer, hint, top, far, middle, items, bottom, foot] =
         Layout::vertical(rows).areas(frame.area());
-    frame.render_widget(heading(status, model), head);
-    frame.render_widget(what_is_wrong(status), answer);
+    frame.render_widget(title_line(status, model), head);
+    frame.render_widget(problem_line(status), answer);
     frame.render_widget(status.hints.first().map(|hint| Line::from(format!(" hint: {hint}")).yellow()), hint);
     draw_members(frame, model, top);
     draw_sites(frame, status, far);
-    frame.render_widget(Paragraph::new(status.members.iter().filter_map(case).collect::<Vec<_>>()), middle);
+    frame.render_widget(
+        Paragraph::new(status.members.iter().filter_map(case_line).collect::<Vec<_>>()),
+        middle,
+    );
     draw_items(frame, model, items);
     draw_events(frame, model, bottom);
-    frame.render_widget(footing(model), foot);
+    frame.render_widget(footer_line(model), foot);
     if let Some(popup) = &model.popup {
         draw_popup(frame, popup, model);
     }
 }
 
-fn heading(status: &Status, model: &Model) -> Line<'static> {
+fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
     let nowhere =
         status.items.iter().filter(|i| !i.holders.iter().any(|h| h.state == ItemState::Active)).count();
     let (word, colour) = match () {
-        () if model.lost.is_some() => ("NO ANSWER".to_owned(), Color::Red),
+        () if model.connection_error.is_some() => ("NO ANSWER".to_owned(), Color::Red),
         () if !status.has_quorum => ("ISOLATED".to_owned(), Color::Red),
         () if nowhere > 0 => (format!("{nowhere} NOWHERE"), Color::Red),
         () if status.healthy() => ("healthy".to_owned(), Color::Green),
@@ -88,8 +97,8 @@ fn heading(status: &Status, model: &Model) -> Line<'static> {
 }
 
 /// Returns what is wrong or, if all is well, what becomes of the items if one more server dies.
-fn what_is_wrong(status: &Status) -> Line<'static> {
-    match (status.named_troubles(), status.if_one_more_dies()) {
+fn problem_line(status: &Status) -> Line<'static> {
+    match (status.problem_summary(), status.if_one_more_dies()) {
         (Some(troubles), _) => Line::from(format!(" because {troubles}")).yellow(),
         (None, then) => {
             Line::from(then.map_or_else(String::new, |then| format!(" if one more server dies: {then}")))
@@ -97,14 +106,14 @@ fn what_is_wrong(status: &Status) -> Line<'static> {
     }
 }
 
-fn heading_of(part: ScreenPart, model: &Model, names: &[&'static str]) -> Row<'static> {
+fn header_row(part: TopPane, model: &TopModel, names: &[&'static str]) -> Row<'static> {
     let style = Style::new().add_modifier(Modifier::BOLD);
-    let style = if model.part == part { style.fg(Color::Cyan) } else { style };
+    let style = if model.focus == part { style.fg(Color::Cyan) } else { style };
     Row::new(names.iter().copied().map(Cell::from)).style(style)
 }
 
-fn draw_members(frame: &mut Frame, model: &Model, area: Rect) {
-    let rows = model.members().iter().map(member);
+fn draw_members(frame: &mut Frame, model: &TopModel, area: Rect) {
+    let rows = model.members().iter().map(member_row);
     let widths = [
         Constraint::Min(8),
         Constraint::Length(8),
@@ -115,9 +124,9 @@ fn draw_members(frame: &mut Frame, model: &Model, area: Rect) {
     ];
     let names = ["MEMBER", "STATE", "SINCE", "RTT", "LOSS", "NOTES"];
     let table = Table::new(rows, widths)
-        .header(heading_of(ScreenPart::Members, model, &names))
-        .row_highlight_style(highlight(model, ScreenPart::Members));
-    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(model.at[0]));
+        .header(header_row(TopPane::Members, model, &names))
+        .row_highlight_style(highlight(model, TopPane::Members));
+    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(model.cursors[0]));
 }
 
 fn draw_sites(frame: &mut Frame, status: &Status, area: Rect) {
@@ -130,7 +139,7 @@ fn draw_sites(frame: &mut Frame, status: &Status, area: Rect) {
         Row::new([
             Cell::from(site.name.clone()),
             Cell::from(site.state.clone()).fg(colour),
-            Cell::from(span(site.since_ms)),
+            Cell::from(format_millis(site.since_ms)),
             Cell::from(site.items.join(", ")),
         ])
     };
@@ -140,11 +149,11 @@ fn draw_sites(frame: &mut Frame, status: &Status, area: Rect) {
     frame.render_widget(Table::new(rows, widths).header(names), area);
 }
 
-fn highlight(model: &Model, part: ScreenPart) -> Style {
-    if model.part == part { Style::new().add_modifier(Modifier::REVERSED) } else { Style::new() }
+fn highlight(model: &TopModel, part: TopPane) -> Style {
+    if model.focus == part { Style::new().add_modifier(Modifier::REVERSED) } else { Style::new() }
 }
 
-fn member(member: &MemberStatus) -> Row<'static> {
+fn member_row(member: &MemberStatus) -> Row<'static> {
     let (state, colour) = match member.state {
         MemberState::Unknown => ("unknown", Color::Yellow),
         MemberState::Up => ("up", Color::Green),
@@ -166,29 +175,30 @@ fn member(member: &MemberStatus) -> Row<'static> {
         notes.push(format!("inactive: {}", member.inactive.join(", ")));
     }
     if let Some(ms) = member.immature_ms {
-        notes.push(format!("no items for {}", span(ms)));
+        notes.push(format!("no items for {}", format_millis(ms)));
     }
     if member.config_differs {
         notes.push("OTHER CONFIG".to_owned());
     }
-    let loss = if has_loss(member) { format!("{:.0} %", member.loss * 100.0) } else { "-".to_owned() };
+    let loss =
+        if is_loss_measured(member) { format!("{:.0} %", member.loss * 100.0) } else { "-".to_owned() };
     let rtt = member.rtt_us.map_or_else(|| "-".to_owned(), |us| format!("{:.2} ms", f64::from(us) / 1000.0));
     Row::new([
         Cell::from(member.id.clone()),
         Cell::from(state).fg(colour),
-        Cell::from(span(member.since_ms)),
+        Cell::from(format_millis(member.since_ms)),
         Cell::from(rtt),
         Cell::from(loss),
         Cell::from(notes.join(", ")),
     ])
 }
 
-fn case(member: &MemberStatus) -> Option<Line<'static>> {
+fn case_line(member: &MemberStatus) -> Option<Line<'static>> {
     let case = member.case.as_ref()?;
     let text = format!(
         " {} is silent for {}: {} of {} ballots ({})",
         member.id,
-        span(case.since_ms),
+        format_millis(case.since_ms),
         case.down_ballots.len(),
         case.quorum,
         if case.down_ballots.is_empty() { "none yet".to_owned() } else { case.down_ballots.join(", ") },
@@ -196,8 +206,8 @@ fn case(member: &MemberStatus) -> Option<Line<'static>> {
     Some(Line::from(text).yellow())
 }
 
-fn draw_items(frame: &mut Frame, model: &Model, area: Rect) {
-    let rows = model.items().map(item);
+fn draw_items(frame: &mut Frame, model: &TopModel, area: Rect) {
+    let rows = model.items().map(item_row);
     let widths = [
         Constraint::Length(10),
         Constraint::Fill(2),
@@ -207,17 +217,13 @@ fn draw_items(frame: &mut Frame, model: &Model, area: Rect) {
         Constraint::Fill(2),
     ];
     let table = Table::new(rows, widths)
-        .header(heading_of(
-            ScreenPart::Items,
-            model,
-            &["SYSTEM", "ITEM", "HOLDER", "STATE", "SINCE", "NOTES"],
-        ))
-        .row_highlight_style(highlight(model, ScreenPart::Items));
-    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(model.at[1]));
+        .header(header_row(TopPane::Items, model, &["SYSTEM", "ITEM", "HOLDER", "STATE", "SINCE", "NOTES"]))
+        .row_highlight_style(highlight(model, TopPane::Items));
+    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(model.cursors[1]));
 }
 
 /// Returns the row of an item, with its holder or the server that is closest to holding it.
-fn item(item: &ItemStatus) -> Row<'static> {
+fn item_row(item: &ItemStatus) -> Row<'static> {
     let rank = |state| match state {
         ItemState::Active => 0,
         ItemState::Acquiring => 1,
@@ -233,7 +239,7 @@ fn item(item: &ItemStatus) -> Row<'static> {
             Cell::from(item.outside.clone().unwrap_or_else(|| "-".to_owned())),
             Cell::from("trial"),
             Cell::from("-"),
-            Cell::from(crate::commands::status::table::trial(item)),
+            Cell::from(crate::commands::status::table::describe_trial(item)),
         ]);
     }
     let first =
@@ -271,29 +277,30 @@ fn item(item: &ItemStatus) -> Row<'static> {
         Cell::from(item.item.clone()),
         Cell::from(holder),
         Cell::from(state).fg(colour),
-        Cell::from(first.map_or_else(|| "-".to_owned(), |holder| span(holder.since_ms))),
+        Cell::from(first.map_or_else(|| "-".to_owned(), |holder| format_millis(holder.since_ms))),
         Cell::from(notes.join("; ")),
     ])
 }
 
-fn draw_events(frame: &mut Frame, model: &Model, area: Rect) {
+fn draw_events(frame: &mut Frame, model: &TopModel, area: Rect) {
     let style = Style::new().add_modifier(Modifier::BOLD);
-    let style = if model.part == ScreenPart::Events { style.fg(Color::Cyan) } else { style };
+    let style = if model.focus == TopPane::Events { style.fg(Color::Cyan) } else { style };
     let [head, rest] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
     frame.render_widget(Line::styled("EVENTS", style), head);
-    let back = model.at[2];
+    let back = model.cursors[2];
     let line = |(when, what, more): (&str, &str, usize)| {
         let more = if more == 0 { String::new() } else { format!(" (and {more} like this)") };
         Line::from(vec![Span::from(format!("{when} ")).dark_gray(), what.to_owned().into(), more.dark_gray()])
     };
     let height = usize::from(rest.height);
-    let lines: Vec<_> = alike(model.events.iter().rev().skip(back), height).into_iter().map(line).collect();
+    let lines: Vec<_> =
+        group_similar_events(model.events.iter().rev().skip(back), height).into_iter().map(line).collect();
     frame.render_widget(Paragraph::new(lines), rest);
 }
 
 /// Joins events that say the same of several items, so that the death of a server is not pushed out
 /// by what becomes of its items. Returns the newest of each with the number of the others.
-fn alike<'e>(
+fn group_similar_events<'e>(
     events: impl Iterator<Item = &'e (String, String)>,
     most: usize,
 ) -> Vec<(&'e str, &'e str, usize)> {
@@ -303,7 +310,7 @@ fn alike<'e>(
     let mut joined: Vec<(&str, &str, usize)> = Vec::new();
     for (when, what) in events {
         let is_full = joined.len() == most;
-        let near = joined.iter_mut().rev().take(NEAR);
+        let near = joined.iter_mut().rev().take(MAX_GROUPING_DISTANCE);
         match near.into_iter().find(|(_, other, _)| what.contains('=') && text(other) == text(what)) {
             Some((.., more)) => *more += 1,
             None if is_full => break,
@@ -313,11 +320,11 @@ fn alike<'e>(
     joined
 }
 
-fn footing(model: &Model) -> Line<'static> {
-    if let Some(why) = &model.lost {
+fn footer_line(model: &TopModel) -> Line<'static> {
+    if let Some(why) = &model.connection_error {
         return Line::from(format!(" {why}")).red();
     }
-    match &model.said {
+    match &model.last_response {
         Some((text, true)) => Line::from(format!(" {text}")).red(),
         Some((text, false)) => Line::from(format!(" {text}")).green(),
         None if !model.filter.is_empty() => {
@@ -330,7 +337,7 @@ fn footing(model: &Model) -> Line<'static> {
     }
 }
 
-fn draw_popup(frame: &mut Frame, popup: &Popup, model: &Model) {
+fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
     let area = frame.area();
     let inner = |height: u16| {
         let height = height.saturating_add(2).min(area.height.saturating_sub(2));
@@ -341,13 +348,13 @@ fn draw_popup(frame: &mut Frame, popup: &Popup, model: &Model) {
         Block::bordered().title(format!(" {title} ")).border_style(Style::new().fg(Color::Cyan))
     };
     match popup {
-        Popup::Text { title, text, scroll } => {
+        TopPopup::Text { title, text, scroll } => {
             let at = inner(u16::try_from(text.lines().count()).unwrap_or(u16::MAX).max(8));
             frame.render_widget(Clear, at);
             let text = Paragraph::new(text.as_str()).wrap(Wrap { trim: false }).scroll((*scroll, 0));
             frame.render_widget(text.block(framed(title)), at);
         }
-        Popup::Confirm { question, .. } => {
+        TopPopup::Confirm { question, .. } => {
             let at = inner(2);
             frame.render_widget(Clear, at);
             let lines = vec![
@@ -356,7 +363,7 @@ fn draw_popup(frame: &mut Frame, popup: &Popup, model: &Model) {
             ];
             frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(framed("drain")), at);
         }
-        Popup::Choose { item, servers, at: chosen } => {
+        TopPopup::Choose { item, servers, at: chosen } => {
             let at = inner(u16::try_from(servers.len()).unwrap_or(u16::MAX).max(1));
             frame.render_widget(Clear, at);
             let list = List::new(servers.iter().map(|server| ListItem::new(server.as_str())))
@@ -364,7 +371,7 @@ fn draw_popup(frame: &mut Frame, popup: &Popup, model: &Model) {
                 .block(framed(&format!("move {item} to")));
             frame.render_stateful_widget(list, at, &mut ListState::default().with_selected(Some(*chosen)));
         }
-        Popup::Filter => {
+        TopPopup::Filter => {
             let at = inner(1);
             frame.render_widget(Clear, at);
             frame.render_widget(

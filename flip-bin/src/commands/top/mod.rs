@@ -20,37 +20,37 @@ use std::time::Duration;
 use anyhow::anyhow;
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::why::Why;
+use flip_core::why::ItemExplanation;
 use hyper::Method;
 use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use serde_json::{Value, json};
 
 use crate::cli::TopArgs;
-use crate::client::{Client, Error, LIMIT, encoded, parse};
-use crate::commands::see;
+use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
+use crate::commands::inspect;
 use crate::shared::explain;
 use crate::shared::outcome::{Failure, Outcome};
-use model::{Effect, Model, Popup, TopKey, Wish};
+use model::{KeyEffect, TopKey, TopModel, TopPopup, TopRequest};
 
 /// The pause before a daemon that has ended is asked again.
-const AGAIN: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long the answer of the daemon stays in the last line.
-const SAID: Duration = Duration::from_secs(8);
+const RESPONSE_DISPLAY_PERIOD: Duration = Duration::from_secs(8);
 /// The number of lines of a page.
-const PAGE: i16 = 10;
+const PAGE_LINES: i16 = 10;
 
-enum Message {
+enum TopMessage {
     Status(Box<Status>),
     Event(Box<Record>),
     /// The daemon does not answer, for this reason.
-    Lost(String),
+    Disconnected(String),
     Why(String, String),
     /// The answer to a command, and whether it is a refusal.
-    Said(String, bool),
+    Response(String, bool),
     Key(KeyEvent),
     /// The terminal has another size, or is gone.
     Resize,
-    Gone,
+    TerminalClosed,
 }
 
 pub fn run(args: TopArgs) -> Outcome {
@@ -60,40 +60,40 @@ pub fn run(args: TopArgs) -> Outcome {
     }
     // This comes before any change of the terminal, so that an error appears on the ordinary
     // screen.
-    let client = Client::of(&args.daemon)?;
-    client.text("/v1/status")?;
+    let client = ApiClient::from_args(&args.daemon)?;
+    client.get_text("/v1/status")?;
     let args = Arc::new(args);
     let (messages, inbox) = channel();
-    watch(&args, &messages);
-    listen(&args, &messages);
+    watch_status(&args, &messages);
+    watch_events(&args, &messages);
     let keys = messages.clone();
     std::thread::spawn(move || {
         loop {
             let message = match event::read() {
-                Ok(event::Event::Key(key)) if key.kind != KeyEventKind::Release => Message::Key(key),
-                Ok(event::Event::Resize(..)) => Message::Resize,
+                Ok(event::Event::Key(key)) if key.kind != KeyEventKind::Release => TopMessage::Key(key),
+                Ok(event::Event::Resize(..)) => TopMessage::Resize,
                 Ok(_) => continue,
-                Err(_) => Message::Gone,
+                Err(_) => TopMessage::TerminalClosed,
             };
-            let gone = matches!(message, Message::Gone);
+            let gone = matches!(message, TopMessage::TerminalClosed);
             if keys.send(message).is_err() || gone {
                 return;
             }
         }
     });
     let mut terminal = ratatui::try_init()?;
-    let result = show_all(&mut terminal, &args, &messages, &inbox);
+    let result = run_event_loop(&mut terminal, &args, &messages, &inbox);
     ratatui::restore();
     result
 }
 
-fn show_all(
+fn run_event_loop(
     terminal: &mut ratatui::DefaultTerminal,
     args: &Arc<TopArgs>,
-    messages: &Sender<Message>,
-    inbox: &Receiver<Message>,
+    messages: &Sender<TopMessage>,
+    inbox: &Receiver<TopMessage>,
 ) -> Outcome {
-    let mut model = Model::default();
+    let mut model = TopModel::default();
     let mut said = None;
     loop {
         terminal.draw(|frame| draw::draw(frame, &model))?;
@@ -106,85 +106,94 @@ fn show_all(
         // All waiting messages are drawn together.
         for message in first.into_iter().chain(std::iter::from_fn(|| inbox.try_recv().ok())) {
             match message {
-                Message::Status(status) => model.show(*status),
-                Message::Event(record) => model.tell(see::time(record.wall_ms), record.line()),
-                Message::Lost(why) => model.lost = Some(why),
-                Message::Why(title, text) => model.popup = Some(Popup::Text { title, text, scroll: 0 }),
-                Message::Said(text, refused) => {
-                    model.said = Some((text, refused));
+                TopMessage::Status(status) => model.set_status(*status),
+                TopMessage::Event(record) => {
+                    model.push_event(inspect::format_time_of_day(record.wall_ms), record.line())
+                }
+                TopMessage::Disconnected(why) => model.connection_error = Some(why),
+                TopMessage::Why(title, text) => model.popup = Some(TopPopup::Text { title, text, scroll: 0 }),
+                TopMessage::Response(text, refused) => {
+                    model.last_response = Some((text, refused));
                     said = Some(std::time::Instant::now());
                 }
-                Message::Resize => {}
-                Message::Gone => return Ok(ExitCode::SUCCESS),
-                Message::Key(key) => match meaning(key).map_or(Effect::Nothing, |key| model.key(key)) {
-                    Effect::Nothing => {}
-                    Effect::Quit => return Ok(ExitCode::SUCCESS),
-                    Effect::Ask(wish) => ask(Arc::clone(args), wish, messages.clone()),
-                },
+                TopMessage::Resize => {}
+                TopMessage::TerminalClosed => return Ok(ExitCode::SUCCESS),
+                TopMessage::Key(key) => {
+                    match translate_key(key).map_or(KeyEffect::Nothing, |key| model.handle_key(key)) {
+                        KeyEffect::Nothing => {}
+                        KeyEffect::Quit => return Ok(ExitCode::SUCCESS),
+                        KeyEffect::Send(wish) => spawn_request(Arc::clone(args), wish, messages.clone()),
+                    }
+                }
             }
         }
-        if said.is_some_and(|at| at.elapsed() > SAID) {
-            model.said = None;
+        if said.is_some_and(|at| at.elapsed() > RESPONSE_DISPLAY_PERIOD) {
+            model.last_response = None;
         }
     }
 }
 
-fn meaning(key: KeyEvent) -> Option<TopKey> {
+fn translate_key(key: KeyEvent) -> Option<TopKey> {
     Some(match key.code {
         KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => TopKey::Quit,
         KeyCode::Up => TopKey::Up,
         KeyCode::Down => TopKey::Down,
-        KeyCode::PageUp => TopKey::Page(-PAGE),
-        KeyCode::PageDown => TopKey::Page(PAGE),
-        KeyCode::Tab => TopKey::Next,
+        KeyCode::PageUp => TopKey::Page(-PAGE_LINES),
+        KeyCode::PageDown => TopKey::Page(PAGE_LINES),
+        KeyCode::Tab => TopKey::Tab,
         KeyCode::Enter => TopKey::Enter,
         KeyCode::Esc => TopKey::Escape,
-        KeyCode::Backspace => TopKey::Back,
-        KeyCode::Char(letter) => TopKey::Letter(letter),
+        KeyCode::Backspace => TopKey::Backspace,
+        KeyCode::Char(letter) => TopKey::Char(letter),
         _ => return None,
     })
 }
 
 /// Sends every status to `to`, until its receiver is gone.
-fn watch(args: &Arc<TopArgs>, to: &Sender<Message>) {
-    stream(
+fn watch_status(args: &Arc<TopArgs>, to: &Sender<TopMessage>) {
+    spawn_stream_reader(
         args,
         to,
         |_| "/v1/status/watch".to_owned(),
-        |_, data| parse(data).map(|status| Message::Status(Box::new(status))),
+        |_, data| parse_response(data).map(|status| TopMessage::Status(Box::new(status))),
     );
 }
 
 /// Sends every event to `to`, from the oldest that the daemon has.
-fn listen(args: &Arc<TopArgs>, to: &Sender<Message>) {
-    stream(
+fn watch_events(args: &Arc<TopArgs>, to: &Sender<TopMessage>) {
+    spawn_stream_reader(
         args,
         to,
         |seen| format!("/v1/events?from={}", seen + 1),
         |seen, data| {
-            let record: Record = parse(data)?;
+            let record: Record = parse_response(data)?;
             *seen = record.seq;
-            Ok(Message::Event(Box::new(record)))
+            Ok(TopMessage::Event(Box::new(record)))
         },
     );
 }
 
 /// Reads a stream in a thread of its own, and opens it again when it ends.
-fn stream(
+fn spawn_stream_reader(
     args: &Arc<TopArgs>,
-    to: &Sender<Message>,
+    to: &Sender<TopMessage>,
     path: impl Fn(u64) -> String + Send + 'static,
-    read: impl Fn(&mut u64, &str) -> Result<Message, Error> + Send + 'static,
+    read: impl Fn(&mut u64, &str) -> Result<TopMessage, ClientError> + Send + 'static,
 ) {
     let (args, to) = (Arc::clone(args), to.clone());
     std::thread::spawn(move || {
         let mut seen = 0;
         loop {
-            let why = match Client::of(&args.daemon).and_then(|client| client.stream(&path(seen))) {
+            let why = match ApiClient::from_args(&args.daemon).and_then(|client| client.stream(&path(seen))) {
                 Ok(events) => {
                     for event in events.filter(|event| event.kind.is_empty()) {
                         let message = read(&mut seen, &event.data);
-                        if to.send(message.unwrap_or_else(|error| Message::Lost(words(error)))).is_err() {
+                        if to
+                            .send(
+                                message.unwrap_or_else(|error| TopMessage::Disconnected(format_error(error))),
+                            )
+                            .is_err()
+                        {
                             return;
                         }
                     }
@@ -192,51 +201,51 @@ fn stream(
                     seen = 0;
                     "the daemon has ended".to_owned()
                 }
-                Err(error) => words(error),
+                Err(error) => format_error(error),
             };
-            if to.send(Message::Lost(why)).is_err() {
+            if to.send(TopMessage::Disconnected(why)).is_err() {
                 return;
             }
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(RECONNECT_DELAY);
         }
     });
 }
 
 /// Sends a command to the daemon in a thread of its own, so that the screen goes on.
-fn ask(args: Arc<TopArgs>, wish: Wish, to: Sender<Message>) {
+fn spawn_request(args: Arc<TopArgs>, wish: TopRequest, to: Sender<TopMessage>) {
     std::thread::spawn(move || {
-        let asked = Client::of(&args.daemon).and_then(|client| carry_out(&client, &wish));
+        let asked = ApiClient::from_args(&args.daemon).and_then(|client| send_request(&client, &wish));
         // The program may be ending by now.
-        let _ = to.send(asked.unwrap_or_else(|error| Message::Said(words(error), true)));
+        let _ = to.send(asked.unwrap_or_else(|error| TopMessage::Response(format_error(error), true)));
     });
 }
 
 /// Formats an error of the client as one line.
-fn words(error: Error) -> String {
+fn format_error(error: ClientError) -> String {
     format!("{:#}", Failure::from(error).error)
 }
 
-fn carry_out(client: &Client, wish: &Wish) -> Result<Message, Error> {
+fn send_request(client: &ApiClient, wish: &TopRequest) -> Result<TopMessage, ClientError> {
     let path = match wish {
-        Wish::Why(item) => {
-            let why: Why = client.get(&format!("/v1/why/{}", encoded(item)))?;
-            return Ok(Message::Why(format!("why {item}"), explain::show(&why)));
+        TopRequest::Why(item) => {
+            let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(item)))?;
+            return Ok(TopMessage::Why(format!("why {item}"), explain::render(&why)));
         }
-        Wish::Drain(server) => format!("/v1/drain/{}", encoded(server)),
-        Wish::Undrain(server) => format!("/v1/undrain/{}", encoded(server)),
-        Wish::Announce(item) => format!("/v1/announce/{}", encoded(item)),
-        Wish::Retry(item) => format!("/v1/retry/{}", encoded(item)),
-        Wish::Move { .. } => "/v1/edit".to_owned(),
+        TopRequest::Drain(server) => format!("/v1/drain/{}", percent_encode(server)),
+        TopRequest::Undrain(server) => format!("/v1/undrain/{}", percent_encode(server)),
+        TopRequest::Announce(item) => format!("/v1/announce/{}", percent_encode(item)),
+        TopRequest::Retry(item) => format!("/v1/retry/{}", percent_encode(item)),
+        TopRequest::Move { .. } => "/v1/edit".to_owned(),
     };
     let body = match wish {
-        Wish::Move { system, item, to } => {
+        TopRequest::Move { system, item, to } => {
             Some(json!({ "edits": [{ "move_item": { "system": system, "item": item, "to": to } }] }))
         }
         _ => None,
     };
     // An edit has to wait for the disks of other servers.
-    let limit = if body.is_some() { LIMIT * 2 } else { LIMIT };
+    let limit = if body.is_some() { REQUEST_TIMEOUT * 2 } else { REQUEST_TIMEOUT };
     let answer: Value = client.send(Method::POST, &path, body.as_ref(), limit)?;
     let text = answer.get("done").and_then(Value::as_str).unwrap_or("done");
-    Ok(Message::Said(text.to_owned(), false))
+    Ok(TopMessage::Response(text.to_owned(), false))
 }

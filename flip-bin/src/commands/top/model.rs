@@ -6,11 +6,11 @@ use flip_core::event::ItemState;
 use flip_core::status::{ItemStatus, MemberStatus, Status};
 
 /// The number of events that are kept for scrolling.
-pub const EVENTS: usize = 500;
+pub const MAX_EVENTS: usize = 500;
 
 /// The part of the screen that the arrow keys move in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ScreenPart {
+pub enum TopPane {
     #[default]
     Members,
     Items,
@@ -19,11 +19,11 @@ pub enum ScreenPart {
 
 /// A window over everything else, until it is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Popup {
+pub enum TopPopup {
     /// A text to read, scrolled down by so many lines.
     Text { title: String, text: String, scroll: u16 },
     /// A command that has to be confirmed.
-    Confirm { question: String, wish: Wish },
+    Confirm { question: String, wish: TopRequest },
     /// The choice of the server to which an item moves.
     Choose { item: String, servers: Vec<String>, at: usize },
     /// The text that items are filtered by.
@@ -32,7 +32,7 @@ pub enum Popup {
 
 /// A command or a question for the daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum TopRequest {
     Drain(String),
     Undrain(String),
     Move { system: String, item: String, to: String },
@@ -47,54 +47,54 @@ pub enum TopKey {
     Up,
     Down,
     Page(i16),
-    Next,
+    Tab,
     Enter,
     Escape,
-    Back,
+    Backspace,
     /// Ends the program, even if a window is open.
     Quit,
-    Letter(char),
+    Char(char),
 }
 
 /// The effect of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum KeyEffect {
     Nothing,
-    Ask(Wish),
+    Send(TopRequest),
     Quit,
 }
 
 #[derive(Debug, Default)]
-pub struct Model {
+pub struct TopModel {
     pub status: Option<Status>,
     /// The events, newest last: the time by the daemon's wall clock, and the text.
     pub events: VecDeque<(String, String)>,
     /// The reason why the status is out of date; none while the daemon answers.
-    pub lost: Option<String>,
-    pub part: ScreenPart,
+    pub connection_error: Option<String>,
+    pub focus: TopPane,
     /// The selected rows of members and of items, and how far the events are scrolled back.
-    pub at: [usize; 3],
+    pub cursors: [usize; 3],
     pub filter: String,
-    pub popup: Option<Popup>,
+    pub popup: Option<TopPopup>,
     /// The last answer of the daemon, and whether it was a refusal.
-    pub said: Option<(String, bool)>,
+    pub last_response: Option<(String, bool)>,
 }
 
-impl Model {
-    pub fn show(&mut self, status: Status) {
+impl TopModel {
+    pub fn set_status(&mut self, status: Status) {
         self.status = Some(status);
-        self.lost = None;
-        self.stay_inside();
+        self.connection_error = None;
+        self.clamp_cursors();
     }
 
-    pub fn tell(&mut self, when: String, what: String) {
-        if self.events.len() == EVENTS {
+    pub fn push_event(&mut self, when: String, what: String) {
+        if self.events.len() == MAX_EVENTS {
             self.events.pop_front();
         }
         self.events.push_back((when, what));
-        if self.at[2] > 0 {
+        if self.cursors[2] > 0 {
             // Someone who reads older events keeps seeing the same ones.
-            self.at[2] = (self.at[2] + 1).min(self.events.len());
+            self.cursors[2] = (self.cursors[2] + 1).min(self.events.len());
         }
     }
 
@@ -113,48 +113,50 @@ impl Model {
         })
     }
 
-    pub fn key(&mut self, key: TopKey) -> Effect {
+    pub fn handle_key(&mut self, key: TopKey) -> KeyEffect {
         if key == TopKey::Quit {
-            return Effect::Quit;
+            return KeyEffect::Quit;
         }
         if let Some(popup) = self.popup.take() {
-            return self.key_of_popup(popup, key);
+            return self.handle_popup_key(popup, key);
         }
         match key {
-            TopKey::Up => self.step(-1),
-            TopKey::Down => self.step(1),
-            TopKey::Page(by) => self.step(isize::from(by)),
-            TopKey::Next => {
-                self.part = match self.part {
-                    ScreenPart::Members => ScreenPart::Items,
-                    ScreenPart::Items => ScreenPart::Events,
-                    ScreenPart::Events => ScreenPart::Members,
+            TopKey::Up => self.move_cursor(-1),
+            TopKey::Down => self.move_cursor(1),
+            TopKey::Page(by) => self.move_cursor(isize::from(by)),
+            TopKey::Tab => {
+                self.focus = match self.focus {
+                    TopPane::Members => TopPane::Items,
+                    TopPane::Items => TopPane::Events,
+                    TopPane::Events => TopPane::Members,
                 }
             }
             TopKey::Escape if !self.filter.is_empty() => self.filter.clear(),
-            TopKey::Quit | TopKey::Letter('q') | TopKey::Escape => return Effect::Quit,
-            TopKey::Letter('/') => self.popup = Some(Popup::Filter),
-            TopKey::Letter('?') => self.popup = Some(help()),
-            TopKey::Letter('d') => return self.drain(),
-            TopKey::Letter('w') | TopKey::Enter => {
+            TopKey::Quit | TopKey::Char('q') | TopKey::Escape => return KeyEffect::Quit,
+            TopKey::Char('/') => self.popup = Some(TopPopup::Filter),
+            TopKey::Char('?') => self.popup = Some(help()),
+            TopKey::Char('d') => return self.toggle_drain(),
+            TopKey::Char('w') | TopKey::Enter => {
                 if let Some(item) = self.selected_item() {
-                    return Effect::Ask(Wish::Why(item.item.clone()));
+                    return KeyEffect::Send(TopRequest::Why(item.item.clone()));
                 }
             }
-            TopKey::Letter('m') => self.choose(),
-            TopKey::Letter('a') => return self.ask_of_item(Wish::Announce),
-            TopKey::Letter('r') => return self.ask_of_item(Wish::Retry),
-            TopKey::Back | TopKey::Letter(_) => {}
+            TopKey::Char('m') => self.open_move_popup(),
+            TopKey::Char('a') => return self.request_for_selected_item(TopRequest::Announce),
+            TopKey::Char('r') => return self.request_for_selected_item(TopRequest::Retry),
+            TopKey::Backspace | TopKey::Char(_) => {}
         }
-        self.stay_inside();
-        Effect::Nothing
+        self.clamp_cursors();
+        KeyEffect::Nothing
     }
 
-    fn key_of_popup(&mut self, popup: Popup, key: TopKey) -> Effect {
+    fn handle_popup_key(&mut self, popup: TopPopup, key: TopKey) -> KeyEffect {
         match (popup, key) {
-            (Popup::Confirm { wish, .. }, TopKey::Enter | TopKey::Letter('y')) => return Effect::Ask(wish),
-            (Popup::Confirm { .. }, _) | (_, TopKey::Escape) => {}
-            (Popup::Text { title, text, scroll }, TopKey::Up | TopKey::Down | TopKey::Page(_)) => {
+            (TopPopup::Confirm { wish, .. }, TopKey::Enter | TopKey::Char('y')) => {
+                return KeyEffect::Send(wish);
+            }
+            (TopPopup::Confirm { .. }, _) | (_, TopKey::Escape) => {}
+            (TopPopup::Text { title, text, scroll }, TopKey::Up | TopKey::Down | TopKey::Page(_)) => {
                 let by = match key {
                     TopKey::Up => -1,
                     TopKey::Page(by) => by,
@@ -162,95 +164,95 @@ impl Model {
                 };
                 let lines = u16::try_from(text.lines().count()).unwrap_or(u16::MAX);
                 let scroll = scroll.saturating_add_signed(by).min(lines.saturating_sub(1));
-                self.popup = Some(Popup::Text { title, text, scroll });
+                self.popup = Some(TopPopup::Text { title, text, scroll });
             }
-            (Popup::Text { .. }, _) => {}
-            (Popup::Choose { item, servers, at }, TopKey::Enter) => {
+            (TopPopup::Text { .. }, _) => {}
+            (TopPopup::Choose { item, servers, at }, TopKey::Enter) => {
                 let system = self.items().find(|i| i.item == item).map(|i| i.system.clone());
                 if let (Some(to), Some(system)) = (servers.get(at).cloned(), system) {
-                    return Effect::Ask(Wish::Move { system, item, to });
+                    return KeyEffect::Send(TopRequest::Move { system, item, to });
                 }
             }
-            (Popup::Choose { item, servers, at }, key) => {
+            (TopPopup::Choose { item, servers, at }, key) => {
                 let at = match key {
                     TopKey::Up => at.saturating_sub(1),
                     TopKey::Down => (at + 1).min(servers.len().saturating_sub(1)),
                     _ => at,
                 };
-                self.popup = Some(Popup::Choose { item, servers, at });
+                self.popup = Some(TopPopup::Choose { item, servers, at });
             }
-            (Popup::Filter, key) => {
+            (TopPopup::Filter, key) => {
                 match key {
-                    TopKey::Letter(letter) => self.filter.push(letter),
-                    TopKey::Back => drop(self.filter.pop()),
+                    TopKey::Char(letter) => self.filter.push(letter),
+                    TopKey::Backspace => drop(self.filter.pop()),
                     TopKey::Enter => {
-                        self.part = ScreenPart::Items;
-                        self.stay_inside();
-                        return Effect::Nothing;
+                        self.focus = TopPane::Items;
+                        self.clamp_cursors();
+                        return KeyEffect::Nothing;
                     }
                     _ => {}
                 }
-                self.popup = Some(Popup::Filter);
+                self.popup = Some(TopPopup::Filter);
             }
         }
-        self.stay_inside();
-        Effect::Nothing
+        self.clamp_cursors();
+        KeyEffect::Nothing
     }
 
-    fn drain(&mut self) -> Effect {
-        if self.part != ScreenPart::Members {
-            return Effect::Nothing;
+    fn toggle_drain(&mut self) -> KeyEffect {
+        if self.focus != TopPane::Members {
+            return KeyEffect::Nothing;
         }
-        let Some(member) = self.members().get(self.at[0]) else { return Effect::Nothing };
+        let Some(member) = self.members().get(self.cursors[0]) else { return KeyEffect::Nothing };
         let id = member.id.clone();
         if member.drained {
-            return Effect::Ask(Wish::Undrain(id));
+            return KeyEffect::Send(TopRequest::Undrain(id));
         }
         let held =
             |item: &&ItemStatus| item.holders.iter().any(|h| h.server == id && h.state == ItemState::Active);
         let held = self.status.iter().flat_map(|s| &s.items).filter(held).count();
         let question = format!("Move the {held} items of {id} to other servers, until it is undrained?");
-        self.popup = Some(Popup::Confirm { question, wish: Wish::Drain(id) });
-        Effect::Nothing
+        self.popup = Some(TopPopup::Confirm { question, wish: TopRequest::Drain(id) });
+        KeyEffect::Nothing
     }
 
-    fn choose(&mut self) {
+    fn open_move_popup(&mut self) {
         let Some(item) = self.selected_item() else { return };
         let holds =
             |id: &String| item.holders.iter().any(|h| h.server == *id && h.state == ItemState::Active);
         let servers = self.members().iter().filter(|m| !m.arbiter).map(|m| m.id.clone());
         let servers = servers.filter(|id| !holds(id)).collect();
         let item = item.item.clone();
-        self.popup = Some(Popup::Choose { item, servers, at: 0 });
+        self.popup = Some(TopPopup::Choose { item, servers, at: 0 });
     }
 
-    fn ask_of_item(&self, wish: fn(String) -> Wish) -> Effect {
-        self.selected_item().map_or(Effect::Nothing, |item| Effect::Ask(wish(item.item.clone())))
+    fn request_for_selected_item(&self, wish: fn(String) -> TopRequest) -> KeyEffect {
+        self.selected_item().map_or(KeyEffect::Nothing, |item| KeyEffect::Send(wish(item.item.clone())))
     }
 
     fn selected_item(&self) -> Option<&ItemStatus> {
-        self.items().nth(self.at[1]).filter(|_| self.part == ScreenPart::Items)
+        self.items().nth(self.cursors[1]).filter(|_| self.focus == TopPane::Items)
     }
 
-    fn step(&mut self, by: isize) {
-        let (at, by) = match self.part {
-            ScreenPart::Members => (&mut self.at[0], by),
-            ScreenPart::Items => (&mut self.at[1], by),
+    fn move_cursor(&mut self, by: isize) {
+        let (at, by) = match self.focus {
+            TopPane::Members => (&mut self.cursors[0], by),
+            TopPane::Items => (&mut self.cursors[1], by),
             // Up is back in time.
-            ScreenPart::Events => (&mut self.at[2], -by),
+            TopPane::Events => (&mut self.cursors[2], -by),
         };
         *at = at.saturating_add_signed(by);
     }
 
-    fn stay_inside(&mut self) {
+    fn clamp_cursors(&mut self) {
         let most = [self.members().len(), self.items().count(), self.events.len()];
-        for (at, most) in self.at.iter_mut().zip(most) {
+        for (at, most) in self.cursors.iter_mut().zip(most) {
             *at = (*at).min(most.saturating_sub(1));
         }
     }
 }
 
-fn help() -> Popup {
+fn help() -> TopPopup {
     let text = "\
 tab         members, items, events
 up, down    select; in events: back and forth
@@ -261,5 +263,5 @@ d           drain this server, or end that
 a           announce this item again (where it is on this host)
 r           try failed hooks of this item again
 q           quit";
-    Popup::Text { title: "keys".to_owned(), text: text.to_owned(), scroll: 0 }
+    TopPopup::Text { title: "keys".to_owned(), text: text.to_owned(), scroll: 0 }
 }

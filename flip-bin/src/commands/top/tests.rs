@@ -1,12 +1,12 @@
 //! Screens of `flip top` at 80 columns and 24 lines, and the effects of keys.
 
 use flip_core::event::ItemState;
-use flip_core::status::{CaseStatus, HolderStatus, MemberState, SiteStatus, Sites, Status};
+use flip_core::status::{CaseStatus, FederationStatus, HolderStatus, MemberState, SiteStatus, Status};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 
 use super::draw::draw;
-use super::model::{Effect, Model, Popup, ScreenPart, TopKey, Wish};
+use super::model::{KeyEffect, TopKey, TopModel, TopPane, TopPopup, TopRequest};
 
 /// Returns a status of three servers and four items; `db` is moving away from the third server.
 fn status() -> Status {
@@ -14,15 +14,15 @@ fn status() -> Status {
     serde_json::from_str(text).unwrap()
 }
 
-fn model() -> Model {
-    let mut model = Model::default();
-    model.show(status());
-    model.tell("12:00:00.000Z".to_owned(), "started node=a".to_owned());
-    model.tell("12:00:01.250Z".to_owned(), "case opened server=c".to_owned());
+fn model() -> TopModel {
+    let mut model = TopModel::default();
+    model.set_status(status());
+    model.push_event("12:00:00.000Z".to_owned(), "started node=a".to_owned());
+    model.push_event("12:00:01.250Z".to_owned(), "case opened server=c".to_owned());
     model
 }
 
-fn picture(model: &Model) -> String {
+fn picture(model: &TopModel) -> String {
     let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
     terminal.draw(|frame| draw(frame, model)).unwrap();
     let buffer = terminal.backend().buffer();
@@ -60,10 +60,10 @@ fn all_parts_fit_into_80_by_24() {
 #[test]
 fn a_death_is_not_pushed_out_by_what_follows() {
     let mut model = model();
-    model.tell("12:00:02.000Z".to_owned(), "member is down server=c".to_owned());
+    model.push_event("12:00:02.000Z".to_owned(), "member is down server=c".to_owned());
     for item in 0..9 {
-        model.tell("12:00:03.000Z".to_owned(), format!("item is active here server=a item=i{item}"));
-        model.tell("12:00:03.000Z".to_owned(), format!("announced, and confirmed item=i{item}"));
+        model.push_event("12:00:03.000Z".to_owned(), format!("item is active here server=a item=i{item}"));
+        model.push_event("12:00:03.000Z".to_owned(), format!("announced, and confirmed item=i{item}"));
     }
     let picture = picture(&model);
     assert!(picture.contains("member is down server=c"), "{picture}");
@@ -80,9 +80,9 @@ fn sites_stand_below_the_servers() {
     };
     let sites = vec![site("dc-1", "up", &["ip/192.0.2.9"]), site("dc-2", "down", &[])];
     let mut status = status();
-    status.federation = Some(Sites { site: "dc-1".into(), sites, ..Sites::default() });
-    let mut model = Model::default();
-    model.show(status);
+    status.federation = Some(FederationStatus { site: "dc-1".into(), sites, ..FederationStatus::default() });
+    let mut model = TopModel::default();
+    model.set_status(status);
     let picture = picture(&model);
     let line = |name: &str| picture.lines().position(|line| line.starts_with(name)).expect(name);
     assert!(line("MEMBER") < line("SITE") && line("SITE") + 1 == line("dc-1"), "{picture}");
@@ -101,7 +101,7 @@ fn what_is_wrong_stands_first() {
     assert!(picture(&model).starts_with(" 1 NOWHERE "), "{}", picture(&model));
     model.status.as_mut().unwrap().has_quorum = false;
     assert!(picture(&model).starts_with(" ISOLATED "));
-    model.lost = Some("the daemon has ended".to_owned());
+    model.connection_error = Some("the daemon has ended".to_owned());
     assert!(picture(&model).starts_with(" NO ANSWER "));
     assert!(picture(&model).contains("the daemon has ended"));
 }
@@ -109,57 +109,57 @@ fn what_is_wrong_stands_first() {
 #[test]
 fn a_drain_is_confirmed_and_its_end_is_not() {
     let mut model = model();
-    assert_eq!(model.key(TopKey::Letter('d')), Effect::Nothing);
+    assert_eq!(model.handle_key(TopKey::Char('d')), KeyEffect::Nothing);
     assert!(picture(&model).contains("Move the 3 items of a to other servers"), "{}", picture(&model));
-    assert_eq!(model.key(TopKey::Letter('n')), Effect::Nothing);
+    assert_eq!(model.handle_key(TopKey::Char('n')), KeyEffect::Nothing);
     assert_eq!(model.popup, None);
-    model.key(TopKey::Letter('d'));
-    assert_eq!(model.key(TopKey::Letter('y')), Effect::Ask(Wish::Drain("a".to_owned())));
+    model.handle_key(TopKey::Char('d'));
+    assert_eq!(model.handle_key(TopKey::Char('y')), KeyEffect::Send(TopRequest::Drain("a".to_owned())));
     model.status.as_mut().unwrap().members[1].drained = true;
-    model.key(TopKey::Down);
-    assert_eq!(model.key(TopKey::Letter('d')), Effect::Ask(Wish::Undrain("b".to_owned())));
+    model.handle_key(TopKey::Down);
+    assert_eq!(model.handle_key(TopKey::Char('d')), KeyEffect::Send(TopRequest::Undrain("b".to_owned())));
 }
 
 #[test]
 fn why_is_asked_of_the_selected_item() {
     let mut model = model();
-    assert_eq!(model.key(TopKey::Enter), Effect::Nothing, "no item is selected among members");
-    model.key(TopKey::Next);
-    model.key(TopKey::Down);
-    assert_eq!(model.part, ScreenPart::Items);
-    assert_eq!(model.key(TopKey::Letter('w')), Effect::Ask(Wish::Why("mail".to_owned())));
-    model.key(TopKey::Letter('/'));
+    assert_eq!(model.handle_key(TopKey::Enter), KeyEffect::Nothing, "no item is selected among members");
+    model.handle_key(TopKey::Tab);
+    model.handle_key(TopKey::Down);
+    assert_eq!(model.focus, TopPane::Items);
+    assert_eq!(model.handle_key(TopKey::Char('w')), KeyEffect::Send(TopRequest::Why("mail".to_owned())));
+    model.handle_key(TopKey::Char('/'));
     for letter in "cr".chars() {
-        model.key(TopKey::Letter(letter));
+        model.handle_key(TopKey::Char(letter));
     }
     assert!(picture(&model).contains("cr_"));
-    model.key(TopKey::Enter);
+    model.handle_key(TopKey::Enter);
     assert_eq!(model.items().count(), 1);
-    assert_eq!(model.key(TopKey::Enter), Effect::Ask(Wish::Why("cron".to_owned())));
-    assert_eq!(model.key(TopKey::Escape), Effect::Nothing, "the filter ends first");
+    assert_eq!(model.handle_key(TopKey::Enter), KeyEffect::Send(TopRequest::Why("cron".to_owned())));
+    assert_eq!(model.handle_key(TopKey::Escape), KeyEffect::Nothing, "the filter ends first");
     assert_eq!(model.items().count(), 4);
-    assert_eq!(model.key(TopKey::Escape), Effect::Quit);
+    assert_eq!(model.handle_key(TopKey::Escape), KeyEffect::Quit);
 }
 
 #[test]
 fn long_answers_scroll_and_selections_stay_inside() {
     let mut model = model();
     let text: String = (0..100).map(|n| format!("line {n}\n")).collect();
-    model.popup = Some(Popup::Text { title: "why".to_owned(), text, scroll: 0 });
+    model.popup = Some(TopPopup::Text { title: "why".to_owned(), text, scroll: 0 });
     assert!(picture(&model).contains("line 0") && !picture(&model).contains("line 60"));
     for _ in 0..6 {
-        model.key(TopKey::Page(10));
+        model.handle_key(TopKey::Page(10));
     }
     assert!(picture(&model).contains("line 60"), "{}", picture(&model));
-    model.key(TopKey::Escape);
+    model.handle_key(TopKey::Escape);
     for _ in 0..9 {
-        model.key(TopKey::Down);
+        model.handle_key(TopKey::Down);
     }
-    assert_eq!(model.at[0], 2);
+    assert_eq!(model.cursors[0], 2);
     let mut fewer = status();
     fewer.members.truncate(1);
-    model.show(fewer);
-    assert_eq!(model.at[0], 0);
+    model.set_status(fewer);
+    assert_eq!(model.cursors[0], 0);
 }
 
 #[test]

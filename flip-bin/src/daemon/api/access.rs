@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::SystemTime;
 
-use crate::shared::certificates::certificates;
+use crate::shared::certificates::read_certificates;
 use anyhow::{Context, bail};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use flip_core::config::{Admin, AdminTls};
+use flip_core::config::{AdminConfig, AdminTls};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::server::WebPkiClientVerifier;
@@ -24,24 +24,24 @@ use zeroize::Zeroizing;
 use super::readers::Redact;
 
 /// The largest file of tokens, in bytes.
-const FILE: u64 = 64 * 1024;
+const MAX_TOKEN_FILE_BYTES: u64 = 64 * 1024;
 /// The shortest token. A shorter one could be guessed.
-const SHORTEST: usize = 16;
+const MIN_TOKEN_LEN: usize = 16;
 
 /// The header that has only a token. The page uses it, so that the browser can send the password of
 /// a proxy in `Authorization`. It is empty if the page has no token.
-pub const TOKEN: &str = "flip-token";
+pub const TOKEN_HEADER: &str = "flip-token";
 
 /// The rights of a client. The guard adds them to the extensions of its requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum ClientRole {
     Read,
     Admin,
 }
 
-impl Role {
+impl ClientRole {
     /// Returns an answer as such a client gets it.
-    pub fn shown<T: Redact>(self, mut answer: T) -> T {
+    pub fn redacted<T: Redact>(self, mut answer: T) -> T {
         if self == Self::Read {
             answer.redact();
         }
@@ -51,55 +51,55 @@ impl Role {
 
 /// The token of a request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Given {
-    Nothing,
-    Wrong,
-    Token(String, Role),
+pub enum AuthResult {
+    Missing,
+    Invalid,
+    Valid(String, ClientRole),
 }
 
 /// The tokens that clients may use by TCP, and the certificates of the server.
-pub struct Access {
-    admin: Admin,
+pub struct AccessControl {
+    admin: AdminConfig,
     /// The folder of the config. Paths are relative to it.
     dir: PathBuf,
-    files: RwLock<Content>,
+    credentials: RwLock<ApiCredentials>,
 }
 
-struct Content {
-    tokens: Vec<Token>,
+struct ApiCredentials {
+    tokens: Vec<ApiToken>,
     tls: Option<Arc<ServerConfig>>,
     /// When each file of `tls` was changed last.
-    changed: Vec<Option<SystemTime>>,
+    tls_mtimes: Vec<Option<SystemTime>>,
 }
 
 /// A token, compared by its hash: that takes the same time for every guess.
-struct Token {
+struct ApiToken {
     name: String,
-    role: Role,
+    role: ClientRole,
     hash: blake3::Hash,
 }
 
-impl fmt::Debug for Access {
+impl fmt::Debug for AccessControl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Access").field("admin", &self.admin).finish_non_exhaustive()
     }
 }
 
-impl Access {
+impl AccessControl {
     /// Reads all files; paths are relative to `dir`.
-    pub fn read(admin: &Admin, dir: &Path) -> anyhow::Result<Self> {
-        let content = Content::read(admin, dir)?;
-        Ok(Self { admin: admin.clone(), dir: dir.to_owned(), files: RwLock::new(content) })
+    pub fn read(admin: &AdminConfig, dir: &Path) -> anyhow::Result<Self> {
+        let content = ApiCredentials::read(admin, dir)?;
+        Ok(Self { admin: admin.clone(), dir: dir.to_owned(), credentials: RwLock::new(content) })
     }
 
     /// Reads all files again. If one cannot be used, nothing changes.
     pub fn reload(&self) -> anyhow::Result<()> {
-        let content = Content::read(&self.admin, &self.dir)?;
-        *self.files.write().unwrap_or_else(PoisonError::into_inner) = content;
+        let content = ApiCredentials::read(&self.admin, &self.dir)?;
+        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = content;
         Ok(())
     }
 
-    pub fn listen(&self) -> std::net::SocketAddr {
+    pub fn listen_addr(&self) -> std::net::SocketAddr {
         self.admin.listen
     }
 
@@ -109,12 +109,12 @@ impl Access {
 
     /// Returns whether requests without a token may read. The config allows that on the loopback
     /// only.
-    pub fn is_open(&self) -> bool {
+    pub fn allows_anonymous_read(&self) -> bool {
         self.admin.token_file.is_none() && self.admin.read_token_file.is_none()
     }
 
     /// Returns whether any token allows changes.
-    pub fn has_admin(&self) -> bool {
+    pub fn has_admin_token(&self) -> bool {
         self.admin.token_file.is_some()
     }
 
@@ -122,50 +122,50 @@ impl Access {
     /// again.
     pub fn tls(&self) -> Option<Arc<ServerConfig>> {
         let files = self.admin.tls.as_ref()?;
-        let changed = changed(files, &self.dir);
-        if self.content().changed != changed {
-            let tls = server(files, &self.dir);
-            let mut content = self.files.write().unwrap_or_else(PoisonError::into_inner);
-            content.changed = changed;
+        let changed = tls_file_mtimes(files, &self.dir);
+        if self.credentials().tls_mtimes != changed {
+            let tls = tls_server_config(files, &self.dir);
+            let mut content = self.credentials.write().unwrap_or_else(PoisonError::into_inner);
+            content.tls_mtimes = changed;
             match tls {
                 Ok(tls) => content.tls = Some(Arc::new(tls)),
                 // Its other file may be written in a moment, and changes then.
                 Err(error) => tracing::warn!("the certificate was renewed, and the old one stays: {error:#}"),
             }
         }
-        self.content().tls.clone()
+        self.credentials().tls.clone()
     }
 
     /// Finds the token of a request: in a header of its own, as `Bearer TOKEN`, or as the password
     /// of `Basic` with any user. If the header of its own is there, the other one is ignored,
     /// because it is for a proxy.
-    pub fn find(&self, headers: &HeaderMap) -> Given {
-        if let Some(token) = headers.get(TOKEN).filter(|token| !token.is_empty()) {
-            return self.owner(token.as_bytes());
+    pub fn authenticate(&self, headers: &HeaderMap) -> AuthResult {
+        if let Some(token) = headers.get(TOKEN_HEADER).filter(|token| !token.is_empty()) {
+            return self.verify_token(token.as_bytes());
         }
-        let Some(header) = headers.get(AUTHORIZATION) else { return Given::Nothing };
-        token_of(header).map_or(Given::Wrong, |token| self.owner(token.as_bytes()))
+        let Some(header) = headers.get(AUTHORIZATION) else { return AuthResult::Missing };
+        parse_authorization(header).map_or(AuthResult::Invalid, |token| self.verify_token(token.as_bytes()))
     }
 
     /// Returns the owner of a token.
-    fn owner(&self, token: &[u8]) -> Given {
+    fn verify_token(&self, token: &[u8]) -> AuthResult {
         let given = blake3::hash(token);
         // Compares all of them, so that the time does not reveal a near match. The comparison of
         // hashes takes constant time.
-        let content = self.content();
+        let content = self.credentials();
         let found = content.tokens.iter().fold(None, |found, token| match token.hash == given {
             true => Some(token),
             false => found,
         });
-        found.map_or(Given::Wrong, |token| Given::Token(token.name.clone(), token.role))
+        found.map_or(AuthResult::Invalid, |token| AuthResult::Valid(token.name.clone(), token.role))
     }
 
-    fn content(&self) -> std::sync::RwLockReadGuard<'_, Content> {
-        self.files.read().unwrap_or_else(PoisonError::into_inner)
+    fn credentials(&self) -> std::sync::RwLockReadGuard<'_, ApiCredentials> {
+        self.credentials.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn token_of(header: &HeaderValue) -> Option<Zeroizing<String>> {
+fn parse_authorization(header: &HeaderValue) -> Option<Zeroizing<String>> {
     let (scheme, given) = header.to_str().ok()?.split_once(' ')?;
     let given = given.trim();
     if scheme.eq_ignore_ascii_case("bearer") {
@@ -179,27 +179,27 @@ fn token_of(header: &HeaderValue) -> Option<Zeroizing<String>> {
     Some(Zeroizing::new(password.to_owned()))
 }
 
-impl Content {
-    fn read(admin: &Admin, dir: &Path) -> anyhow::Result<Self> {
+impl ApiCredentials {
+    fn read(admin: &AdminConfig, dir: &Path) -> anyhow::Result<Self> {
         let mut tokens = Vec::new();
-        let files = [(&admin.token_file, Role::Admin), (&admin.read_token_file, Role::Read)];
+        let files = [(&admin.token_file, ClientRole::Admin), (&admin.read_token_file, ClientRole::Read)];
         for (file, role) in files.into_iter().filter_map(|(file, role)| Some((file.as_ref()?, role))) {
             tokens.extend(read_tokens(&dir.join(file), role)?);
         }
-        let changed = admin.tls.as_ref().map_or_else(Vec::new, |tls| changed(tls, dir));
-        let tls = admin.tls.as_ref().map(|tls| server(tls, dir)).transpose()?;
-        Ok(Self { tokens, tls: tls.map(Arc::new), changed })
+        let changed = admin.tls.as_ref().map_or_else(Vec::new, |tls| tls_file_mtimes(tls, dir));
+        let tls = admin.tls.as_ref().map(|tls| tls_server_config(tls, dir)).transpose()?;
+        Ok(Self { tokens, tls: tls.map(Arc::new), tls_mtimes: changed })
     }
 }
 
 /// Returns when each file was changed last; none for one that cannot be looked at.
-fn changed(tls: &AdminTls, dir: &Path) -> Vec<Option<SystemTime>> {
+fn tls_file_mtimes(tls: &AdminTls, dir: &Path) -> Vec<Option<SystemTime>> {
     let files = [Some(&tls.cert), Some(&tls.key), tls.client_ca.as_ref()].into_iter().flatten();
     files.map(|file| std::fs::metadata(dir.join(file)).ok()?.modified().ok()).collect()
 }
 
 /// Reads the tokens of a file: one per line, each after its name if it has one.
-fn read_tokens(path: &Path, role: Role) -> anyhow::Result<Vec<Token>> {
+fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
     let shown = path.display();
     let mut text = Zeroizing::new(String::new());
     let file = std::fs::File::open(path);
@@ -213,7 +213,7 @@ fn read_tokens(path: &Path, role: Role) -> anyhow::Result<Vec<Token>> {
             mode & 0o777
         );
     }
-    file.take(FILE)
+    file.take(MAX_TOKEN_FILE_BYTES)
         .read_to_string(&mut text)
         .with_context(|| format!("cannot read the tokens in {shown}"))?;
     let mut tokens = Vec::new();
@@ -221,16 +221,19 @@ fn read_tokens(path: &Path, role: Role) -> anyhow::Result<Vec<Token>> {
         text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'))
     {
         let words: Vec<_> = line.split_whitespace().collect();
-        let default = if role == Role::Admin { "admin" } else { "read" };
+        let default = if role == ClientRole::Admin { "admin" } else { "read" };
         let (name, token) = match words.as_slice() {
             [token] => (default, *token),
             [name, token] => (*name, *token),
             _ => bail!("{shown}:{}: expected one token, or a name and its token", at + 1),
         };
-        if token.len() < SHORTEST {
-            bail!("{shown}:{}: a token has at least {SHORTEST} characters; flip keygen prints one", at + 1);
+        if token.len() < MIN_TOKEN_LEN {
+            bail!(
+                "{shown}:{}: a token has at least {MIN_TOKEN_LEN} characters; flip keygen prints one",
+                at + 1
+            );
         }
-        tokens.push(Token { name: name.to_owned(), role, hash: blake3::hash(token.as_bytes()) });
+        tokens.push(ApiToken { name: name.to_owned(), role, hash: blake3::hash(token.as_bytes()) });
     }
     if tokens.is_empty() {
         bail!("there is no token in {shown}; make one with: flip keygen --out {shown}");
@@ -239,10 +242,10 @@ fn read_tokens(path: &Path, role: Role) -> anyhow::Result<Vec<Token>> {
 }
 
 /// Returns the TLS settings of the server: version 1.3 only.
-fn server(tls: &AdminTls, dir: &Path) -> anyhow::Result<ServerConfig> {
+fn tls_server_config(tls: &AdminTls, dir: &Path) -> anyhow::Result<ServerConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let cert = dir.join(&tls.cert);
-    let chain = certificates(&cert)?;
+    let chain = read_certificates(&cert)?;
     let key = dir.join(&tls.key);
     let private = PrivateKeyDer::from_pem_file(&key)
         .map_err(|error| anyhow::anyhow!("cannot use the private key in {}: {error}", key.display()))?;
@@ -253,7 +256,7 @@ fn server(tls: &AdminTls, dir: &Path) -> anyhow::Result<ServerConfig> {
         Some(file) => {
             let file = dir.join(file);
             let mut roots = RootCertStore::empty();
-            for certificate in certificates(&file)? {
+            for certificate in read_certificates(&file)? {
                 roots
                     .add(certificate)
                     .with_context(|| format!("cannot use the certificates in {}", file.display()))?;
@@ -277,20 +280,20 @@ mod tests {
 
     use super::*;
 
-    fn access(token: &str, read: &str) -> anyhow::Result<(Access, tempfile::TempDir)> {
+    fn access(token: &str, read: &str) -> anyhow::Result<(AccessControl, tempfile::TempDir)> {
         let dir = tempfile::tempdir()?;
         for (name, text) in [("token", token), ("read", read)] {
             std::fs::write(dir.path().join(name), text)?;
             std::fs::set_permissions(dir.path().join(name), std::fs::Permissions::from_mode(0o600))?;
         }
-        let admin = Admin {
+        let admin = AdminConfig {
             listen: "127.0.0.1:1".parse()?,
             token_file: Some("token".to_owned()),
             read_token_file: Some("read".to_owned()),
             tls: None,
             hosts: Vec::new(),
         };
-        Ok((Access::read(&admin, dir.path())?, dir))
+        Ok((AccessControl::read(&admin, dir.path())?, dir))
     }
 
     #[test]
@@ -298,48 +301,52 @@ mod tests {
         let text = "# of people\nann 0123456789abcdef\n\n  bob   fedcba9876543210  \n";
         let (access, dir) = access(text, "look-look-look-look\n").unwrap();
         let table = [
-            ("Bearer 0123456789abcdef", Given::Token("ann".into(), Role::Admin)),
-            ("bearer  fedcba9876543210", Given::Token("bob".into(), Role::Admin)),
-            ("Bearer look-look-look-look", Given::Token("read".into(), Role::Read)),
+            ("Bearer 0123456789abcdef", AuthResult::Valid("ann".into(), ClientRole::Admin)),
+            ("bearer  fedcba9876543210", AuthResult::Valid("bob".into(), ClientRole::Admin)),
+            ("Bearer look-look-look-look", AuthResult::Valid("read".into(), ClientRole::Read)),
             // anybody:0123456789abcdef
-            ("Basic YW55Ym9keTowMTIzNDU2Nzg5YWJjZGVm", Given::Token("ann".into(), Role::Admin)),
-            ("Bearer 0123456789abcde", Given::Wrong),
-            ("Bearer 0123456789abcdef0", Given::Wrong),
-            ("Bearer ann", Given::Wrong),
-            ("Bearer ", Given::Wrong),
-            ("Bearer", Given::Wrong),
-            ("0123456789abcdef", Given::Wrong),
-            ("Digest 0123456789abcdef", Given::Wrong),
-            ("Basic !!!!", Given::Wrong),
-            ("Basic YWJj", Given::Wrong),
+            ("Basic YW55Ym9keTowMTIzNDU2Nzg5YWJjZGVm", AuthResult::Valid("ann".into(), ClientRole::Admin)),
+            ("Bearer 0123456789abcde", AuthResult::Invalid),
+            ("Bearer 0123456789abcdef0", AuthResult::Invalid),
+            ("Bearer ann", AuthResult::Invalid),
+            ("Bearer ", AuthResult::Invalid),
+            ("Bearer", AuthResult::Invalid),
+            ("0123456789abcdef", AuthResult::Invalid),
+            ("Digest 0123456789abcdef", AuthResult::Invalid),
+            ("Basic !!!!", AuthResult::Invalid),
+            ("Basic YWJj", AuthResult::Invalid),
         ];
         let headers = |name: &'static str, value: &str| {
             HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_str(value).unwrap())])
         };
         for (header, given) in table {
-            assert_eq!(access.find(&headers("authorization", header)), given, "{header}");
+            assert_eq!(access.authenticate(&headers("authorization", header)), given, "{header}");
         }
-        assert_eq!(access.find(&HeaderMap::new()), Given::Nothing);
+        assert_eq!(access.authenticate(&HeaderMap::new()), AuthResult::Missing);
 
         // A token in its own header, beside the password of a proxy.
         let mut both = headers("authorization", "Basic YWRtaW46Z2VoZWlt");
-        both.insert(TOKEN, HeaderValue::from_static("look-look-look-look"));
-        assert_eq!(access.find(&both), Given::Token("read".into(), Role::Read));
-        both.insert(TOKEN, HeaderValue::from_static("wrong-wrong-wrong-wrong"));
+        both.insert(TOKEN_HEADER, HeaderValue::from_static("look-look-look-look"));
+        assert_eq!(access.authenticate(&both), AuthResult::Valid("read".into(), ClientRole::Read));
+        both.insert(TOKEN_HEADER, HeaderValue::from_static("wrong-wrong-wrong-wrong"));
         both.insert(AUTHORIZATION, HeaderValue::from_static("Bearer 0123456789abcdef"));
-        assert_eq!(access.find(&both), Given::Wrong);
+        assert_eq!(access.authenticate(&both), AuthResult::Invalid);
         // A proxy may add the token.
-        both.insert(TOKEN, HeaderValue::from_static(""));
-        assert_eq!(access.find(&both), Given::Token("ann".into(), Role::Admin));
+        both.insert(TOKEN_HEADER, HeaderValue::from_static(""));
+        assert_eq!(access.authenticate(&both), AuthResult::Valid("ann".into(), ClientRole::Admin));
 
         let value = headers("authorization", "Bearer new-new-new-new-new");
         std::fs::write(dir.path().join("token"), "new-new-new-new-new").unwrap();
-        assert_eq!(access.find(&value), Given::Wrong, "not read before it is told to");
+        assert_eq!(access.authenticate(&value), AuthResult::Invalid, "not read before it is told to");
         access.reload().unwrap();
-        assert_eq!(access.find(&value), Given::Token("admin".into(), Role::Admin));
+        assert_eq!(access.authenticate(&value), AuthResult::Valid("admin".into(), ClientRole::Admin));
         std::fs::write(dir.path().join("token"), "short").unwrap();
         assert!(access.reload().unwrap_err().to_string().contains("at least 16 characters"));
-        assert_eq!(access.find(&value), Given::Token("admin".into(), Role::Admin), "as it was");
+        assert_eq!(
+            access.authenticate(&value),
+            AuthResult::Valid("admin".into(), ClientRole::Admin),
+            "as it was"
+        );
     }
 
     #[test]

@@ -5,37 +5,37 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use flip_core::Command;
-use flip_systems::flip::Refusal;
+use flip_systems::flip::CommandError;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use super::error::{ApiError, Refusals};
-use super::guard::Audited;
-use super::json::{self, AskedQuery, Json, Name};
-use super::{Api, LIMIT, in_time};
-use crate::shared::api::Done;
-use crate::shared::keys::{AddedKey, HexKey, KeyId};
+use super::error::{ApiError, ErrorResponses};
+use super::guard::AuditResult;
+use super::json::{self, JsonBody, PathName, QueryParams};
+use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
+use crate::shared::api::CommandResponse;
+use crate::shared::keys::{HexKey, KeyId, KeyToAdd};
 
 /// How long plugins may take to stop and to start.
-const RELOAD_LIMIT: Duration = Duration::from_secs(80);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Waits for `command`, but no longer than `limit`, and answers the request with its outcome.
-pub async fn done(
+pub async fn await_command(
     limit: Duration,
-    command: impl Future<Output = Result<String, Refusal>>,
+    command: impl Future<Output = Result<String, CommandError>>,
 ) -> Result<Response, ApiError> {
-    in_time(limit, command).await.map(answer)
+    with_timeout(limit, command).await.map(command_response)
 }
 
 /// Answers that `done` was done, and passes that on to the guard, which reports the change.
-fn answer(done: String) -> Response {
-    let mut response = json::response(&Done { done: done.clone() }).into_response();
-    response.extensions_mut().insert(Audited(Ok(done)));
+fn command_response(done: String) -> Response {
+    let mut response = json::response(&CommandResponse { done: done.clone() }).into_response();
+    response.extensions_mut().insert(AuditResult(Ok(done)));
     response
 }
 
-async fn command(api: &Api, command: Command) -> Result<Response, ApiError> {
-    done(LIMIT, api.node.command(command)).await
+async fn run_command(api: &ApiState, command: Command) -> Result<Response, ApiError> {
+    await_command(NODE_RESPONSE_TIMEOUT, api.node.command(command)).await
 }
 
 /// Whether the operator answers for silent servers.
@@ -58,7 +58,7 @@ impl ForceQuery {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Older {
+pub struct DrainQuery {
     /// Resets those that it still serves.
     #[serde(default)]
     pub reset: bool,
@@ -68,15 +68,15 @@ pub struct Older {
 /// have moved.
 #[utoipa::path(
     post, path = "/v1/drain/{server}", tag = "operate",
-    params(("server" = String, Path, description = "its id"), Older),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    params(("server" = String, Path, description = "its id"), DrainQuery),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
 pub async fn drain(
-    State(api): State<Api>,
-    Name(server): Name,
-    AskedQuery(older): AskedQuery<Older>,
+    State(api): State<ApiState>,
+    PathName(server): PathName,
+    QueryParams(older): QueryParams<DrainQuery>,
 ) -> Result<Response, ApiError> {
-    let drained = command(&api, Command::Drain { server: server.clone() }).await?;
+    let drained = run_command(&api, Command::Drain { server: server.clone() }).await?;
     if older.reset {
         // If the node has ended, so has the service of this server.
         let _ = api.node.end_older_connections(&server).await;
@@ -88,49 +88,52 @@ pub async fn drain(
 #[utoipa::path(
     post, path = "/v1/undrain/{server}", tag = "operate",
     params(("server" = String, Path, description = "its id")),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
-pub async fn undrain(State(api): State<Api>, Name(server): Name) -> Result<Response, ApiError> {
-    command(&api, Command::Undrain { server }).await
+pub async fn undrain(State(api): State<ApiState>, PathName(server): PathName) -> Result<Response, ApiError> {
+    run_command(&api, Command::Undrain { server }).await
 }
 
 /// Confirms that an unclean item is released. Make sure that it is, because flip does not check it.
 #[utoipa::path(
     post, path = "/v1/confirm-released/{item}", tag = "operate",
     params(("item" = String, Path, description = "its name, or one of its addresses")),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
-pub async fn confirm_released(State(api): State<Api>, Name(item): Name) -> Result<Response, ApiError> {
-    command(&api, Command::ConfirmReleased { item }).await
+pub async fn confirm_released(
+    State(api): State<ApiState>,
+    PathName(item): PathName,
+) -> Result<Response, ApiError> {
+    run_command(&api, Command::ConfirmReleased { item }).await
 }
 
 /// Runs the failed hooks of an item on this server again.
 #[utoipa::path(
     post, path = "/v1/retry/{item}", tag = "operate",
     params(("item" = String, Path, description = "its name, or one of its addresses")),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
-pub async fn retry(State(api): State<Api>, Name(item): Name) -> Result<Response, ApiError> {
-    command(&api, Command::Retry { item }).await
+pub async fn retry(State(api): State<ApiState>, PathName(item): PathName) -> Result<Response, ApiError> {
+    run_command(&api, Command::Retry { item }).await
 }
 
 /// Announces an item of this server again.
 #[utoipa::path(
     post, path = "/v1/announce/{item}", tag = "operate",
     params(("item" = String, Path, description = "its name, or one of its addresses")),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
-pub async fn announce(State(api): State<Api>, Name(item): Name) -> Result<Response, ApiError> {
-    command(&api, Command::Announce { item: Some(item) }).await
+pub async fn announce(State(api): State<ApiState>, PathName(item): PathName) -> Result<Response, ApiError> {
+    run_command(&api, Command::Announce { item: Some(item) }).await
 }
 
 /// Announces all items of this server again.
 #[utoipa::path(
     post, path = "/v1/announce", tag = "operate",
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
-pub async fn announce_all(State(api): State<Api>) -> Result<Response, ApiError> {
-    command(&api, Command::Announce { item: None }).await
+pub async fn announce_all(State(api): State<ApiState>) -> Result<Response, ApiError> {
+    run_command(&api, Command::Announce { item: None }).await
 }
 
 /// Reads the config, scripts, tokens and certificates again. All files are checked first: if one
@@ -138,30 +141,30 @@ pub async fn announce_all(State(api): State<Api>) -> Result<Response, ApiError> 
 #[utoipa::path(
     post, path = "/v1/reload", tag = "operate",
     params(ForceQuery),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
 pub async fn reload(
-    State(api): State<Api>,
-    AskedQuery(by): AskedQuery<ForceQuery>,
+    State(api): State<ApiState>,
+    QueryParams(by): QueryParams<ForceQuery>,
 ) -> Result<Response, ApiError> {
     // A task of its own, so that the reload goes on if the client closes the connection.
     let Some(reload) = api.reload.clone() else {
         return Err(ApiError::not_found("the federation has no files of its own"));
     };
     let run = tokio::spawn(async move { reload.run(by.force).await });
-    done(RELOAD_LIMIT, async { run.await.unwrap_or(Err(Refusal::Ended)) }).await
+    await_command(RELOAD_TIMEOUT, async { run.await.unwrap_or(Err(CommandError::Ended)) }).await
 }
 
 /// Says what `POST` would do with the changed config file, and changes nothing.
 #[utoipa::path(
     get, path = "/v1/reload", tag = "operate",
-    responses((status = 200, body = Done, description = "what would be done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what would be done"), ErrorResponses),
 )]
-pub async fn reload_preview(State(api): State<Api>) -> Result<Response, ApiError> {
+pub async fn reload_preview(State(api): State<ApiState>) -> Result<Response, ApiError> {
     let Some(reload) = api.reload.clone() else {
         return Err(ApiError::not_found("the federation has no files of its own"));
     };
-    done(RELOAD_LIMIT, async move { reload.preview().await }).await
+    await_command(RELOAD_TIMEOUT, async move { reload.preview().await }).await
 }
 
 /// A new key.
@@ -170,7 +173,7 @@ pub async fn reload_preview(State(api): State<Api>) -> Result<Response, ApiError
 pub struct NewKey {
     /// 64 hexadecimal digits, or `config` for the key in the daemon's config file.
     #[schema(value_type = String)]
-    pub key: AddedKey,
+    pub key: KeyToAdd,
 }
 
 /// Adds a key to the cluster. All servers accept it, and none uses it yet.
@@ -178,48 +181,48 @@ pub struct NewKey {
     post, path = "/v1/keys", tag = "keys",
     params(ForceQuery),
     request_body = NewKey,
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
 pub async fn key_add(
-    State(api): State<Api>,
-    AskedQuery(by): AskedQuery<ForceQuery>,
-    Json(new): Json<NewKey>,
+    State(api): State<ApiState>,
+    QueryParams(by): QueryParams<ForceQuery>,
+    JsonBody(new): JsonBody<NewKey>,
 ) -> Result<Response, ApiError> {
     let add = match new.key {
-        AddedKey::OfConfig => Command::KeyAddOwn,
-        AddedKey::Given(HexKey(key)) => Command::KeyAdd { key },
+        KeyToAdd::OfConfig => Command::KeyAddOwn,
+        KeyToAdd::Given(HexKey(key)) => Command::KeyAdd { key },
     };
-    command(&api, by.apply(add)).await
+    run_command(&api, by.apply(add)).await
 }
 
 /// Makes all servers use this key.
 #[utoipa::path(
     post, path = "/v1/keys/{key}/use", tag = "keys",
     params(("key" = String, Path, description = "its id: two hexadecimal digits"), ForceQuery),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
 pub async fn key_use(
-    State(api): State<Api>,
-    Name(key): Name,
-    AskedQuery(by): AskedQuery<ForceQuery>,
+    State(api): State<ApiState>,
+    PathName(key): PathName,
+    QueryParams(by): QueryParams<ForceQuery>,
 ) -> Result<Response, ApiError> {
-    command(&api, by.apply(Command::KeyUse { id: key_id(&key)?.0 })).await
+    run_command(&api, by.apply(Command::KeyUse { id: parse_key_id(&key)?.0 })).await
 }
 
 /// Removes a key that is not in use.
 #[utoipa::path(
     delete, path = "/v1/keys/{key}", tag = "keys",
     params(("key" = String, Path, description = "its id: two hexadecimal digits"), ForceQuery),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
 pub async fn key_remove(
-    State(api): State<Api>,
-    Name(key): Name,
-    AskedQuery(by): AskedQuery<ForceQuery>,
+    State(api): State<ApiState>,
+    PathName(key): PathName,
+    QueryParams(by): QueryParams<ForceQuery>,
 ) -> Result<Response, ApiError> {
-    command(&api, by.apply(Command::KeyRemove { id: key_id(&key)?.0 })).await
+    run_command(&api, by.apply(Command::KeyRemove { id: parse_key_id(&key)?.0 })).await
 }
 
-fn key_id(text: &str) -> Result<KeyId, ApiError> {
+fn parse_key_id(text: &str) -> Result<KeyId, ApiError> {
     text.parse().map_err(|why: String| ApiError::not_found(why))
 }

@@ -9,32 +9,33 @@ use axum::extract::State;
 use axum::response::Response;
 use flip_core::Command;
 use flip_core::catalog::{Edit, Listing};
-use flip_core::limits::EDITS;
+use flip_core::limits::MAX_EDITS_PER_COMMAND;
 use flip_systems::privileges::why_unreadable;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::Api;
-use super::commands::done;
-use super::error::{ApiError, Refusals};
-use super::json::{self, Json};
-use crate::shared::api::Done;
-use crate::shared::programs::is_program;
+use super::ApiState;
+use super::commands::await_command;
+use super::error::{ApiError, ErrorResponses};
+use super::json::{self, JsonBody};
+use crate::shared::api::CommandResponse;
+use crate::shared::programs::check_executable;
 
 /// How long the loop may take to return its catalog.
-const SHOWN: Duration = Duration::from_secs(5);
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default of `timeout_ms`.
-pub const TIMEOUT: Duration = Duration::from_secs(10);
+pub const DEFAULT_EDIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest `timeout_ms`.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_EDIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the loop may take beyond the timeout of the edit.
-const MORE: Duration = Duration::from_secs(5);
+const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Edits that take effect together or not at all.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Edits {
+#[schema(as = Edits)]
+pub struct EditRequestBody {
     /// The edits, in this order.
     pub edits: Vec<Edit>,
     /// Answer when the asked server has saved the edits, without waiting for a majority of the
@@ -52,24 +53,30 @@ pub struct Edits {
 /// only this server.
 #[utoipa::path(
     post, path = "/v1/edit", tag = "edit",
-    request_body = Edits,
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    request_body = EditRequestBody,
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
-pub async fn edit(State(api): State<Api>, Json(wanted): Json<Edits>) -> Result<Response, ApiError> {
-    let Edits { edits, local, force, timeout_ms } = wanted;
+pub async fn edit(
+    State(api): State<ApiState>,
+    JsonBody(wanted): JsonBody<EditRequestBody>,
+) -> Result<Response, ApiError> {
+    let EditRequestBody { edits, local, force, timeout_ms } = wanted;
     let invalid =
         |message: String| ApiError::new(axum::http::StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
-    if edits.is_empty() || edits.len() > EDITS {
-        return Err(invalid(format!("edits: found {}, expected 1 to {EDITS}", edits.len())));
+    if edits.is_empty() || edits.len() > MAX_EDITS_PER_COMMAND {
+        return Err(invalid(format!("edits: found {}, expected 1 to {MAX_EDITS_PER_COMMAND}", edits.len())));
     }
-    let timeout = timeout_ms.map_or(TIMEOUT, Duration::from_millis);
-    if timeout.is_zero() || timeout > LONGEST {
-        let message =
-            format!("timeout_ms: found {}, expected 1 to {}", timeout.as_millis(), LONGEST.as_millis());
+    let timeout = timeout_ms.map_or(DEFAULT_EDIT_TIMEOUT, Duration::from_millis);
+    if timeout.is_zero() || timeout > MAX_EDIT_TIMEOUT {
+        let message = format!(
+            "timeout_ms: found {}, expected 1 to {}",
+            timeout.as_millis(),
+            MAX_EDIT_TIMEOUT.as_millis()
+        );
         return Err(invalid(message));
     }
     if let Some(federation) = &api.federation
-        && let Some(why) = federation.refuses(&edits).await
+        && let Some(why) = federation.refusal_reason(&edits).await
     {
         return Err(ApiError::new(axum::http::StatusCode::CONFLICT, "refused", why));
     }
@@ -78,7 +85,7 @@ pub async fn edit(State(api): State<Api>, Json(wanted): Json<Edits>) -> Result<R
     let warning = missing_interfaces(&edits, me) + &missing_files(&edits, me);
     let command = Command::Edit { edits, local, force, timeout };
     let command = async { api.node.command(command).await.map(|done| done + &warning) };
-    done(timeout + MORE, command).await
+    await_command(timeout + EDIT_TIMEOUT_MARGIN, command).await
 }
 
 /// Warns about interfaces that edits name and that this host does not have, as `flip check` does.
@@ -108,7 +115,7 @@ fn missing_files(edits: &[Edit], me: &str) -> String {
             |path: &String| Some(format!("; warning: on {me}, {path} {}", judge(Path::new(path)).err()?));
         files.iter().filter_map(line).collect()
     };
-    trouble(&["alive", "down", "notify", "command"], is_program)
+    trouble(&["alive", "down", "notify", "command"], check_executable)
         + &trouble(&["ca_file", "cert_file", "key_file", "password_file"], is_readable)
 }
 
@@ -141,12 +148,12 @@ fn find_files(value: &Value, under: &[&str], found: &mut BTreeSet<String>) {
 /// origin of each.
 #[utoipa::path(
     get, path = "/v1/catalog", tag = "edit",
-    responses((status = 200, body = Listing, description = "servers, systems and items"), Refusals),
+    responses((status = 200, body = Listing, description = "servers, systems and items"), ErrorResponses),
 )]
-pub async fn catalog(State(api): State<Api>) -> Result<Response, ApiError> {
-    match tokio::time::timeout(SHOWN, api.node.catalog()).await {
-        Ok(Ok(catalog)) => json::written(move || Ok(json::response(&catalog.list()))).await,
+pub async fn catalog(State(api): State<ApiState>) -> Result<Response, ApiError> {
+    match tokio::time::timeout(CATALOG_TIMEOUT, api.node.catalog()).await {
+        Ok(Ok(catalog)) => json::render_blocking(move || Ok(json::response(&catalog.list()))).await,
         Ok(Err(refusal)) => Err(refusal.into()),
-        Err(_) => Err(ApiError::late(SHOWN)),
+        Err(_) => Err(ApiError::timed_out(CATALOG_TIMEOUT)),
     }
 }

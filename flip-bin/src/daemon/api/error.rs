@@ -6,13 +6,13 @@ use axum::response::{IntoResponse, Response};
 use flip_systems::flip;
 use utoipa::IntoResponses;
 
-use super::guard::Audited;
+use super::guard::AuditResult;
 use super::json;
 use crate::shared::api::{ErrorBody, ErrorDetail, UNACKNOWLEDGED};
 
 /// Every operation may be refused, always in the same form.
 #[derive(IntoResponses)]
-pub enum Refusals {
+pub enum ErrorResponses {
     /// The request cannot be understood (400, 408, 413, 415, 422), is not allowed (401, 403), or
     /// asks for something that does not exist (404, 405).
     #[response(status = "4XX")]
@@ -48,13 +48,13 @@ impl ApiError {
     }
 
     /// The daemon is shutting down.
-    pub fn ending() -> Self {
+    pub fn shutting_down() -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "ending", "the daemon is shutting down")
             .hint("ask the daemon of another server")
     }
 
     /// The loop did not answer in time.
-    pub fn late(limit: std::time::Duration) -> Self {
+    pub fn timed_out(limit: std::time::Duration) -> Self {
         let message = format!("the daemon did not answer within {limit:?}, so the result is unknown");
         Self::new(StatusCode::GATEWAY_TIMEOUT, "late", message).hint("check flip status, then try again")
     }
@@ -65,13 +65,15 @@ impl ApiError {
     }
 }
 
-impl From<flip::Refusal> for ApiError {
-    fn from(refusal: flip::Refusal) -> Self {
+impl From<flip::CommandError> for ApiError {
+    fn from(refusal: flip::CommandError) -> Self {
         match refusal {
-            flip::Refusal::Ended => Self::ending(),
-            flip::Refusal::Refused(why) => Self::new(StatusCode::CONFLICT, "refused", why),
-            flip::Refusal::Late(how_far) => Self::new(StatusCode::GATEWAY_TIMEOUT, UNACKNOWLEDGED, how_far)
-                .hint("do not repeat it: the change was made"),
+            flip::CommandError::Ended => Self::shutting_down(),
+            flip::CommandError::Refused(why) => Self::new(StatusCode::CONFLICT, "refused", why),
+            flip::CommandError::Late(how_far) => {
+                Self::new(StatusCode::GATEWAY_TIMEOUT, UNACKNOWLEDGED, how_far)
+                    .hint("do not repeat it: the change was made")
+            }
         }
     }
 }
@@ -79,23 +81,23 @@ impl From<flip::Refusal> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut response = (self.status, json::bytes(&self.body())).into_response();
-        json::mark(&mut response);
+        json::set_content_type(&mut response);
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
-        response.extensions_mut().insert(Audited(Err(self.message)));
+        response.extensions_mut().insert(AuditResult(Err(self.message)));
         response
     }
 }
 
 /// Refuses a path that does not exist.
-pub async fn no_path(uri: axum::http::Uri) -> ApiError {
+pub async fn path_not_found(uri: axum::http::Uri) -> ApiError {
     ApiError::not_found(format!("there is nothing at {}", uri.path()))
         .hint("GET /openapi.json lists all there is")
 }
 
 /// Refuses a method that the path does not support.
-pub async fn no_method(method: axum::http::Method, uri: axum::http::Uri) -> ApiError {
+pub async fn method_not_allowed(method: axum::http::Method, uri: axum::http::Uri) -> ApiError {
     let message = format!("{method} is not supported at {}", uri.path());
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
         .hint(format!("the header {ALLOW} of this answer lists the methods that do"))

@@ -4,22 +4,22 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use flip_systems::flip::Told;
+use flip_systems::flip::HistoryEntry;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::Api;
-use super::access::Role;
-use super::error::{ApiError, Refusals};
-use super::json::AskedQuery;
-use super::stream::StreamWriter;
-use crate::shared::api::Lost;
+use super::ApiState;
+use super::access::ClientRole;
+use super::error::{ApiError, ErrorResponses};
+use super::json::QueryParams;
+use super::stream::SseWriter;
+use crate::shared::api::LostEvents;
 
 /// The part of the stream that the client wants.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct From {
+pub struct EventsQuery {
     /// The number of the first event; 0 is the oldest that is kept. Without it, the stream has only
     /// new events. The header `Last-Event-ID` has priority: it names the last event that the client
     /// got.
@@ -36,7 +36,7 @@ pub struct From {
 #[utoipa::path(
     get, path = "/v1/events", tag = "look",
     params(
-        From,
+        EventsQuery,
         (
             "Last-Event-ID" = Option<u64>,
             Header,
@@ -50,13 +50,13 @@ pub struct From {
             content_type = "text/event-stream",
             description = "one event for each record",
         ),
-        Refusals,
+        ErrorResponses,
     ),
 )]
 pub async fn events(
-    State(api): State<Api>,
-    Extension(role): Extension<Role>,
-    AskedQuery(asked): AskedQuery<From>,
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+    QueryParams(asked): QueryParams<EventsQuery>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let last = headers.get("last-event-id").map(|id| id.to_str().ok().and_then(|id| id.parse::<u64>().ok()));
@@ -71,23 +71,23 @@ pub async fn events(
     };
     let follow = asked.follow.unwrap_or(true);
     let mut reader = api.node.history(from);
-    let (writer, response) = StreamWriter::begin(api.streams(role))?;
+    let (writer, response) = SseWriter::open(api.stream_slots(role))?;
     tokio::spawn(async move {
         loop {
             let told = match follow {
-                true => writer.wait(reader.next()).await,
+                true => writer.with_keepalive(reader.next()).await,
                 false => Ok(reader.ready()),
             };
             let sent = match told {
-                Ok(Some(Told::Record(record))) => {
-                    let Ok(line) = serde_json::to_string(&role.shown((*record).clone())) else { return };
+                Ok(Some(HistoryEntry::Record(record))) => {
+                    let Ok(line) = serde_json::to_string(&role.redacted((*record).clone())) else { return };
                     writer.send(Some(record.seq), None, &line).await
                 }
-                Ok(Some(Told::Lost { records })) => {
-                    let Ok(line) = serde_json::to_string(&Lost { lost: records }) else { return };
+                Ok(Some(HistoryEntry::Lost { records })) => {
+                    let Ok(line) = serde_json::to_string(&LostEvents { lost: records }) else { return };
                     writer.send(None, Some("lost"), &line).await
                 }
-                Ok(None) if follow => return writer.end(&ApiError::ending()),
+                Ok(None) if follow => return writer.close_with_error(&ApiError::shutting_down()),
                 Ok(None) | Err(_) => return,
             };
             if sent.is_err() {

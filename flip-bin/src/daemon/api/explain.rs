@@ -5,33 +5,33 @@ use axum::extract::State;
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use flip_core::outages::FullReport;
+use flip_core::outages::FullOutageReport;
 use flip_core::plan::{Plan, WhatIf};
-use flip_core::why::{ItemMoved, Why};
+use flip_core::why::{ItemExplanation, ItemMoveSummary};
 use flip_systems::clock;
-use flip_systems::flip::Refusal;
+use flip_systems::flip::CommandError;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::access::Role;
-use super::error::{ApiError, Refusals};
-use super::json::{self, AskedQuery, Json, Name};
-use super::{Api, LIMIT, in_time};
+use super::access::ClientRole;
+use super::error::{ApiError, ErrorResponses};
+use super::json::{self, JsonBody, PathName, QueryParams};
+use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 use crate::shared::explain;
 
-/// Waits for `question`, but no longer than [`LIMIT`], and answers the request with its result.
-async fn answer<T: Serialize + Send + 'static>(
-    question: impl Future<Output = Result<T, Refusal>>,
+/// Waits for `question`, but no longer than [`NODE_RESPONSE_TIMEOUT`], and answers the request with its result.
+async fn query_response<T: Serialize + Send + 'static>(
+    question: impl Future<Output = Result<T, CommandError>>,
 ) -> Result<Response, ApiError> {
-    let result = in_time(LIMIT, question).await?;
-    json::written(move || Ok(json::response(&result))).await
+    let result = with_timeout(NODE_RESPONSE_TIMEOUT, question).await?;
+    json::render_blocking(move || Ok(json::response(&result))).await
 }
 
 /// The form of the answer.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Format {
+pub struct FormatQuery {
     /// Answers with sentences instead of JSON.
     #[serde(default)]
     pub text: bool,
@@ -42,43 +42,44 @@ pub struct Format {
     get, path = "/v1/why/{item}", tag = "look",
     params(
         ("item" = String, Path, description = "its name, one of its addresses, or system/name"),
-        Format,
+        FormatQuery,
     ),
-    responses((status = 200, body = Why, description = "the reasons"), Refusals),
+    responses((status = 200, body = ItemExplanation, description = "the reasons"), ErrorResponses),
 )]
 pub async fn why(
-    State(api): State<Api>,
-    Extension(role): Extension<Role>,
-    Name(item): Name,
-    AskedQuery(format): AskedQuery<Format>,
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+    PathName(item): PathName,
+    QueryParams(format): QueryParams<FormatQuery>,
 ) -> Result<Response, ApiError> {
-    let why = async { api.node.why(&item).await.map(|why| role.shown(why)) };
+    let why = async { api.node.why(&item).await.map(|why| role.redacted(why)) };
     if format.text {
-        return Ok(explain::show(&in_time(LIMIT, why).await?).into_response());
+        return Ok(explain::render(&with_timeout(NODE_RESPONSE_TIMEOUT, why).await?).into_response());
     }
-    answer(why).await
+    query_response(why).await
 }
 
 /// The moves of all items, oldest first, as far as this server remembers them.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Moves {
+#[schema(as = Moves)]
+pub struct MovesResponse {
     /// The time of the answer by the host's clock: milliseconds since 1970.
     pub wall_ms: u64,
-    pub moves: Vec<ItemMoved>,
+    pub moves: Vec<ItemMoveSummary>,
 }
 
 /// The moves of all items.
 #[utoipa::path(
     get, path = "/v1/moves", tag = "look",
-    responses((status = 200, body = Moves, description = "what happened, oldest first"), Refusals),
+    responses((status = 200, body = MovesResponse, description = "what happened, oldest first"), ErrorResponses),
 )]
-pub async fn moves(State(api): State<Api>) -> Result<Response, ApiError> {
-    answer(async {
+pub async fn moves(State(api): State<ApiState>) -> Result<Response, ApiError> {
+    query_response(async {
         api.node
             .moves()
             .await
-            .map(|moves| Moves { wall_ms: clock::wall_millis(), moves })
-            .ok_or(Refusal::Ended)
+            .map(|moves| MovesResponse { wall_ms: clock::wall_millis(), moves })
+            .ok_or(CommandError::Ended)
     })
     .await
 }
@@ -86,7 +87,8 @@ pub async fn moves(State(api): State<Api>) -> Result<Response, ApiError> {
 /// Changes that could happen.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Question {
+#[schema(as = Question)]
+pub struct PlanRequest {
     /// All of them happen at once. At most 256, and fewer with many items.
     pub what_if: Vec<WhatIf>,
 }
@@ -96,35 +98,35 @@ pub struct Question {
     get, path = "/v1/plan", tag = "look",
     responses(
         (status = 200, body = Plan, description = "who holds what, and what would move"),
-        Refusals,
+        ErrorResponses,
     ),
 )]
-pub async fn plan_now(State(api): State<Api>) -> Result<Response, ApiError> {
-    answer(api.node.plan(Vec::new())).await
+pub async fn plan_now(State(api): State<ApiState>) -> Result<Response, ApiError> {
+    query_response(api.node.plan(Vec::new())).await
 }
 
 /// The moves that would follow if something happened. Changes nothing.
 #[utoipa::path(
     post, path = "/v1/plan", tag = "look",
-    request_body = Question,
+    request_body = PlanRequest,
     responses(
         (status = 200, body = Plan, description = "who holds what, and what would move"),
-        Refusals,
+        ErrorResponses,
     ),
 )]
 pub async fn plan(
-    State(api): State<Api>,
-    Extension(role): Extension<Role>,
-    Json(question): Json<Question>,
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+    JsonBody(question): JsonBody<PlanRequest>,
 ) -> Result<Response, ApiError> {
-    answer(async { api.node.plan(question.what_if).await.map(|plan| role.shown(plan)) }).await
+    query_response(async { api.node.plan(question.what_if).await.map(|plan| role.redacted(plan)) }).await
 }
 
 /// The time that a report begins with.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Since {
+pub struct OutagesQuery {
     /// In milliseconds since 1970; by default the beginning of the records.
     #[serde(default)]
     pub since_ms: u64,
@@ -134,17 +136,19 @@ pub struct Since {
 /// servers that answer.
 #[utoipa::path(
     get, path = "/v1/outages", tag = "look",
-    params(Since),
-    responses((status = 200, body = FullReport, description = "the outages"), Refusals),
+    params(OutagesQuery),
+    responses((status = 200, body = FullOutageReport, description = "the outages"), ErrorResponses),
 )]
 pub async fn outages(
-    State(api): State<Api>,
-    AskedQuery(Since { since_ms }): AskedQuery<Since>,
+    State(api): State<ApiState>,
+    QueryParams(OutagesQuery { since_ms }): QueryParams<OutagesQuery>,
 ) -> Result<Response, ApiError> {
-    answer(async {
+    query_response(async {
         match &api.recorder {
             Some(recorder) => Ok(recorder.report(since_ms).await),
-            None => Err(Refusal::Refused("the node of a site records nothing; ask its cluster".to_owned())),
+            None => {
+                Err(CommandError::Refused("the node of a site records nothing; ask its cluster".to_owned()))
+            }
         }
     })
     .await
@@ -160,11 +164,13 @@ pub async fn outages(
             content_type = "application/openmetrics-text",
             description = "metrics",
         ),
-        Refusals,
+        ErrorResponses,
     ),
 )]
-pub async fn metrics(State(api): State<Api>) -> Result<Response, ApiError> {
-    let text = in_time(LIMIT, async { api.node.metrics().await.ok_or(Refusal::Ended) }).await?;
+pub async fn metrics(State(api): State<ApiState>) -> Result<Response, ApiError> {
+    let text =
+        with_timeout(NODE_RESPONSE_TIMEOUT, async { api.node.metrics().await.ok_or(CommandError::Ended) })
+            .await?;
     let text = match &api.federation {
         // The text ends with this mark.
         Some(federation) => text.replace("# EOF\n", &format!("{}# EOF\n", federation.metrics())),

@@ -10,7 +10,7 @@
 //! | all others | a token of `token_file` |
 //!
 //! By TCP, two checks protect browsers: after DNS rebinding, `Host` has a name that is not allowed,
-//! and `Origin` shows that a page of another site sends the request. If no token is needed, a wrong
+//! and `EntryOrigin` shows that a page of another site sends the request. If no token is needed, a wrong
 //! one does no harm: it may be the password of a proxy.
 
 use std::net::{IpAddr, SocketAddr};
@@ -27,106 +27,112 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::access::{Access, Given, Role, TOKEN};
+use super::access::{AccessControl, AuthResult, ClientRole, TOKEN_HEADER};
 use super::error::ApiError;
-use super::listen::Slot;
-use super::queue::Cost;
-use super::{Api, json, readers};
-use crate::shared::api::FEDERATION;
+use super::listen::ConnectionSlot;
+use super::queue::RequestCost;
+use super::{ApiState, json, readers};
+use crate::shared::api::FEDERATION_PREFIX;
 
 /// The origin of a request.
 #[derive(Clone, Debug)]
-pub enum Peer {
+pub enum ApiPeer {
     /// The Unix socket.
     Local { uid: u32, pid: Option<i32> },
     /// The Unix socket by which every user of the host may look.
     Looks { uid: u32 },
     /// TCP.
-    Remote { addr: SocketAddr, tls: bool, access: Arc<Access> },
+    Remote { addr: SocketAddr, tls: bool, access: Arc<AccessControl> },
 }
 
 /// The result of a change, for the event that reports it.
 #[derive(Clone, Debug)]
-pub struct Audited(pub Result<String, String>);
+pub struct AuditResult(pub Result<String, String>);
 
-pub async fn guard(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    let Some(peer) = request.extensions().get::<Peer>().cloned() else {
+pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next) -> Response {
+    let Some(peer) = request.extensions().get::<ApiPeer>().cloned() else {
         // Cannot happen: every listener adds the peer.
         return ApiError::new(StatusCode::FORBIDDEN, "forbidden", "the sender of the request is unknown")
             .into_response();
     };
     let (method, what) = (request.method().clone(), format!("{} {}", request.method(), request.uri().path()));
     let whole = request.uri().path();
-    let path = whole.strip_prefix(FEDERATION).unwrap_or(whole);
+    let path = whole.strip_prefix(FEDERATION_PREFIX).unwrap_or(whole);
     // Another server may have to answer for the federation.
-    let cost = readers::allowed(&method, path).map(|cost| if path == whole { cost } else { Cost::Peers });
+    let cost = readers::cost_if_allowed(&method, path)
+        .map(|cost| if path == whole { cost } else { RequestCost::Peers });
     // A command that waits for its item changes nothing. It is a POST because it has a body.
     let changes =
         cost.is_none() && !matches!(method, Method::GET | Method::HEAD) && !path.starts_with("/v1/run/");
-    let (by, role) = match who(&peer, &request, cost) {
+    let (by, role) = match authorize(&peer, &request, cost) {
         Ok(client) => client,
         Err(error) => {
             // The page asks without a token first, to see whether one is needed.
-            if request.headers().get(TOKEN).is_some_and(HeaderValue::is_empty) {
-                return with_headers(offer(error.into_response(), request.headers()));
+            if request.headers().get(TOKEN_HEADER).is_some_and(HeaderValue::is_empty) {
+                return with_security_headers(add_auth_challenge(error.into_response(), request.headers()));
             }
-            let refused = api.refused.fetch_add(1, Ordering::Relaxed);
+            let refused = api.refused_requests.fetch_add(1, Ordering::Relaxed);
             // A few refusals point to a mistake, many to an attack. Neither may fill the disk.
-            if refused < LOGGED || refused.is_multiple_of(1000) {
-                tracing::warn!(from = %from(&peer), %what, refused = refused + 1, "API: {}", error.message);
+            if refused < MAX_LOGGED_REFUSALS || refused.is_multiple_of(1000) {
+                tracing::warn!(from = %describe_peer(&peer), %what, refused = refused + 1, "API: {}", error.message);
             }
-            return with_headers(offer(error.into_response(), request.headers()));
+            return with_security_headers(add_auth_challenge(error.into_response(), request.headers()));
         }
     };
     request.extensions_mut().insert(role);
-    let _unanswered = if changes { Some(api.unanswered.read().await) } else { None };
+    let _unanswered = if changes { Some(api.in_flight_changes.read().await) } else { None };
     let answer = match (role, cost, &peer) {
-        (Role::Read, Some(cost), _) => for_reader(&api, cost, request, next).await,
-        (_, _, Peer::Local { .. }) => Ok(next.run(request).await),
+        (ClientRole::Read, Some(cost), _) => run_reader_request(&api, cost, request, next).await,
+        (_, _, ApiPeer::Local { .. }) => Ok(next.run(request).await),
         _ => {
-            Slot::keep(request.extensions());
+            ConnectionSlot::exempt_from_eviction(request.extensions());
             // Tasks that a change starts, such as plugins, belong to the runtime of the loop.
-            api.runtime.spawn(next.run(request)).await.map_err(|_| ApiError::ending())
+            api.runtime.spawn(next.run(request)).await.map_err(|_| ApiError::shutting_down())
         }
     };
     let mut response = answer.unwrap_or_else(IntoResponse::into_response);
     if changes {
-        let audited = response.extensions_mut().remove::<Audited>();
+        let audited = response.extensions_mut().remove::<AuditResult>();
         let result = audited.map_or_else(
             || match response.status() {
                 status if status.is_success() => Ok(status.to_string()),
                 status => Err(status.to_string()),
             },
-            |Audited(result)| result,
+            |AuditResult(result)| result,
         );
-        api.node.asked(by, from(&peer), what, result).await;
+        api.node.asked(by, describe_peer(&peer), what, result).await;
     }
-    with_headers(response)
+    with_security_headers(response)
 }
 
 /// Answers a reader in its turn.
-async fn for_reader(api: &Api, cost: Cost, request: Request, next: Next) -> Result<Response, ApiError> {
+async fn run_reader_request(
+    api: &ApiState,
+    cost: RequestCost,
+    request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
     // A slow body must not hold up the queue.
     let (head, body) = request.into_parts();
-    let body = json::body(Request::from_parts(head.clone(), body)).await?;
+    let body = json::read_body(Request::from_parts(head.clone(), body)).await?;
     let extensions = head.extensions.clone();
     let response = api.queues.run(cost, next.run(Request::from_parts(head, Body::from(body)))).await?;
     // Streams have a limit of their own.
     if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream") {
-        Slot::keep(&extensions);
+        ConnectionSlot::exempt_from_eviction(&extensions);
     }
     Ok(response)
 }
 
 /// The number of refusals that are logged one by one.
-const LOGGED: u64 = 20;
+const MAX_LOGGED_REFUSALS: u64 = 20;
 
 /// Adds to an answer 401 the kinds of passwords that are accepted.
-fn offer(mut response: Response, asked: &HeaderMap) -> Response {
+fn add_auth_challenge(mut response: Response, asked: &HeaderMap) -> Response {
     if response.status() != StatusCode::UNAUTHORIZED {
         return response;
     }
-    if asked.contains_key(TOKEN) {
+    if asked.contains_key(TOKEN_HEADER) {
         // After 401 a browser forgets the password that it sent, which is for the proxy in front of
         // this daemon.
         *response.status_mut() = StatusCode::FORBIDDEN;
@@ -147,39 +153,43 @@ fn is_browser(headers: &HeaderMap) -> bool {
     agent.starts_with(b"Mozilla/") || headers.contains_key("sec-fetch-mode")
 }
 
-fn with_headers(mut response: Response) -> Response {
+fn with_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-fn from(peer: &Peer) -> String {
+fn describe_peer(peer: &ApiPeer) -> String {
     match peer {
-        Peer::Local { .. } | Peer::Looks { .. } => "the Unix socket".to_owned(),
-        Peer::Remote { addr, .. } => addr.to_string(),
+        ApiPeer::Local { .. } | ApiPeer::Looks { .. } => "the Unix socket".to_owned(),
+        ApiPeer::Remote { addr, .. } => addr.to_string(),
     }
 }
 
 /// Returns the name and the role of the client, or an error if it lacks the right. `cost` is none
 /// for a request that readers may not send.
-fn who(peer: &Peer, request: &Request, cost: Option<Cost>) -> Result<(String, Role), ApiError> {
+fn authorize(
+    peer: &ApiPeer,
+    request: &Request,
+    cost: Option<RequestCost>,
+) -> Result<(String, ClientRole), ApiError> {
     let looks = cost.is_some();
-    let anybody = || Ok(("anybody".to_owned(), Role::Read));
+    let anybody = || Ok(("anybody".to_owned(), ClientRole::Read));
     let (tls, access) = match peer {
-        Peer::Local { uid, pid: Some(pid) } => {
-            return Ok((format!("user {uid}, process {pid}"), Role::Admin));
+        ApiPeer::Local { uid, pid: Some(pid) } => {
+            return Ok((format!("user {uid}, process {pid}"), ClientRole::Admin));
         }
-        Peer::Local { uid, pid: None } => return Ok((format!("user {uid}"), Role::Admin)),
+        ApiPeer::Local { uid, pid: None } => return Ok((format!("user {uid}"), ClientRole::Admin)),
         // Load balancers send the name of their service as `Host`, or HTTP/1.0 without one.
-        _ if looks && is_probe(request.uri().path()) => return anybody(),
-        Peer::Looks { uid } if looks => return Ok((format!("user {uid}"), Role::Read)),
-        Peer::Looks { .. } => {
+        _ if looks && is_health_probe(request.uri().path()) => return anybody(),
+        ApiPeer::Looks { uid } if looks => return Ok((format!("user {uid}"), ClientRole::Read)),
+        ApiPeer::Looks { .. } => {
             let message = "this user may look at the status, items and events, but not do this";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", message)
                 .hint("run this as root, or as the daemon's user"));
         }
-        Peer::Remote { tls, access, .. } => (*tls, access),
+        ApiPeer::Remote { tls, access, .. } => (*tls, access),
     };
     let (headers, path) = (request.headers(), request.uri().path());
     let host = check_host(headers, access)?;
@@ -188,36 +198,36 @@ fn who(peer: &Peer, request: &Request, cost: Option<Cost>) -> Result<(String, Ro
         return anybody();
     }
     let refuse = |message: &str| ApiError::new(StatusCode::FORBIDDEN, "forbidden", message);
-    match access.find(headers) {
-        Given::Token(name, role) if looks || role == Role::Admin => Ok((format!("token {name}"), role)),
-        Given::Token(name, _) => {
+    match access.authenticate(headers) {
+        AuthResult::Valid(name, role) if looks || role == ClientRole::Admin => Ok((format!("token {name}"), role)),
+        AuthResult::Valid(name, _) => {
             Err(refuse(&format!("token {name} may only read, and not the settings")).hint("use one of admin.token_file"))
         }
         // No token is configured, so this one cannot be for flip: a proxy passes on its own
         // password.
-        Given::Nothing | Given::Wrong if looks && access.is_open() => anybody(),
-        Given::Nothing | Given::Wrong if !looks && !access.has_admin() => {
+        AuthResult::Missing | AuthResult::Invalid if looks && access.allows_anonymous_read() => anybody(),
+        AuthResult::Missing | AuthResult::Invalid if !looks && !access.has_admin_token() => {
             Err(refuse("nobody may change anything or read the settings by this address, because admin.token_file is not set")
                 .hint("set it, or use the Unix socket"))
         }
-        Given::Nothing => {
+        AuthResult::Missing => {
             Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "there is no token in the request")
                 .hint("send the header Authorization: Bearer TOKEN, with a token of admin.token_file"))
         }
-        Given::Wrong => Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "the token is wrong")
+        AuthResult::Invalid => Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "the token is wrong")
             .hint("the header is Authorization: Bearer TOKEN, with a token of admin.token_file")),
     }
 }
 
 /// Returns whether a load balancer asks for the health of this server or of its site.
-fn is_probe(path: &str) -> bool {
-    let path = path.strip_prefix(FEDERATION).unwrap_or(path);
+fn is_health_probe(path: &str) -> bool {
+    let path = path.strip_prefix(FEDERATION_PREFIX).unwrap_or(path);
     matches!(path.strip_suffix('/').unwrap_or(path), "/healthz" | "/readyz")
 }
 
 /// Checks the host name in a request. A page that reaches this server by DNS rebinding sends its
 /// own name.
-fn check_host<'h>(headers: &'h HeaderMap, access: &Access) -> Result<&'h str, ApiError> {
+fn check_host<'h>(headers: &'h HeaderMap, access: &AccessControl) -> Result<&'h str, ApiError> {
     let mut given = headers.get_all(HOST).iter();
     let host = match (given.next(), given.next()) {
         (Some(host), None) => host.to_str().ok(),

@@ -11,16 +11,17 @@ use serde::Serialize;
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
-use super::error::{ApiError, Refusals};
+use super::error::{ApiError, ErrorResponses};
 use super::status::current_status;
-use super::{Api, json};
+use super::{ApiState, json};
 
 /// How long the loop may take to answer.
-const ANSWERS: Duration = Duration::from_secs(1);
+const HEALTHZ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The loop answers.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Healthy {
+#[schema(as = Healthy)]
+pub struct HealthResponse {
     /// Always true.
     pub healthy: bool,
 }
@@ -28,19 +29,20 @@ pub struct Healthy {
 /// Checks whether the daemon answers at all.
 #[utoipa::path(
     get, path = "/healthz", tag = "health",
-    responses((status = 200, body = Healthy, description = "the loop answers"), Refusals),
+    responses((status = 200, body = HealthResponse, description = "the loop answers"), ErrorResponses),
 )]
-pub async fn healthz(State(api): State<Api>) -> Result<Response, ApiError> {
-    match timeout(ANSWERS, api.node.answers()).await {
-        Ok(true) => Ok(json::response(&Healthy { healthy: true })),
-        Ok(false) => Err(ApiError::ending()),
-        Err(_) => Err(ApiError::late(ANSWERS)),
+pub async fn healthz(State(api): State<ApiState>) -> Result<Response, ApiError> {
+    match timeout(HEALTHZ_TIMEOUT, api.node.answers()).await {
+        Ok(true) => Ok(json::response(&HealthResponse { healthy: true })),
+        Ok(false) => Err(ApiError::shutting_down()),
+        Err(_) => Err(ApiError::timed_out(HEALTHZ_TIMEOUT)),
     }
 }
 
 /// The readiness of this server.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Ready {
+#[schema(as = Ready)]
+pub struct ReadinessResponse {
     /// True if there is no reason against it.
     pub ready: bool,
     /// `alone`: it sees no quorum. `not_joined`: the others do not see it as an up member.
@@ -53,20 +55,20 @@ pub struct Ready {
 #[utoipa::path(
     get, path = "/readyz", tag = "health",
     responses(
-        (status = 200, body = Ready, description = "fit for work"),
-        (status = 503, body = Ready, description = "not fit for work, and why"),
-        Refusals,
+        (status = 200, body = ReadinessResponse, description = "fit for work"),
+        (status = 503, body = ReadinessResponse, description = "not fit for work, and why"),
+        ErrorResponses,
     ),
 )]
-pub async fn readyz(State(api): State<Api>) -> Result<Response, ApiError> {
-    let ready = ready(&*current_status(&api).await?);
+pub async fn readyz(State(api): State<ApiState>) -> Result<Response, ApiError> {
+    let ready = readiness(&*current_status(&api).await?);
     let code = if ready.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let mut response = (code, json::bytes(&ready)).into_response();
-    json::mark(&mut response);
+    json::set_content_type(&mut response);
     Ok(response)
 }
 
-fn ready(status: &Status) -> Ready {
+fn readiness(status: &Status) -> ReadinessResponse {
     let own = status.members.iter().find(|member| member.is_self);
     let joined = own.is_some_and(|own| own.state == MemberState::Up && own.immature_ms.is_none());
     let fails = status.items.iter().any(|item| {
@@ -76,5 +78,5 @@ fn ready(status: &Status) -> Ready {
     });
     let reasons = [(!status.has_quorum, "alone"), (!joined, "not_joined"), (fails, "failing")];
     let reasons: Vec<_> = reasons.into_iter().filter_map(|(is, why)| is.then_some(why)).collect();
-    Ready { ready: reasons.is_empty(), reasons }
+    ReadinessResponse { ready: reasons.is_empty(), reasons }
 }

@@ -16,9 +16,9 @@ use serde::de::DeserializeOwned;
 use super::error::ApiError;
 
 /// The largest body of a request, in bytes.
-pub const BODY: usize = 1024 * 1024;
+pub const MAX_BODY_BYTES: usize = 1024 * 1024;
 /// How long a body may take to arrive.
-const ARRIVES: Duration = Duration::from_secs(10);
+const BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a value as a line of JSON.
 pub fn bytes<T: Serialize>(value: &T) -> Bytes {
@@ -29,29 +29,29 @@ pub fn bytes<T: Serialize>(value: &T) -> Bytes {
 }
 
 /// Marks a response as JSON.
-pub fn mark(response: &mut Response) {
+pub fn set_content_type(response: &mut Response) {
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
 }
 
 /// Returns a value as a response.
 pub fn response<T: Serialize>(value: &T) -> Response {
     let mut response = bytes(value).into_response();
-    mark(&mut response);
+    set_content_type(&mut response);
     response
 }
 
 /// Writes a response on another thread, because it may be large and the loop must not wait for it.
-pub async fn written<F>(write: F) -> Result<Response, ApiError>
+pub async fn render_blocking<F>(write: F) -> Result<Response, ApiError>
 where
     F: FnOnce() -> Result<Response, ApiError> + Send + 'static,
 {
-    tokio::task::spawn_blocking(write).await.map_err(|_| ApiError::ending())?
+    tokio::task::spawn_blocking(write).await.map_err(|_| ApiError::shutting_down())?
 }
 
 /// The JSON body of a request. One with an error is refused as a whole.
-pub struct Json<T>(pub T);
+pub struct JsonBody<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
@@ -60,7 +60,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", message)
                 .hint("send the header Content-Type: application/json"));
         }
-        parse(&body(request).await?).map(Self)
+        parse(&read_body(request).await?).map(Self)
     }
 }
 
@@ -70,21 +70,21 @@ fn is_json(headers: &HeaderMap) -> bool {
 }
 
 /// Reads the whole body of a request.
-pub async fn body(request: Request) -> Result<Bytes, ApiError> {
+pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
     let too_large = || {
         ApiError::new(
             StatusCode::PAYLOAD_TOO_LARGE,
             "too_large",
-            format!("the body has more than {BODY} bytes"),
+            format!("the body has more than {MAX_BODY_BYTES} bytes"),
         )
         .hint("send fewer changes at a time")
     };
     let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    if length.is_some_and(|length: u64| length > BODY as u64) {
+    if length.is_some_and(|length: u64| length > MAX_BODY_BYTES as u64) {
         return Err(too_large());
     }
-    let whole = Limited::<Body>::new(request.into_body(), BODY).collect();
-    match tokio::time::timeout(ARRIVES, whole).await {
+    let whole = Limited::<Body>::new(request.into_body(), MAX_BODY_BYTES).collect();
+    match tokio::time::timeout(BODY_READ_TIMEOUT, whole).await {
         Ok(Ok(whole)) => Ok(whole.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large()),
         Ok(Err(error)) => Err(ApiError::new(
@@ -93,7 +93,7 @@ pub async fn body(request: Request) -> Result<Bytes, ApiError> {
             format!("the body ended early: {error}"),
         )),
         Err(_) => {
-            let message = format!("the body did not arrive within {ARRIVES:?}");
+            let message = format!("the body did not arrive within {BODY_READ_TIMEOUT:?}");
             Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", message))
         }
     }
@@ -126,9 +126,9 @@ pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError> {
 }
 
 /// The query of a request.
-pub struct AskedQuery<T>(pub T);
+pub struct QueryParams<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for AskedQuery<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
@@ -140,9 +140,9 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for AskedQuery<T> 
 }
 
 /// The name in a path. It may have slashes, because some proxies replace `%2F` by `/`.
-pub struct Name(pub String);
+pub struct PathName(pub String);
 
-impl<S: Send + Sync> FromRequestParts<S> for Name {
+impl<S: Send + Sync> FromRequestParts<S> for PathName {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {

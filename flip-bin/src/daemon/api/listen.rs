@@ -22,50 +22,52 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::access::Access;
-use super::guard::Peer;
-use super::stalled::{STALLED, Stalled};
-use crate::daemon::state::is_full;
+use super::access::AccessControl;
+use super::guard::ApiPeer;
+use super::write_timeout::{WRITE_TIMEOUT, WriteTimeoutStream};
+use crate::daemon::state::is_disk_unwritable;
 use crate::paths;
 
 /// The number of connections at a time, by each socket and by TCP: a flood of one does not block
 /// the others.
-pub const SERVED: usize = 128;
+pub const MAX_CONNECTIONS: usize = 128;
 /// How long a connection by TCP keeps its slot in any case. Only its request shows who the client
 /// is, so without eviction readers could lock out those with full rights.
 const EVICTION_DELAY: Duration = Duration::from_secs(1);
 /// How long a client may take for a handshake, for the head of a request, or until its next
 /// request.
-const HEAD: Duration = Duration::from_secs(5);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between attempts to create the socket on a full disk.
-const ROOM: Duration = Duration::from_secs(30);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The largest head of a request, and the largest read-ahead, in bytes.
-const BUFFER: usize = 64 * 1024;
+const MAX_READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The slot of a connection, in the extensions of its requests. A handler that has a limit of its
 /// own takes it, and frees it for other clients.
 #[derive(Clone)]
-pub struct Slot {
+pub struct ConnectionSlot {
     pub permit: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
-    is_kept: Arc<AtomicBool>,
+    is_eviction_exempt: Arc<AtomicBool>,
 }
 
-impl Slot {
+impl ConnectionSlot {
     fn new(permit: OwnedSemaphorePermit) -> Self {
-        Self { permit: Arc::new(Mutex::new(Some(permit))), is_kept: Arc::default() }
+        Self { permit: Arc::new(Mutex::new(Some(permit))), is_eviction_exempt: Arc::default() }
     }
 
     /// Exempts the connection of a request from eviction.
-    pub fn keep(request: &Extensions) {
+    pub fn exempt_from_eviction(request: &Extensions) {
         if let Some(slot) = request.get::<Self>() {
-            slot.is_kept.store(true, Ordering::Relaxed);
+            slot.is_eviction_exempt.store(true, Ordering::Relaxed);
         }
     }
 
     /// Completes when the connection has to make room for one that waits.
     async fn evicted(self, mut is_full: watch::Receiver<bool>) {
         tokio::time::sleep(EVICTION_DELAY).await;
-        if is_full.wait_for(|is_full| *is_full).await.is_err() || self.is_kept.load(Ordering::Relaxed) {
+        if is_full.wait_for(|is_full| *is_full).await.is_err()
+            || self.is_eviction_exempt.load(Ordering::Relaxed)
+        {
             std::future::pending::<()>().await;
         }
     }
@@ -73,7 +75,11 @@ impl Slot {
 
 /// Serves the read-only socket and TCP on a thread of their own until the process ends, so that the
 /// loop waits for nothing that their clients send or read.
-pub fn serve_readers(socket: &mut Socket, tcp: Option<Tcp>, router: Router) -> io::Result<()> {
+pub fn serve_readers(
+    socket: &mut UnixApiListener,
+    tcp: Option<TcpApiListener>,
+    router: Router,
+) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.spawn(socket.serve(router.clone()));
     if let Some(tcp) = tcp {
@@ -84,24 +90,24 @@ pub fn serve_readers(socket: &mut Socket, tcp: Option<Tcp>, router: Router) -> i
 }
 
 /// A Unix socket, removed when this is dropped.
-pub struct Socket {
+pub struct UnixApiListener {
     path: PathBuf,
     listener: Option<std::os::unix::net::UnixListener>,
     /// True if its clients may only look.
-    looks: bool,
+    read_only: bool,
 }
 
-impl Socket {
+impl UnixApiListener {
     /// Binds the socket. The caller holds the lock of the state dir, so an existing socket is a
     /// leftover.
     pub fn bind(path: &Path) -> anyhow::Result<Self> {
-        let listener = match listen(path, 0o600) {
-            Err(error) if is_full(&error) => {
+        let listener = match bind_unix(path, 0o600) {
+            Err(error) if is_disk_unwritable(&error) => {
                 tracing::error!(
                     "cannot make the socket {}: {error}; running on without, and trying again every {} s; until then no tool \
                      reaches this daemon by it",
                     path.display(),
-                    ROOM.as_secs()
+                    BIND_RETRY_INTERVAL.as_secs()
                 );
                 None
             }
@@ -112,49 +118,57 @@ impl Socket {
                 )
             })?),
         };
-        Ok(Self { path: path.to_owned(), listener, looks: false })
+        Ok(Self { path: path.to_owned(), listener, read_only: false })
     }
 
     /// Binds the socket by which every user of the host may look. The daemon also runs without.
-    pub fn to_look(path: &Path) -> Self {
+    pub fn bind_read_only(path: &Path) -> Self {
         let ids = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let made = path.ancestors().nth(2).map_or(Ok(()), |state_dir| paths::make_look_dir(state_dir, ids));
-        let listener = made.and_then(|()| listen(path, 0o666));
+        let made = path
+            .ancestors()
+            .nth(2)
+            .map_or(Ok(()), |state_dir| paths::create_read_only_socket_dir(state_dir, ids));
+        let listener = made.and_then(|()| bind_unix(path, 0o666));
         if let Err(error) = &listener {
             tracing::info!(
                 "only root and this daemon's user can ask it: cannot make {}: {error}",
                 path.display()
             );
         }
-        Self { path: path.to_owned(), listener: listener.ok(), looks: true }
+        Self { path: path.to_owned(), listener: listener.ok(), read_only: true }
     }
 
     /// Serves clients until the future is dropped.
     pub fn serve(&mut self, router: Router) -> impl Future<Output = ()> + Send + use<> {
-        let (listener, path, looks) = (self.listener.take(), self.path.clone(), self.looks);
+        let (listener, path, looks) = (self.listener.take(), self.path.clone(), self.read_only);
         async move {
             let listener = match listener {
                 Some(listener) => listener,
                 None if looks => return,
-                None => listen_later(&path).await,
+                None => retry_bind_unix(&path).await,
             };
             let listener = match UnixListener::from_std(listener) {
                 Ok(listener) => listener,
                 Err(error) => return tracing::error!(%error, "cannot serve {}", path.display()),
             };
-            let slots = Arc::new(Semaphore::new(SERVED));
+            let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
             while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
                 match listener.accept().await {
                     Ok((stream, _)) => {
                         let peer = stream.peer_cred().map(|cred| match looks {
-                            true => Peer::Looks { uid: cred.uid() },
-                            false => Peer::Local { uid: cred.uid(), pid: cred.pid() },
+                            true => ApiPeer::Looks { uid: cred.uid() },
+                            false => ApiPeer::Local { uid: cred.uid(), pid: cred.pid() },
                         });
                         // Changes by an unknown peer could not be attributed to anybody.
                         let Ok(peer) = peer else { continue };
-                        tokio::spawn(serve(stream, peer, router.clone(), Slot::new(slot)));
+                        tokio::spawn(serve_connection(
+                            stream,
+                            peer,
+                            router.clone(),
+                            ConnectionSlot::new(slot),
+                        ));
                     }
-                    Err(error) => pause(&error).await,
+                    Err(error) => back_off_after_accept_error(&error).await,
                 }
             }
         }
@@ -162,7 +176,7 @@ impl Socket {
 }
 
 /// Creates a socket in place of an old one.
-fn listen(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixListener> {
+fn bind_unix(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixListener> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -173,18 +187,18 @@ fn listen(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixListener
 }
 
 /// Creates the socket as soon as the disk has room for it.
-async fn listen_later(path: &Path) -> std::os::unix::net::UnixListener {
+async fn retry_bind_unix(path: &Path) -> std::os::unix::net::UnixListener {
     loop {
         // There is no notification of free space.
-        tokio::time::sleep(ROOM).await;
-        match listen(path, 0o600) {
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
+        match bind_unix(path, 0o600) {
             Ok(listener) => return listener,
             Err(error) => tracing::debug!(%error, "still no socket"),
         }
     }
 }
 
-impl Drop for Socket {
+impl Drop for UnixApiListener {
     fn drop(&mut self) {
         // If it stayed, the next client would find a socket on which nobody listens.
         let _ = std::fs::remove_file(&self.path);
@@ -192,21 +206,21 @@ impl Drop for Socket {
 }
 
 /// The address of `admin.listen`.
-pub struct Tcp {
+pub struct TcpApiListener {
     listener: std::net::TcpListener,
-    access: Arc<Access>,
+    access: Arc<AccessControl>,
 }
 
-impl Tcp {
-    pub async fn bind(access: Access) -> anyhow::Result<Self> {
-        let listen = access.listen();
+impl TcpApiListener {
+    pub async fn bind(access: AccessControl) -> anyhow::Result<Self> {
+        let listen = access.listen_addr();
         let listener = TcpListener::bind(listen).await.with_context(|| {
             format!("cannot listen at {listen}; choose another address with admin.listen")
         })?;
         Ok(Self { listener: listener.into_std()?, access: Arc::new(access) })
     }
 
-    pub fn access(&self) -> Arc<Access> {
+    pub fn access(&self) -> Arc<AccessControl> {
         Arc::clone(&self.access)
     }
 
@@ -214,23 +228,23 @@ impl Tcp {
     async fn serve(self, router: Router) {
         let listener = match TcpListener::from_std(self.listener) {
             Ok(listener) => listener,
-            Err(error) => return tracing::error!(%error, "cannot serve {}", self.access.listen()),
+            Err(error) => return tracing::error!(%error, "cannot serve {}", self.access.listen_addr()),
         };
-        let (slots, is_full) = (Arc::new(Semaphore::new(SERVED)), watch::Sender::new(false));
+        let (slots, is_full) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), watch::Sender::new(false));
         loop {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    pause(&error).await;
+                    back_off_after_accept_error(&error).await;
                     continue;
                 }
             };
             is_full.send_replace(slots.available_permits() == 0);
             let Ok(permit) = Arc::clone(&slots).acquire_owned().await else { return };
             is_full.send_replace(false);
-            let slot = Slot::new(permit);
+            let slot = ConnectionSlot::new(permit);
             let evicted = slot.clone().evicted(is_full.subscribe());
-            let served = greet(stream, Arc::clone(&self.access), router.clone(), slot);
+            let served = handshake_and_serve(stream, Arc::clone(&self.access), router.clone(), slot);
             tokio::spawn(async move {
                 tokio::select! {
                     () = served => {}
@@ -241,32 +255,37 @@ impl Tcp {
     }
 }
 
-async fn pause(error: &io::Error) {
+async fn back_off_after_accept_error(error: &io::Error) {
     tracing::warn!(%error, "cannot accept a connection to the API");
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
 
 /// Performs the TLS handshake, if TLS is configured, and serves the client.
-async fn greet(stream: TcpStream, access: Arc<Access>, router: Router, slot: Slot) {
+async fn handshake_and_serve(
+    stream: TcpStream,
+    access: Arc<AccessControl>,
+    router: Router,
+    slot: ConnectionSlot,
+) {
     let Ok(addr) = stream.peer_addr() else { return };
     // Answers are small, and a client waits for each of them.
     let _ = stream.set_nodelay(true);
     let tls = access.tls();
-    let peer = Peer::Remote { addr, tls: tls.is_some(), access };
-    let Some(tls) = tls else { return serve(stream, peer, router, slot).await };
-    match timeout(HEAD, TlsAcceptor::from(tls).accept(stream)).await {
-        Ok(Ok(stream)) => serve(stream, peer, router, slot).await,
+    let peer = ApiPeer::Remote { addr, tls: tls.is_some(), access };
+    let Some(tls) = tls else { return serve_connection(stream, peer, router, slot).await };
+    match timeout(HEADER_READ_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
+        Ok(Ok(stream)) => serve_connection(stream, peer, router, slot).await,
         Ok(Err(error)) => tracing::debug!(%addr, %error, "API: no TLS"),
-        Err(_) => tracing::debug!(%addr, "API: no TLS within {HEAD:?}"),
+        Err(_) => tracing::debug!(%addr, "API: no TLS within {HEADER_READ_TIMEOUT:?}"),
     }
 }
 
 /// Serves one connection to its end.
-async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
-    peer: Peer,
+    peer: ApiPeer,
     router: Router,
-    slot: Slot,
+    slot: ConnectionSlot,
 ) {
     let inner = TowerToHyperService::new(router);
     let (from, shared) = (peer.clone(), slot.clone());
@@ -277,9 +296,9 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
-        .max_buf_size(BUFFER)
-        .serve_connection(TokioIo::new(Stalled::new(stream, STALLED)), service);
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(MAX_READ_BUFFER_BYTES)
+        .serve_connection(TokioIo::new(WriteTimeoutStream::new(stream, WRITE_TIMEOUT)), service);
     // Clients may close their connection at any time, so this line is only for debugging.
     if let Err(error) = connection.await {
         tracing::debug!(?peer, %error, "API: a connection was cut");

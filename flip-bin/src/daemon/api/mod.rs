@@ -25,9 +25,9 @@ mod queue;
 mod readers;
 pub mod run;
 mod sites;
-mod stalled;
 mod status;
 mod stream;
+mod write_timeout;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -36,7 +36,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::{any, get, options, post};
 use flip_systems::Handle;
-use flip_systems::flip::Refusal;
+use flip_systems::flip::CommandError;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use utoipa::OpenApi;
@@ -44,112 +44,112 @@ use utoipa::openapi::OpenApi as Document;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-pub use access::Access;
+pub use access::AccessControl;
 pub use error::ApiError;
-pub use listen::{Socket, Tcp, serve_readers};
-pub use status::Snapshot;
+pub use listen::{TcpApiListener, UnixApiListener, serve_readers};
+pub use status::StatusSnapshot;
 
-use self::access::Role;
-use super::federation::Federation;
-use super::outages::Recorder;
-use super::reload::Reload;
+use self::access::ClientRole;
+use super::federation::FederationHandle;
+use super::outages::OutageRecorder;
+use super::reload::ConfigReloader;
 use crate::shared::api::{ErrorBody, ErrorDetail};
 
 /// How long the loop may take to answer.
-const LIMIT: Duration = Duration::from_secs(5);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits for an answer of the loop, but no longer than `limit`.
-async fn in_time<T>(
+async fn with_timeout<T>(
     limit: Duration,
-    answer: impl Future<Output = Result<T, Refusal>>,
+    answer: impl Future<Output = Result<T, CommandError>>,
 ) -> Result<T, ApiError> {
-    timeout(limit, answer).await.map_err(|_| ApiError::late(limit))?.map_err(ApiError::from)
+    timeout(limit, answer).await.map_err(|_| ApiError::timed_out(limit))?.map_err(ApiError::from)
 }
 
 /// The state that all handlers share.
 #[derive(Clone)]
-pub struct Api(Arc<Inner>);
+pub struct ApiState(Arc<ApiStateInner>);
 
-pub struct Inner {
+pub struct ApiStateInner {
     node: Handle,
     /// None for the node of a site in a federation.
-    reload: Option<Arc<Reload>>,
+    reload: Option<Arc<ConfigReloader>>,
     /// None if this cluster is no site.
-    federation: Option<Federation>,
+    federation: Option<FederationHandle>,
     /// None for the node of a site in a federation.
-    recorder: Option<Recorder>,
+    recorder: Option<OutageRecorder>,
     /// The runtime of the loop.
     runtime: tokio::runtime::Handle,
     /// The status after each change.
-    changes: watch::Receiver<Option<Arc<Snapshot>>>,
+    status_updates: watch::Receiver<Option<Arc<StatusSnapshot>>>,
     /// Free slots for the streams of clients with full rights.
     admin_streams: Arc<Semaphore>,
     /// Free slots for the streams of readers.
     reader_streams: Arc<Semaphore>,
-    queues: queue::Queues,
+    queues: queue::ReaderQueues,
     /// Locked for reading by each change that has no answer yet.
-    unanswered: tokio::sync::RwLock<()>,
+    in_flight_changes: tokio::sync::RwLock<()>,
     /// Free slots for the streams of `flip run`.
-    commands: Arc<Semaphore>,
+    run_streams: Arc<Semaphore>,
     /// The number of requests that the guard has refused.
-    refused: AtomicU64,
+    refused_requests: AtomicU64,
 }
 
-impl std::ops::Deref for Api {
-    type Target = Inner;
-    fn deref(&self) -> &Inner {
+impl std::ops::Deref for ApiState {
+    type Target = ApiStateInner;
+    fn deref(&self) -> &ApiStateInner {
         &self.0
     }
 }
 
-impl Api {
+impl ApiState {
     pub fn new(
         node: Handle,
-        reload: Arc<Reload>,
-        (federation, recorder): (Option<Federation>, Recorder),
-        changes: watch::Receiver<Option<Arc<Snapshot>>>,
+        reload: Arc<ConfigReloader>,
+        (federation, recorder): (Option<FederationHandle>, OutageRecorder),
+        changes: watch::Receiver<Option<Arc<StatusSnapshot>>>,
     ) -> Self {
-        Self::of(node, Some(reload), (federation, Some(recorder)), changes)
+        Self::from_parts(node, Some(reload), (federation, Some(recorder)), changes)
     }
 
     /// Returns the API of the node that a site has in its federation.
-    pub fn of_federation(node: Handle) -> Self {
-        Self::of(node, None, (None, None), watch::channel(None).1)
+    pub fn for_federation(node: Handle) -> Self {
+        Self::from_parts(node, None, (None, None), watch::channel(None).1)
     }
 
-    fn of(
+    fn from_parts(
         node: Handle,
-        reload: Option<Arc<Reload>>,
-        (federation, recorder): (Option<Federation>, Option<Recorder>),
-        changes: watch::Receiver<Option<Arc<Snapshot>>>,
+        reload: Option<Arc<ConfigReloader>>,
+        (federation, recorder): (Option<FederationHandle>, Option<OutageRecorder>),
+        changes: watch::Receiver<Option<Arc<StatusSnapshot>>>,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(ApiStateInner {
             node,
             reload,
             federation,
             recorder,
             runtime: tokio::runtime::Handle::current(),
-            changes,
-            admin_streams: Arc::new(Semaphore::new(stream::STREAMS)),
-            reader_streams: Arc::new(Semaphore::new(stream::STREAMS)),
-            queues: queue::Queues::default(),
-            unanswered: tokio::sync::RwLock::default(),
-            commands: Arc::new(Semaphore::new(run::COMMANDS)),
-            refused: AtomicU64::new(0),
+            status_updates: changes,
+            admin_streams: Arc::new(Semaphore::new(stream::MAX_STREAMS)),
+            reader_streams: Arc::new(Semaphore::new(stream::MAX_STREAMS)),
+            queues: queue::ReaderQueues::default(),
+            in_flight_changes: tokio::sync::RwLock::default(),
+            run_streams: Arc::new(Semaphore::new(run::MAX_RUN_STREAMS)),
+            refused_requests: AtomicU64::new(0),
         }))
     }
 
     /// Waits a moment for the answers to changes, because one of them may have ended the daemon.
-    pub async fn finish(&self) {
+    pub async fn wait_for_in_flight_changes(&self) {
         const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-        drop(tokio::time::timeout(ANSWER_TIMEOUT, self.unanswered.write()).await);
+        drop(tokio::time::timeout(ANSWER_TIMEOUT, self.in_flight_changes.write()).await);
     }
 
     /// Returns the free slots for the streams of such a client.
-    fn streams(&self, role: Role) -> &Arc<Semaphore> {
+    fn stream_slots(&self, role: ClientRole) -> &Arc<Semaphore> {
         match role {
-            Role::Admin => &self.admin_streams,
-            Role::Read => &self.reader_streams,
+            ClientRole::Admin => &self.admin_streams,
+            ClientRole::Read => &self.reader_streams,
         }
     }
 
@@ -161,7 +161,7 @@ impl Api {
 
     /// Returns the router of all paths, for requests that were checked already.
     fn routes(self) -> Router {
-        let (router, document) = paths().split_for_parts();
+        let (router, document) = documented_routes().split_for_parts();
         let document = json::bytes(&document);
         let document = move || {
             let document = document.clone();
@@ -182,8 +182,8 @@ impl Api {
             .route("/v1/announce/{item}/{*rest}", post(commands::announce))
             .route("/v1/run/{*item}", post(run::run))
             .route("/v1/federation/{*rest}", any(sites::federation))
-            .fallback(error::no_path)
-            .method_not_allowed_fallback(error::no_method)
+            .fallback(error::path_not_found)
+            .method_not_allowed_fallback(error::method_not_allowed)
             .with_state(self)
     }
 }
@@ -197,11 +197,11 @@ impl Api {
     ),
     components(schemas(ErrorBody, ErrorDetail))
 )]
-struct Info;
+struct ApiDoc;
 
 /// Returns all paths that are in the OpenAPI document.
-fn paths() -> OpenApiRouter<Api> {
-    let mut document: Document = Info::openapi();
+fn documented_routes() -> OpenApiRouter<ApiState> {
+    let mut document: Document = ApiDoc::openapi();
     document.info.version = env!("CARGO_PKG_VERSION").to_owned();
     OpenApiRouter::with_openapi(document)
         .routes(routes!(health::healthz))

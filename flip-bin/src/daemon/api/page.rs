@@ -4,11 +4,11 @@ use axum::http::HeaderValue;
 use axum::http::header::{CONTENT_SECURITY_POLICY, REFERRER_POLICY};
 use axum::response::{Html, IntoResponse, Response};
 
-use super::error::{ApiError, Refusals};
+use super::error::{ApiError, ErrorResponses};
 
 const PAGE: &str = include_str!("page.html");
 /// The placeholder for the nonce in the page.
-const NONCE: &str = "{{nonce}}";
+const NONCE_PLACEHOLDER: &str = "{{nonce}}";
 
 /// The cluster as a page for browsers.
 #[utoipa::path(
@@ -20,14 +20,14 @@ const NONCE: &str = "{{nonce}}";
             content_type = "text/html",
             description = "one file without references to others",
         ),
-        Refusals,
+        ErrorResponses,
     ),
 )]
 pub async fn page() -> Result<Response, ApiError> {
     let mut random = [0; 16];
-    flip_systems::entropy(&mut random).map_err(|_| ApiError::ending())?;
+    flip_systems::entropy(&mut random).map_err(|_| ApiError::shutting_down())?;
     let nonce: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-    let mut response = Html(PAGE.replace(NONCE, &nonce)).into_response();
+    let mut response = Html(PAGE.replace(NONCE_PLACEHOLDER, &nonce)).into_response();
     // Names come from configs. If the page ever took one for more than text, this policy would keep
     // it from running code and from sending data elsewhere.
     let policy = format!(

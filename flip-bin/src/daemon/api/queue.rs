@@ -10,14 +10,14 @@ use tokio::time::{Instant, sleep_until};
 use super::error::ApiError;
 
 /// The pause after a request, as a multiple of the time that it took.
-const PAUSE: u32 = 2;
+const BACKOFF_FACTOR: u32 = 2;
 /// The longest pause. A request also takes long if the daemon was stopped meanwhile.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_QUEUE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The cost of a request to the daemon. Each cost has its own queue, so that no probe of a load
 /// balancer waits behind plans, and no status behind a server that does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cost {
+pub enum RequestCost {
     /// Nothing of the loop.
     Free,
     /// An empty turn of the loop.
@@ -32,19 +32,19 @@ pub enum Cost {
 
 /// For each cost, the time at which its next request may begin.
 #[derive(Default)]
-pub struct Queues([Arc<Mutex<Option<Instant>>>; Cost::Peers as usize + 1]);
+pub struct ReaderQueues([Arc<Mutex<Option<Instant>>>; RequestCost::Peers as usize + 1]);
 
-impl Queues {
+impl ReaderQueues {
     /// Runs a request after all earlier ones of its cost.
     pub async fn run<T: Send + 'static>(
         &self,
-        cost: Cost,
+        cost: RequestCost,
         request: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, ApiError> {
         let pause = match cost {
-            Cost::Free => return Ok(request.await),
-            Cost::Liveness | Cost::Peers => 0,
-            Cost::Readiness | Cost::Loop => PAUSE,
+            RequestCost::Free => return Ok(request.await),
+            RequestCost::Liveness | RequestCost::Peers => 0,
+            RequestCost::Readiness | RequestCost::Loop => BACKOFF_FACTOR,
         };
         let mut not_before = Arc::clone(&self.0[cost as usize]).lock_owned().await;
         if let Some(time) = not_before.filter(|time| *time > Instant::now()) {
@@ -54,10 +54,10 @@ impl Queues {
         let task = tokio::spawn(async move {
             let began = Instant::now();
             let answer = request.await;
-            *not_before = Some(Instant::now() + (began.elapsed() * pause).min(MAX_PAUSE));
+            *not_before = Some(Instant::now() + (began.elapsed() * pause).min(MAX_QUEUE_BACKOFF));
             answer
         });
-        task.await.map_err(|_| ApiError::ending())
+        task.await.map_err(|_| ApiError::shutting_down())
     }
 }
 
@@ -70,13 +70,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_keeps_its_turn_after_its_client_hung_up_and_delays_no_other_cost() {
-        let queues = Queues::default();
+        let queues = ReaderQueues::default();
         let short = Duration::from_millis(20);
         let (finish, finished) = oneshot::channel::<()>();
-        assert!(timeout(short, queues.run(Cost::Loop, finished)).await.is_err());
-        assert!(timeout(short, queues.run(Cost::Loop, async {})).await.is_err(), "it overtook");
-        queues.run(Cost::Liveness, async {}).await.unwrap();
+        assert!(timeout(short, queues.run(RequestCost::Loop, finished)).await.is_err());
+        assert!(timeout(short, queues.run(RequestCost::Loop, async {})).await.is_err(), "it overtook");
+        queues.run(RequestCost::Liveness, async {}).await.unwrap();
         finish.send(()).unwrap();
-        queues.run(Cost::Loop, async {}).await.unwrap();
+        queues.run(RequestCost::Loop, async {}).await.unwrap();
     }
 }

@@ -8,32 +8,32 @@ use axum::http::Method;
 use flip_core::plan::Plan;
 use flip_core::record::Record;
 use flip_core::status::{CheckStatus, FailureStatus, Status};
-use flip_core::why::{Obstacle, Wait, Why};
+use flip_core::why::{ItemExplanation, PlacementObstacle, WaitReason};
 
-use super::queue::Cost;
+use super::queue::RequestCost;
 use crate::daemon::pool;
 
 /// The routes for readers, each with all paths below it. Any other route needs full rights.
-const ROUTES: [(&str, Cost); 19] = [
-    ("/", Cost::Free),
-    ("/openapi.json", Cost::Free),
-    ("/version", Cost::Free),
-    ("/v1/events", Cost::Free),
-    ("/healthz", Cost::Liveness),
-    ("/readyz", Cost::Readiness),
-    ("/metrics", Cost::Loop),
-    ("/v1/status", Cost::Loop),
-    ("/v1/members", Cost::Loop),
-    ("/v1/items", Cost::Loop),
-    ("/v1/systems", Cost::Loop),
-    ("/v1/keys", Cost::Loop),
-    ("/v1/moves", Cost::Loop),
-    ("/v1/why", Cost::Loop),
-    ("/v1/plan", Cost::Loop),
-    ("/ips", Cost::Loop),
-    ("/endpoints", Cost::Loop),
-    ("/v1/outages", Cost::Peers),
-    ("/v1/sites", Cost::Peers),
+const READER_ROUTES: [(&str, RequestCost); 19] = [
+    ("/", RequestCost::Free),
+    ("/openapi.json", RequestCost::Free),
+    ("/version", RequestCost::Free),
+    ("/v1/events", RequestCost::Free),
+    ("/healthz", RequestCost::Liveness),
+    ("/readyz", RequestCost::Readiness),
+    ("/metrics", RequestCost::Loop),
+    ("/v1/status", RequestCost::Loop),
+    ("/v1/members", RequestCost::Loop),
+    ("/v1/items", RequestCost::Loop),
+    ("/v1/systems", RequestCost::Loop),
+    ("/v1/keys", RequestCost::Loop),
+    ("/v1/moves", RequestCost::Loop),
+    ("/v1/why", RequestCost::Loop),
+    ("/v1/plan", RequestCost::Loop),
+    ("/ips", RequestCost::Loop),
+    ("/endpoints", RequestCost::Loop),
+    ("/v1/outages", RequestCost::Peers),
+    ("/v1/sites", RequestCost::Peers),
 ];
 
 /// Replaces a text that readers do not get.
@@ -43,12 +43,12 @@ const REDACTED: &str = "details only for root or an admin token";
 const PUBLIC_ERRORS: [&str; 3] = ["usable", "same_mac", "catalog_not_stored"];
 
 /// Returns the cost of a request that readers may send; none if they may not.
-pub fn allowed(method: &Method, path: &str) -> Option<Cost> {
+pub fn cost_if_allowed(method: &Method, path: &str) -> Option<RequestCost> {
     let covers = |route: &str| {
         path.strip_prefix(route).is_some_and(|rest| rest.is_empty() || route != "/" && rest.starts_with('/'))
     };
-    let (_, cost) = ROUTES.into_iter().find(|(route, _)| covers(route))?;
-    let is_probe = matches!(cost, Cost::Liveness | Cost::Readiness);
+    let (_, cost) = READER_ROUTES.into_iter().find(|(route, _)| covers(route))?;
+    let is_probe = matches!(cost, RequestCost::Liveness | RequestCost::Readiness);
     match *method {
         Method::GET | Method::HEAD => Some(cost),
         Method::OPTIONS if is_probe => Some(cost),
@@ -88,7 +88,7 @@ impl<T: Redact> Redact for Vec<T> {
 
 impl Redact for CheckStatus {
     fn redact(&mut self) {
-        cut_url_path(&mut self.check);
+        redact_url_path(&mut self.check);
         self.error.redact();
     }
 }
@@ -119,24 +119,24 @@ impl Redact for Status {
             for text in &quoted {
                 *sentence = sentence.replace(&format!(": {text}"), &format!(": {REDACTED}"));
             }
-            if sentence.starts_with(pool::HINT) {
-                cut_reason(sentence);
+            if sentence.starts_with(pool::HINT_PREFIX) {
+                redact_after_colon(sentence);
             }
         }
         self.summary = self.in_one_line();
     }
 }
 
-impl Redact for Why {
+impl Redact for ItemExplanation {
     fn redact(&mut self) {
         self.checks.redact();
         self.failure.redact();
         for candidate in &mut self.servers {
             for obstacle in &mut candidate.against {
                 match obstacle {
-                    Obstacle::Unhealthy { checks, trouble } => {
+                    PlacementObstacle::Unhealthy { checks, trouble } => {
                         for failed in checks {
-                            cut_url_path(&mut failed.check);
+                            redact_url_path(&mut failed.check);
                             failed.error.redact();
                         }
                         // Of the answering server, it is only the trouble of a link.
@@ -144,13 +144,13 @@ impl Redact for Why {
                             trouble.redact();
                         }
                     }
-                    Obstacle::HooksFailing { error } => error.redact(),
+                    PlacementObstacle::HooksFailing { error } => error.redact(),
                     _ => {}
                 }
             }
         }
         for wait in &mut self.waits {
-            if let Wait::Retry { error, .. } = wait {
+            if let WaitReason::Retry { error, .. } = wait {
                 error.redact();
             }
         }
@@ -159,40 +159,40 @@ impl Redact for Why {
 
 impl Redact for Plan {
     fn redact(&mut self) {
-        self.against.iter_mut().for_each(cut_parenthesis);
+        self.against.iter_mut().for_each(redact_from_parenthesis);
     }
 }
 
 impl Redact for Record {
     fn redact(&mut self) {
-        self.check.iter_mut().for_each(cut_url_path);
+        self.check.iter_mut().for_each(redact_url_path);
         if !PUBLIC_ERRORS.contains(&&*self.kind) {
             self.error.redact();
         }
         match &*self.kind {
-            "asked" | "reloaded" => cut_reason(self.text.to_mut()),
-            "standby" => cut_parenthesis(self.text.to_mut()),
+            "asked" | "reloaded" => redact_after_colon(self.text.to_mut()),
+            "standby" => redact_from_parenthesis(self.text.to_mut()),
             _ => {}
         }
     }
 }
 
 /// Redacts what follows the first colon of a sentence.
-fn cut_reason(sentence: &mut String) {
+fn redact_after_colon(sentence: &mut String) {
     if let Some((fact, _)) = sentence.split_once(": ") {
         *sentence = format!("{fact}: {REDACTED}");
     }
 }
 
 /// Redacts a sentence from its first parenthesis on, where the troubles of other servers begin.
-fn cut_parenthesis(sentence: &mut String) {
+fn redact_from_parenthesis(sentence: &mut String) {
     if let Some((fact, _)) = sentence.split_once(" (") {
         *sentence = format!("{fact} ({REDACTED})");
     }
 }
 
 /// Cuts the URL in the name of a check after its port: the path of a webhook is its password.
-fn cut_url_path(check: &mut String) {
+fn redact_url_path(check: &mut String) {
     let Some((kind, url)) = check.split_once("://") else { return };
     if let Some((authority, _)) = url.split_once('/').filter(|(_, path)| !path.is_empty()) {
         *check = format!("{kind}://{authority}/…");
@@ -220,7 +220,7 @@ mod tests {
             (Method::GET, "//v1/catalog", false),
             (Method::GET, "/v1/statuses", false),
         ] {
-            assert_eq!(allowed(&method, path).is_some(), is_allowed, "{method} {path}");
+            assert_eq!(cost_if_allowed(&method, path).is_some(), is_allowed, "{method} {path}");
         }
     }
 

@@ -29,62 +29,69 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, extract::Request};
 use flip_core::Time;
-use flip_core::lease::Tenure;
-use flip_systems::run::{Progress, Seat, Start};
+use flip_core::lease::LeaseStatus;
+use flip_systems::run::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 use http_body_util::BodyExt as _;
 
 use super::error::ApiError;
-use super::guard::Peer;
-use super::json::{AskedQuery, Name};
-use super::listen::Slot;
-use super::stream::{Gone, StreamWriter};
-use super::{Api, LIMIT, in_time};
-use crate::shared::api::{GONE, Running, Until};
+use super::guard::ApiPeer;
+use super::json::{PathName, QueryParams};
+use super::listen::ConnectionSlot;
+use super::stream::{SseClosedError, SseWriter};
+use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
+use crate::shared::api::{RUN_EXITED_BODY, RunDeadline, RunQuery};
 
 /// The number of commands that may wait or run at a time, beside all other streams: each worker
 /// unit of a server has one.
-pub const COMMANDS: usize = 256;
+pub const MAX_RUN_STREAMS: usize = 256;
 /// The longest line.
-const LINE: usize = 8 * 1024;
+const MAX_LINE_BYTES: usize = 8 * 1024;
 
 /// Serves one `flip run`.
 pub async fn run(
-    State(api): State<Api>,
-    Extension(peer): Extension<Peer>,
-    Name(item): Name,
-    AskedQuery(asked): AskedQuery<Running>,
+    State(api): State<ApiState>,
+    Extension(peer): Extension<ApiPeer>,
+    PathName(item): PathName,
+    QueryParams(asked): QueryParams<RunQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    if !matches!(peer, Peer::Local { .. }) {
+    if !matches!(peer, ApiPeer::Local { .. }) {
         let message = "a command runs on the host of its daemon";
         return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", message).hint("use the Unix socket"));
     }
-    let (writer, response) = StreamWriter::begin(&api.commands)?;
+    let (writer, response) = SseWriter::open(&api.run_streams)?;
     // Commands wait for days. They must not take the connections of everybody else.
-    if let Some(Slot { permit, .. }) = request.extensions().get() {
+    if let Some(ConnectionSlot { permit, .. }) = request.extensions().get() {
         drop(permit.lock().ok().and_then(|mut permit| permit.take()));
     }
-    let start = Start {
+    let start = CommandRegistration {
         grace: Duration::from_millis(asked.grace_ms),
         runs: asked.runs,
         until: asked.until_ns.map(Time::from_nanos),
-        first: asked.first.then_some(if asked.ready { Progress::Ready } else { Progress::Waits }),
+        first: asked.first.then_some(if asked.ready {
+            PrerequisiteProgress::Ready
+        } else {
+            PrerequisiteProgress::Waits
+        }),
     };
-    let seat = in_time(LIMIT, api.node.seat(&item, start)).await.map_err(|error| match error.status {
-        StatusCode::CONFLICT => ApiError::not_found(error.message),
-        _ => error,
-    })?;
-    tokio::spawn(tell(seat, writer, request.into_body()));
+    let seat =
+        with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, start)).await.map_err(
+            |error| match error.status {
+                StatusCode::CONFLICT => ApiError::not_found(error.message),
+                _ => error,
+            },
+        )?;
+    tokio::spawn(stream_lease_status(seat, writer, request.into_body()));
     Ok(response)
 }
 
 /// Tells a command what it may do, until it is gone.
-async fn tell(mut seat: Seat, writer: StreamWriter, body: Body) {
-    let mut words = Words { body, unread: Vec::new() };
+async fn stream_lease_status(mut seat: CommandHandle, writer: SseWriter, body: Body) {
+    let mut words = RunReportReader { body, buffer: Vec::new() };
     let mut first = seat.first();
     let mut tenure = seat.now();
     loop {
-        if let (Tenure::Here(_), Some(_)) = (tenure, &first) {
+        if let (LeaseStatus::Here(_), Some(_)) = (tenure, &first) {
             // The newest ones: it may have waited for days.
             first = None;
             let Ok(data) = serde_json::to_string(&seat.first().as_deref()) else { return };
@@ -93,10 +100,10 @@ async fn tell(mut seat: Seat, writer: StreamWriter, body: Body) {
             }
         }
         let (kind, term) = match tenure {
-            Tenure::Unknown => ("unknown", None),
-            Tenure::Away | Tenure::Coming(_) => ("away", None),
-            Tenure::Here(term) => ("here", Some(Until::from(term))),
-            Tenure::Leaving(term) => ("leaving", Some(Until::from(term))),
+            LeaseStatus::Unknown => ("unknown", None),
+            LeaseStatus::Away | LeaseStatus::Coming(_) => ("away", None),
+            LeaseStatus::Here(term) => ("here", Some(RunDeadline::from(term))),
+            LeaseStatus::Leaving(term) => ("leaving", Some(RunDeadline::from(term))),
         };
         let Ok(data) = serde_json::to_string(&term) else { return };
         let mut told = false;
@@ -106,19 +113,19 @@ async fn tell(mut seat: Seat, writer: StreamWriter, body: Body) {
                     writer.send(None, Some(kind), &data).await?;
                     told = true;
                 }
-                seat.next().await.ok_or(Gone)
+                seat.next().await.ok_or(SseClosedError)
             };
             let word = tokio::select! {
                 biased;
                 word = words.next() => word,
                 next = next => match next {
                     Ok(next) => break next,
-                    Err(Gone) => return,
+                    Err(SseClosedError) => return,
                 },
             };
             match word {
-                Some(Word::Gone) => return seat.gone(),
-                Some(Word::Progress(progress)) => seat.report(progress),
+                Some(RunReport::Exited) => return seat.gone(),
+                Some(RunReport::Progress(progress)) => seat.report(progress),
                 None => return,
             }
         };
@@ -126,45 +133,46 @@ async fn tell(mut seat: Seat, writer: StreamWriter, body: Body) {
 }
 
 /// What a command says in the body of its request.
-struct Words {
+struct RunReportReader {
     body: Body,
-    unread: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Word {
-    Gone,
-    Progress(Progress),
+enum RunReport {
+    Exited,
+    Progress(PrerequisiteProgress),
 }
 
-impl Words {
+impl RunReportReader {
     /// Waits for the next word; `None` if the connection has ended, or says something else. Cancel
     /// safe.
-    async fn next(&mut self) -> Option<Word> {
+    async fn next(&mut self) -> Option<RunReport> {
         loop {
-            if self.unread == GONE.as_bytes() {
-                return Some(Word::Gone);
+            if self.buffer == RUN_EXITED_BODY.as_bytes() {
+                return Some(RunReport::Exited);
             }
-            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.unread.drain(..=end).collect();
-                return progress(String::from_utf8_lossy(&line[..end]).as_ref()).map(Word::Progress);
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
+                return parse_progress(String::from_utf8_lossy(&line[..end]).as_ref())
+                    .map(RunReport::Progress);
             }
             let data = self.body.frame().await?.ok()?.into_data().ok()?;
-            self.unread.extend_from_slice(&data);
-            if self.unread.len() > LINE {
+            self.buffer.extend_from_slice(&data);
+            if self.buffer.len() > MAX_LINE_BYTES {
                 return None;
             }
         }
     }
 }
 
-fn progress(line: &str) -> Option<Progress> {
+fn parse_progress(line: &str) -> Option<PrerequisiteProgress> {
     match line.split_once(' ') {
-        None if line == "ready" => Some(Progress::Ready),
-        None if line == "clean" => Some(Progress::Clean),
-        Some(("starts", what)) => Some(Progress::Starts(what.to_owned())),
-        Some(("failed", why)) => Some(Progress::Failed(why.to_owned())),
-        Some(("stuck", why)) => Some(Progress::Stuck(why.to_owned())),
+        None if line == "ready" => Some(PrerequisiteProgress::Ready),
+        None if line == "clean" => Some(PrerequisiteProgress::Clean),
+        Some(("starts", what)) => Some(PrerequisiteProgress::Starts(what.to_owned())),
+        Some(("failed", why)) => Some(PrerequisiteProgress::Failed(why.to_owned())),
+        Some(("stuck", why)) => Some(PrerequisiteProgress::Stuck(why.to_owned())),
         _ => None,
     }
 }

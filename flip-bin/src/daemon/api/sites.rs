@@ -4,30 +4,36 @@ use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use flip_core::status::Sites;
+use flip_core::status::FederationStatus;
 use http_body_util::BodyExt as _;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
-use super::Api;
-use super::access::Role;
-use super::error::{ApiError, Refusals};
-use super::guard::Audited;
-use super::json::{self, Json, Name};
-use crate::daemon::federation::{self, Reply};
-use crate::shared::api::{Done, FEDERATION, NewSite};
+use super::ApiState;
+use super::access::ClientRole;
+use super::error::{ApiError, ErrorResponses};
+use super::guard::AuditResult;
+use super::json::{self, JsonBody, PathName};
+use crate::daemon::federation::{self, FederationResponse};
+use crate::shared::api::{CommandResponse, FEDERATION_PREFIX, NewSite};
 
-async fn pass(api: &Api, role: Role, method: &str, path: &str, body: String) -> Result<Response, ApiError> {
+async fn forward_to_leader(
+    api: &ApiState,
+    role: ClientRole,
+    method: &str,
+    path: &str,
+    body: String,
+) -> Result<Response, ApiError> {
     let Some(federation) = &api.federation else {
         let message = "this cluster is not a site: its config has no `federation`";
         return Err(ApiError::not_found(message).hint("docs/federation.md says how to set it up"));
     };
     let request = match role {
-        Role::Admin => federation::Request::new(method, path, body),
-        Role::Read => federation::Request::of_reader(method, path, body),
+        ClientRole::Admin => federation::FederationRequest::new(method, path, body),
+        ClientRole::Read => federation::FederationRequest::new_read_only(method, path, body),
     };
     let unreachable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no_voice", why);
-    let Reply { status, body } = federation.request(request).await.map_err(unreachable)?;
+    let FederationResponse { status, body } = federation.request(request).await.map_err(unreachable)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
     let said: Option<serde_json::Value> = serde_json::from_str(&body).ok();
     let text = |value: &serde_json::Value| value.as_str().map(str::to_owned);
@@ -36,9 +42,9 @@ async fn pass(api: &Api, role: Role, method: &str, path: &str, body: String) -> 
         false => text(&said["error"]["message"]).map(Err),
     });
     let mut response = (status, body).into_response();
-    json::mark(&mut response);
+    json::set_content_type(&mut response);
     if let Some(audited) = audited {
-        response.extensions_mut().insert(Audited(audited));
+        response.extensions_mut().insert(AuditResult(audited));
     }
     Ok(response)
 }
@@ -46,56 +52,62 @@ async fn pass(api: &Api, role: Role, method: &str, path: &str, body: String) -> 
 /// The sites of the federation, as this site sees them.
 #[utoipa::path(
     get, path = "/v1/sites", operation_id = "sites", tag = "sites",
-    responses((status = 200, body = Sites, description = "the sites"), Refusals),
+    responses((status = 200, body = FederationStatus, description = "the sites"), ErrorResponses),
 )]
-pub async fn list(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
-    pass(&api, role, "GET", "/v1/sites", String::new()).await
+pub async fn list(
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+) -> Result<Response, ApiError> {
+    forward_to_leader(&api, role, "GET", "/v1/sites", String::new()).await
 }
 
 /// Adds a site to the federation. Answers when it has joined, or when everything is undone.
 #[utoipa::path(
     post, path = "/v1/sites", operation_id = "site_add", tag = "sites",
     request_body = NewSite,
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
-pub async fn add(State(api): State<Api>, Json(site): Json<NewSite>) -> Result<Response, ApiError> {
+pub async fn add(
+    State(api): State<ApiState>,
+    JsonBody(site): JsonBody<NewSite>,
+) -> Result<Response, ApiError> {
     let body = String::from_utf8_lossy(&json::bytes(&site)).into_owned();
-    pass(&api, Role::Admin, "POST", "/v1/sites", body).await
+    forward_to_leader(&api, ClientRole::Admin, "POST", "/v1/sites", body).await
 }
 
 /// Removes a site from the federation, after its global items are elsewhere.
 #[utoipa::path(
     delete, path = "/v1/sites/{site}", operation_id = "site_remove", tag = "sites",
     params(("site" = String, Path, description = "its name")),
-    responses((status = 200, body = Done, description = "what was done"), Refusals),
+    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
 )]
-pub async fn remove(State(api): State<Api>, Name(site): Name) -> Result<Response, ApiError> {
-    pass(&api, Role::Admin, "DELETE", &format!("/v1/sites/{site}"), String::new()).await
+pub async fn remove(State(api): State<ApiState>, PathName(site): PathName) -> Result<Response, ApiError> {
+    forward_to_leader(&api, ClientRole::Admin, "DELETE", &format!("/v1/sites/{site}"), String::new()).await
 }
 
 /// Passes a request to the node of this site in the federation. Its API is the same, with sites
 /// instead of servers.
 pub async fn federation(
-    State(api): State<Api>,
-    Extension(role): Extension<Role>,
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let method = request.method().to_string();
     let whole = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
-    let path = whole.strip_prefix(FEDERATION).unwrap_or(&whole).to_owned();
-    let body = json::body(request).await?;
-    pass(&api, role, &method, &path, String::from_utf8_lossy(&body).into_owned()).await
+    let path = whole.strip_prefix(FEDERATION_PREFIX).unwrap_or(&whole).to_owned();
+    let body = json::read_body(request).await?;
+    forward_to_leader(&api, role, &method, &path, String::from_utf8_lossy(&body).into_owned()).await
 }
 
-impl Api {
+impl ApiState {
     /// Answers a request that another daemon has checked.
-    pub async fn answer(self, request: federation::Request) -> Reply {
-        let federation::Request { method, path, body, read_only, .. } = request;
+    pub async fn handle_forwarded(self, request: federation::FederationRequest) -> FederationResponse {
+        let federation::FederationRequest { method, path, body, read_only, .. } = request;
         let endless = ["/v1/status/watch", "/v1/events"].iter().any(|stream| path.starts_with(stream));
         let request = Request::builder()
             .method(method.as_str())
             .uri(&path)
-            .extension(if read_only { Role::Read } else { Role::Admin })
+            .extension(if read_only { ClientRole::Read } else { ClientRole::Admin })
             .header("content-type", "application/json")
             .body(axum::body::Body::from(body));
         let response = match request {
@@ -107,6 +119,6 @@ impl Api {
         };
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-        Reply { status, body: String::from_utf8_lossy(&body).into_owned() }
+        FederationResponse { status, body: String::from_utf8_lossy(&body).into_owned() }
     }
 }

@@ -9,75 +9,78 @@ use axum::response::Response;
 use bytes::Bytes;
 use flip_core::config::SystemKind;
 use flip_core::status::{ItemStatus, KeyStatus, MemberStatus, Status};
-use flip_systems::flip::Refusal;
+use flip_systems::flip::CommandError;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::access::Role;
-use super::error::{ApiError, Refusals};
-use super::json::{self, AskedQuery, Name};
-use super::stream::{self, StreamWriter};
-use super::{Api, LIMIT, in_time};
+use super::access::ClientRole;
+use super::error::{ApiError, ErrorResponses};
+use super::json::{self, PathName, QueryParams};
+use super::stream::{self, SseWriter};
+use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 
 /// A status for watchers. It is written once for all of them that have the same role.
-pub struct Snapshot {
+pub struct StatusSnapshot {
     status: Arc<Status>,
     for_admins: OnceLock<Bytes>,
     for_readers: OnceLock<Bytes>,
 }
 
-impl Snapshot {
+impl StatusSnapshot {
     pub fn new(status: Arc<Status>) -> Arc<Self> {
         Arc::new(Self { status, for_admins: OnceLock::new(), for_readers: OnceLock::new() })
     }
 
     /// Returns the status as an event of a stream.
-    fn event(&self, role: Role) -> Bytes {
+    fn event(&self, role: ClientRole) -> Bytes {
         let written = match role {
-            Role::Admin => &self.for_admins,
-            Role::Read => &self.for_readers,
+            ClientRole::Admin => &self.for_admins,
+            ClientRole::Read => &self.for_readers,
         };
         let write = || {
             // A status can always be written as JSON.
-            let line = serde_json::to_string(&shown(&self.status, role)).unwrap_or_default();
-            stream::event(None, None, &line)
+            let line = serde_json::to_string(&status_for_role(&self.status, role)).unwrap_or_default();
+            stream::format_event(None, None, &line)
         };
         written.get_or_init(write).clone()
     }
 }
 
 /// Returns the status as a client with this role gets it.
-fn shown(status: &Status, role: Role) -> Cow<'_, Status> {
+fn status_for_role(status: &Status, role: ClientRole) -> Cow<'_, Status> {
     match role {
-        Role::Admin => Cow::Borrowed(status),
-        Role::Read => Cow::Owned(role.shown(status.clone())),
+        ClientRole::Admin => Cow::Borrowed(status),
+        ClientRole::Read => Cow::Owned(role.redacted(status.clone())),
     }
 }
 
 /// Returns the current status, with everything that only clients with full rights may get.
-pub async fn current_status(api: &Api) -> Result<Arc<Status>, ApiError> {
-    in_time(LIMIT, async { api.node.status().await.ok_or(Refusal::Ended) }).await
+pub async fn current_status(api: &ApiState) -> Result<Arc<Status>, ApiError> {
+    with_timeout(NODE_RESPONSE_TIMEOUT, async { api.node.status().await.ok_or(CommandError::Ended) }).await
 }
 
 /// Answers with a part of the current status.
-async fn answer<T, F>(api: &Api, role: Role, part: F) -> Result<Response, ApiError>
+async fn respond_with_part<T, F>(api: &ApiState, role: ClientRole, part: F) -> Result<Response, ApiError>
 where
     T: Serialize,
     F: FnOnce(&Status) -> Result<T, ApiError> + Send + 'static,
 {
     let status = current_status(api).await?;
-    let written = move || part(&shown(&status, role)).map(|part| json::response(&part));
-    json::written(written).await
+    let written = move || part(&status_for_role(&status, role)).map(|part| json::response(&part));
+    json::render_blocking(written).await
 }
 
 /// The whole status.
 #[utoipa::path(
     get, path = "/v1/status", tag = "look",
-    responses((status = 200, body = Status, description = "the whole picture"), Refusals),
+    responses((status = 200, body = Status, description = "the whole picture"), ErrorResponses),
 )]
-pub async fn status(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
+pub async fn status(
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+) -> Result<Response, ApiError> {
     let status = current_status(&api).await?;
-    json::written(move || Ok(json::response(&shown(&status, role)))).await
+    json::render_blocking(move || Ok(json::response(&status_for_role(&status, role)))).await
 }
 
 /// The whole status, at once and after every change.
@@ -93,24 +96,27 @@ pub async fn status(State(api): State<Api>, Extension(role): Extension<Role>) ->
             content_type = "text/event-stream",
             description = "one event for each change",
         ),
-        Refusals,
+        ErrorResponses,
     ),
 )]
-pub async fn watch(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
+pub async fn watch(
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+) -> Result<Response, ApiError> {
     // Subscribe before the first status is made, so that no change is lost in between.
-    let mut changes = api.changes.clone();
+    let mut changes = api.status_updates.clone();
     changes.mark_unchanged();
-    let (writer, response) = StreamWriter::begin(api.streams(role))?;
-    let mut next = Some(Snapshot::new(current_status(&api).await?));
+    let (writer, response) = SseWriter::open(api.stream_slots(role))?;
+    let mut next = Some(StatusSnapshot::new(current_status(&api).await?));
     tokio::spawn(async move {
         while let Some(snapshot) = next {
             let Ok(event) = tokio::task::spawn_blocking(move || snapshot.event(role)).await else { return };
-            if writer.put(event).await.is_err() {
+            if writer.send_chunk(event).await.is_err() {
                 return;
             }
-            match writer.wait(changes.changed()).await {
+            match writer.with_keepalive(changes.changed()).await {
                 Ok(Ok(())) => next = changes.borrow_and_update().clone(),
-                Ok(Err(_)) => return writer.end(&ApiError::ending()),
+                Ok(Err(_)) => return writer.close_with_error(&ApiError::shutting_down()),
                 Err(_) => return,
             }
         }
@@ -120,31 +126,35 @@ pub async fn watch(State(api): State<Api>, Extension(role): Extension<Role>) -> 
 
 /// All servers, in listed order.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Members {
+#[schema(as = Members)]
+pub struct MembersResponse {
     pub members: Vec<MemberStatus>,
 }
 
 /// All servers.
 #[utoipa::path(
     get, path = "/v1/members", tag = "look",
-    responses((status = 200, body = Members, description = "all servers"), Refusals),
+    responses((status = 200, body = MembersResponse, description = "all servers"), ErrorResponses),
 )]
-pub async fn members(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
-    answer(&api, role, |status| Ok(Members { members: status.members.clone() })).await
+pub async fn members(
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+) -> Result<Response, ApiError> {
+    respond_with_part(&api, role, |status| Ok(MembersResponse { members: status.members.clone() })).await
 }
 
 /// One server.
 #[utoipa::path(
     get, path = "/v1/members/{server}", tag = "look",
     params(("server" = String, Path, description = "its id")),
-    responses((status = 200, body = MemberStatus, description = "the server"), Refusals),
+    responses((status = 200, body = MemberStatus, description = "the server"), ErrorResponses),
 )]
 pub async fn member(
-    State(api): State<Api>,
-    Extension(role): Extension<Role>,
-    Name(server): Name,
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+    PathName(server): PathName,
 ) -> Result<Response, ApiError> {
-    answer(&api, role, move |status| {
+    respond_with_part(&api, role, move |status| {
         let found = status.members.iter().find(|member| member.id == server).cloned();
         found.ok_or_else(|| {
             ApiError::not_found(format!("there is no server {server}")).hint("GET /v1/members lists them")
@@ -166,7 +176,8 @@ pub struct ItemFilter {
 
 /// Items, in listed order.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Items {
+#[schema(as = Items)]
+pub struct ItemsResponse {
     pub items: Vec<ItemStatus>,
 }
 
@@ -174,14 +185,14 @@ pub struct Items {
 #[utoipa::path(
     get, path = "/v1/items", tag = "look",
     params(ItemFilter),
-    responses((status = 200, body = Items, description = "the items"), Refusals),
+    responses((status = 200, body = ItemsResponse, description = "the items"), ErrorResponses),
 )]
 pub async fn items(
-    State(api): State<Api>,
-    Extension(role): Extension<Role>,
-    AskedQuery(filter): AskedQuery<ItemFilter>,
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+    QueryParams(filter): QueryParams<ItemFilter>,
 ) -> Result<Response, ApiError> {
-    answer(&api, role, move |status| {
+    respond_with_part(&api, role, move |status| {
         let wanted = |item: &&ItemStatus| {
             filter.system.as_ref().is_none_or(|system| item.system == *system)
                 && filter
@@ -189,7 +200,7 @@ pub async fn items(
                     .as_ref()
                     .is_none_or(|id| item.holders.iter().any(|holder| holder.server == *id))
         };
-        Ok(Items { items: status.items.iter().filter(wanted).cloned().collect() })
+        Ok(ItemsResponse { items: status.items.iter().filter(wanted).cloned().collect() })
     })
     .await
 }
@@ -198,15 +209,15 @@ pub async fn items(
 #[utoipa::path(
     get, path = "/v1/items/{item}", tag = "look",
     params(("item" = String, Path, description = "its name"), ItemFilter),
-    responses((status = 200, body = ItemStatus, description = "the item"), Refusals),
+    responses((status = 200, body = ItemStatus, description = "the item"), ErrorResponses),
 )]
 pub async fn item(
-    State(api): State<Api>,
-    Extension(role): Extension<Role>,
-    Name(name): Name,
-    AskedQuery(filter): AskedQuery<ItemFilter>,
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+    PathName(name): PathName,
+    QueryParams(filter): QueryParams<ItemFilter>,
 ) -> Result<Response, ApiError> {
-    answer(&api, role, move |status| {
+    respond_with_part(&api, role, move |status| {
         let in_system =
             |item: &&ItemStatus| filter.system.as_ref().is_none_or(|system| item.system == *system);
         let mut found = status.items.iter().filter(in_system).filter(|item| item.item == name);
@@ -227,7 +238,8 @@ pub async fn item(
 
 /// All systems, in listed order.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Systems {
+#[schema(as = Systems)]
+pub struct SystemsResponse {
     pub systems: Vec<SystemInfo>,
 }
 
@@ -253,11 +265,14 @@ pub struct SystemInfo {
 /// All systems.
 #[utoipa::path(
     get, path = "/v1/systems", tag = "look",
-    responses((status = 200, body = Systems, description = "all systems"), Refusals),
+    responses((status = 200, body = SystemsResponse, description = "all systems"), ErrorResponses),
 )]
-pub async fn systems(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
+pub async fn systems(
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+) -> Result<Response, ApiError> {
     let config = api.node.config();
-    json::written(move || {
+    json::render_blocking(move || {
         let systems = config.systems.iter().enumerate().map(|(at, system)| SystemInfo {
             name: system.name.clone(),
             placement: match system.kind {
@@ -266,29 +281,33 @@ pub async fn systems(State(api): State<Api>, Extension(role): Extension<Role>) -
             },
             alive: system.alive.clone(),
             down: system.down.clone(),
-            config: role.shown(system.config.clone()),
+            config: role.redacted(system.config.clone()),
             items: system.items.iter().filter(|item| !item.retired).count(),
             servers: (0..config.servers.len())
                 .filter(|server| config.takes_part(*server, at))
                 .map(|server| config.servers[server].id.clone())
                 .collect(),
         });
-        Ok(json::response(&Systems { systems: systems.collect() }))
+        Ok(json::response(&SystemsResponse { systems: systems.collect() }))
     })
     .await
 }
 
 /// The keys of the cluster, by their ids.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Keys {
+#[schema(as = Keys)]
+pub struct KeysResponse {
     pub keys: Vec<KeyStatus>,
 }
 
 /// The keys of the cluster, and the servers that know them.
 #[utoipa::path(
     get, path = "/v1/keys", tag = "keys",
-    responses((status = 200, body = Keys, description = "the keys, by their ids"), Refusals),
+    responses((status = 200, body = KeysResponse, description = "the keys, by their ids"), ErrorResponses),
 )]
-pub async fn keys(State(api): State<Api>, Extension(role): Extension<Role>) -> Result<Response, ApiError> {
-    answer(&api, role, |status| Ok(Keys { keys: status.keys.clone() })).await
+pub async fn keys(
+    State(api): State<ApiState>,
+    Extension(role): Extension<ClientRole>,
+) -> Result<Response, ApiError> {
+    respond_with_part(&api, role, |status| Ok(KeysResponse { keys: status.keys.clone() })).await
 }

@@ -18,98 +18,99 @@ use super::error::ApiError;
 
 /// The number of streams at a time, of readers and of clients with full rights each. A stream takes
 /// a connection that another client could have.
-pub const STREAMS: usize = 64;
+pub const MAX_STREAMS: usize = 64;
 /// The number of pieces that wait for a slow reader. After that, the writer waits too.
-const WAITING: usize = 16;
+const MAX_QUEUED_CHUNKS: usize = 16;
 /// How long a reader may accept no piece.
-const SLOW: Duration = Duration::from_secs(5);
+const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a silent stream sends a sign of life, so that no proxy takes it for dead.
-const ALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The writing end of a stream.
-pub struct StreamWriter {
-    pieces: mpsc::Sender<Bytes>,
-    last: Arc<Mutex<Option<Bytes>>>,
+pub struct SseWriter {
+    chunks: mpsc::Sender<Bytes>,
+    final_chunk: Arc<Mutex<Option<Bytes>>>,
     _slot: OwnedSemaphorePermit,
 }
 
 /// The reader is gone, or too slow.
 #[derive(Debug)]
-pub struct Gone;
+pub struct SseClosedError;
 
-impl StreamWriter {
+impl SseWriter {
     /// Begins a stream.
-    pub fn begin(streams: &Arc<Semaphore>) -> Result<(Self, Response), ApiError> {
+    pub fn open(streams: &Arc<Semaphore>) -> Result<(Self, Response), ApiError> {
         let slot = Arc::clone(streams).try_acquire_owned().map_err(|_| {
             let message = "too many streams are open, and no more are served";
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "too_many_streams", message)
                 .hint("close one of them, or poll instead")
         })?;
-        let (pieces, inbox) = mpsc::channel(WAITING);
+        let (pieces, inbox) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let last = Arc::new(Mutex::new(None));
-        let body = Pieces { inbox, last: Arc::clone(&last) };
+        let body = SseBody { inbox, final_chunk: Arc::clone(&last) };
         let mut response = Body::new(body).into_response();
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
         // nginx collects what it passes on until it has some kilobytes, unless it is told not to.
         response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-        Ok((Self { pieces, last, _slot: slot }, response))
+        Ok((Self { chunks: pieces, final_chunk: last, _slot: slot }, response))
     }
 
     /// Sends an event, once there is room for it.
-    pub async fn send(&self, id: Option<u64>, kind: Option<&str>, data: &str) -> Result<(), Gone> {
-        self.put(event(id, kind, data)).await
+    pub async fn send(&self, id: Option<u64>, kind: Option<&str>, data: &str) -> Result<(), SseClosedError> {
+        self.send_chunk(format_event(id, kind, data)).await
     }
 
     /// Waits for `what`, and keeps the stream alive meanwhile.
-    pub async fn wait<T>(&self, what: impl Future<Output = T>) -> Result<T, Gone> {
+    pub async fn with_keepalive<T>(&self, what: impl Future<Output = T>) -> Result<T, SseClosedError> {
         let mut what = std::pin::pin!(what);
         loop {
             tokio::select! {
                 found = &mut what => return Ok(found),
-                () = self.pieces.closed() => return Err(Gone),
-                () = tokio::time::sleep(ALIVE) => self.put(Bytes::from_static(b": alive\n\n")).await?,
+                () = self.chunks.closed() => return Err(SseClosedError),
+                () = tokio::time::sleep(KEEPALIVE_INTERVAL) => self.send_chunk(Bytes::from_static(b": alive\n\n")).await?,
             }
         }
     }
 
-    /// Sends a piece, such as an [`event`], once there is room for it.
-    pub async fn put(&self, piece: Bytes) -> Result<(), Gone> {
-        match timeout(SLOW, self.pieces.send(piece)).await {
+    /// Sends a piece, such as an [`format_event`], once there is room for it.
+    pub async fn send_chunk(&self, piece: Bytes) -> Result<(), SseClosedError> {
+        match timeout(SLOW_READER_TIMEOUT, self.chunks.send(piece)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(Gone),
+            Ok(Err(_)) => Err(SseClosedError),
             Err(_) => {
-                let message = format!("the client read nothing for {SLOW:?}, so the stream ends");
+                let message =
+                    format!("the client read nothing for {SLOW_READER_TIMEOUT:?}, so the stream ends");
                 tracing::info!("API: {message}");
                 let why = ApiError::new(StatusCode::REQUEST_TIMEOUT, "slow_reader", message)
                     .hint("go on from the last id that came, with the header Last-Event-ID");
-                self.end(&why);
-                Err(Gone)
+                self.close_with_error(&why);
+                Err(SseClosedError)
             }
         }
     }
 
     /// Ends the stream. Its last piece says why.
-    pub fn end(&self, why: &ApiError) {
+    pub fn close_with_error(&self, why: &ApiError) {
         let line = String::from_utf8(super::json::bytes(&why.body()).to_vec()).unwrap_or_default();
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(event(None, Some("error"), line.trim_end()));
+        *self.final_chunk.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(format_event(None, Some("error"), line.trim_end()));
     }
 }
 
 /// Formats an event as in the HTML standard. `data` is one line.
-pub fn event(id: Option<u64>, kind: Option<&str>, data: &str) -> Bytes {
+pub fn format_event(id: Option<u64>, kind: Option<&str>, data: &str) -> Bytes {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     let kind = kind.map(|kind| format!("event: {kind}\n")).unwrap_or_default();
     format!("{id}{kind}data: {data}\n\n").into()
 }
 
 /// The reading end of a stream.
-struct Pieces {
+struct SseBody {
     inbox: mpsc::Receiver<Bytes>,
-    last: Arc<Mutex<Option<Bytes>>>,
+    final_chunk: Arc<Mutex<Option<Bytes>>>,
 }
 
-impl hyper::body::Body for Pieces {
+impl hyper::body::Body for SseBody {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
@@ -118,7 +119,8 @@ impl hyper::body::Body for Pieces {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         self.inbox.poll_recv(cx).map(|piece| {
-            let piece = piece.or_else(|| self.last.lock().unwrap_or_else(PoisonError::into_inner).take());
+            let piece =
+                piece.or_else(|| self.final_chunk.lock().unwrap_or_else(PoisonError::into_inner).take());
             piece.map(|piece| Ok(Frame::data(piece)))
         })
     }
@@ -133,29 +135,29 @@ mod tests {
     #[tokio::test]
     async fn a_reader_that_takes_nothing_is_cut_and_told_why() {
         let streams = Arc::new(Semaphore::new(1));
-        let (writer, response) = StreamWriter::begin(&streams).unwrap();
-        assert!(StreamWriter::begin(&streams).is_err(), "no more than there is room for");
+        let (writer, response) = SseWriter::open(&streams).unwrap();
+        assert!(SseWriter::open(&streams).is_err(), "no more than there is room for");
         let mut sent = 0;
         while writer.send(Some(sent), None, "x").await.is_ok() {
             sent += 1;
         }
-        assert_eq!(sent, WAITING as u64, "what waits is bounded");
+        assert_eq!(sent, MAX_QUEUED_CHUNKS as u64, "what waits is bounded");
         drop(writer);
         let text = response.into_body().collect().await.unwrap().to_bytes();
         let text = String::from_utf8(text.to_vec()).unwrap();
         assert!(text.starts_with("id: 0\ndata: x\n\nid: 1\ndata: x\n\n"), "{text}");
         let (_, end) = text.split_once("event: error\ndata: ").unwrap();
         assert!(end.contains(r#""code":"slow_reader""#) && end.ends_with("\n\n"), "{end}");
-        assert!(StreamWriter::begin(&streams).is_ok(), "its place is free again");
+        assert!(SseWriter::open(&streams).is_ok(), "its place is free again");
     }
 
     #[tokio::test]
     async fn a_reader_that_goes_ends_the_wait() {
         let streams = Arc::new(Semaphore::new(1));
-        let (writer, response) = StreamWriter::begin(&streams).unwrap();
-        assert_eq!(writer.wait(std::future::ready(7)).await.unwrap(), 7);
+        let (writer, response) = SseWriter::open(&streams).unwrap();
+        assert_eq!(writer.with_keepalive(std::future::ready(7)).await.unwrap(), 7);
         drop(response);
-        assert!(writer.wait(std::future::pending::<()>()).await.is_err());
+        assert!(writer.with_keepalive(std::future::pending::<()>()).await.is_err());
         assert!(writer.send(None, None, "x").await.is_err());
     }
 }

@@ -5,35 +5,37 @@ use std::time::Duration;
 
 use flip_core::catalog::Edit;
 use flip_core::config::{Config, Server};
-use flip_core::federation::{Action, Addition, Step};
+use flip_core::federation::{AdditionAction, SiteAddition, SiteTransition};
 use flip_core::quorum;
 use flip_core::status::Status;
 use flip_systems::{Handle, clock};
 use serde_json::{Value, json};
 
 use super::global_items::HANDLERS;
-use super::voice::{Voice, no_majority};
-use super::{PATIENCE, Reply, Request, STEP, SiteQuestion, edit};
+use super::leader::{SiteLeader, no_majority_hint};
+use super::{
+    FederationRequest, FederationResponse, LEADER_REQUEST_TIMEOUT, STEP_TIMEOUT, SiteMessage, submit_edits,
+};
 
 /// How long the disks of a majority of the sites may take.
-const LIMIT: Duration = Duration::from_secs(20);
+const EDIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before sites are asked again for their consent.
-const AGAIN: Duration = Duration::from_secs(1);
+const VOTER_EDIT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a site may take to arrive after it was let in, in milliseconds.
-const ARRIVES: u64 = 20_000;
+const SITE_JOIN_TIMEOUT_MS: u64 = 20_000;
 /// How long sites that have just started may refuse a change of the voters, in milliseconds.
-const READY: u64 = 15_000;
+const VOTER_EDIT_RETRY_WINDOW_MS: u64 = 15_000;
 /// How long a site that leaves may take to give its global items to others.
-const HANDOVER: Duration = Duration::from_secs(50);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(50);
 /// The time between two looks while no event comes.
-const EACH: Duration = Duration::from_millis(250);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Voice {
+impl SiteLeader {
     /// Adds a site (`flip dc add`). If one step fails, all of them are undone.
-    pub async fn add(&self, name: &str, address: SocketAddr) -> Result<String, String> {
+    pub async fn add_site(&self, name: &str, address: SocketAddr) -> Result<String, String> {
         let _one_at_a_time =
-            self.changing.try_lock().map_err(|_| "another change of the sites is in progress")?;
-        self.step(&Step::Found).await?;
+            self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
+        self.apply_step(&SiteTransition::Found).await?;
         let node = self.node();
         let config = node.config();
         if config.servers.iter().any(|site| site.id == name && !site.retired) {
@@ -46,49 +48,56 @@ impl Voice {
         let others = config.servers.iter().filter(|site| site.id != own && !site.retired);
         let members: Vec<_> =
             std::iter::once(own.clone()).chain(others.map(|site| site.id.clone())).collect();
-        let mut addition = Addition::new(name.to_owned(), members.clone(), clock::wall_millis());
+        let mut addition = SiteAddition::new(name.to_owned(), members.clone(), clock::wall_millis());
         loop {
             let result = match addition.next() {
-                Action::End(Ok(())) => return Ok(format!("site {name} joined {}", members.join(", "))),
-                Action::End(Err(why)) => return Err(format!("{why}; nothing has changed")),
-                Action::Invite => {
+                AdditionAction::End(Ok(())) => {
+                    return Ok(format!("site {name} joined {}", members.join(", ")));
+                }
+                AdditionAction::End(Err(why)) => return Err(format!("{why}; nothing has changed")),
+                AdditionAction::Invite => {
                     let addresses = config.servers.iter().filter(|site| !site.retired).map(|site| site.addr);
-                    let step = Step::Invite {
+                    let step = SiteTransition::Invite {
                         name: name.to_owned(),
                         by: own.clone(),
                         members: addresses.collect(),
                         until_ms: addition.until_ms,
                     };
-                    self.tell(address, step).await.map_err(|why| format!("site {name} at {address}: {why}"))
+                    self.send_step(address, step)
+                        .await
+                        .map_err(|why| format!("site {name} at {address}: {why}"))
                 }
-                Action::Tell(site, step) if site == own => self.step(&step).await,
-                Action::Tell(site, step) => match config.servers.iter().find(|known| known.id == site) {
-                    Some(known) => {
-                        self.tell(known.addr, step).await.map_err(|why| format!("site {site}: {why}"))
+                AdditionAction::Tell(site, step) if site == own => self.apply_step(&step).await,
+                AdditionAction::Tell(site, step) => {
+                    match config.servers.iter().find(|known| known.id == site) {
+                        Some(known) => self
+                            .send_step(known.addr, step)
+                            .await
+                            .map_err(|why| format!("site {site}: {why}")),
+                        None => Ok(()),
                     }
-                    None => Ok(()),
-                },
-                Action::Dismiss(step) => self.tell(address, step).await,
-                Action::Enter => {
+                }
+                AdditionAction::Dismiss(step) => self.send_step(address, step).await,
+                AdditionAction::Enter => {
                     let systems: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
                     let value = json!({
                         "ip": address.ip(), "port": address.port(), "systems": systems, "votes": true,
                     });
                     let value = value.as_object().cloned().unwrap_or_default();
                     let enter = vec![Edit::SetServer { id: name.to_owned(), value, new: true }];
-                    edit_voters(&node, enter, addition.until_ms.saturating_sub(ARRIVES)).await
+                    edit_voters(&node, enter, addition.until_ms.saturating_sub(SITE_JOIN_TIMEOUT_MS)).await
                 }
-                Action::Arrive => {
+                AdditionAction::Arrive => {
                     let left = addition.until_ms.saturating_sub(clock::wall_millis());
                     let is_up = |status: &Status| {
                         status.members.iter().any(|site| site.id == name && site.state.is_up())
                     };
-                    let arrived = until(&node, Duration::from_millis(left), is_up).await;
+                    let arrived = wait_for_status(&node, Duration::from_millis(left), is_up).await;
                     arrived.map_err(|()| format!("site {name} was let in and did not come"))
                 }
-                Action::Remove => {
+                AdditionAction::Remove => {
                     let remove = vec![Edit::RemoveServer { id: name.to_owned() }];
-                    edit_voters(&node, remove, clock::wall_millis() + READY).await
+                    edit_voters(&node, remove, clock::wall_millis() + VOTER_EDIT_RETRY_WINDOW_MS).await
                 }
             };
             addition.done(result);
@@ -96,9 +105,9 @@ impl Voice {
     }
 
     /// Removes a site (`flip dc remove`), after its global items are elsewhere.
-    pub async fn remove(&self, name: &str) -> Result<String, String> {
+    pub async fn remove_site(&self, name: &str) -> Result<String, String> {
         let _one_at_a_time =
-            self.changing.try_lock().map_err(|_| "another change of the sites is in progress")?;
+            self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
         let node = self.node();
         let config = node.config();
         let sites: Vec<_> = config.servers.iter().filter(|site| !site.retired).collect();
@@ -119,43 +128,49 @@ impl Voice {
             ));
         }
         if site.id == config.my().id {
-            return self.leave(&sites).await;
+            return self.request_own_removal(&sites).await;
         }
-        if let Some(why) = node.status().await.and_then(|status| no_majority(&status)) {
+        if let Some(why) = node.status().await.and_then(|status| no_majority_hint(&status)) {
             return Err(format!("nothing was changed: {why}"));
         }
         // A site that does not answer cannot refuse to leave.
-        let _ = self.tell(site.addr, Step::Leave).await;
+        let _ = self.send_step(site.addr, SiteTransition::Leave).await;
         node.drain(name).await.map_err(|refusal| refusal.to_string())?;
         let is_empty = |status: &Status| {
             let is_up = status.members.iter().any(|site| site.id == name && site.state.is_up());
             !is_up || !status.items.iter().any(|item| item.holders.iter().any(|holder| holder.server == name))
         };
-        let emptied = until(&node, HANDOVER, is_empty).await;
+        let emptied = wait_for_status(&node, HANDOVER_TIMEOUT, is_empty).await;
         let last = match emptied {
             Ok(()) => "",
             Err(()) => ", although it has global items that no other site takes",
         };
         let remove = vec![Edit::RemoveServer { id: name.to_owned() }];
-        if let Err(why) = edit_voters(&node, remove, clock::wall_millis() + READY).await {
+        if let Err(why) = edit_voters(&node, remove, clock::wall_millis() + VOTER_EDIT_RETRY_WINDOW_MS).await
+        {
             // It stays, with all its rights.
             let _ = node.undrain(name).await;
-            let _ = self.tell(site.addr, Step::Admitted).await;
+            let _ = self.send_step(site.addr, SiteTransition::Admitted).await;
             return Err(why);
         }
         Ok(format!("site {name} removed{last}"))
     }
 
     /// Lets another site remove this one, because its own node ends before the removal is over.
-    async fn leave(&self, sites: &[&Server]) -> Result<String, String> {
-        let own = &self.federation.0.own.site;
+    async fn request_own_removal(&self, sites: &[&Server]) -> Result<String, String> {
+        let own = &self.federation.0.settings.site;
         let mut last = String::new();
         for site in sites.iter().filter(|site| site.id != *own) {
-            let request = Request::new("DELETE", &format!("/v1/sites/{own}"), String::new());
-            match self.federation.ask(site.addr, &SiteQuestion::Request(request), PATIENCE).await {
+            let request = FederationRequest::new("DELETE", &format!("/v1/sites/{own}"), String::new());
+            match self
+                .federation
+                .send_to_leader(site.addr, &SiteMessage::Request(request), LEADER_REQUEST_TIMEOUT)
+                .await
+            {
                 Ok(reply) => {
-                    let reply: Reply = serde_json::from_value(reply).map_err(|error| error.to_string())?;
-                    return reply.result();
+                    let reply: FederationResponse =
+                        serde_json::from_value(reply).map_err(|error| error.to_string())?;
+                    return reply.to_result();
                 }
                 Err(why) => last = format!("site {}: {why}", site.id),
             }
@@ -163,8 +178,8 @@ impl Voice {
         Err(format!("no other site can let {own} go: {last}"))
     }
 
-    async fn tell(&self, to: SocketAddr, step: Step) -> Result<(), String> {
-        self.federation.ask(to, &SiteQuestion::Step(step), STEP).await.map(drop)
+    async fn send_step(&self, to: SocketAddr, step: SiteTransition) -> Result<(), String> {
+        self.federation.send_to_leader(to, &SiteMessage::Step(step), STEP_TIMEOUT).await.map(drop)
     }
 }
 
@@ -172,21 +187,25 @@ impl Voice {
 /// tries again until this time.
 async fn edit_voters(node: &Handle, edits: Vec<Edit>, until_ms: u64) -> Result<(), String> {
     loop {
-        let result = edit(node, edits.clone(), LIMIT).await;
-        let is_soon = result.as_ref().is_err_and(|why| why.ends_with(quorum::LATER));
+        let result = submit_edits(node, edits.clone(), EDIT_TIMEOUT).await;
+        let is_soon = result.as_ref().is_err_and(|why| why.ends_with(quorum::RETRY_LATER_SUFFIX));
         if !is_soon || clock::wall_millis() >= until_ms {
             return result;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(VOTER_EDIT_RETRY_INTERVAL).await;
     }
 }
 
 /// Waits until the status is as wanted.
-async fn until(node: &Handle, limit: Duration, is_done: impl Fn(&Status) -> bool) -> Result<(), ()> {
+async fn wait_for_status(
+    node: &Handle,
+    limit: Duration,
+    is_done: impl Fn(&Status) -> bool,
+) -> Result<(), ()> {
     let mut events = node.events();
     let done = async {
         while !node.status().await.is_some_and(|status| is_done(&status)) {
-            let _ = tokio::time::timeout(EACH, events.recv()).await;
+            let _ = tokio::time::timeout(STATUS_POLL_INTERVAL, events.recv()).await;
         }
     };
     tokio::time::timeout(limit, done).await.map_err(drop)
@@ -194,7 +213,7 @@ async fn until(node: &Handle, limit: Duration, is_done: impl Fn(&Status) -> bool
 
 /// Completes edits of global items: their systems need the handlers of a federation, and all sites
 /// take part in them.
-pub fn complete(edits: Vec<Edit>, config: &Config) -> Vec<Edit> {
+pub fn complete_global_edits(edits: Vec<Edit>, config: &Config) -> Vec<Edit> {
     let mut systems: Vec<String> = config.systems.iter().map(|system| system.name.clone()).collect();
     let mut all = Vec::new();
     for edit in edits {
@@ -213,13 +232,13 @@ pub fn complete(edits: Vec<Edit>, config: &Config) -> Vec<Edit> {
             let change = change.as_object().cloned().unwrap_or_default();
             all.extend(sites.map(|site| Edit::ChangeServer { id: site.id.clone(), change: change.clone() }));
         }
-        all.push(Edit::SetItem { system, value: named(value), new });
+        all.push(Edit::SetItem { system, value: with_default_name(value), new });
     }
     all
 }
 
 /// Names an address that has no other name, because the sites do not know what an address is.
-pub fn named(mut value: Value) -> Value {
+pub fn with_default_name(mut value: Value) -> Value {
     let ip = value.get("ip").cloned();
     if let (Some(entry), Some(ip)) = (value.as_object_mut(), ip) {
         entry.entry("name").or_insert(ip);

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::catalog::Edit;
-use flip_core::config::{Release, SITE_HANDLERS};
+use flip_core::config::{ReleaseMechanism, SITE_HANDLERS};
 use flip_core::event::ItemState;
 use flip_core::status::{ItemStatus, Status};
-use flip_systems::system::{Assigned, Context, HookFuture, ObserveFuture, System};
+use flip_systems::system::{Context, HookFuture, ObserveFuture, System, SystemAssignment};
 use flip_systems::{Handle, Registry};
 use serde_json::{Map, Value};
 
 /// The handlers of all systems of a federation.
 pub const HANDLERS: [&str; 2] = [SITE_HANDLERS.0, SITE_HANDLERS.1];
 /// Keys of a global item that concern sites. All others are for the cluster that holds it.
-const OF_SITES: [&str; 6] = ["global", "prefer", "servers", "apart", "isolated", "failback"];
+const SITE_LEVEL_KEYS: [&str; 6] = ["global", "prefer", "servers", "apart", "isolated", "failback"];
 /// The time between two looks while no event comes.
-const EACH: Duration = Duration::from_millis(250);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Adds the systems of a federation to a registry. `node` is that of the site's own cluster.
 pub fn register(registry: &mut Registry, node: &Handle) {
@@ -35,13 +35,13 @@ struct GlobalItems {
 struct GlobalItem {
     name: String,
     /// Its settings for the cluster that holds it.
-    own: Map<String, Value>,
+    settings: Map<String, Value>,
 }
 
 impl GlobalItem {
     /// Returns its entry in the catalog of that cluster.
-    fn entry(&self, is_ip: bool) -> Value {
-        let mut entry = self.own.clone();
+    fn catalog_entry(&self, is_ip: bool) -> Value {
+        let mut entry = self.settings.clone();
         if is_ip {
             entry.entry("ip").or_insert_with(|| self.name.as_str().into());
             entry.insert("global".to_owned(), true.into());
@@ -54,44 +54,50 @@ impl GlobalItem {
 }
 
 impl GlobalItems {
-    fn new(node: Handle, assigned: &Assigned<'_>) -> Self {
+    fn new(node: Handle, assigned: &SystemAssignment<'_>) -> Self {
         let items = assigned.system.items.iter().map(|item| {
             let mut own = item.own.clone().unwrap_or_default();
-            OF_SITES.iter().for_each(|key| drop(own.remove(*key)));
-            Arc::new(GlobalItem { name: item.name.clone(), own })
+            SITE_LEVEL_KEYS.iter().for_each(|key| drop(own.remove(*key)));
+            Arc::new(GlobalItem { name: item.name.clone(), settings: own })
         });
         Self { node, system: assigned.system.name.clone(), items: items.collect() }
     }
 
     /// Makes an edit, and waits until the item is as wanted on all servers of the site.
-    fn edit(&self, item: usize, edit: Edit, limit: Duration, is_done: fn(&ItemStatus) -> bool) -> HookFuture {
+    fn edit_and_wait(
+        &self,
+        item: usize,
+        edit: Edit,
+        limit: Duration,
+        is_done: fn(&ItemStatus) -> bool,
+    ) -> HookFuture {
         let (node, system) = (self.node.clone(), self.system.clone());
         let name = self.items[item].name.clone();
         let removes = matches!(edit, Edit::RemoveItem { .. });
         Box::pin(async move {
             let mut events = node.events();
             let status = node.status().await.ok_or("the daemon is ending")?;
-            let found = find(&status, &system, &name);
+            let found = find_item(&status, &system, &name);
             if removes && found.is_none() {
                 return Ok(());
             }
             // An item that is here already stays as it is.
             if removes || found.is_none_or(|item| item.retired) {
-                super::edit(&node, vec![edit], limit).await?;
+                super::submit_edits(&node, vec![edit], limit).await?;
             }
             loop {
                 let status = node.status().await.ok_or("the daemon is ending")?;
-                if find(&status, &system, &name).map_or(removes, is_done) {
+                if find_item(&status, &system, &name).map_or(removes, is_done) {
                     return Ok(());
                 }
                 // The caller's time limit ends this.
-                let _ = tokio::time::timeout(EACH, events.recv()).await;
+                let _ = tokio::time::timeout(STATUS_POLL_INTERVAL, events.recv()).await;
             }
         })
     }
 }
 
-fn find<'s>(status: &'s Status, system: &str, name: &str) -> Option<&'s ItemStatus> {
+fn find_item<'s>(status: &'s Status, system: &str, name: &str) -> Option<&'s ItemStatus> {
     status.items.iter().find(|item| item.system == system && item.item == name)
 }
 
@@ -99,19 +105,19 @@ impl System for GlobalItems {
     fn alive(&self, item: usize, context: &Context) -> HookFuture {
         let config = self.node.config();
         let mut systems = config.systems.iter().filter(|system| system.name == self.system);
-        let is_ip = systems.any(|system| system.release == Release::Kernel);
-        let value = self.items[item].entry(is_ip);
+        let is_ip = systems.any(|system| system.release == ReleaseMechanism::Kernel);
+        let value = self.items[item].catalog_entry(is_ip);
         let edit = Edit::SetItem { system: self.system.clone(), value, new: false };
         let is_held = |item: &ItemStatus| {
             !item.retired && item.holders.iter().any(|holder| holder.state == ItemState::Active)
         };
-        self.edit(item, edit, context.timeout, is_held)
+        self.edit_and_wait(item, edit, context.timeout, is_held)
     }
 
     fn down(&self, item: usize, context: &Context) -> HookFuture {
         let edit = Edit::RemoveItem { system: self.system.clone(), item: self.items[item].name.clone() };
         // A removed item is in the status until all servers have released it.
-        self.edit(item, edit, context.timeout, |_| false)
+        self.edit_and_wait(item, edit, context.timeout, |_| false)
     }
 
     fn observe(&self) -> ObserveFuture {
@@ -119,7 +125,7 @@ impl System for GlobalItems {
         Box::pin(async move {
             let status = node.status().await.ok_or("the daemon is ending")?;
             let is_here = |item: &Arc<GlobalItem>| {
-                find(&status, &system, &item.name).is_some_and(|found| !found.retired)
+                find_item(&status, &system, &item.name).is_some_and(|found| !found.retired)
             };
             Ok((0..items.len()).filter(|at| is_here(&items[*at])).collect())
         })

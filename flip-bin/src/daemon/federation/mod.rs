@@ -14,8 +14,8 @@
 
 mod change;
 mod global_items;
-mod saved;
-mod voice;
+mod leader;
+mod stored_state;
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -27,44 +27,44 @@ use std::time::Duration;
 use anyhow::Context;
 use flip_core::Command;
 use flip_core::catalog::Edit;
-use flip_core::config::{ClusterKey, Config, Federation as Settings};
-use flip_core::federation::{ADDITION_MS, Site, Step};
+use flip_core::config::{ClusterKey, Config, FederationConfig as Settings};
+use flip_core::federation::{ADDITION_TIMEOUT_MS, SiteMembership, SiteTransition};
 use flip_core::record::Record;
-use flip_core::status::{SiteStatus, Sites};
+use flip_core::status::{FederationStatus, SiteStatus};
 use flip_systems::{Handle, clock, join};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use self::saved::Saved;
-use self::voice::Voice;
+use self::leader::SiteLeader;
+use self::stored_state::StoredSiteState;
 use crate::shared::keys;
 
 /// The id of every federation, which is the default of clusters: its key keeps it apart.
 const CLUSTER_ID: &str = "flip";
 /// How long the voice of this site may take for a request.
-const PATIENCE: Duration = Duration::from_millis(ADDITION_MS + 10_000);
+const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_millis(ADDITION_TIMEOUT_MS + 10_000);
 /// How long another site may take for a step.
-const STEP: Duration = Duration::from_secs(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of answers that are kept.
-const ANSWERS: usize = 64;
+const MAX_CACHED_RESPONSES: usize = 64;
 /// The time between two looks at the answer to a request that was asked again.
-const AGAIN: Duration = Duration::from_millis(100);
+const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time between two looks at the sites, for `flip status`.
-const EACH: Duration = Duration::from_secs(2);
+const SITES_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A question to the voice of a site.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum SiteQuestion {
+enum SiteMessage {
     /// From another site: take this step.
-    Step(Step),
+    Step(SiteTransition),
     /// From a server of the same site: a request of the API.
-    Request(Request),
+    Request(FederationRequest),
 }
 
 /// A request to the API of the federation.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Request {
+pub struct FederationRequest {
     /// Distinguishes requests, so that a repeated one is carried out once. Zero for those that may be
     /// carried out again.
     #[serde(default)]
@@ -77,31 +77,31 @@ pub struct Request {
     pub read_only: bool,
 }
 
-impl Request {
+impl FederationRequest {
     /// Returns a request that is carried out once, however often it is repeated.
     pub fn new(method: &str, path: &str, body: String) -> Self {
         let mut id = [0; 8];
         // Without random bytes, a repeated request is carried out again.
         let _ = flip_systems::entropy(&mut id);
-        Self { id: u64::from_be_bytes(id), read_only: false, ..Self::of_reader(method, path, body) }
+        Self { id: u64::from_be_bytes(id), read_only: false, ..Self::new_read_only(method, path, body) }
     }
 
     /// Returns a request of a reader. It may be carried out again, so no answer is kept for it.
-    pub fn of_reader(method: &str, path: &str, body: String) -> Self {
+    pub fn new_read_only(method: &str, path: &str, body: String) -> Self {
         Self { id: 0, method: method.to_owned(), path: path.to_owned(), body, read_only: true }
     }
 }
 
 /// The answer to a request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Reply {
+pub struct FederationResponse {
     pub status: u16,
     pub body: String,
 }
 
-impl Reply {
+impl FederationResponse {
     /// Returns an answer with a line about what was done, or the reason why not.
-    fn of(result: Result<String, String>) -> Self {
+    fn from_result(result: Result<String, String>) -> Self {
         let (status, body) = match result {
             Ok(done) => (200, serde_json::json!({ "done": done })),
             Err(why) => (409, serde_json::json!({"error": {"code": "refused", "message": why, "hint": ""}})),
@@ -109,8 +109,8 @@ impl Reply {
         Self { status, body: body.to_string() }
     }
 
-    /// Returns what [`Reply::of`] got.
-    fn result(&self) -> Result<String, String> {
+    /// Returns what [`FederationResponse::from_result`] got.
+    fn to_result(&self) -> Result<String, String> {
         let body: Value = serde_json::from_str(&self.body).unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or(&self.body).to_owned();
         if self.status == 200 { Ok(text(&body["done"])) } else { Err(text(&body["error"]["message"])) }
@@ -119,24 +119,27 @@ impl Reply {
 
 /// This site, for the API of any of its servers.
 #[derive(Clone)]
-pub struct Federation(Arc<FederationInner>);
+pub struct FederationHandle(Arc<FederationInner>);
 
 struct FederationInner {
-    own: Settings,
+    settings: Settings,
     key: ClusterKey,
     node: Handle,
     /// Some while this server speaks for the site.
-    voice: Mutex<Option<Arc<Voice>>>,
+    leader: Mutex<Option<Arc<SiteLeader>>>,
     /// The sites at the last look.
-    seen: Mutex<Option<Sites>>,
+    last_sites: Mutex<Option<FederationStatus>>,
     /// The last requests with their answers, for clients that ask again: the node that they asked
     /// may have ended meanwhile, because its site left.
-    answers: Mutex<VecDeque<(u64, Option<Reply>)>>,
+    response_cache: Mutex<VecDeque<(u64, Option<FederationResponse>)>>,
 }
 
 /// Returns the sites that went up or down between two looks. A site that is new is not one of them
 /// until it is up.
-fn changed<'a>(before: Option<&Sites>, now: Option<&'a Sites>) -> Vec<&'a SiteStatus> {
+fn changed_sites<'a>(
+    before: Option<&FederationStatus>,
+    now: Option<&'a FederationStatus>,
+) -> Vec<&'a SiteStatus> {
     let was_up = |name: &str| {
         let mut sites = before.iter().flat_map(|sites| &sites.sites);
         sites.any(|site| site.name == name && site.is_up())
@@ -146,27 +149,34 @@ fn changed<'a>(before: Option<&Sites>, now: Option<&'a Sites>) -> Vec<&'a SiteSt
 }
 
 /// Makes edits that take effect together, and waits until a majority has them on disk.
-async fn edit(node: &Handle, edits: Vec<Edit>, timeout: Duration) -> Result<(), String> {
+async fn submit_edits(node: &Handle, edits: Vec<Edit>, timeout: Duration) -> Result<(), String> {
     let edit = Command::Edit { edits, local: false, force: false, timeout };
     node.command(edit).await.map(drop).map_err(|refusal| refusal.to_string())
 }
 
 /// Reads the key of the federation. The daemon may not be able to do so later.
-pub fn key(config: &Config, beside: &Path) -> anyhow::Result<Option<ClusterKey>> {
+pub fn read_key(config: &Config, beside: &Path) -> anyhow::Result<Option<ClusterKey>> {
     let Some(own) = &config.federation else { return Ok(None) };
     keys::read(&beside.join(&own.key_file)).map(|key| Some(key.0)).context("the key of the federation")
 }
 
-impl Federation {
+impl FederationHandle {
     pub fn new(own: Settings, key: ClusterKey, node: Handle) -> Self {
         let (voice, seen, answers) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Self(Arc::new(FederationInner { own, key, node, voice, seen, answers }))
+        Self(Arc::new(FederationInner {
+            settings: own,
+            key,
+            node,
+            leader: voice,
+            last_sites: seen,
+            response_cache: answers,
+        }))
     }
 
     /// Speaks for the site whenever this server has its address, for as long as the node runs.
     pub async fn run(self) {
-        let looks = self.clone().look();
-        let speaks = voice::run(self);
+        let looks = self.clone().poll_sites();
+        let speaks = leader::run(self);
         tokio::select! {
             () = looks => {}
             () = speaks => {}
@@ -174,36 +184,37 @@ impl Federation {
     }
 
     /// Follows the sites, for `flip status`.
-    async fn look(self) {
-        let mut looks = tokio::time::interval(EACH);
-        let mut known: Option<Sites> = None;
+    async fn poll_sites(self) {
+        let mut looks = tokio::time::interval(SITES_POLL_INTERVAL);
+        let mut known: Option<FederationStatus> = None;
         loop {
             looks.tick().await;
-            let request = Request::of_reader("GET", "/v1/sites", String::new());
-            let reply = self.request_within(request, EACH).await;
-            let seen: Option<Sites> = reply.ok().and_then(|reply| serde_json::from_str(&reply.body).ok());
-            let before = std::mem::replace(&mut *self.seen(), seen.clone());
+            let request = FederationRequest::new_read_only("GET", "/v1/sites", String::new());
+            let reply = self.request_with_timeout(request, SITES_POLL_INTERVAL).await;
+            let seen: Option<FederationStatus> =
+                reply.ok().and_then(|reply| serde_json::from_str(&reply.body).ok());
+            let before = std::mem::replace(&mut *self.lock_last_sites(), seen.clone());
             // While nobody speaks for this site, nothing is known of the others.
             let before = before.or(known);
-            for site in changed(before.as_ref(), seen.as_ref()) {
+            for site in changed_sites(before.as_ref(), seen.as_ref()) {
                 self.0.node.report(Record::site(&site.name, site.is_up())).await;
             }
             known = seen.or(before);
         }
     }
 
-    fn seen(&self) -> MutexGuard<'_, Option<Sites>> {
-        self.0.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_last_sites(&self) -> MutexGuard<'_, Option<FederationStatus>> {
+        self.0.last_sites.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the sites at the last look, for `flip status`; none while nobody speaks for this one.
-    pub fn sites(&self) -> Option<Sites> {
-        self.seen().clone()
+    pub fn sites(&self) -> Option<FederationStatus> {
+        self.lock_last_sites().clone()
     }
 
     /// Returns the metrics of the sites, in the text format of Prometheus.
     pub fn metrics(&self) -> String {
-        let seen = self.seen();
+        let seen = self.lock_last_sites();
         let sites = || seen.iter().flat_map(|sites| &sites.sites);
         let mut text = String::from("# HELP flip_site_up 1 if the site is up\n# TYPE flip_site_up gauge\n");
         // Writing to a string does not fail.
@@ -221,12 +232,12 @@ impl Federation {
 
     /// Returns what `flip status` says of the sites.
     pub fn hints(&self) -> Vec<String> {
-        let seen = self.seen();
+        let seen = self.lock_last_sites();
         let Some(sites) = &*seen else {
             return vec![format!(
                 "nobody speaks for site {}: no server has its address {}",
-                self.0.own.site,
-                self.0.own.address.ip()
+                self.0.settings.site,
+                self.0.settings.address.ip()
             )];
         };
         let away = sites.sites.iter().filter(|site| site.state != "up");
@@ -236,19 +247,19 @@ impl Federation {
     }
 
     /// Carries out a request, or returns the answer to it if it was asked before.
-    async fn once(&self, voice: &Voice, request: Request) -> Reply {
+    async fn serve_once(&self, voice: &SiteLeader, request: FederationRequest) -> FederationResponse {
         let id = request.id;
         if id == 0 {
             return voice.serve(request).await;
         }
-        while let Some(answer) = self.begin(id) {
+        while let Some(answer) = self.get_or_register_request(id) {
             if let Some(reply) = answer {
                 return reply;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RESPONSE_POLL_INTERVAL).await;
         }
         let reply = voice.serve(request).await;
-        let mut answers = self.0.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = self.0.response_cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, answer)) = answers.iter_mut().find(|(known, _)| *known == id) {
             *answer = Some(reply.clone());
         }
@@ -257,12 +268,12 @@ impl Federation {
 
     /// Notes that a request is being carried out. If it was before, returns its answer, as far as
     /// there is one.
-    fn begin(&self, id: u64) -> Option<Option<Reply>> {
-        let mut answers = self.0.answers.lock().unwrap_or_else(PoisonError::into_inner);
+    fn get_or_register_request(&self, id: u64) -> Option<Option<FederationResponse>> {
+        let mut answers = self.0.response_cache.lock().unwrap_or_else(PoisonError::into_inner);
         let known = answers.iter().find(|(known, _)| *known == id).map(|(_, answer)| answer.clone());
         if known.is_none() {
             answers.push_back((id, None));
-            if answers.len() > ANSWERS {
+            if answers.len() > MAX_CACHED_RESPONSES {
                 answers.pop_front();
             }
         }
@@ -270,28 +281,33 @@ impl Federation {
     }
 
     /// Passes a request to the server that speaks for this site.
-    pub async fn request(&self, request: Request) -> Result<Reply, String> {
-        self.request_within(request, PATIENCE).await
+    pub async fn request(&self, request: FederationRequest) -> Result<FederationResponse, String> {
+        self.request_with_timeout(request, LEADER_REQUEST_TIMEOUT).await
     }
 
-    async fn request_within(&self, request: Request, patience: Duration) -> Result<Reply, String> {
-        let voice = self.0.voice.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    async fn request_with_timeout(
+        &self,
+        request: FederationRequest,
+        patience: Duration,
+    ) -> Result<FederationResponse, String> {
+        let voice = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(voice) = voice {
             return Ok(voice.serve(request).await);
         }
-        let answer = self.ask(self.0.own.address, &SiteQuestion::Request(request), patience).await;
+        let answer =
+            self.send_to_leader(self.0.settings.address, &SiteMessage::Request(request), patience).await;
         let answer = answer.map_err(|why| {
-            let Settings { site, address, .. } = &self.0.own;
+            let Settings { site, address, .. } = &self.0.settings;
             format!("nobody speaks for site {site} at {address}: {why}")
         })?;
         serde_json::from_value(answer).map_err(|error| error.to_string())
     }
 
     /// Asks the voice of any site.
-    async fn ask(
+    async fn send_to_leader(
         &self,
         to: SocketAddr,
-        question: &SiteQuestion,
+        question: &SiteMessage,
         patience: Duration,
     ) -> Result<Value, String> {
         let text = serde_json::to_string(question).map_err(|error| error.to_string())?;
@@ -300,12 +316,12 @@ impl Federation {
     }
 
     /// Returns why this site may not make these edits at present; none if it may.
-    pub async fn refuses(&self, edits: &[Edit]) -> Option<String> {
-        let saved = Saved::load(&self.0.node).await.ok()?;
+    pub async fn refusal_reason(&self, edits: &[Edit]) -> Option<String> {
+        let saved = StoredSiteState::load(&self.0.node).await.ok()?;
         let site = saved.site.at(clock::wall_millis());
-        if site == Site::Standalone || site == Site::Member {
+        if site == SiteMembership::Standalone || site == SiteMembership::Member {
             return None;
         }
-        edits.iter().find_map(|edit| site.refuses(edit, false, &self.0.own.site))
+        edits.iter().find_map(|edit| site.refuses(edit, false, &self.0.settings.site))
     }
 }

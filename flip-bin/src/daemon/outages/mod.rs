@@ -8,8 +8,8 @@
 //!                                              └─► answers: GET /v1/outages, other servers
 //! ```
 
-mod book;
-mod paper;
+mod log;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,9 +21,12 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::config::{ClusterKey, Config, Server, System, SystemKind};
 use flip_core::event::ItemState;
-use flip_core::outages::{self, FullReport, Heard, Peer, Questions, Recorded, Seen, Span};
+use flip_core::outages::{
+    self, FullOutageReport, ObservedSpan, PeerObservation, ReachabilityChange, ReachabilityTracker,
+    ServerSpans, SpanKind,
+};
 use flip_core::record::Record;
-use flip_systems::flip::Question;
+use flip_systems::flip::ProgramRequest;
 use flip_systems::interfaces::AddressWatch;
 use flip_systems::witness::Witness;
 use flip_systems::{Handle, clock, interfaces, join};
@@ -33,29 +36,29 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use book::Book;
+use log::OutageLog;
 
 /// The shortest pause after the kernel's notices were lost, before its list is read again.
 const RELIST_DELAY: Duration = Duration::from_millis(200);
 /// The part of the time that reading the list may take.
-const SHARE: u32 = 100;
+const RELIST_BACKOFF_FACTOR: u32 = 100;
 /// A shorter stall of the process is not recorded, in milliseconds.
-const STALL: u64 = 1_000;
+const MIN_STALL_MS: u64 = 1_000;
 /// How long the kernel of a server that was declared down may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between two questions to an address, and between two while one was in vain.
-const ASK: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(100)];
+const PROBE_INTERVALS: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(100)];
 /// How many questions are asked a second, at most.
-const QUESTIONS: u32 = 200;
+const MAX_PROBES_PER_SECOND: u32 = 200;
 /// How many addresses are asked, at most.
-const ASKED: usize = 200;
+const MAX_PROBED_ADDRESSES: usize = 200;
 /// How long another server may take to send its record.
-const PATIENCE: Duration = Duration::from_secs(3);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The record of this server. Clones are the same record.
 #[derive(Clone)]
-pub struct Recorder {
-    book: Arc<Mutex<Book>>,
+pub struct OutageRecorder {
+    log: Arc<Mutex<OutageLog>>,
     clock: SteadyClock,
     node: Handle,
     config_changed: Arc<Notify>,
@@ -65,90 +68,93 @@ pub struct Recorder {
 /// wall clock later, and an outage is not longer for that.
 #[derive(Clone, Copy, Debug)]
 struct SteadyClock {
-    wall: u64,
-    then: Time,
+    start_wall_ms: u64,
+    started_at: Time,
 }
 
 impl SteadyClock {
     fn new() -> Self {
-        Self { wall: clock::wall_millis(), then: clock::now() }
+        Self { start_wall_ms: clock::wall_millis(), started_at: clock::now() }
     }
 
     fn now(self) -> u64 {
-        self.wall + clock::now().since(self.then).as_millis() as u64
+        self.start_wall_ms + clock::now().since(self.started_at).as_millis() as u64
     }
 }
 
 /// The question to another server.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-struct Asked {
+struct OutageLogRequest {
     /// In milliseconds since 1970.
     outages_since: u64,
 }
 
 /// The answer of a server.
 #[derive(Debug, Deserialize, Serialize)]
-struct Answer {
+struct OutageLogResponse {
     /// The clock of that server.
     wall_ms: u64,
-    spans: Vec<Span>,
+    spans: Vec<ObservedSpan>,
 }
 
-impl Recorder {
+impl OutageRecorder {
     /// Continues the record in this folder.
     pub fn open(dir: &Path, node: Handle) -> Self {
         let steady = SteadyClock::new();
         let now = steady.now();
         let booted = now.saturating_sub(clock::now().since(Time::ZERO).as_millis() as u64);
-        let mut book = Book::open(dir, booted, now, move || steady.now());
+        let mut book = OutageLog::open(dir, booted, now, move || steady.now());
         // Until it has found the others.
-        book.note(Seen::Blind, "", true, now);
-        for id in members(&node.config()) {
-            book.note(Seen::Watched, &Peer::Member.of(&id), true, now);
+        book.record(SpanKind::Blind, "", true, now);
+        for id in recorded_member_ids(&node.config()) {
+            book.record(SpanKind::Watched, &PeerObservation::Member.subject_for(&id), true, now);
         }
-        Self { book: Arc::new(Mutex::new(book)), clock: steady, node, config_changed: Arc::default() }
+        Self { log: Arc::new(Mutex::new(book)), clock: steady, node, config_changed: Arc::default() }
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_log(&self) -> MutexGuard<'_, OutageLog> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, what: Seen, item: &str, is_so: bool, at: u64) {
-        self.book().note(what, item, is_so, at);
+    fn record(&self, what: SpanKind, item: &str, is_so: bool, at: u64) {
+        self.lock_log().record(what, item, is_so, at);
     }
 
     /// Takes in an event of the node.
-    pub fn event(&self, record: &Record) {
+    pub fn handle_event(&self, record: &Record) {
         let at = self.clock.now();
         match (&*record.kind, &record.server) {
             ("member_down", Some(server)) if record.generation == Some(0) => {
-                self.note(Seen::Watched, &Peer::NeverSeen.of(server), true, at);
+                self.record(SpanKind::Watched, &PeerObservation::NeverSeen.subject_for(server), true, at);
             }
             ("member_down", Some(server)) => {
                 let since = self.silent_since(at);
-                self.note(Seen::Lost, server, true, since);
+                self.record(SpanKind::Lost, server, true, since);
                 tokio::spawn(self.clone().probe_host(server.clone(), since));
             }
-            ("member_left", Some(server)) => self.note(Seen::Watched, &Peer::Left.of(server), true, at),
+            ("member_left", Some(server)) => {
+                self.record(SpanKind::Watched, &PeerObservation::Left.subject_for(server), true, at)
+            }
             ("member_up", Some(server)) => {
-                self.note(Seen::Lost, server, false, at);
-                for peer in [Peer::Left, Peer::NeverSeen] {
-                    self.note(Seen::Watched, &peer.of(server), false, at);
+                self.record(SpanKind::Lost, server, false, at);
+                for peer in [PeerObservation::Left, PeerObservation::NeverSeen] {
+                    self.record(SpanKind::Watched, &peer.subject_for(server), false, at);
                 }
             }
             ("stalled", _) => {
-                if let Some(late) = record.late_ms.map(|late| late as u64).filter(|late| *late > STALL) {
-                    self.book().stood_still(at.saturating_sub(late), at);
+                if let Some(late) = record.late_ms.map(|late| late as u64).filter(|late| *late > MIN_STALL_MS)
+                {
+                    self.lock_log().record_stall(at.saturating_sub(late), at);
                 }
             }
             ("config_changed", _) => self.config_changed.notify_one(),
-            ("isolated", _) => self.note(Seen::Blind, "", true, self.silent_since(at)),
-            ("quorum_seen", _) => self.note(Seen::Blind, "", false, at),
+            ("isolated", _) => self.record(SpanKind::Blind, "", true, self.silent_since(at)),
+            ("quorum_seen", _) => self.record(SpanKind::Blind, "", false, at),
             _ => {}
         }
         if let (Some(system), Some(item), Some(to)) = (&record.system, &record.item, record.to) {
-            self.note(Seen::Flip, &format!("{system}/{item}"), to == ItemState::Active, at);
+            self.record(SpanKind::Flip, &format!("{system}/{item}"), to == ItemState::Active, at);
         }
     }
 
@@ -166,45 +172,50 @@ impl Recorder {
         let Some(server) = config.servers.iter().find(|server| server.id == id) else { return };
         let Ok(connected) = timeout(CONNECT_TIMEOUT, TcpStream::connect(server.addr)).await else { return };
         if connected.err().is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
-            let item = Peer::HostAnswers.of(&id);
-            self.note(Seen::Watched, &item, true, since);
-            self.note(Seen::Watched, &item, false, self.clock.now());
+            let item = PeerObservation::HostAnswers.subject_for(&id);
+            self.record(SpanKind::Watched, &item, true, since);
+            self.record(SpanKind::Watched, &item, false, self.clock.now());
         }
     }
 
     /// Records until the daemon ends. `known` has the items of this server's last life.
-    pub async fn run(self, mut known: WatchedNames) {
-        let mut recorded_members = members(&self.node.config());
+    pub async fn run(self, mut known: WatchedItemNames) {
+        let mut recorded_members = recorded_member_ids(&self.node.config());
         loop {
             let (config, at) = (self.node.config(), self.clock.now());
             let items = WatchedItem::all(&config);
-            let before = std::mem::replace(&mut known, WatchedNames::of_items(&items));
-            known.0.difference(&before.0).for_each(|name| self.book().added(name, at));
-            before.0.difference(&known.0).for_each(|name| self.note(Seen::Has, name, false, at));
-            let before = std::mem::replace(&mut recorded_members, members(&config));
+            let before = std::mem::replace(&mut known, WatchedItemNames::of_items(&items));
+            known.0.difference(&before.0).for_each(|name| self.lock_log().record_item_added(name, at));
+            before.0.difference(&known.0).for_each(|name| self.record(SpanKind::Has, name, false, at));
+            let before = std::mem::replace(&mut recorded_members, recorded_member_ids(&config));
             for id in before.symmetric_difference(&recorded_members) {
-                self.note(Seen::Watched, &Peer::Member.of(id), recorded_members.contains(id), at);
+                self.record(
+                    SpanKind::Watched,
+                    &PeerObservation::Member.subject_for(id),
+                    recorded_members.contains(id),
+                    at,
+                );
             }
-            let _questions = self.ask_all(&items);
+            let _questions = self.spawn_probes(&items);
             tokio::select! {
                 () = self.config_changed.notified() => {}
-                () = self.follow_kernel(&items), if !items.is_empty() => {}
+                () = self.watch_kernel_addresses(&items), if !items.is_empty() => {}
             }
         }
     }
 
     /// Records which of these items the kernel has, for as long as it is polled.
-    async fn follow_kernel(&self, items: &[WatchedItem]) {
+    async fn watch_kernel_addresses(&self, items: &[WatchedItem]) {
         let by_address: BTreeMap<_, _> =
             items.iter().flat_map(|item| item.addresses.iter().map(move |ip| (*ip, item))).collect();
         let note = |item: &WatchedItem, watch: &AddressWatch| {
             let has = item.addresses.iter().any(|ip| watch.contains(*ip));
-            self.note(Seen::Has, &item.name, has, self.clock.now());
+            self.record(SpanKind::Has, &item.name, has, self.clock.now());
         };
         loop {
             let began = clock::now();
             let opened = AddressWatch::open();
-            let pause = RELIST_DELAY.max(clock::now().since(began) * SHARE);
+            let pause = RELIST_DELAY.max(clock::now().since(began) * RELIST_BACKOFF_FACTOR);
             // A list that cannot be read now can be read in a moment.
             if let Ok(mut watch) = opened {
                 items.iter().for_each(|item| note(item, &watch));
@@ -218,35 +229,39 @@ impl Recorder {
 
     /// Looks once more after an orderly end of the node: whatever it has released is not taken for
     /// an address that the host kept.
-    pub fn end(&self) {
+    pub fn record_shutdown(&self) {
         let Ok(here) = interfaces::addresses() else { return };
         let at = self.clock.now();
-        let mut book = self.book();
+        let mut book = self.lock_log();
         for item in WatchedItem::all(&self.node.config()) {
             if !item.addresses.iter().any(|ip| here.contains(ip)) {
-                book.note(Seen::Has, &item.name, false, at);
+                book.record(SpanKind::Has, &item.name, false, at);
             }
         }
-        book.lived_until(at + 1);
-        book.finish();
+        book.set_end_time(at + 1);
+        book.flush();
     }
 
     /// Asks the addresses of a trial. Dropping the result ends that.
-    fn ask_all(&self, items: &[WatchedItem]) -> JoinSet<()> {
+    fn spawn_probes(&self, items: &[WatchedItem]) -> JoinSet<()> {
         let mut questions = JoinSet::new();
-        let asked: Vec<_> = items.iter().filter(|item| item.trial).take(ASKED).collect();
-        let least = Duration::from_secs(1) * asked.len() as u32 / QUESTIONS;
+        let asked: Vec<_> = items.iter().filter(|item| item.trial).take(MAX_PROBED_ADDRESSES).collect();
+        let least = Duration::from_secs(1) * asked.len() as u32 / MAX_PROBES_PER_SECOND;
         for item in asked {
             let Some(address) = item.addresses.first() else { continue };
-            questions.spawn(self.clone().ask(item.name.clone(), *address, ASK.map(|pause| pause.max(least))));
+            questions.spawn(self.clone().probe_address(
+                item.name.clone(),
+                *address,
+                PROBE_INTERVALS.map(|pause| pause.max(least)),
+            ));
         }
         questions
     }
 
     /// Asks an address again and again whether it answers, as clients do.
-    async fn ask(self, item: String, address: IpAddr, [each, sooner]: [Duration; 2]) {
+    async fn probe_address(self, item: String, address: IpAddr, [each, sooner]: [Duration; 2]) {
         let Ok(witness) = Witness::open(address) else { return };
-        let mut questions = Questions::default();
+        let mut questions = ReachabilityTracker::default();
         for nonce in (0..=u16::MAX).cycle() {
             let at = self.clock.now();
             witness.ping(nonce);
@@ -254,63 +269,63 @@ impl Recorder {
             let wait = sleep(pause);
             let answered = timeout(pause, witness.answered()).await.is_ok_and(|answer| answer.is_ok());
             match questions.take(answered, at) {
-                Some(Heard::First(at)) => self.note(Seen::Asks, &item, true, at),
-                Some(Heard::Silent(at)) => self.note(Seen::Silent, &item, true, at),
-                Some(Heard::Again(at)) => self.note(Seen::Silent, &item, false, at),
+                Some(ReachabilityChange::First(at)) => self.record(SpanKind::Asks, &item, true, at),
+                Some(ReachabilityChange::Silent(at)) => self.record(SpanKind::Silent, &item, true, at),
+                Some(ReachabilityChange::Again(at)) => self.record(SpanKind::Silent, &item, false, at),
                 None => {}
             }
             wait.await;
         }
     }
 
-    fn since(&self, from: u64) -> Answer {
+    fn spans_since(&self, from: u64) -> OutageLogResponse {
         let wall_ms = self.clock.now();
-        let mut spans = self.book().since(from, wall_ms);
+        let mut spans = self.lock_log().spans_since(from, wall_ms);
         let (config, here) = (self.node.config(), interfaces::addresses().unwrap_or_default());
         let is_here = |server: &&Server| server.addr.ip().is_loopback() || here.contains(&server.addr.ip());
-        spans.extend(config.servers.iter().filter(is_here).map(|server| Span {
-            what: Seen::Watched,
-            item: Peer::SameHost.of(&server.id),
+        spans.extend(config.servers.iter().filter(is_here).map(|server| ObservedSpan {
+            what: SpanKind::Watched,
+            item: PeerObservation::SameHost.subject_for(&server.id),
             from: wall_ms - 1,
             to: wall_ms,
         }));
-        Answer { wall_ms, spans }
+        OutageLogResponse { wall_ms, spans }
     }
 
     /// Answers another server, if it asks for the record.
-    pub fn answer(&self, question: Question) {
-        let Ok(Asked { outages_since }) = serde_json::from_str(&question.text) else { return };
+    pub fn handle_request(&self, question: ProgramRequest) {
+        let Ok(OutageLogRequest { outages_since }) = serde_json::from_str(&question.text) else { return };
         let recorder = self.clone();
         tokio::spawn(async move {
-            let answer = serde_json::to_string(&recorder.since(outages_since));
+            let answer = serde_json::to_string(&recorder.spans_since(outages_since));
             recorder.node.answer(&question, answer.unwrap_or_default()).await;
         });
     }
 
     /// Returns the outages since a time, from the records of all servers that answer.
-    pub async fn report(&self, since: u64) -> FullReport {
+    pub async fn report(&self, since: u64) -> FullOutageReport {
         let config = self.node.config();
-        let early = since.saturating_sub(outages::KEPT);
+        let early = since.saturating_sub(outages::ORPHAN_TTL_MS);
         let (mut asked, mut missing) = (JoinSet::new(), Vec::new());
         for server in config.servers.iter().filter(|server| server.id != config.my().id) {
-            if !server.is_found() {
+            if !server.is_resolved() {
                 missing.push(format!("{}: {} was not found", server.id, server.written()));
                 continue;
             }
             let (id, addr) = (server.id.clone(), server.addr);
             let (key, cluster) = (config.key.clone(), config.cluster_id.clone());
-            asked.spawn(async move { (id, fetch(addr, (&key, &cluster), early).await) });
+            asked.spawn(async move { (id, fetch_spans(addr, (&key, &cluster), early).await) });
         }
-        let own = self.since(0);
+        let own = self.spans_since(0);
         // The report ends here, as the records do, however long a dead server is waited for.
         let to_ms = clock::wall_millis();
-        let spans = on_clock(own.spans, own.wall_ms, to_ms);
+        let spans = shift_to_clock(own.spans, own.wall_ms, to_ms);
         let spans = spans.into_iter().filter(|span| span.to > early).collect();
-        let own = Recorded { server: config.my().id.clone(), spans };
+        let own = ServerSpans { server: config.my().id.clone(), spans };
         let mut records = vec![own];
         while let Some(answer) = asked.join_next().await {
             match answer {
-                Ok((server, Ok(spans))) => records.push(Recorded { server, spans }),
+                Ok((server, Ok(spans))) => records.push(ServerSpans { server, spans }),
                 Ok((server, Err(why))) => missing.push(format!("{server}: {why}")),
                 Err(_) => {}
             }
@@ -322,16 +337,16 @@ impl Recorder {
         let items: Vec<_> =
             WatchedItem::all(&config).into_iter().map(|item| (item.name, item.trial)).collect();
         let servers: Vec<_> = records.iter().map(|record| record.server.clone()).collect();
-        let unrecorded = members(&config).into_iter().filter(|id| !servers.contains(id));
-        records.extend(unrecorded.map(|server| Recorded { server, spans: Vec::new() }));
-        let mut full = FullReport::new(&records, &items, from_ms, to_ms);
+        let unrecorded = recorded_member_ids(&config).into_iter().filter(|id| !servers.contains(id));
+        records.extend(unrecorded.map(|server| ServerSpans { server, spans: Vec::new() }));
+        let mut full = FullOutageReport::new(&records, &items, from_ms, to_ms);
         (full.report.servers, full.report.missing) = (servers, missing);
         full
     }
 }
 
 /// Returns the ids of the servers that may have an address, and that of this one.
-fn members(config: &Config) -> BTreeSet<String> {
+fn recorded_member_ids(config: &Config) -> BTreeSet<String> {
     let has_addresses = |system: &System| {
         system.kind == SystemKind::Shard && system.items.iter().any(|item| item.ip.is_some())
     };
@@ -344,27 +359,32 @@ fn members(config: &Config) -> BTreeSet<String> {
 }
 
 /// Returns the record of another server, by the clock of this one.
-async fn fetch(addr: SocketAddr, cluster: (&ClusterKey, &str), since: u64) -> Result<Vec<Span>, String> {
-    let text = serde_json::to_string(&Asked { outages_since: since }).map_err(|error| error.to_string())?;
+async fn fetch_spans(
+    addr: SocketAddr,
+    cluster: (&ClusterKey, &str),
+    since: u64,
+) -> Result<Vec<ObservedSpan>, String> {
+    let text = serde_json::to_string(&OutageLogRequest { outages_since: since })
+        .map_err(|error| error.to_string())?;
     let before = clock::wall_millis();
-    let answer = join::ask_program(addr, cluster, &text, PATIENCE).await?;
+    let answer = join::ask_program(addr, cluster, &text, FETCH_TIMEOUT).await?;
     // It was answered in the middle of the round trip.
     let here = before.midpoint(clock::wall_millis());
-    let Answer { wall_ms, spans } =
+    let OutageLogResponse { wall_ms, spans } =
         serde_json::from_str(&answer).map_err(|_| "it is of another release".to_owned())?;
-    Ok(on_clock(spans, wall_ms, here))
+    Ok(shift_to_clock(spans, wall_ms, here))
 }
 
 /// Returns the times of a clock that is at `there` by one that is at `here`.
-fn on_clock(spans: Vec<Span>, there: u64, here: u64) -> Vec<Span> {
+fn shift_to_clock(spans: Vec<ObservedSpan>, there: u64, here: u64) -> Vec<ObservedSpan> {
     let here = |at: u64| (at + here).saturating_sub(there);
-    spans.into_iter().map(|span| Span { from: here(span.from), to: here(span.to), ..span }).collect()
+    spans.into_iter().map(|span| ObservedSpan { from: here(span.from), to: here(span.to), ..span }).collect()
 }
 
 /// The names of the items of a config that are recorded.
-pub struct WatchedNames(BTreeSet<String>);
+pub struct WatchedItemNames(BTreeSet<String>);
 
-impl WatchedNames {
+impl WatchedItemNames {
     pub fn of(config: &Config) -> Self {
         Self::of_items(&WatchedItem::all(config))
     }

@@ -4,24 +4,24 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use flip_core::catalog::Edit;
-use flip_core::config::{Config, Item, Pool};
+use flip_core::config::{Config, EtcdPool, Item};
 use flip_core::status::Status;
-use flip_systems::etcd::Listed;
+use flip_systems::etcd::PoolListing;
 use serde_json::{Value, json};
 
 /// The difference between a pool and the items of its system.
-pub struct Change {
+pub struct PoolDiff {
     /// Addresses without an item, or with another prefix, each with its holder outside of flip.
-    new: Vec<(IpAddr, Option<String>)>,
+    added: Vec<(IpAddr, Option<String>)>,
     /// Names of items whose entries are gone.
-    pub gone: Vec<String>,
+    pub removed: Vec<String>,
     /// The number of items that stay.
     pub kept: usize,
 }
 
-impl Change {
-    pub fn of(config: &Config, pool: &Pool, listed: &Listed) -> Self {
-        let own = of_pool(config, &pool.system);
+impl PoolDiff {
+    pub fn of(config: &Config, pool: &EtcdPool, listed: &PoolListing) -> Self {
+        let own = pool_items(config, &pool.system);
         let (kept, gone): (Vec<_>, Vec<_>) =
             own.partition(|(_, address)| listed.addresses.contains_key(address));
         let items = config.systems.iter().flat_map(|system| {
@@ -39,27 +39,28 @@ impl Change {
         };
         let new = listed.addresses.iter().filter(|(address, _)| is_new(address));
         Self {
-            new: new.map(|(address, holder)| (*address, holder.clone())).collect(),
-            gone: gone.into_iter().map(|(item, _)| item.name.clone()).collect(),
+            added: new.map(|(address, holder)| (*address, holder.clone())).collect(),
+            removed: gone.into_iter().map(|(item, _)| item.name.clone()).collect(),
             kept: kept.len(),
         }
     }
 
-    pub fn is_none(&self) -> bool {
-        self.new.is_empty() && self.gone.is_empty()
+    pub fn is_empty(&self) -> bool {
+        self.added.is_empty() && self.removed.is_empty()
     }
 
     /// Returns the edits that make the items those of the pool. An address with another holder than
     /// a server that runs flip is left to it.
-    pub fn edits(self, pool: &Pool, status: &Status) -> Vec<Edit> {
+    pub fn into_edits(self, pool: &EtcdPool, status: &Status) -> Vec<Edit> {
         let is_ours =
             |holder: &String| status.members.iter().any(|one| one.id == *holder && one.state.is_up());
-        let new = self.new.into_iter().filter(|(_, holder)| holder.as_ref().is_none_or(is_ours));
+        let new = self.added.into_iter().filter(|(_, holder)| holder.as_ref().is_none_or(is_ours));
         let item = |address: IpAddr| -> Value {
             let net = format!("{address}/{}", pool.prefix_of(address));
             json!({ "name": address.to_string(), "ip": net, "pool": true })
         };
-        let gone = self.gone.into_iter().map(|item| Edit::RemoveItem { system: pool.system.clone(), item });
+        let gone =
+            self.removed.into_iter().map(|item| Edit::RemoveItem { system: pool.system.clone(), item });
         gone.chain(new.map(|(address, _)| Edit::SetItem {
             system: pool.system.clone(),
             value: item(address),
@@ -70,7 +71,7 @@ impl Change {
 }
 
 /// Returns the items that came from the pool of a system, with their addresses.
-pub fn of_pool<'c>(config: &'c Config, system: &'c str) -> impl Iterator<Item = (&'c Item, IpAddr)> {
+pub fn pool_items<'c>(config: &'c Config, system: &'c str) -> impl Iterator<Item = (&'c Item, IpAddr)> {
     let systems = config.systems.iter().filter(move |known| known.name == system);
     let items = systems.flat_map(|system| &system.items).filter(|item| item.of_pool && !item.retired);
     items.filter_map(|item| Some((item, item.ip.as_ref()?.parts.first()?.net.addr())))
@@ -78,7 +79,7 @@ pub fn of_pool<'c>(config: &'c Config, system: &'c str) -> impl Iterator<Item = 
 
 #[cfg(test)]
 mod tests {
-    use flip_core::config::{Overrides, Source, load};
+    use flip_core::config::{ConfigOverrides, ConfigSource, load};
     use flip_core::{Node, Start, Time};
 
     use super::*;
@@ -97,8 +98,8 @@ mod tests {
                     {"ip": "10.0.0.11/24", "pool": true}
                 ]
             }}}}"#;
-        let overrides = Overrides { id: Some("a"), ..Overrides::default() };
-        let config = load(&Source { file: "test", text }, &overrides).unwrap().config;
+        let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+        let config = load(&ConfigSource { file: "test", text }, &overrides).unwrap().config;
         let start = Start { generation: 1, seed: [1; 32], keys: None };
         let status = Node::new(config.clone().into(), start, Time::ZERO).status(Time::ZERO);
         let pool = config.pools[0].as_ref();
@@ -106,10 +107,10 @@ mod tests {
         let entry = |(end, holder): (&str, Option<&str>)| {
             (format!("10.0.0.{end}").parse().unwrap(), holder.map(str::to_owned))
         };
-        let listed = Listed { addresses: entries.map(entry).into(), ..Listed::default() };
-        let change = Change::of(&config, pool, &listed);
-        assert_eq!((change.kept, change.gone.clone()), (2, vec!["10.0.0.9/24".to_owned()]));
-        let edits: Vec<_> = change.edits(pool, &status).iter().map(|edit| format!("{edit:?}")).collect();
+        let listed = PoolListing { addresses: entries.map(entry).into(), ..PoolListing::default() };
+        let change = PoolDiff::of(&config, pool, &listed);
+        assert_eq!((change.kept, change.removed.clone()), (2, vec!["10.0.0.9/24".to_owned()]));
+        let edits: Vec<_> = change.into_edits(pool, &status).iter().map(|edit| format!("{edit:?}")).collect();
         assert_eq!(edits.len(), 3, "{edits:?}");
         for (edit, part) in edits.iter().zip(["10.0.0.9/24", "10.0.0.10/24", "10.0.0.12/24"]) {
             assert!(edit.contains(part), "{edit}");

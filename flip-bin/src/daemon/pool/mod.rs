@@ -18,40 +18,40 @@ use std::time::Duration;
 use flip_core::Command;
 use flip_core::Time;
 use flip_core::catalog::Edit;
-use flip_core::config::{Config, Item, Pool};
+use flip_core::config::{Config, EtcdPool, Item};
 use flip_core::event::ItemState;
 use flip_core::status::Status;
-use flip_systems::etcd::{Etcd, Listed, Revision};
-use flip_systems::flip::Refusal;
+use flip_systems::etcd::{Etcd, PoolListing, Revision};
+use flip_systems::flip::CommandError;
 use flip_systems::{Handle, clock};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-use self::change::{Change, of_pool};
-use super::meeting;
-use crate::shared::spans::minutes;
+use self::change::{PoolDiff, pool_items};
+use super::etcd_discovery;
+use crate::shared::durations::format_minutes;
 
 /// The beginning of the hint about a pool in trouble.
-pub const HINT: &str = "the pool of system";
+pub const HINT_PREFIX: &str = "the pool of system";
 
 /// The time from one look at a pool to the next.
-const EACH: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The same after an entry was refused. Only its owner can mend it.
-const LATER: Duration = Duration::from_secs(10);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
 /// How long a majority of the disks may take to store an edit.
-const LIMIT: Duration = Duration::from_secs(10);
+const EDIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a server renews its marks, in looks.
-const MARK_EACH: u32 = 4;
+const POLLS_PER_RENEWAL: u32 = 4;
 /// How many seconds a mark lasts.
-const MARK: u64 = 7;
+const REGISTRATION_TTL_SECS: u64 = 7;
 
 /// The present troubles of the pools, by their systems, each with its beginning.
 #[derive(Clone, Default)]
-pub struct Troubles(Arc<Mutex<BTreeMap<String, (String, Time)>>>);
+pub struct PoolProblems(Arc<Mutex<BTreeMap<String, (String, Time)>>>);
 
-impl Troubles {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, (String, Time)>> {
+impl PoolProblems {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (String, Time)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -59,15 +59,15 @@ impl Troubles {
     pub fn hints(&self) -> Vec<String> {
         let now = clock::now();
         let line = |(system, (why, since)): (&String, &(String, Time))| {
-            let time = minutes(now.since(*since).as_millis() as u64);
-            format!("{HINT} {system} has been in trouble for {time}: {why}")
+            let time = format_minutes(now.since(*since).as_millis() as u64);
+            format!("{HINT_PREFIX} {system} has been in trouble for {time}: {why}")
         };
-        self.all().iter().map(line).collect()
+        self.lock().iter().map(line).collect()
     }
 
     /// Notes the outcome of a look. The log has each trouble once.
-    fn note(&self, system: &str, outcome: Result<(), String>) {
-        let mut all = self.all();
+    fn record(&self, system: &str, outcome: Result<(), String>) {
+        let mut all = self.lock();
         match outcome {
             Err(why) => {
                 let known = all.get(system);
@@ -88,15 +88,15 @@ impl Troubles {
 
 /// Follows the pools of this server's systems for as long as the node runs. `dir` is this server's
 /// folder of the state dir.
-pub async fn watch(node: Handle, troubles: Troubles, dir: PathBuf) {
+pub async fn watch(node: Handle, troubles: PoolProblems, dir: PathBuf) {
     let mut events = node.events();
     loop {
-        let pools: Vec<Arc<Pool>> = node.config().my_pools().cloned().collect();
-        troubles.all().retain(|system, _| pools.iter().any(|pool| pool.system == *system));
+        let pools: Vec<Arc<EtcdPool>> = node.config().my_pools().cloned().collect();
+        troubles.lock().retain(|system, _| pools.iter().any(|pool| pool.system == *system));
         let mut followed = JoinSet::new();
         for pool in &pools {
-            let own = meeting::with_own_password(pool, &dir);
-            followed.spawn(Follower::new(node.clone(), own).run(troubles.clone()));
+            let own = etcd_discovery::with_own_password(pool, &dir);
+            followed.spawn(PoolReconciler::new(node.clone(), own).run(troubles.clone()));
         }
         while node.config().my_pools().eq(&pools) {
             match events.recv().await {
@@ -108,34 +108,34 @@ pub async fn watch(node: Handle, troubles: Troubles, dir: PathBuf) {
 }
 
 /// Compares one pool with the config.
-struct Follower {
+struct PoolReconciler {
     node: Handle,
-    pool: Arc<Pool>,
+    pool: Arc<EtcdPool>,
     etcd: Etcd,
     /// The state of the database when it last had everything that it should have.
-    whole: Option<Revision>,
+    last_complete_revision: Option<Revision>,
     /// What both versions of the API listed at the last look.
-    last: Option<Listed>,
+    last_listing: Option<PoolListing>,
 }
 
 /// The reason why the items are not those of the pool.
-enum Trouble {
+enum PoolSyncError {
     /// etcd does not answer as it should, so all items stay.
     Etcd(String),
     /// An entry is no address.
-    Strange(String),
+    InvalidEntry(String),
     /// The cluster refused an entry.
     Refused(String),
     /// The two versions of the API do not list the same.
-    Unlike(String),
+    ApiVersionMismatch(String),
 }
 
-impl Trouble {
-    fn text(self) -> String {
+impl PoolSyncError {
+    fn into_message(self) -> String {
         match self {
             Self::Etcd(why) => format!("{why}; all its addresses stay as they are"),
-            Self::Strange(why) | Self::Refused(why) => why,
-            Self::Unlike(why) => {
+            Self::InvalidEntry(why) | Self::Refused(why) => why,
+            Self::ApiVersionMismatch(why) => {
                 format!(
                     "its addresses are stored for version 2 of etcd's API only, and will be gone when \
                      etcd drops that: {why}"
@@ -145,117 +145,128 @@ impl Trouble {
     }
 }
 
-impl Follower {
-    fn new(node: Handle, pool: Arc<Pool>) -> Self {
-        Self { node, etcd: Etcd::new(Arc::clone(&pool)), pool, whole: None, last: None }
+impl PoolReconciler {
+    fn new(node: Handle, pool: Arc<EtcdPool>) -> Self {
+        Self {
+            node,
+            etcd: Etcd::new(Arc::clone(&pool)),
+            pool,
+            last_complete_revision: None,
+            last_listing: None,
+        }
     }
 
-    async fn run(mut self, troubles: Troubles) {
-        let mut looks = interval(EACH);
+    async fn run(mut self, troubles: PoolProblems) {
+        let mut looks = interval(POLL_INTERVAL);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for look in 0.. {
             looks.tick().await;
-            let outcome = self.look(look % MARK_EACH == 0).await;
-            let is_refused = matches!(outcome, Err(Trouble::Refused(_)));
-            troubles.note(&self.pool.system, outcome.map_err(Trouble::text));
+            let outcome = self.poll(look % POLLS_PER_RENEWAL == 0).await;
+            let is_refused = matches!(outcome, Err(PoolSyncError::Refused(_)));
+            troubles.record(&self.pool.system, outcome.map_err(PoolSyncError::into_message));
             if is_refused {
-                tokio::time::sleep(LATER).await;
+                tokio::time::sleep(REFUSAL_BACKOFF).await;
             }
         }
     }
 
     /// Reads the pool, and makes the items those that it lists.
-    async fn look(&mut self, renews: bool) -> Result<(), Trouble> {
-        let mut listed = self.etcd.list().await.map_err(Trouble::Etcd)?;
+    async fn poll(&mut self, renews: bool) -> Result<(), PoolSyncError> {
+        let mut listed = self.etcd.list().await.map_err(PoolSyncError::Etcd)?;
         let config = self.node.config();
-        let change = Change::of(&config, &self.pool, &listed);
-        if change.gone.is_empty() || has_lost_nothing(self.whole, &listed) {
-            self.whole = Some(listed.at);
+        let change = PoolDiff::of(&config, &self.pool, &listed);
+        if change.removed.is_empty() || has_lost_nothing(self.last_complete_revision, &listed) {
+            self.last_complete_revision = Some(listed.at);
         } else {
-            return Err(Trouble::Etcd(format!(
+            return Err(PoolSyncError::Etcd(format!(
                 "etcd has a new database, which lists only {} of the {} addresses; remove the others with \
                  `flip item remove` if that is right",
                 change.kept,
-                change.kept + change.gone.len(),
+                change.kept + change.removed.len(),
             )));
         }
-        let followed = self.follow(&config, change, &listed, renews).await;
-        self.etcd.align(&mut listed, self.last.as_ref()).await.map_err(Trouble::Unlike)?;
-        self.last = Some(listed);
+        let followed = self.reconcile(&config, change, &listed, renews).await;
+        self.etcd
+            .align(&mut listed, self.last_listing.as_ref())
+            .await
+            .map_err(PoolSyncError::ApiVersionMismatch)?;
+        self.last_listing = Some(listed);
         followed
     }
 
     /// Makes the items those of the pool, and marks those that are here.
-    async fn follow(
+    async fn reconcile(
         &self,
         config: &Config,
-        change: Change,
-        listed: &Listed,
+        change: PoolDiff,
+        listed: &PoolListing,
         renews: bool,
-    ) -> Result<(), Trouble> {
-        if change.is_none() && !(renews && listed.has_marks) {
-            return without_strange(listed);
+    ) -> Result<(), PoolSyncError> {
+        if change.is_empty() && !(renews && listed.has_marks) {
+            return check_entries_valid(listed);
         }
         let Some(status) = self.node.status().await else { return Ok(()) };
-        if !change.is_none() && is_first(config, &self.pool.system, &status) {
-            self.apply(change.edits(&self.pool, &status)).await?;
+        if !change.is_empty() && is_first_live_server(config, &self.pool.system, &status) {
+            self.apply(change.into_edits(&self.pool, &status)).await?;
         }
         if renews && listed.has_marks {
-            let held = held(config, &self.pool.system, &status);
+            let held = held_addresses(config, &self.pool.system, &status);
             let me = &config.my().id;
             let marked = if is_healthy(config, &self.pool.system, &status) {
-                self.etcd.mark(me, &held, listed, MARK).await
+                self.etcd.mark(me, &held, listed, REGISTRATION_TTL_SECS).await
             } else {
-                self.etcd.mark_held(me, &held, listed, MARK).await
+                self.etcd.mark_held(me, &held, listed, REGISTRATION_TTL_SECS).await
             };
-            marked.map_err(Trouble::Etcd)?;
+            marked.map_err(PoolSyncError::Etcd)?;
         }
-        without_strange(listed)
+        check_entries_valid(listed)
     }
 
     /// Makes these edits: all at once, or else each that the cluster accepts.
-    async fn apply(&self, edits: Vec<Edit>) -> Result<(), Trouble> {
-        if edits.is_empty() || self.refuses(edits.clone()).await.is_none() {
+    async fn apply(&self, edits: Vec<Edit>) -> Result<(), PoolSyncError> {
+        if edits.is_empty() || self.submit_edits(edits.clone()).await.is_none() {
             return Ok(());
         }
         let mut first = None;
         for edit in edits {
             let what = edit.to_string();
-            if let Some(why) = self.refuses(vec![edit]).await {
+            if let Some(why) = self.submit_edits(vec![edit]).await {
                 first.get_or_insert_with(|| format!("cannot {what}: {why}"));
             }
         }
-        first.map_or(Ok(()), |why| Err(Trouble::Refused(why)))
+        first.map_or(Ok(()), |why| Err(PoolSyncError::Refused(why)))
     }
 
     /// Makes these edits. Returns the reason if the cluster refuses them.
-    async fn refuses(&self, edits: Vec<Edit>) -> Option<String> {
-        let edit = Command::Edit { edits, local: false, force: false, timeout: LIMIT };
+    async fn submit_edits(&self, edits: Vec<Edit>) -> Option<String> {
+        let edit = Command::Edit { edits, local: false, force: false, timeout: EDIT_TIMEOUT };
         match self.node.command(edit).await {
-            Err(Refusal::Refused(why)) => Some(why),
-            Ok(_) | Err(Refusal::Late(_) | Refusal::Ended) => None,
+            Err(CommandError::Refused(why)) => Some(why),
+            Ok(_) | Err(CommandError::Late(_) | CommandError::Ended) => None,
         }
     }
 }
 
 /// Returns whether entries that are missing were removed on purpose. `whole` is the last state of
 /// the database in which none was.
-fn has_lost_nothing(whole: Option<Revision>, listed: &Listed) -> bool {
+fn has_lost_nothing(whole: Option<Revision>, listed: &PoolListing) -> bool {
     match whole {
         Some(before) => listed.at.follows(before),
         None => !listed.addresses.is_empty(),
     }
 }
 
-fn without_strange(listed: &Listed) -> Result<(), Trouble> {
+fn check_entries_valid(listed: &PoolListing) -> Result<(), PoolSyncError> {
     match listed.strange.first() {
-        Some(first) => Err(Trouble::Strange(format!("etcd lists \"{first}\", which is not an address"))),
+        Some(first) => {
+            Err(PoolSyncError::InvalidEntry(format!("etcd lists \"{first}\", which is not an address")))
+        }
         None => Ok(()),
     }
 }
 
 /// Returns the addresses of the pool that this server holds.
-fn held(config: &Config, system: &str, status: &Status) -> Vec<IpAddr> {
+fn held_addresses(config: &Config, system: &str, status: &Status) -> Vec<IpAddr> {
     let me = &config.my().id;
     let holds = |item: &Item| {
         let shown = status.items.iter().find(|shown| shown.system == system && shown.item == item.name);
@@ -263,7 +274,7 @@ fn held(config: &Config, system: &str, status: &Status) -> Vec<IpAddr> {
             shown.holders.iter().any(|holder| holder.server == *me && holder.state == ItemState::Active)
         })
     };
-    of_pool(config, system).filter(|(item, _)| holds(item)).map(|(_, address)| address).collect()
+    pool_items(config, system).filter(|(item, _)| holds(item)).map(|(_, address)| address).collect()
 }
 
 /// Returns whether this server is fit for an item of the system, or the system has none.
@@ -274,7 +285,7 @@ fn is_healthy(config: &Config, system: &str, status: &Status) -> bool {
 }
 
 /// Returns whether this server is the first of the system that is up.
-fn is_first(config: &Config, system: &str, status: &Status) -> bool {
+fn is_first_live_server(config: &Config, system: &str, status: &Status) -> bool {
     let Some(system) = config.systems.iter().position(|known| known.name == system) else { return false };
     let is_up = |server: &usize| {
         let id = &config.servers[*server].id;
@@ -291,10 +302,10 @@ mod tests {
     #[test]
     fn what_a_database_has_lost_is_not_removed() {
         let at = |cluster, revision| Revision { cluster, revision };
-        let listed = |addresses: &[&str], at| Listed {
+        let listed = |addresses: &[&str], at| PoolListing {
             addresses: addresses.iter().map(|address| (address.parse().unwrap(), None)).collect(),
             at,
-            ..Listed::default()
+            ..PoolListing::default()
         };
         let before = Some(at(7, 20));
         assert!(has_lost_nothing(before, &listed(&[], at(7, 21))), "the last one was removed");

@@ -13,32 +13,32 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
 use anyhow::Context;
 use flip_core::catalog::{Catalog, disk};
-use flip_core::stored::StoredMarks;
-use flip_systems::flip::Stored;
+use flip_core::stored::StoredFlags;
+use flip_systems::flip::StoreCallback;
 
-use super::State;
+use super::StateDir;
 
 /// The largest catalog that is read. A longer file counts as damaged.
-const LONGEST: u64 = 512 << 20;
-const NAME: &str = "catalog";
+const MAX_CATALOG_BYTES: u64 = 512 << 20;
+const FILE_NAME: &str = "catalog";
 
 enum WriteJob {
     /// A write of the catalog, and the callback for its result.
-    Catalog { bytes: Vec<u8>, whole: bool, done: Stored },
+    Catalog { bytes: Vec<u8>, whole: bool, done: StoreCallback },
     /// A write of the newest marks.
-    Marks,
+    Flags,
 }
 
 /// Passes writes to the thread that does them.
-pub struct Writer {
+pub struct StateWriter {
     jobs: mpsc::Sender<WriteJob>,
     /// The marks that are still to be written. Newer ones replace them.
-    marks: Arc<Mutex<Option<StoredMarks>>>,
+    pending_flags: Arc<Mutex<Option<StoredFlags>>>,
 }
 
-impl Writer {
+impl StateWriter {
     /// Writes the catalog, and passes the result to `done`.
-    pub fn store(&self, bytes: Vec<u8>, whole: bool, done: Stored) {
+    pub fn store_catalog(&self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
         if let Err(mpsc::SendError(WriteJob::Catalog { done, .. })) =
             self.jobs.send(WriteJob::Catalog { bytes, whole, done })
         {
@@ -47,29 +47,32 @@ impl Writer {
     }
 
     /// Writes marks, soon.
-    pub fn store_marks(&self, marks: &StoredMarks) {
-        let mut waiting = self.marks.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn store_flags(&self, marks: &StoredFlags) {
+        let mut waiting = self.pending_flags.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.replace(marks.clone()).is_none() {
             // The thread ends only when this writer is dropped.
-            let _ = self.jobs.send(WriteJob::Marks);
+            let _ = self.jobs.send(WriteJob::Flags);
         }
     }
 }
 
-impl State {
+impl StateDir {
     /// Reads the catalog that an earlier life stored. There is no log yet, so messages for the
     /// operator go into `notes`.
-    pub fn catalog(&self, notes: &mut Vec<String>) -> anyhow::Result<Option<Catalog>> {
-        let path = self.dir.join(NAME);
+    pub fn load_catalog(&self, notes: &mut Vec<String>) -> anyhow::Result<Option<Catalog>> {
+        let path = self.dir.join(FILE_NAME);
         let mut bytes = Vec::new();
         match File::open(&path) {
-            Ok(file) => file.take(LONGEST + 1).read_to_end(&mut bytes),
+            Ok(file) => file.take(MAX_CATALOG_BYTES + 1).read_to_end(&mut bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => Err(error),
         }
         .with_context(|| format!("cannot read {}", path.display()))?;
-        let read =
-            if bytes.len() as u64 > LONGEST { Err(flip_core::stored::Damaged) } else { disk::read(&bytes) };
+        let read = if bytes.len() as u64 > MAX_CATALOG_BYTES {
+            Err(flip_core::stored::CorruptFile)
+        } else {
+            disk::read(&bytes)
+        };
         match read {
             Ok((catalog, torn)) => {
                 if torn {
@@ -79,7 +82,7 @@ impl State {
                 Ok(Some(catalog))
             }
             Err(error) => {
-                let aside = self.set_aside(NAME);
+                let aside = self.quarantine(FILE_NAME);
                 notes.push(format!(
                     "the stored catalog {} is {error}, and was set aside as {}; going on with the config file, and with \
                      what the others know",
@@ -93,15 +96,15 @@ impl State {
 
     /// Stores a catalog that came from a member, in place of the old one.
     pub fn store_catalog(&self, catalog: &Catalog) -> anyhow::Result<()> {
-        let stored = replace(&self.dir, &disk::whole(catalog), &mut None);
-        stored.with_context(|| format!("cannot write {}", self.dir.join(NAME).display()))
+        let stored = replace(&self.dir, &disk::encode_file(catalog), &mut None);
+        stored.with_context(|| format!("cannot write {}", self.dir.join(FILE_NAME).display()))
     }
 
     /// Starts the thread that writes the catalog. It ends when the writer is dropped.
-    pub fn writer(&self) -> anyhow::Result<Writer> {
+    pub fn spawn_writer(&self) -> anyhow::Result<StateWriter> {
         let dir = self.dir.clone();
         let (jobs, writes) = mpsc::channel::<WriteJob>();
-        let marks = Arc::<Mutex<Option<StoredMarks>>>::default();
+        let marks = Arc::<Mutex<Option<StoredFlags>>>::default();
         let waiting = Arc::clone(&marks);
         std::thread::Builder::new()
             .name("catalog".into())
@@ -110,7 +113,7 @@ impl State {
                 while let Ok(job) = writes.recv() {
                     let WriteJob::Catalog { bytes, whole, done } = job else {
                         let marks = waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
-                        marks.iter().for_each(|marks| super::marks::write(&dir, marks));
+                        marks.iter().for_each(|marks| super::flags::write(&dir, marks));
                         continue;
                     };
                     let result =
@@ -120,16 +123,16 @@ impl State {
                         // file.
                         file = None;
                     }
-                    done(result.map_err(|error| format!("{}: {error}", dir.join(NAME).display())));
+                    done(result.map_err(|error| format!("{}: {error}", dir.join(FILE_NAME).display())));
                 }
             })
             .context("cannot start the thread that writes the catalog")?;
-        Ok(Writer { jobs, marks })
+        Ok(StateWriter { jobs, pending_flags: marks })
     }
 }
 
 fn replace(dir: &Path, bytes: &[u8], file: &mut Option<File>) -> io::Result<()> {
-    let (new, path): (PathBuf, PathBuf) = (dir.join(format!("{NAME}.new")), dir.join(NAME));
+    let (new, path): (PathBuf, PathBuf) = (dir.join(format!("{FILE_NAME}.new")), dir.join(FILE_NAME));
     *file = None;
     let mut made = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     made.write_all(bytes)?;
@@ -150,49 +153,49 @@ fn append(file: &mut Option<File>, bytes: &[u8]) -> io::Result<()> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use flip_core::catalog::{Key, Record, Stamp};
+    use flip_core::catalog::{CatalogKey, CatalogRecord, LamportStamp};
 
     use super::*;
 
-    fn entry(n: u64) -> (Key, Record) {
-        let stamp = Stamp { count: n, writer: 1 };
-        let record = Record { value: Some("\"x\"".into()), stamp, born: stamp, bound: None };
-        (Key::Item("ip".into(), n.to_string()), record)
+    fn entry(n: u64) -> (CatalogKey, CatalogRecord) {
+        let stamp = LamportStamp { count: n, writer: 1 };
+        let record = CatalogRecord { value: Some("\"x\"".into()), stamp, born: stamp, bound: None };
+        (CatalogKey::Item("ip".into(), n.to_string()), record)
     }
 
-    fn store(writer: &Writer, bytes: Vec<u8>, whole: bool) -> Result<(), String> {
+    fn store(writer: &StateWriter, bytes: Vec<u8>, whole: bool) -> Result<(), String> {
         let (told, answer) = mpsc::channel();
-        writer.store(bytes, whole, Box::new(move |result| told.send(result).unwrap()));
+        writer.store_catalog(bytes, whole, Box::new(move |result| told.send(result).unwrap()));
         answer.recv().unwrap()
     }
 
     #[test]
     fn a_catalog_is_written_appended_to_and_read() {
         let dir = tempfile::tempdir().unwrap();
-        let state = State::open(dir.path()).unwrap();
-        assert!(state.catalog(&mut Vec::new()).unwrap().is_none());
-        let writer = state.writer().unwrap();
+        let state = StateDir::open(dir.path()).unwrap();
+        assert!(state.load_catalog(&mut Vec::new()).unwrap().is_none());
+        let writer = state.spawn_writer().unwrap();
         store(&writer, disk::frame(None, &Catalog::default(), vec![entry(1)]), false)
             .expect_err("there is nothing to append to");
         let mut catalog = Catalog::default();
         catalog.merge(entry(1).0, entry(1).1);
-        store(&writer, disk::whole(&catalog), true).unwrap();
+        store(&writer, disk::encode_file(&catalog), true).unwrap();
         store(&writer, disk::frame(None, &Catalog::default(), vec![entry(2)]), false).unwrap();
         catalog.merge(entry(2).0, entry(2).1);
-        assert_eq!(state.catalog(&mut Vec::new()).unwrap().unwrap().brief(), catalog.brief());
-        let mode = std::fs::metadata(dir.path().join(NAME)).unwrap().permissions().mode();
+        assert_eq!(state.load_catalog(&mut Vec::new()).unwrap().unwrap().digest(), catalog.digest());
+        let mode = std::fs::metadata(dir.path().join(FILE_NAME)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
 
         // A torn end is left out. Any other damage has the file renamed and kept.
-        let bytes = std::fs::read(dir.path().join(NAME)).unwrap();
-        std::fs::write(dir.path().join(NAME), &bytes[..bytes.len() - 3]).unwrap();
-        assert_eq!(state.catalog(&mut Vec::new()).unwrap().unwrap().len(), 1);
-        std::fs::write(dir.path().join(NAME), "flip catalog 9\n").unwrap();
-        assert!(state.catalog(&mut Vec::new()).unwrap().is_none());
+        let bytes = std::fs::read(dir.path().join(FILE_NAME)).unwrap();
+        std::fs::write(dir.path().join(FILE_NAME), &bytes[..bytes.len() - 3]).unwrap();
+        assert_eq!(state.load_catalog(&mut Vec::new()).unwrap().unwrap().len(), 1);
+        std::fs::write(dir.path().join(FILE_NAME), "flip catalog 9\n").unwrap();
+        assert!(state.load_catalog(&mut Vec::new()).unwrap().is_none());
         assert_eq!(
             std::fs::read_to_string(dir.path().join("catalog.damaged.1")).unwrap(),
             "flip catalog 9\n"
         );
-        assert!(state.catalog(&mut Vec::new()).unwrap().is_none(), "once");
+        assert!(state.load_catalog(&mut Vec::new()).unwrap().is_none(), "once");
     }
 }

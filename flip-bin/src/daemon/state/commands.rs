@@ -3,27 +3,28 @@
 
 use anyhow::Context;
 
-use super::State;
+use super::StateDir;
 
 /// The file, which has the id of that start.
-const FILE: &str = "commands";
+const FILE_NAME: &str = "commands";
 /// Where the kernel tells that id.
-const BOOT: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
-impl State {
+impl StateDir {
     /// Notes that commands run. Nothing is written durably: if the machine crashes, so do the
     /// commands.
-    pub fn note_commands(&self) -> anyhow::Result<()> {
-        let path = self.dir.join(FILE);
-        let boot = std::fs::read(BOOT).with_context(|| format!("cannot read {BOOT}"))?;
+    pub fn record_commands_running(&self) -> anyhow::Result<()> {
+        let path = self.dir.join(FILE_NAME);
+        let boot = std::fs::read(BOOT_ID_PATH).with_context(|| format!("cannot read {BOOT_ID_PATH}"))?;
         std::fs::write(&path, boot)
             .with_context(|| format!("cannot note in {} that commands run", path.display()))
     }
 
     /// Returns whether commands of an earlier life may still run.
-    pub fn commands_left(&self) -> bool {
+    pub fn commands_may_be_running(&self) -> bool {
         let read = |path| std::fs::read(path).ok();
-        read(self.dir.join(FILE)).is_some_and(|noted| read(BOOT.into()).is_none_or(|boot| boot == noted))
+        read(self.dir.join(FILE_NAME))
+            .is_some_and(|noted| read(BOOT_ID_PATH.into()).is_none_or(|boot| boot == noted))
     }
 }
 
@@ -34,11 +35,11 @@ mod tests {
     #[test]
     fn commands_do_not_outlive_the_machine() {
         let dir = tempfile::tempdir().unwrap();
-        let state = State::open(dir.path()).unwrap();
-        assert!(!state.commands_left());
-        state.note_commands().unwrap();
-        assert!(state.commands_left());
-        std::fs::write(dir.path().join(FILE), "another start\n").unwrap();
-        assert!(!state.commands_left());
+        let state = StateDir::open(dir.path()).unwrap();
+        assert!(!state.commands_may_be_running());
+        state.record_commands_running().unwrap();
+        assert!(state.commands_may_be_running());
+        std::fs::write(dir.path().join(FILE_NAME), "another start\n").unwrap();
+        assert!(!state.commands_may_be_running());
     }
 }

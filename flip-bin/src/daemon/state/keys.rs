@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
-use flip_core::stored::{LONGEST, StoredKeys};
+use flip_core::stored::{MAX_FILE_LEN, StoredKeys};
 
-use super::State;
+use super::StateDir;
 
-impl State {
+impl StateDir {
     /// Replaces the stored keys durably.
     pub fn store_keys(&self, keys: &StoredKeys) -> anyhow::Result<()> {
         let written = self.write("keys", &keys.to_bytes());
@@ -16,12 +16,12 @@ impl State {
 
     /// Reads the keys that an earlier life stored. A damaged file is renamed: the key of the config
     /// is left, and the others know the rest.
-    pub fn keys(&self) -> anyhow::Result<Option<StoredKeys>> {
-        let Some(bytes) = self.read("keys", LONGEST + 1)? else { return Ok(None) };
+    pub fn load_keys(&self) -> anyhow::Result<Option<StoredKeys>> {
+        let Some(bytes) = self.read("keys", MAX_FILE_LEN + 1)? else { return Ok(None) };
         match StoredKeys::from_bytes(&bytes) {
             Ok(keys) => Ok(Some(keys)),
             Err(error) => {
-                let aside = self.set_aside("keys");
+                let aside = self.quarantine("keys");
                 tracing::warn!(
                     file = %self.keys_file().display(), set_aside = %aside.display(),
                     "the stored keys are {error}; going on with the key of the config"
@@ -41,24 +41,24 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use flip_core::config::ClusterKey;
-    use flip_core::wire::ring::Ring;
+    use flip_core::wire::ring::KeyRing;
 
     use super::*;
 
     #[test]
     fn keys_are_kept_from_others_and_damage_is_set_aside() {
         let dir = tempfile::tempdir().unwrap();
-        let state = State::open(dir.path()).unwrap();
-        assert_eq!(state.keys().unwrap(), None);
+        let state = StateDir::open(dir.path()).unwrap();
+        assert_eq!(state.load_keys().unwrap(), None);
         let key = ClusterKey([7; 32]);
-        let keys = StoredKeys::new(&key, Ring::new(key.clone()).with(ClusterKey([8; 32])).unwrap());
+        let keys = StoredKeys::new(&key, KeyRing::new(key.clone()).with(ClusterKey([8; 32])).unwrap());
         state.store_keys(&keys).unwrap();
-        assert_eq!(state.keys().unwrap(), Some(keys));
+        assert_eq!(state.load_keys().unwrap(), Some(keys));
         let mode = std::fs::metadata(dir.path().join("keys")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         std::fs::write(dir.path().join("keys"), "flip keys 1\n").unwrap();
-        assert_eq!(state.keys().unwrap(), None);
+        assert_eq!(state.load_keys().unwrap(), None);
         assert_eq!(std::fs::read_to_string(dir.path().join("keys.damaged.1")).unwrap(), "flip keys 1\n");
-        assert_eq!(state.keys().unwrap(), None, "once");
+        assert_eq!(state.load_keys().unwrap(), None, "once");
     }
 }

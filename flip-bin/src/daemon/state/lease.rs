@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::Context;
 use flip_core::limits;
 
-use super::State;
+use super::StateDir;
 
-impl State {
+impl StateDir {
     /// Replaces the stored length durably.
     pub fn store_lease(&self, lease: Duration) -> anyhow::Result<()> {
         let written = self.write("lease", format!("{}\n", lease.as_millis()).as_bytes());
@@ -19,14 +19,14 @@ impl State {
     pub fn longest_lease(&self) -> anyhow::Result<Option<Duration>> {
         let Some(bytes) = self.read("lease", 64)? else { return Ok(None) };
         let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse().ok());
-        let stored = number.map(Duration::from_millis).filter(|lease| *lease <= limits::LEASE_MAX);
+        let stored = number.map(Duration::from_millis).filter(|lease| *lease <= limits::MAX_LEASE_TTL);
         if stored.is_none() {
             tracing::warn!(
-                file = %self.dir.join("lease").display(), wait = ?limits::LEASE_MAX,
+                file = %self.dir.join("lease").display(), wait = ?limits::MAX_LEASE_TTL,
                 "the stored length of leases is damaged: this server grants no leases until the longest possible one has ended"
             );
         }
-        Ok(Some(stored.unwrap_or(limits::LEASE_MAX)))
+        Ok(Some(stored.unwrap_or(limits::MAX_LEASE_TTL)))
     }
 }
 
@@ -37,14 +37,14 @@ mod tests {
     #[test]
     fn a_damaged_length_counts_as_the_longest() {
         let dir = tempfile::tempdir().unwrap();
-        let state = State::open(dir.path()).unwrap();
+        let state = StateDir::open(dir.path()).unwrap();
         assert_eq!(state.longest_lease().unwrap(), None);
         let lease = Duration::from_millis(4500);
         state.store_lease(lease).unwrap();
         assert_eq!(state.longest_lease().unwrap(), Some(lease));
         for damage in ["", "x", "60001", "-1", "\u{0}\u{0}"] {
             std::fs::write(dir.path().join("lease"), damage).unwrap();
-            assert_eq!(state.longest_lease().unwrap(), Some(limits::LEASE_MAX), "{damage:?}");
+            assert_eq!(state.longest_lease().unwrap(), Some(limits::MAX_LEASE_TTL), "{damage:?}");
         }
     }
 }

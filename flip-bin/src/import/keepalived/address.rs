@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
-use super::super::address::{parse, written};
-use super::super::{ImportMessages, say};
-use super::blocks::Block;
+use super::super::address::{format_address, parse};
+use super::super::{ImportMessages, push_unique};
+use super::blocks::ConfigBlock;
 
 /// A virtual address of one host.
 #[derive(Clone, Debug)]
@@ -23,18 +23,18 @@ pub struct VirtualAddress {
 
 /// Reads the addresses of a `virtual_ipaddress` block.
 pub fn read(
-    block: &Block,
+    block: &ConfigBlock,
     item: &str,
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> Vec<VirtualAddress> {
     let mut found: Vec<VirtualAddress> = Vec::new();
-    for line in &block.inner {
+    for line in &block.children {
         let mut words = line.words.iter().map(String::as_str).peekable();
         while let Some(word) = words.next() {
             let mut next = || words.next().unwrap_or_default().to_owned();
-            let Some(last) = found.last_mut().filter(|_| word != line.first()) else {
-                found.push(address(word, line, item, comments, report));
+            let Some(last) = found.last_mut().filter(|_| word != line.keyword()) else {
+                found.push(parse_virtual_address(word, line, item, comments, report));
                 continue;
             };
             match word {
@@ -46,7 +46,7 @@ pub fn read(
                     {
                         last.keys.insert("scope".into(), scope.into());
                     } else if scope != "global" {
-                        say(comments, format!("{}: scope {scope} does not exist here", last.text));
+                        push_unique(comments, format!("{}: scope {scope} does not exist here", last.text));
                     }
                 }
                 "noprefixroute" => drop(last.keys.insert("noprefixroute".into(), true.into())),
@@ -54,9 +54,9 @@ pub fn read(
                     let peer = next();
                     report.note(format!(
                         "{}: the address {} has the peer {peer}, which flip cannot set",
-                        line.place, last.text
+                        line.location, last.text
                     ));
-                    say(comments, format!("{}: flip cannot set its peer {peer}", last.text));
+                    push_unique(comments, format!("{}: flip cannot set its peer {peer}", last.text));
                 }
                 "label" | "brd" | "broadcast" | "preferred_lft" | "track_group" => {
                     let value = next();
@@ -67,38 +67,43 @@ pub fn read(
                         }
                         _ => "flip does not need it",
                     };
-                    say(comments, format!("{word} {value}: {why}"));
+                    push_unique(comments, format!("{word} {value}: {why}"));
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
-                    say(
+                    push_unique(
                         comments,
                         format!("{word} of {}: flip has no such option for one address", last.text),
                     );
                 }
                 "-" | "+" => {}
-                _ if parse(word).is_some() => found.push(address(word, line, item, comments, report)),
-                _ => say(comments, format!("{word} of {}: not known to `flip import`", last.text)),
+                _ if parse(word).is_some() => {
+                    found.push(parse_virtual_address(word, line, item, comments, report))
+                }
+                _ => push_unique(comments, format!("{word} of {}: not known to `flip import`", last.text)),
             }
         }
     }
     found
 }
 
-fn address(
+fn parse_virtual_address(
     word: &str,
-    line: &Block,
+    line: &ConfigBlock,
     item: &str,
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> VirtualAddress {
     let (text, ip) = match parse(word) {
-        Some(found) => (written(found), Some(found.0)),
+        Some(found) => (format_address(found), Some(found.0)),
         None => {
-            let place = &line.place;
-            report.lose(format!(
+            let place = &line.location;
+            report.lost_address(format!(
                 "{place}: `{word}` of {item} is not an address; expected one such as 10.0.0.9/24"
             ));
-            say(comments, format!("{word} ({place}) is not an address: write the right one, or remove it."));
+            push_unique(
+                comments,
+                format!("{word} ({place}) is not an address: write the right one, or remove it."),
+            );
             (word.to_owned(), None)
         }
     };
@@ -106,10 +111,10 @@ fn address(
 }
 
 /// A route or a rule, or why there is none.
-type Found = Result<Map<String, Value>, String>;
+type RouteOrRule = Result<Map<String, Value>, String>;
 
 /// Reads a line of `virtual_routes`, and the interface that it names.
-pub fn route(line: &Block) -> (Found, Option<String>) {
+pub fn parse_route(line: &ConfigBlock) -> (RouteOrRule, Option<String>) {
     let mut keys = Map::new();
     let mut interface = None;
     let mut words = line.words.iter().map(String::as_str);
@@ -117,38 +122,42 @@ pub fn route(line: &Block) -> (Found, Option<String>) {
         let mut next = || words.next().unwrap_or_default();
         match word {
             "src" => drop(keys.insert("src".into(), next().into())),
-            "to" => drop(keys.insert("to".into(), network(next()).into())),
+            "to" => drop(keys.insert("to".into(), normalize_network(next()).into())),
             "via" | "gw" => drop(keys.insert("via".into(), next().into())),
             "dev" => interface = Some(next().to_owned()),
-            "table" => match table(next()) {
+            "table" => match parse_table(next()) {
                 Some(table) => drop(keys.insert("table".into(), table.into())),
                 None => return (Err("flip needs the number of the table".into()), interface),
             },
-            "metric" | "priority" | "preference" => drop(keys.insert("metric".into(), number(next()))),
+            "metric" | "priority" | "preference" => {
+                drop(keys.insert("metric".into(), parse_positive(next())))
+            }
             "scope" | "proto" | "protocol" => drop(next()),
             "no_track" | "add" | "append" | "inet6" | "unicast" => {}
-            _ if !keys.contains_key("to") && (network(word) == "default" || parse_any(word).is_some()) => {
-                keys.insert("to".into(), network(word).into());
+            _ if !keys.contains_key("to")
+                && (normalize_network(word) == "default" || parse_ip_or_net(word).is_some()) =>
+            {
+                keys.insert("to".into(), normalize_network(word).into());
             }
             _ => return (Err(format!("flip has no `{word}` for routes")), interface),
         }
     }
     keys.retain(|_, value| !value.is_null());
-    let whole = keys.contains_key("to") && fits(&keys, &["to", "via", "src"]);
+    let whole = keys.contains_key("to") && is_same_family(&keys, &["to", "via", "src"]);
     (if whole { Ok(keys) } else { Err("flip cannot set such a route".into()) }, interface)
 }
 
 /// Reads a line of `virtual_rules`.
-pub fn rule(line: &Block) -> Found {
+pub fn parse_rule(line: &ConfigBlock) -> RouteOrRule {
     let mut keys = Map::new();
     let mut words = line.words.iter().map(String::as_str);
     while let Some(word) = words.next() {
         let mut next = || words.next().unwrap_or_default();
         match word {
-            "from" | "to" => drop(keys.insert(word.into(), network(next()).into())),
-            "table" | "lookup" => drop(keys.insert("table".into(), json!(table(next())))),
+            "from" | "to" => drop(keys.insert(word.into(), normalize_network(next()).into())),
+            "table" | "lookup" => drop(keys.insert("table".into(), json!(parse_table(next())))),
             "preference" | "priority" | "pref" | "order" => {
-                drop(keys.insert("priority".into(), number(next())))
+                drop(keys.insert("priority".into(), parse_positive(next())))
             }
             "no_track" | "inet6" => {}
             _ => return Err(format!("flip has no `{word}` for rules")),
@@ -156,16 +165,20 @@ pub fn rule(line: &Block) -> Found {
     }
     keys.retain(|_, value| !value.is_null());
     let table = keys.get("table").is_some_and(Value::is_number);
-    if table && fits(&keys, &["from", "to"]) { Ok(keys) } else { Err("flip cannot set such a rule".into()) }
+    if table && is_same_family(&keys, &["from", "to"]) {
+        Ok(keys)
+    } else {
+        Err("flip cannot set such a rule".into())
+    }
 }
 
 /// Returns whether the networks and addresses under these keys are of one kind.
-fn fits(keys: &Map<String, Value>, named: &[&str]) -> bool {
+fn is_same_family(keys: &Map<String, Value>, named: &[&str]) -> bool {
     let mut kinds = Vec::new();
     for key in named {
         match keys.get(*key).and_then(Value::as_str) {
             None | Some("default") => {}
-            Some(text) => match parse_any(text) {
+            Some(text) => match parse_ip_or_net(text) {
                 Some(ip) => kinds.push(ip.is_ipv4()),
                 None => return false,
             },
@@ -174,19 +187,19 @@ fn fits(keys: &Map<String, Value>, named: &[&str]) -> bool {
     kinds.windows(2).all(|pair| pair[0] == pair[1])
 }
 
-fn parse_any(text: &str) -> Option<IpAddr> {
+fn parse_ip_or_net(text: &str) -> Option<IpAddr> {
     text.parse().ok().or_else(|| text.parse::<IpNet>().ok().map(|net| net.addr()))
 }
 
 /// Returns a destination as flip writes it.
-fn network(word: &str) -> String {
+fn normalize_network(word: &str) -> String {
     match word {
         "0.0.0.0/0" | "::/0" | "0/0" | "0.0.0.0" | "any" | "all" => "default".into(),
         _ => word.parse::<IpNet>().map_or_else(|_| word.to_owned(), |net| net.trunc().to_string()),
     }
 }
 
-fn table(word: &str) -> Option<u32> {
+fn parse_table(word: &str) -> Option<u32> {
     match word {
         "main" => Some(254),
         "local" => Some(255),
@@ -195,6 +208,6 @@ fn table(word: &str) -> Option<u32> {
     }
 }
 
-fn number(word: &str) -> Value {
+fn parse_positive(word: &str) -> Value {
     word.parse::<u32>().ok().filter(|&number| number > 0).map_or(Value::Null, Value::from)
 }

@@ -1,19 +1,19 @@
 //! The blocks of a keepalived.conf: words, and what stands between the braces after them.
 
-use super::lines::{ConfigLine, Place};
+use super::lines::{ConfigLine, LineLocation};
 
 /// A line of words, with the lines of its block if it has one.
 #[derive(Clone, Debug)]
-pub struct Block {
-    pub place: Place,
+pub struct ConfigBlock {
+    pub location: LineLocation,
     pub words: Vec<String>,
-    pub inner: Vec<Block>,
+    pub children: Vec<ConfigBlock>,
     /// Whether braces follow it.
-    pub braces: bool,
+    pub has_braces: bool,
 }
 
-impl Block {
-    pub fn first(&self) -> &str {
+impl ConfigBlock {
+    pub fn keyword(&self) -> &str {
         self.words.first().map_or("", String::as_str)
     }
 
@@ -35,7 +35,7 @@ impl Block {
 }
 
 /// Blocks that stand alone. One inside another block means that a brace is missing before it.
-const ALONE: [&str; 12] = [
+const TOP_LEVEL_BLOCKS: [&str; 12] = [
     "global_defs",
     "vrrp_instance",
     "vrrp_sync_group",
@@ -50,7 +50,7 @@ const ALONE: [&str; 12] = [
     "garp_group",
 ];
 /// Blocks without blocks in them. Another block of the same instance inside one means the same.
-const LISTS: [&str; 12] = [
+const LEAF_BLOCKS: [&str; 12] = [
     "authentication",
     "virtual_ipaddress",
     "virtual_ipaddress_excluded",
@@ -66,7 +66,7 @@ const LISTS: [&str; 12] = [
 ];
 
 /// keepalived's own blocks are four deep.
-const DEEPEST: usize = 32;
+const MAX_BLOCK_DEPTH: usize = 32;
 
 enum BlockToken {
     Word(String),
@@ -75,76 +75,83 @@ enum BlockToken {
 }
 
 /// Puts lines into blocks. Braces that are missing or too many are named and made up for.
-pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<Block> {
+pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBlock> {
     let mut done = Vec::new();
-    let mut open: Vec<Block> = Vec::new();
-    for ConfigLine { place, text } in lines {
+    let mut open: Vec<ConfigBlock> = Vec::new();
+    for ConfigLine { location: place, text } in lines {
         let mut words = Vec::new();
-        for token in tokens(text) {
+        for token in tokenize(text) {
             match token {
                 BlockToken::Word(word) => words.push(word),
-                BlockToken::Open if open.len() >= DEEPEST => {
-                    problems.push(format!("{place}: found more than {DEEPEST} blocks inside each other"));
+                BlockToken::Open if open.len() >= MAX_BLOCK_DEPTH => {
+                    problems
+                        .push(format!("{place}: found more than {MAX_BLOCK_DEPTH} blocks inside each other"));
                 }
                 BlockToken::Open => {
-                    let before = open.last_mut().map_or(&mut done, |block| &mut block.inner);
+                    let before = open.last_mut().map_or(&mut done, |block| &mut block.children);
                     // The brace may stand on the line after its words.
-                    let mut block = match before.pop_if(|last| words.is_empty() && !last.braces) {
+                    let mut block = match before.pop_if(|last| words.is_empty() && !last.has_braces) {
                         Some(last) => last,
-                        None => new(place, std::mem::take(&mut words)),
+                        None => new_block(place, std::mem::take(&mut words)),
                     };
-                    block.braces = true;
-                    let missing = |outer: &Block| {
-                        ALONE.contains(&block.first())
-                            || LISTS.contains(&block.first()) && LISTS.contains(&outer.first())
+                    block.has_braces = true;
+                    let missing = |outer: &ConfigBlock| {
+                        TOP_LEVEL_BLOCKS.contains(&block.keyword())
+                            || LEAF_BLOCKS.contains(&block.keyword())
+                                && LEAF_BLOCKS.contains(&outer.keyword())
                     };
                     while open.last().is_some_and(missing) {
-                        let never = open
-                            .last()
-                            .map(|outer| format!("{}: `{}` has no closing brace", outer.place, outer.text()));
+                        let never = open.last().map(|outer| {
+                            format!("{}: `{}` has no closing brace", outer.location, outer.text())
+                        });
                         problems.extend(never);
-                        close(&mut open, &mut done);
+                        close_block(&mut open, &mut done);
                     }
                     open.push(block);
                 }
                 BlockToken::Close => {
-                    add(&mut open, &mut done, place, &mut words);
-                    if !close(&mut open, &mut done) {
+                    add_line(&mut open, &mut done, place, &mut words);
+                    if !close_block(&mut open, &mut done) {
                         problems.push(format!("{place}: found `}}`, but no block is open there"));
                     }
                 }
             }
         }
-        add(&mut open, &mut done, place, &mut words);
+        add_line(&mut open, &mut done, place, &mut words);
     }
     while let Some(block) = open.last() {
-        problems.push(format!("{}: `{}` has no closing brace", block.place, block.text()));
-        close(&mut open, &mut done);
+        problems.push(format!("{}: `{}` has no closing brace", block.location, block.text()));
+        close_block(&mut open, &mut done);
     }
     done
 }
 
-fn new(place: &Place, words: Vec<String>) -> Block {
-    Block { place: place.clone(), words, inner: Vec::new(), braces: false }
+fn new_block(place: &LineLocation, words: Vec<String>) -> ConfigBlock {
+    ConfigBlock { location: place.clone(), words, children: Vec::new(), has_braces: false }
 }
 
 /// Adds a line to the innermost open block.
-fn add(open: &mut [Block], done: &mut Vec<Block>, place: &Place, words: &mut Vec<String>) {
+fn add_line(
+    open: &mut [ConfigBlock],
+    done: &mut Vec<ConfigBlock>,
+    place: &LineLocation,
+    words: &mut Vec<String>,
+) {
     if !words.is_empty() {
-        let block = new(place, std::mem::take(words));
-        open.last_mut().map_or(done, |outer| &mut outer.inner).push(block);
+        let block = new_block(place, std::mem::take(words));
+        open.last_mut().map_or(done, |outer| &mut outer.children).push(block);
     }
 }
 
 /// Ends the innermost open block. Returns false if there is none.
-fn close(open: &mut Vec<Block>, done: &mut Vec<Block>) -> bool {
+fn close_block(open: &mut Vec<ConfigBlock>, done: &mut Vec<ConfigBlock>) -> bool {
     let Some(block) = open.pop() else { return false };
-    open.last_mut().map_or(done, |outer| &mut outer.inner).push(block);
+    open.last_mut().map_or(done, |outer| &mut outer.children).push(block);
     true
 }
 
 /// Splits a line. Quotes keep spaces together and are removed; `${NAME}` is no brace.
-fn tokens(text: &str) -> Vec<BlockToken> {
+fn tokenize(text: &str) -> Vec<BlockToken> {
     let mut tokens = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
@@ -189,19 +196,22 @@ mod tests {
     use super::*;
 
     fn show(text: &str) -> (String, Vec<String>) {
-        fn write(out: &mut String, blocks: &[Block]) {
+        fn write(out: &mut String, blocks: &[ConfigBlock]) {
             for block in blocks {
                 write!(out, "{};", block.words.join("|")).unwrap();
-                if block.braces {
+                if block.has_braces {
                     out.push('(');
-                    write(out, &block.inner);
+                    write(out, &block.children);
                     out.push(')');
                 }
             }
         }
         let lines: Vec<_> = (1..)
             .zip(text.lines())
-            .map(|(line, text)| ConfigLine { place: Place { file: "f".into(), line }, text: text.into() })
+            .map(|(line, text)| ConfigLine {
+                location: LineLocation { file: "f".into(), line },
+                text: text.into(),
+            })
             .collect();
         let mut problems = Vec::new();
         let mut out = String::new();

@@ -5,15 +5,15 @@
 
 use serde_json::{Value, json};
 
-use super::super::{ImportMessages, say};
-use super::blocks::Block;
-use super::host::Host;
-use super::instance::Unit;
-use super::merge::Draft;
+use super::super::{ImportMessages, push_unique};
+use super::blocks::ConfigBlock;
+use super::host::KeepalivedHost;
+use super::instance::VrrpUnit;
+use super::merge::ItemDraft;
 use super::scripts::{self, SHELL};
 
 /// Checks of one item.
-const MOST: usize = 16;
+const MAX_CHECKS: usize = 16;
 
 /// A check of an instance.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,27 +27,39 @@ pub struct InstanceCheck {
 
 /// Reads `track_script`, `track_process` or `track_interface`. `own` is the interface that flip
 /// watches anyway.
-pub fn track(block: &Block, own: &str, host: &Host, unit: &mut Unit, report: &mut ImportMessages) {
-    for line in &block.inner {
+pub fn read_track_block(
+    block: &ConfigBlock,
+    own: &str,
+    host: &KeepalivedHost,
+    unit: &mut VrrpUnit,
+    report: &mut ImportMessages,
+) {
+    for line in &block.children {
         let weight = line.words.iter().position(|word| word == "weight");
         let names = &line.words[..weight.unwrap_or(line.words.len())];
         // A weight here replaces that of the script, with its direction.
         let inverted = weight.map(|at| line.word(at + 2) == Some("reverse"));
         let weight = weight.and_then(|at| line.word(at + 1)?.parse::<i32>().ok());
         for name in names.iter().filter(|name| *name != own) {
-            let (value, usual, is_inverted) = if block.first() == "track_interface" {
-                (scripts::interface(name), 0, false)
+            let (value, usual, is_inverted) = if block.keyword() == "track_interface" {
+                (scripts::carrier_check(name), 0, false)
             } else if let Some(script) = host.scripts.iter().find(|script| script.name == *name) {
-                script.comments.iter().for_each(|comment| say(&mut unit.comments, comment.clone()));
+                script.comments.iter().for_each(|comment| push_unique(&mut unit.comments, comment.clone()));
                 (script.check.clone(), script.weight, script.inverted)
             } else {
                 (Value::Null, 0, false)
             };
             let turns = inverted.is_some_and(|inverted| inverted != is_inverted) && !value.is_null();
-            let value = if turns { scripts::turned(&value) } else { value };
+            let value = if turns { scripts::invert_check(&value) } else { value };
             if value.is_null() {
-                report.note(format!("{}: `{name}` is tracked, but no file says how to check it", line.place));
-                say(&mut unit.comments, format!("{} {name}: no file says how to check it", block.first()));
+                report.note(format!(
+                    "{}: `{name}` is tracked, but no file says how to check it",
+                    line.location
+                ));
+                push_unique(
+                    &mut unit.comments,
+                    format!("{} {name}: no file says how to check it", block.keyword()),
+                );
                 continue;
             }
             let check = InstanceCheck { name: name.clone(), value, weight: weight.unwrap_or(usual) };
@@ -59,9 +71,9 @@ pub fn track(block: &Block, own: &str, host: &Host, unit: &mut Unit, report: &mu
 }
 
 /// Returns the checks of an item, and whether its last holder keeps it if they fail everywhere.
-pub fn all(
-    draft: &Draft,
-    hosts: &[Host],
+pub fn item_checks(
+    draft: &ItemDraft,
+    hosts: &[KeepalivedHost],
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> (Vec<Value>, bool) {
@@ -87,41 +99,44 @@ pub fn all(
             named.join(", "),
             if keep { "if all others fail too" } else { "when it succeeds again" }
         );
-        say(comments, comment);
+        push_unique(comments, comment);
     }
     let mut checks: Vec<Value> =
-        found.iter().map(|(name, of)| one(name, of, draft.len(), hosts, comments)).collect();
-    if checks.len() > MOST {
+        found.iter().map(|(name, of)| merge_check(name, of, draft.len(), hosts, comments)).collect();
+    if checks.len() > MAX_CHECKS {
         let name = &draft[0].1.name;
         report.note(format!(
-            "{name} has {} checks; an item has at most {MOST}, so some are missing",
+            "{name} has {} checks; an item has at most {MAX_CHECKS}, so some are missing",
             checks.len()
         ));
-        let rest: Vec<_> = found[MOST..].iter().map(|(name, _)| *name).collect();
-        say(comments, format!("An item has at most {MOST} checks. These are missing: {}.", rest.join(", ")));
-        checks.truncate(MOST);
+        let rest: Vec<_> = found[MAX_CHECKS..].iter().map(|(name, _)| *name).collect();
+        push_unique(
+            comments,
+            format!("An item has at most {MAX_CHECKS} checks. These are missing: {}.", rest.join(", ")),
+        );
+        checks.truncate(MAX_CHECKS);
     }
     (checks, keep)
 }
 
 /// Returns one check for all hosts.
-fn one(
+fn merge_check(
     name: &str,
     of: &[(usize, &InstanceCheck)],
     count: usize,
-    hosts: &[Host],
+    hosts: &[KeepalivedHost],
     comments: &mut Vec<String>,
 ) -> Value {
     let mut value = of[0].1.value.clone();
     for (host, check) in &of[1..] {
         for key in ["interval", "timeout", "rise", "fall"] {
             if let Some(theirs) = check.value.get(key).filter(|theirs| value.get(key) != Some(theirs)) {
-                say(comments, format!("{name} has another {key} on {}: {theirs}", hosts[*host].id));
+                push_unique(comments, format!("{name} has another {key} on {}: {theirs}", hosts[*host].id));
             }
         }
     }
     let commands: Vec<_> =
-        of.iter().map(|(host, check)| (&hosts[*host].id, scripts::command(&check.value))).collect();
+        of.iter().map(|(host, check)| (&hosts[*host].id, scripts::shell_command(&check.value))).collect();
     if of.len() == count && commands.iter().all(|(_, command)| *command == commands[0].1) {
         return value;
     }

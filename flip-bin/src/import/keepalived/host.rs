@@ -5,17 +5,17 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value};
 
-use super::super::address::{milliseconds, parse};
-use super::super::write::unused;
-use super::super::{ImportMessages, say};
-use super::blocks::Block;
-use super::instance::{self, Unit};
-use super::scripts::{self, Script};
-use super::words;
+use super::super::address::{parse, seconds_to_millis};
+use super::super::write::comment_ignored_settings;
+use super::super::{ImportMessages, push_unique};
+use super::blocks::ConfigBlock;
+use super::instance::{self, VrrpUnit};
+use super::scripts::{self, TrackScript};
+use super::unsupported;
 
 /// A host with its instances and groups.
 #[derive(Debug, Default)]
-pub struct Host {
+pub struct KeepalivedHost {
     /// The file that describes it.
     pub file: String,
     pub id: String,
@@ -23,72 +23,72 @@ pub struct Host {
     pub router_id: Option<String>,
     /// Where addresses are put that name no interface.
     pub interface: String,
-    pub scripts: Vec<Script>,
-    pub units: Vec<Unit>,
+    pub scripts: Vec<TrackScript>,
+    pub units: Vec<VrrpUnit>,
     /// How long it waits after a start, in milliseconds.
     pub start_delay: Option<u64>,
     /// The keys of `announce` for all its addresses.
-    pub keys: Map<String, Value>,
+    pub announce_keys: Map<String, Value>,
     pub comments: Vec<String>,
     /// The addresses that it may hold.
     pub virtual_ips: HashSet<IpAddr>,
     /// Addresses of the host itself, as its instances name them.
-    pub own: Vec<IpAddr>,
+    pub own_ips: Vec<IpAddr>,
     pub peers: Vec<IpAddr>,
 }
 
 /// Reads the blocks of a host.
-pub fn read(blocks: &[Block], file: String, report: &mut ImportMessages) -> Host {
-    let mut host = Host { file, interface: "eth0".to_owned(), ..Host::default() };
-    let named = |words: &'static [&str]| blocks.iter().filter(move |block| words.contains(&block.first()));
+pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -> KeepalivedHost {
+    let mut host = KeepalivedHost { file, interface: "eth0".to_owned(), ..KeepalivedHost::default() };
+    let named = |words: &'static [&str]| blocks.iter().filter(move |block| words.contains(&block.keyword()));
     let mut unneeded = Vec::new();
-    for line in named(&["global_defs"]).flat_map(|block| &block.inner) {
+    for line in named(&["global_defs"]).flat_map(|block| &block.children) {
         let value = line.word(1).unwrap_or_default();
-        match line.first() {
+        match line.keyword() {
             "router_id" => host.router_id = line.word(1).map(str::to_owned),
             "default_interface" => value.clone_into(&mut host.interface),
             "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
-                host.start_delay = host.start_delay.max(milliseconds(value, 0, 600_000));
+                host.start_delay = host.start_delay.max(seconds_to_millis(value, 0, 600_000));
             }
-            word if instance::announce(word, value, &mut host.keys) => {}
-            word => match words::reason(word) {
-                reason if words::is_usual(reason) => unneeded.push((word.to_owned(), reason)),
+            word if instance::read_garp_setting(word, value, &mut host.announce_keys) => {}
+            word => match unsupported::reason(word) {
+                reason if unsupported::is_common(reason) => unneeded.push((word.to_owned(), reason)),
                 reason => unneeded.push((line.text(), reason)),
             },
         }
     }
     // Scripts and instances may stand in any order.
-    host.scripts = named(&["vrrp_script"]).map(scripts::script).collect();
-    host.scripts.extend(named(&["vrrp_track_process"]).map(scripts::process));
+    host.scripts = named(&["vrrp_script"]).map(scripts::read_vrrp_script).collect();
+    host.scripts.extend(named(&["vrrp_track_process"]).map(scripts::read_track_process));
     for block in named(&["vrrp_instance"]) {
         let unit = instance::read(block, &host, report);
         host.units.push(unit);
     }
     for block in named(&["vrrp_sync_group"]) {
         let mut units = std::mem::take(&mut host.units);
-        let group = instance::group(block, &host, &mut units, report);
+        let group = instance::read_sync_group(block, &host, &mut units, report);
         units.extend(group);
         host.units = units;
     }
-    host.collect();
+    host.collect_addresses();
     let known = ["global_defs", "vrrp_script", "vrrp_track_process", "vrrp_instance", "vrrp_sync_group"];
-    for block in blocks.iter().filter(|block| !known.contains(&block.first())) {
-        other(block, &mut host, &mut unneeded, report);
+    for block in blocks.iter().filter(|block| !known.contains(&block.keyword())) {
+        report_unsupported_block(block, &mut host, &mut unneeded, report);
     }
-    unused(&mut host.comments, &unneeded);
+    comment_ignored_settings(&mut host.comments, &unneeded);
     host
 }
 
 /// Names a block that flip cannot take over, with the addresses in it.
-fn other(
-    block: &Block,
-    host: &mut Host,
+fn report_unsupported_block(
+    block: &ConfigBlock,
+    host: &mut KeepalivedHost,
     unneeded: &mut Vec<(String, &'static str)>,
     report: &mut ImportMessages,
 ) {
-    let place = &block.place;
+    let place = &block.location;
     let text = block.text();
-    match block.first() {
+    match block.keyword() {
         "virtual_server" => {
             let own = block.word(1).and_then(parse).map(|(ip, _)| ip);
             let held = own.is_none_or(|ip| host.virtual_ips.contains(&ip));
@@ -97,47 +97,51 @@ fn other(
                 "{place}: `{text}`{place_of} is not imported: flip balances no load. Keep keepalived for it, without \
                  its vrrp_instance blocks"
             ));
-            say(&mut host.comments, format!("{text} ({place}) is not here: flip balances no load."));
+            push_unique(&mut host.comments, format!("{text} ({place}) is not here: flip balances no load."));
         }
         "virtual_server_group" => {
-            say(&mut host.comments, format!("{text} ({place}) is not here: flip balances no load."))
+            push_unique(&mut host.comments, format!("{text} ({place}) is not here: flip balances no load."))
         }
         "static_ipaddress" => {
             let why =
                 "keepalived sets it on this host for good; put it into the host's network configuration";
-            for line in &block.inner {
-                report.lose(format!("{}: {} is not imported: {why}", line.place, line.first()));
-                say(&mut host.comments, format!("{} ({}) is not here: {why}.", line.text(), line.place));
+            for line in &block.children {
+                report.lost_address(format!("{}: {} is not imported: {why}", line.location, line.keyword()));
+                push_unique(
+                    &mut host.comments,
+                    format!("{} ({}) is not here: {why}.", line.text(), line.location),
+                );
             }
         }
         "virtual_ipaddress" | "virtual_ipaddress_excluded" => {}
         "static_routes" | "static_rules" => {
-            for line in &block.inner {
+            for line in &block.children {
                 report.note(format!(
                     "{}: `{}` is not imported: put it into the host's network configuration",
-                    line.place,
+                    line.location,
                     line.text()
                 ));
             }
-            let lines: Vec<_> = block.inner.iter().map(Block::text).collect();
-            unneeded.push((format!("{text} {{ {} }}", lines.join("; ")), words::reason(block.first())));
+            let lines: Vec<_> = block.children.iter().map(ConfigBlock::text).collect();
+            unneeded
+                .push((format!("{text} {{ {} }}", lines.join("; ")), unsupported::reason(block.keyword())));
         }
-        word => unneeded.push((text.clone(), words::reason(word))),
+        word => unneeded.push((text.clone(), unsupported::reason(word))),
     }
 }
 
-impl Host {
+impl KeepalivedHost {
     /// Returns what messages call it: its file, and its id if the file speaks of several hosts.
-    pub fn called(&self, hosts: &[Self]) -> String {
+    pub fn display_name(&self, hosts: &[Self]) -> String {
         let alone = hosts.iter().filter(|host| host.file == self.file).count() < 2;
         if alone { self.file.clone() } else { format!("{} in {}", self.id, self.file) }
     }
 
     /// Collects what its instances say about itself and its peers.
-    fn collect(&mut self) {
+    fn collect_addresses(&mut self) {
         for unit in &self.units {
             self.virtual_ips.extend(unit.addresses.iter().filter_map(|address| address.ip));
-            for (from, to) in [(&unit.own, &mut self.own), (&unit.peers, &mut self.peers)] {
+            for (from, to) in [(&unit.own_ips, &mut self.own_ips), (&unit.peers, &mut self.peers)] {
                 for ip in from {
                     if !to.contains(ip) {
                         to.push(*ip);

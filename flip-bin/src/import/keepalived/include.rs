@@ -4,25 +4,25 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use super::super::source::Source;
+use super::super::source::SourceFile;
 
 /// More files than this are not meant.
-const MOST_FILES: usize = 1000;
+const MAX_INCLUDED_FILES: usize = 1000;
 
 /// The folder of keepalived.conf. A copy of that file mostly has the included ones beside it.
-const HOME: &str = "/etc/keepalived/";
+const KEEPALIVED_DIR: &str = "/etc/keepalived/";
 
 /// Reads the files that a pattern names, in the order of their names. `folder` is that of the file
 /// with the `include` line.
-pub fn find(folder: &Path, pattern: &str) -> anyhow::Result<Vec<Source>> {
-    let is_home = std::path::absolute(folder).is_ok_and(|folder| folder.starts_with(HOME));
-    let patterns = alternatives(pattern);
+pub fn find(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
+    let is_home = std::path::absolute(folder).is_ok_and(|folder| folder.starts_with(KEEPALIVED_DIR));
+    let patterns = expand_braces(pattern);
     let mut files = Vec::new();
     for pattern in &patterns {
-        let beside = pattern.strip_prefix(HOME).filter(|_| !is_home);
-        let mut found = beside.map_or_else(|| Ok(Vec::new()), |pattern| matching(folder, pattern))?;
+        let beside = pattern.strip_prefix(KEEPALIVED_DIR).filter(|_| !is_home);
+        let mut found = beside.map_or_else(|| Ok(Vec::new()), |pattern| read_glob(folder, pattern))?;
         if found.is_empty() {
-            found = matching(folder, pattern)?;
+            found = read_glob(folder, pattern)?;
         }
         files.append(&mut found);
     }
@@ -40,14 +40,14 @@ fn has_folder(folder: &Path, pattern: &str) -> bool {
 }
 
 /// Returns the patterns that one with `{a,b}` stands for.
-fn alternatives(pattern: &str) -> Vec<String> {
+fn expand_braces(pattern: &str) -> Vec<String> {
     let parts = pattern.split_once('{').and_then(|(before, rest)| Some((before, rest.split_once('}')?)));
     let Some((before, (list, after))) = parts else { return vec![pattern.to_owned()] };
-    list.split(',').flat_map(|one| alternatives(&format!("{before}{one}{after}"))).collect()
+    list.split(',').flat_map(|one| expand_braces(&format!("{before}{one}{after}"))).collect()
 }
 
 /// Reads the files that match a pattern with `*`, `?` or `[...]`, or a path.
-fn matching(folder: &Path, pattern: &str) -> anyhow::Result<Vec<Source>> {
+fn read_glob(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
     let mut found = vec![if pattern.starts_with('/') { PathBuf::from("/") } else { folder.to_owned() }];
     for part in pattern.split('/').filter(|part| !part.is_empty()) {
         if !part.contains(['*', '?', '[']) {
@@ -62,7 +62,7 @@ fn matching(folder: &Path, pattern: &str) -> anyhow::Result<Vec<Source>> {
                 let name = entry.file_name();
                 let name = name.to_string_lossy();
                 if (part.starts_with('.') || !name.starts_with('.'))
-                    && matches(part.as_bytes(), name.as_bytes())
+                    && glob_matches(part.as_bytes(), name.as_bytes())
                 {
                     next.push(entry.path());
                 }
@@ -70,13 +70,13 @@ fn matching(folder: &Path, pattern: &str) -> anyhow::Result<Vec<Source>> {
         }
         next.sort();
         found = next;
-        if found.len() > MOST_FILES {
-            bail!("`include {pattern}` names more than {MOST_FILES} files");
+        if found.len() > MAX_INCLUDED_FILES {
+            bail!("`include {pattern}` names more than {MAX_INCLUDED_FILES} files");
         }
     }
     let mut files = Vec::new();
     for path in found.into_iter().filter(|path| path.is_file()) {
-        files.push(Source::read(&path).with_context(|| {
+        files.push(SourceFile::read(&path).with_context(|| {
             format!("`include {pattern}` was skipped; what that file says is missing in the result")
         })?);
     }
@@ -84,11 +84,11 @@ fn matching(folder: &Path, pattern: &str) -> anyhow::Result<Vec<Source>> {
 }
 
 /// Returns whether a name matches a pattern of one part of a path.
-fn matches(pattern: &[u8], name: &[u8]) -> bool {
+fn glob_matches(pattern: &[u8], name: &[u8]) -> bool {
     match pattern {
         [] => name.is_empty(),
-        [b'*', rest @ ..] => (0..=name.len()).any(|skipped| matches(rest, &name[skipped..])),
-        [b'?', rest @ ..] => !name.is_empty() && matches(rest, &name[1..]),
+        [b'*', rest @ ..] => (0..=name.len()).any(|skipped| glob_matches(rest, &name[skipped..])),
+        [b'?', rest @ ..] => !name.is_empty() && glob_matches(rest, &name[1..]),
         [b'[', rest @ ..] => {
             let (Some(end), Some(&first)) = (rest.iter().position(|&b| b == b']'), name.first()) else {
                 return false;
@@ -99,21 +99,21 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
             };
             let listed = set.contains(&first)
                 || set.windows(3).any(|range| range[1] == b'-' && (range[0]..=range[2]).contains(&first));
-            listed != not && matches(&rest[end + 1..], &name[1..])
+            listed != not && glob_matches(&rest[end + 1..], &name[1..])
         }
-        [byte, rest @ ..] => name.first() == Some(byte) && matches(rest, &name[1..]),
+        [byte, rest @ ..] => name.first() == Some(byte) && glob_matches(rest, &name[1..]),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{alternatives, matches};
+    use super::{expand_braces, glob_matches};
 
     #[test]
     fn braces_stand_for_several_patterns() {
-        assert_eq!(alternatives("a/*.conf"), ["a/*.conf"]);
-        assert_eq!(alternatives("{a,b}/{x,y}.conf"), ["a/x.conf", "a/y.conf", "b/x.conf", "b/y.conf"]);
-        assert_eq!(alternatives("a{b"), ["a{b"]);
+        assert_eq!(expand_braces("a/*.conf"), ["a/*.conf"]);
+        assert_eq!(expand_braces("{a,b}/{x,y}.conf"), ["a/x.conf", "a/y.conf", "b/x.conf", "b/y.conf"]);
+        assert_eq!(expand_braces("a{b"), ["a{b"]);
     }
 
     #[test]
@@ -126,7 +126,7 @@ mod tests {
             ("a*b*c", "a--b-c", true),
             ("[a", "a", false),
         ] {
-            assert_eq!(matches(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
+            assert_eq!(glob_matches(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
         }
     }
 }

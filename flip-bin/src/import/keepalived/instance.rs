@@ -4,82 +4,83 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::super::address::{milliseconds, parse};
-use super::super::write::unused;
-use super::super::{ImportMessages, say};
+use super::super::address::{parse, seconds_to_millis};
+use super::super::write::comment_ignored_settings;
+use super::super::{ImportMessages, push_unique};
 use super::address::{self, VirtualAddress};
-use super::blocks::Block;
+use super::blocks::ConfigBlock;
 use super::checks::{self, InstanceCheck};
-use super::host::Host;
-use super::notify::Notify;
+use super::host::KeepalivedHost;
+use super::notify::NotifyScripts;
 use super::scripts;
-use super::words;
+use super::unsupported;
 
 /// Addresses and scripts that move as one.
 #[derive(Clone, Debug, Default)]
-pub struct Unit {
+pub struct VrrpUnit {
     pub name: String,
     /// The instances in it, each with its virtual router id.
     pub instances: Vec<(String, String)>,
     pub addresses: Vec<VirtualAddress>,
     pub priority: u32,
     /// Whether its state is MASTER.
-    pub master: bool,
+    pub is_master: bool,
     /// Keys of the item.
     pub keys: Map<String, Value>,
     /// The lines of its routes and rules. Their addresses may be in another instance.
-    pub routes: Vec<Block>,
-    pub rules: Vec<Block>,
-    pub notify: Notify,
+    pub routes: Vec<ConfigBlock>,
+    pub rules: Vec<ConfigBlock>,
+    pub notify: NotifyScripts,
     pub comments: Vec<String>,
     /// Settings that flip does without, each with the reason. They are named once for all items.
-    pub unneeded: Vec<(String, &'static str)>,
+    pub ignored_settings: Vec<(String, &'static str)>,
     pub checks: Vec<InstanceCheck>,
     /// Addresses of this host itself.
-    pub own: Vec<IpAddr>,
+    pub own_ips: Vec<IpAddr>,
     pub peers: Vec<IpAddr>,
 }
 
 /// Reads a `vrrp_instance`.
-pub fn read(block: &Block, host: &Host, report: &mut ImportMessages) -> Unit {
+pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessages) -> VrrpUnit {
     let name = block.word(1).unwrap_or("instance").to_owned();
-    let find =
-        |word: &str| block.inner.iter().filter(|line| line.first() == word).find_map(|line| line.word(1));
-    let mut unit = Unit {
+    let find = |word: &str| {
+        block.children.iter().filter(|line| line.keyword() == word).find_map(|line| line.word(1))
+    };
+    let mut unit = VrrpUnit {
         priority: find("priority").and_then(|word| word.parse().ok()).unwrap_or(100),
-        master: find("state").is_some_and(|state| state.eq_ignore_ascii_case("master")),
+        is_master: find("state").is_some_and(|state| state.eq_ignore_ascii_case("master")),
         name: name.clone(),
-        ..Unit::default()
+        ..VrrpUnit::default()
     };
     let id = find("virtual_router_id").unwrap_or_default().to_owned();
     let interface = find("interface").unwrap_or(&host.interface).to_owned();
-    let interface = link(&interface, block, &mut unit.comments, report);
+    let interface = interface_name(&interface, block, &mut unit.comments, report);
     let mut vmac = None;
     let mut unneeded = Vec::new();
-    for line in &block.inner {
+    for line in &block.children {
         let value = line.word(1).unwrap_or_default();
-        match line.first() {
+        match line.keyword() {
             "state" | "interface" => {}
             "priority" if value.parse::<u32>().is_ok() => {}
             "priority" => {
-                report.note(format!("{}: the priority `{value}` is not a number; using 100", line.place));
-                say(&mut unit.comments, format!("priority {value}: not a number; using 100"));
+                report.note(format!("{}: the priority `{value}` is not a number; using 100", line.location));
+                push_unique(&mut unit.comments, format!("priority {value}: not a number; using 100"));
             }
             "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
                 let found = address::read(line, &name, &mut unit.comments, report);
                 unit.addresses.extend(found);
             }
-            "virtual_routes" => unit.routes.extend(line.inner.iter().cloned()),
-            "virtual_rules" => unit.rules.extend(line.inner.iter().cloned()),
-            "unicast_src_ip" | "mcast_src_ip" => unit.own.extend(parse(value).map(|(ip, _)| ip)),
-            "unicast_peer" => unit.peers.extend(scripts::peers(line)),
-            "nopreempt" if unit.master => say(
+            "virtual_routes" => unit.routes.extend(line.children.iter().cloned()),
+            "virtual_rules" => unit.rules.extend(line.children.iter().cloned()),
+            "unicast_src_ip" | "mcast_src_ip" => unit.own_ips.extend(parse(value).map(|(ip, _)| ip)),
+            "unicast_peer" => unit.peers.extend(scripts::read_peers(line)),
+            "nopreempt" if unit.is_master => push_unique(
                 &mut unit.comments,
                 "nopreempt: keepalived ignores it if the state is MASTER; here it would be \"failback\": \"never\"".into(),
             ),
             "nopreempt" => drop(unit.keys.insert("failback".into(), "never".into())),
             "preempt_delay" => {
-                let delay = milliseconds(value, 0, 86_400_000).filter(|&delay| delay > 0);
+                let delay = seconds_to_millis(value, 0, 86_400_000).filter(|&delay| delay > 0);
                 if let Some(delay) = delay.filter(|_| !unit.keys.contains_key("failback")) {
                     unit.keys.insert("failback".into(), delay.into());
                 }
@@ -90,30 +91,35 @@ pub fn read(block: &Block, host: &Host, report: &mut ImportMessages) -> Unit {
                 let mac = number.map_or_else(|| "virtual".to_owned(), |id| format!("virtual:{id}"));
                 unit.keys.insert("mac".into(), mac.into());
             }
-            "track_script" | "track_process" | "track_interface" => checks::track(line, &interface, host, &mut unit, report),
-            word if announce(word, value, &mut unit.keys) => {}
-            _ if unit.notify.line(line, "INSTANCE", &name, unit.priority, &mut unit.comments) => {}
-            word => match words::reason(word) {
-                reason if words::is_usual(reason) => unit.unneeded.push((word.to_owned(), reason)),
+            "track_script" | "track_process" | "track_interface" => checks::read_track_block(line, &interface, host, &mut unit, report),
+            word if read_garp_setting(word, value, &mut unit.keys) => {}
+            _ if unit.notify.read_line(line, "INSTANCE", &name, unit.priority, &mut unit.comments) => {}
+            word => match unsupported::reason(word) {
+                reason if unsupported::is_common(reason) => unit.ignored_settings.push((word.to_owned(), reason)),
                 reason => unneeded.push((line.text(), reason)),
             },
         }
     }
-    unused(&mut unit.comments, &unneeded);
+    comment_ignored_settings(&mut unit.comments, &unneeded);
     for address in &mut unit.addresses {
         // `dev` may name the link with the virtual hardware address, which flip makes itself.
         let named =
             address.interface.take().filter(|dev| Some(dev) != vmac.as_ref() && !dev.starts_with("vrrp."));
-        let named = named.map(|dev| link(&dev, block, &mut unit.comments, report));
+        let named = named.map(|dev| interface_name(&dev, block, &mut unit.comments, report));
         address.interface = Some(named.unwrap_or_else(|| interface.clone()));
     }
-    attach(&mut unit);
+    attach_routes_and_rules(&mut unit);
     unit.instances.push((name, id));
     unit
 }
 
 /// Returns the name of an interface, or `auto` if no interface can have that name.
-fn link(name: &str, block: &Block, comments: &mut Vec<String>, report: &mut ImportMessages) -> String {
+fn interface_name(
+    name: &str,
+    block: &ConfigBlock,
+    comments: &mut Vec<String>,
+    report: &mut ImportMessages,
+) -> String {
     // `eth0:1` was once a way to write a second address of eth0.
     let real = name.split(':').next().unwrap_or(name);
     if (1..16).contains(&real.len())
@@ -122,11 +128,11 @@ fn link(name: &str, block: &Block, comments: &mut Vec<String>, report: &mut Impo
     {
         return real.to_owned();
     }
-    let place = &block.place;
+    let place = &block.location;
     report.note(format!(
         "{place}: `{name}` is not the name of an interface; `auto` chooses the one in the same network"
     ));
-    say(
+    push_unique(
         comments,
         format!("{name} is not the name of an interface; `auto` chooses the one in the same network."),
     );
@@ -135,17 +141,17 @@ fn link(name: &str, block: &Block, comments: &mut Vec<String>, report: &mut Impo
 
 /// Puts routes and rules beside the address whose interface they use. A line without such an address
 /// waits, because that may be in another instance of the item.
-pub fn attach(unit: &mut Unit) {
-    let Unit { addresses, routes, rules, .. } = unit;
+pub fn attach_routes_and_rules(unit: &mut VrrpUnit) {
+    let VrrpUnit { addresses, routes, rules, .. } = unit;
     routes.retain(|line| {
-        let (found, interface) = address::route(line);
-        !put(addresses, "routes", found, interface)
+        let (found, interface) = address::parse_route(line);
+        !attach_to_address(addresses, "routes", found, interface)
     });
-    rules.retain(|line| !put(addresses, "rules", address::rule(line), None));
+    rules.retain(|line| !attach_to_address(addresses, "rules", address::parse_rule(line), None));
 }
 
 /// Puts a route or rule beside the first address that fits. Returns whether there is one.
-fn put(
+fn attach_to_address(
     addresses: &mut [VirtualAddress],
     key: &str,
     found: Result<Map<String, Value>, String>,
@@ -167,34 +173,39 @@ fn put(
 }
 
 /// Names the routes and rules that have no place in the item.
-pub fn miss(unit: &mut Unit, report: &mut ImportMessages) {
-    let Unit { comments, name, routes, rules, .. } = unit;
-    let routes = routes.iter().map(|line| ("route", line, address::route(line).0));
-    for (what, line, found) in routes.chain(rules.iter().map(|line| ("rule", line, address::rule(line)))) {
+pub fn report_unattached(unit: &mut VrrpUnit, report: &mut ImportMessages) {
+    let VrrpUnit { comments, name, routes, rules, .. } = unit;
+    let routes = routes.iter().map(|line| ("route", line, address::parse_route(line).0));
+    for (what, line, found) in
+        routes.chain(rules.iter().map(|line| ("rule", line, address::parse_rule(line))))
+    {
         let lacks = "it needs an address on the same interface in this item".to_owned();
         let (why, text) = (found.err().unwrap_or(lacks), line.text());
-        report.note(format!("{}: the {what} `{text}` of {name} is missing in the result: {why}", line.place));
-        say(comments, format!("The {what} `{text}` is missing here: {why}."));
+        report.note(format!(
+            "{}: the {what} `{text}` of {name} is missing in the result: {why}",
+            line.location
+        ));
+        push_unique(comments, format!("The {what} `{text}` is missing here: {why}."));
     }
 }
 
 /// Reads the settings of announcements. Returns false if this is none of them.
-pub fn announce(word: &str, value: &str, keys: &mut Map<String, Value>) -> bool {
+pub fn read_garp_setting(word: &str, value: &str, keys: &mut Map<String, Value>) -> bool {
     let word = word.strip_prefix("vrrp_").unwrap_or(word);
     let (key, value) = match word {
         "garp_master_repeat" => ("count", value.parse::<u64>().ok().map(|count| json!(count.clamp(1, 50)))),
         // 0 means that there is no second set.
         "garp_master_delay" => {
-            let delay = milliseconds(value, 0, 3_600_000);
+            let delay = seconds_to_millis(value, 0, 3_600_000);
             ("again_after", delay.map(|ms| if ms == 0 { json!([]) } else { json!([ms]) }))
         }
         "garp_master_refresh" => {
-            let refresh = milliseconds(value, 0, 86_400_000);
+            let refresh = seconds_to_millis(value, 0, 86_400_000);
             ("refresh", refresh.map(|ms| json!(if ms == 0 { 0 } else { ms.max(1000) })))
         }
         // Without a pause, one lost moment would cost all of them: flip's own is short enough.
-        "garp_interval" if milliseconds(value, 0, 60_000) == Some(0) => return true,
-        "garp_interval" => ("interval", milliseconds(value, 10, 60_000).map(Value::from)),
+        "garp_interval" if seconds_to_millis(value, 0, 60_000) == Some(0) => return true,
+        "garp_interval" => ("interval", seconds_to_millis(value, 10, 60_000).map(Value::from)),
         _ => return false,
     };
     let Some(value) = value else { return false };
@@ -204,54 +215,68 @@ pub fn announce(word: &str, value: &str, keys: &mut Map<String, Value>) -> bool 
 }
 
 /// Makes one unit of the instances in a `vrrp_sync_group`.
-pub fn group(block: &Block, host: &Host, units: &mut Vec<Unit>, report: &mut ImportMessages) -> Option<Unit> {
+pub fn read_sync_group(
+    block: &ConfigBlock,
+    host: &KeepalivedHost,
+    units: &mut Vec<VrrpUnit>,
+    report: &mut ImportMessages,
+) -> Option<VrrpUnit> {
     let name = block.word(1).unwrap_or("group").to_owned();
-    let mut group = Unit { name: name.clone(), ..Unit::default() };
-    let mut names: Vec<(&str, &Block)> = Vec::new();
+    let mut group = VrrpUnit { name: name.clone(), ..VrrpUnit::default() };
+    let mut names: Vec<(&str, &ConfigBlock)> = Vec::new();
     let mut rest = Vec::new();
-    for line in &block.inner {
-        match line.first() {
+    for line in &block.children {
+        match line.keyword() {
             "group" => names.extend(
-                line.inner.iter().flat_map(|line| line.words.iter().map(move |word| (word.as_str(), line))),
+                line.children
+                    .iter()
+                    .flat_map(|line| line.words.iter().map(move |word| (word.as_str(), line))),
             ),
             // Some files leave out `group`.
-            word if !line.braces && units.iter().any(|unit| unit.name == word) => names.push((word, line)),
+            word if !line.has_braces && units.iter().any(|unit| unit.name == word) => {
+                names.push((word, line))
+            }
             _ => rest.push(line),
         }
     }
     for (member, line) in names {
         let Some(at) = units.iter().position(|unit| unit.name == member) else {
-            report
-                .note(format!("{}: the group {name} names `{member}`, which is not an instance", line.place));
-            say(&mut group.comments, format!("{member} is not an instance in these files"));
+            report.note(format!(
+                "{}: the group {name} names `{member}`, which is not an instance",
+                line.location
+            ));
+            push_unique(&mut group.comments, format!("{member} is not an instance in these files"));
             continue;
         };
         let mut unit = units.remove(at);
         if group.instances.is_empty() {
-            (group.priority, group.master) = (unit.priority, unit.master);
+            (group.priority, group.is_master) = (unit.priority, unit.is_master);
         }
-        group.join(&mut unit);
+        group.merge(&mut unit);
     }
     let mut unneeded = Vec::new();
     for line in rest {
-        match line.first() {
+        match line.keyword() {
             "track_script" | "track_process" | "track_interface" => {
-                checks::track(line, "", host, &mut group, report)
+                checks::read_track_block(line, "", host, &mut group, report)
             }
-            _ if group.notify.line(line, "GROUP", &name, group.priority, &mut group.comments) => {}
-            word => unneeded.push((line.text(), words::reason(word))),
+            _ if group.notify.read_line(line, "GROUP", &name, group.priority, &mut group.comments) => {}
+            word => unneeded.push((line.text(), unsupported::reason(word))),
         }
     }
-    unused(&mut group.comments, &unneeded);
+    comment_ignored_settings(&mut group.comments, &unneeded);
     (!group.instances.is_empty()).then_some(group)
 }
 
-impl Unit {
+impl VrrpUnit {
     /// Adds another unit of the same host, which moves with this one from now on.
-    pub fn join(&mut self, other: &mut Self) {
+    pub fn merge(&mut self, other: &mut Self) {
         if !self.instances.is_empty() && self.keys.contains_key("mac") != other.keys.contains_key("mac") {
             let with = if self.keys.contains_key("mac") { &self.name } else { &other.name };
-            say(&mut self.comments, format!("use_vmac of {with} counts for all addresses of the item."));
+            push_unique(
+                &mut self.comments,
+                format!("use_vmac of {with} counts for all addresses of the item."),
+            );
         }
         self.instances.append(&mut other.instances);
         self.addresses.append(&mut other.addresses);
@@ -262,11 +287,13 @@ impl Unit {
                 self.checks.push(check);
             }
         }
-        self.own.append(&mut other.own);
+        self.own_ips.append(&mut other.own_ips);
         self.peers.append(&mut other.peers);
-        self.unneeded.append(&mut other.unneeded);
-        self.notify.add(std::mem::take(&mut other.notify));
-        std::mem::take(&mut other.comments).into_iter().for_each(|comment| say(&mut self.comments, comment));
+        self.ignored_settings.append(&mut other.ignored_settings);
+        self.notify.merge(std::mem::take(&mut other.notify));
+        std::mem::take(&mut other.comments)
+            .into_iter()
+            .for_each(|comment| push_unique(&mut self.comments, comment));
         for (key, value) in std::mem::take(&mut other.keys) {
             match self.keys.get_mut(&key) {
                 None => drop(self.keys.insert(key, value)),
@@ -277,7 +304,10 @@ impl Unit {
                     own.extend(new);
                 }
                 Some(own) if *own != value => {
-                    say(&mut self.comments, format!("{}: {key} was {value} for {}", self.name, other.name));
+                    push_unique(
+                        &mut self.comments,
+                        format!("{}: {key} was {value} for {}", self.name, other.name),
+                    );
                 }
                 Some(_) => {}
             }

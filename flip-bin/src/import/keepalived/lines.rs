@@ -10,23 +10,23 @@ use std::rc::Rc;
 
 use anyhow::bail;
 
-use super::super::source::Source;
+use super::super::source::SourceFile;
 use super::{include, repeat};
 
 /// More lines than any real file has: a file that includes or repeats itself ends here.
-const MOST_LINES: usize = 1_000_000;
+const MAX_EXPANDED_LINES: usize = 1_000_000;
 /// Nested definitions and files.
-const DEEPEST: usize = 16;
-const LONGEST: usize = 64 << 10;
+const MAX_EXPANSION_DEPTH: usize = 16;
+const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// A file and line, as messages name it.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct LineLocation {
     pub file: Rc<str>,
     pub line: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for LineLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file, self.line)
     }
@@ -34,48 +34,48 @@ impl fmt::Display for Place {
 
 #[derive(Debug)]
 pub struct ConfigLine {
-    pub place: Place,
+    pub location: LineLocation,
     pub text: String,
 }
 
 /// The lines of a file that count for one host.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct PreprocessedLines {
     pub lines: Vec<ConfigLine>,
     /// The hosts that `@host` lines name.
     pub hosts: Vec<String>,
     /// Lines that could not be followed.
     pub problems: Vec<String>,
     /// The `include` lines whose files are not here, with whatever addresses these have.
-    pub missing: Vec<String>,
-    values: HashMap<String, String>,
+    pub missing_includes: Vec<String>,
+    variables: HashMap<String, String>,
     /// How many lines were read, also those that gave none.
-    steps: usize,
+    lines_read: usize,
 }
 
 /// Reads a file as the host with this name does.
-pub fn read(source: &Source, host: &str) -> anyhow::Result<Lines> {
-    let mut lines = Lines::default();
+pub fn read(source: &SourceFile, host: &str) -> anyhow::Result<PreprocessedLines> {
+    let mut lines = PreprocessedLines::default();
     for (name, value) in [("_INSTANCE", host), ("_HASH", "#"), ("_BANG", "!")] {
-        lines.values.insert(name.into(), value.into());
+        lines.variables.insert(name.into(), value.into());
     }
-    lines.file(source, host, 0)?;
+    lines.expand_file(source, host, 0)?;
     Ok(lines)
 }
 
-impl Lines {
-    fn file(&mut self, source: &Source, host: &str, depth: usize) -> anyhow::Result<()> {
+impl PreprocessedLines {
+    fn expand_file(&mut self, source: &SourceFile, host: &str, depth: usize) -> anyhow::Result<()> {
         let name: Rc<str> = source.path.display().to_string().into();
         let folder = source.path.parent().unwrap_or(Path::new(""));
         let mut text = source.text.lines().zip(1..);
         while let Some((first, line)) = text.next() {
-            let place = Place { file: Rc::clone(&name), line };
-            let mut whole = without_comment(first).trim_end().to_owned();
+            let place = LineLocation { file: Rc::clone(&name), line };
+            let mut whole = strip_comment(first).trim_end().to_owned();
             // A definition may go on after a backslash. Comments in it are skipped; an empty line
             // ends it.
             while is_definition(&whole) && whole.ends_with('\\') {
                 let Some((next, _)) = text.next().filter(|(next, _)| !next.trim().is_empty()) else { break };
-                let next = without_comment(next).trim();
+                let next = strip_comment(next).trim();
                 if !next.is_empty() {
                     whole.pop();
                     whole.push('\n');
@@ -83,30 +83,41 @@ impl Lines {
                 }
             }
             let whole = whole.trim_end_matches('\\');
-            self.values.insert("_PWD".into(), folder.display().to_string());
-            if let Some(pattern) = included(whole) {
-                if depth >= DEEPEST {
-                    bail!("{place}: files include each other more than {DEEPEST} times; expected an end");
+            self.variables.insert("_PWD".into(), folder.display().to_string());
+            if let Some(pattern) = include_pattern(whole) {
+                if depth >= MAX_EXPANSION_DEPTH {
+                    bail!(
+                        "{place}: files include each other more than {MAX_EXPANSION_DEPTH} times; expected an end"
+                    );
                 }
                 match include::find(folder, pattern) {
                     Ok(files) => {
                         for file in files {
-                            self.file(&file, host, depth + 1)?;
+                            self.expand_file(&file, host, depth + 1)?;
                         }
                     }
-                    Err(why) => self.missing.push(format!("{place}: {why:#}")),
+                    Err(why) => self.missing_includes.push(format!("{place}: {why:#}")),
                 }
                 continue;
             }
-            self.line(whole, &place, host, 0)?;
+            self.expand_line(whole, &place, host, 0)?;
         }
         Ok(())
     }
 
-    fn line(&mut self, text: &str, place: &Place, host: &str, depth: usize) -> anyhow::Result<()> {
-        self.steps += 1;
-        if depth > DEEPEST || text.len() > LONGEST || self.steps > MOST_LINES {
-            bail!("{place}: the definitions grow without an end; expected less than {MOST_LINES} lines");
+    fn expand_line(
+        &mut self,
+        text: &str,
+        place: &LineLocation,
+        host: &str,
+        depth: usize,
+    ) -> anyhow::Result<()> {
+        self.lines_read += 1;
+        if depth > MAX_EXPANSION_DEPTH || text.len() > MAX_LINE_BYTES || self.lines_read > MAX_EXPANDED_LINES
+        {
+            bail!(
+                "{place}: the definitions grow without an end; expected less than {MAX_EXPANDED_LINES} lines"
+            );
         }
         let text = text.trim();
         if let Some(rest) = text.strip_prefix('@') {
@@ -115,44 +126,44 @@ impl Lines {
             let named = other.unwrap_or(name).to_owned();
             let counts = (named == host) != other.is_some();
             // `@` before anything else than a name leaves the line out for everybody.
-            let is_host = !named.is_empty() && named.chars().all(|c| is_name(c) || c == '-' || c == '.');
+            let is_host = !named.is_empty() && named.chars().all(|c| is_name_char(c) || c == '-' || c == '.');
             if is_host && !self.hosts.contains(&named) {
                 self.hosts.push(named);
             }
-            return if counts { self.line(rest, place, host, depth + 1) } else { Ok(()) };
+            return if counts { self.expand_line(rest, place, host, depth + 1) } else { Ok(()) };
         }
         if is_definition(text) {
             if let Some((name, value)) = text[1..].split_once('=') {
-                self.values.insert(name.to_owned(), value.trim_start_matches('\n').to_owned());
+                self.variables.insert(name.to_owned(), value.trim_start_matches('\n').to_owned());
             }
             return Ok(());
         }
-        if let Some((turns, rest)) = repeat::turns(text) {
+        if let Some((turns, rest)) = repeat::parse_loop(text) {
             for turn in turns {
-                self.values.extend(turn);
-                self.line(rest, place, host, depth + 1)?;
+                self.variables.extend(turn);
+                self.expand_line(rest, place, host, depth + 1)?;
             }
             return Ok(());
         }
-        let text = self.without_environment(text, place);
+        let text = self.replace_env_references(text, place);
         let text = text.as_str();
-        let replaced = self.replace(text);
+        let replaced = self.substitute_variables(text);
         // A value may begin a comment, and so switch lines off.
-        let replaced = if replaced == text { replaced } else { without_comment_each(&replaced) };
+        let replaced = if replaced == text { replaced } else { strip_comments(&replaced) };
         if replaced != text && (replaced.contains('\n') || replaced.starts_with(['@', '~', '$'])) {
             for part in replaced.split('\n') {
-                self.line(part, place, host, depth + 1)?;
+                self.expand_line(part, place, host, depth + 1)?;
             }
         } else if replaced != text && replaced.contains('$') {
-            self.line(&replaced, place, host, depth + 1)?;
+            self.expand_line(&replaced, place, host, depth + 1)?;
         } else if !replaced.is_empty() {
-            self.lines.push(ConfigLine { place: place.clone(), text: replaced });
+            self.lines.push(ConfigLine { location: place.clone(), text: replaced });
         }
         Ok(())
     }
 
     /// Replaces each `${_ENV NAME}` by the name, because only that host knows the value.
-    fn without_environment(&mut self, text: &str, place: &Place) -> String {
+    fn replace_env_references(&mut self, text: &str, place: &LineLocation) -> String {
         let mut text = text.to_owned();
         while let Some((before, rest)) = text.split_once("${_ENV ")
             && let Some((name, after)) = rest.split_once('}')
@@ -166,7 +177,7 @@ impl Lines {
     }
 
     /// Replaces each `${NAME}`, and each `$NAME` before a space, by its value. Unknown names stay.
-    fn replace(&self, text: &str) -> String {
+    fn substitute_variables(&self, text: &str) -> String {
         let mut out = String::new();
         let mut rest = text;
         while let Some(at) = rest.find('$') {
@@ -175,7 +186,7 @@ impl Lines {
             let (name, after) = match rest.strip_prefix('{') {
                 Some(inner) => inner.split_once('}').unwrap_or(("", rest)),
                 None => {
-                    let end = rest.find(|c: char| !is_name(c)).unwrap_or(rest.len());
+                    let end = rest.find(|c: char| !is_name_char(c)).unwrap_or(rest.len());
                     let (name, after) = rest.split_at(end);
                     if after.is_empty() || after.starts_with(char::is_whitespace) {
                         (name, after)
@@ -184,14 +195,14 @@ impl Lines {
                     }
                 }
             };
-            match self.values.get(name) {
+            match self.variables.get(name) {
                 Some(value) => {
                     out.push_str(value);
                     rest = after;
                 }
                 None => out.push('$'),
             }
-            if out.len() > LONGEST {
+            if out.len() > MAX_LINE_BYTES {
                 break;
             }
         }
@@ -201,28 +212,28 @@ impl Lines {
 }
 
 /// Returns the pattern of an `include` line.
-fn included(text: &str) -> Option<&str> {
+fn include_pattern(text: &str) -> Option<&str> {
     let (word, pattern) = text.trim().split_once(char::is_whitespace)?;
     let word = word.strip_prefix("include")?;
     ["", "r", "m", "w", "b", "a"].contains(&word).then(|| pattern.trim().trim_matches('"'))
 }
 
-fn is_name(c: char) -> bool {
+fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
 /// Returns whether a line is `$NAME=value`.
 fn is_definition(text: &str) -> bool {
     let name = text.trim_start().strip_prefix('$').and_then(|rest| rest.split_once('='));
-    name.is_some_and(|(name, _)| !name.is_empty() && name.chars().all(is_name))
+    name.is_some_and(|(name, _)| !name.is_empty() && name.chars().all(is_name_char))
 }
 
-fn without_comment_each(lines: &str) -> String {
-    lines.split('\n').map(|line| without_comment(line).trim()).collect::<Vec<_>>().join("\n")
+fn strip_comments(lines: &str) -> String {
+    lines.split('\n').map(|line| strip_comment(line).trim()).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns a line up to its comment. A `#` or `!` between double quotes begins none.
-fn without_comment(line: &str) -> &str {
+fn strip_comment(line: &str) -> &str {
     let mut quote = None;
     let mut characters = line.char_indices();
     while let Some((at, c)) = characters.next() {
@@ -242,7 +253,7 @@ mod tests {
     use super::*;
 
     fn texts(text: &str, host: &str) -> Vec<String> {
-        let source = Source { path: "a.conf".into(), text: text.into() };
+        let source = SourceFile { path: "a.conf".into(), text: text.into() };
         read(&source, host).unwrap().lines.into_iter().map(|line| line.text).collect()
     }
 
@@ -280,7 +291,7 @@ mod tests {
 
     #[test]
     fn definitions_that_contain_themselves_are_refused() {
-        let source = Source { path: "a.conf".into(), text: "$A=${A}${A}\nx ${A}\n".into() };
+        let source = SourceFile { path: "a.conf".into(), text: "$A=${A}${A}\nx ${A}\n".into() };
         let error = read(&source, "").unwrap_err().to_string();
         assert!(error.starts_with("a.conf:2: the definitions grow"), "{error}");
     }

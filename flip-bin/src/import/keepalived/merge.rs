@@ -3,91 +3,97 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use super::super::model::{Cluster, ConfigSetting, Item, System, share};
-use super::super::write::unused;
-use super::super::{ImportMessages, say};
-use super::host::Host;
-use super::instance::{self, Unit};
+use super::super::model::{
+    ConfigSetting, ImportedCluster, ImportedItem, ImportedSystem, hoist_common_settings,
+};
+use super::super::write::comment_ignored_settings;
+use super::super::{ImportMessages, push_unique};
+use super::host::KeepalivedHost;
+use super::instance::{self, VrrpUnit};
 use super::items;
 use super::servers;
 
 /// The same item as its hosts describe it, each by its number.
-pub type Draft = Vec<(usize, Unit)>;
+pub type ItemDraft = Vec<(usize, VrrpUnit)>;
 
 /// Returns the cluster of these hosts.
-pub fn merge(mut hosts: Vec<Host>, report: &mut ImportMessages) -> Cluster {
-    let servers = servers::servers(&hosts, report);
-    let mut drafts = drafts(&mut hosts);
+pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> ImportedCluster {
+    let servers = servers::build_servers(&hosts, report);
+    let mut drafts = group_units(&mut hosts);
     for (_, unit) in drafts.iter_mut().flatten() {
-        instance::attach(unit);
-        instance::miss(unit, report);
+        instance::attach_routes_and_rules(unit);
+        instance::report_unattached(unit, report);
     }
-    let mut cluster = Cluster { servers, ..Cluster::default() };
+    let mut cluster = ImportedCluster { servers, ..ImportedCluster::default() };
     if hosts.len() == 1 && cluster.servers.len() == 1 {
         let file = &hosts[0].file;
         report.note(format!("{file} describes one server only: import the files of all servers together, or add the others to `servers`"));
-        cluster.about_servers.push(format!("{file} does not name the other servers. Import the files of all servers together, or add them here."));
+        cluster.server_comments.push(format!("{file} does not name the other servers. Import the files of all servers together, or add them here."));
     }
     if hosts.iter().any(|host| host.router_id.as_ref() == Some(&host.id)) {
         cluster
-            .about_servers
+            .server_comments
             .push("Each id should be the host name of its server. These are from router_id: replace them in the whole file.".into());
     }
     let said: Vec<_> = hosts.iter().map(|host| (host.id.as_str(), &host.comments)).collect();
-    attribute(&said, &mut cluster.about_servers);
+    merge_comments(&said, &mut cluster.server_comments);
     if let Some(delay) = hosts.iter().filter_map(|host| host.start_delay).max() {
         cluster.settings.push(ConfigSetting::new("start_delay", delay));
     }
     let units = drafts.iter().flatten().map(|(_, unit)| unit);
-    let unneeded: Vec<_> = units.flat_map(|unit| unit.unneeded.iter().cloned()).collect();
-    let (mut system, others) = items::systems(drafts, &hosts, &mut cluster.servers, report);
-    if let Some(announce) = hosts.iter().find_map(|host| host.keys.get("announce")) {
+    let unneeded: Vec<_> = units.flat_map(|unit| unit.ignored_settings.iter().cloned()).collect();
+    let (mut system, others) = items::build_systems(drafts, &hosts, &mut cluster.servers, report);
+    if let Some(announce) = hosts.iter().find_map(|host| host.announce_keys.get("announce")) {
         system.config.push(ConfigSetting::new("announce", announce.clone()));
     }
-    share(&mut system);
+    hoist_common_settings(&mut system);
     if !system.items.is_empty() || others.is_empty() {
         cluster.systems.push(system);
     }
     cluster.systems.extend(others);
     if let Some(first) = cluster.systems.first_mut() {
-        unused(&mut first.comments, &unneeded);
+        comment_ignored_settings(&mut first.comments, &unneeded);
     }
     cluster
 }
 
 /// A sign that two hosts mean the same item.
 #[derive(PartialEq, Eq, Hash)]
-enum Sign {
+enum UnitIdentity {
     Address(IpAddr),
     /// The name of an instance and its virtual router id.
     Instance(String, String),
 }
 
-fn signs(unit: &Unit) -> Vec<Sign> {
-    let instances = unit.instances.iter().map(|(name, id)| Sign::Instance(name.clone(), id.clone()));
-    unit.addresses.iter().filter_map(|address| address.ip.map(Sign::Address)).chain(instances).collect()
+fn identities(unit: &VrrpUnit) -> Vec<UnitIdentity> {
+    let instances = unit.instances.iter().map(|(name, id)| UnitIdentity::Instance(name.clone(), id.clone()));
+    unit.addresses
+        .iter()
+        .filter_map(|address| address.ip.map(UnitIdentity::Address))
+        .chain(instances)
+        .collect()
 }
 
 /// Puts together the units of several hosts that are the same item. Units that one host moves
 /// together are one item for all.
-fn drafts(hosts: &mut [Host]) -> Vec<Draft> {
-    let mut drafts: Vec<Option<Draft>> = Vec::new();
-    let mut places: HashMap<Sign, usize> = HashMap::new();
+fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
+    let mut drafts: Vec<Option<ItemDraft>> = Vec::new();
+    let mut places: HashMap<UnitIdentity, usize> = HashMap::new();
     for (at, host) in hosts.iter_mut().enumerate() {
         for unit in std::mem::take(&mut host.units) {
             let mut same: Vec<usize> =
-                signs(&unit).iter().filter_map(|sign| places.get(sign).copied()).collect();
+                identities(&unit).iter().filter_map(|sign| places.get(sign).copied()).collect();
             same.sort_unstable();
             same.dedup();
             // Two items of one host stay two, unless another host says otherwise.
             same.retain(|&place| drafts[place].iter().flatten().any(|(of, _)| *of != at));
             let place = same.first().copied().unwrap_or(drafts.len());
             let before: Vec<_> = same.iter().filter_map(|&place| drafts[place].take()).flatten().collect();
-            let mut draft: Draft = Vec::new();
+            let mut draft: ItemDraft = Vec::new();
             for (of, mut other) in before.into_iter().chain([(at, unit)]) {
-                places.extend(signs(&other).into_iter().map(|sign| (sign, place)));
+                places.extend(identities(&other).into_iter().map(|sign| (sign, place)));
                 match draft.iter_mut().find(|(known, _)| *known == of) {
-                    Some((_, known)) => known.join(&mut other),
+                    Some((_, known)) => known.merge(&mut other),
                     None => draft.push((of, other)),
                 }
             }
@@ -101,21 +107,21 @@ fn drafts(hosts: &mut [Host]) -> Vec<Draft> {
 }
 
 /// Adds the comments about several hosts. Those that do not hold for all begin with ids.
-pub fn attribute(hosts: &[(&str, &Vec<String>)], comments: &mut Vec<String>) {
+pub fn merge_comments(hosts: &[(&str, &Vec<String>)], comments: &mut Vec<String>) {
     for comment in hosts.iter().flat_map(|(_, said)| *said) {
         let with = hosts.iter().filter(|(_, said)| said.contains(comment));
         let ids: Vec<_> = with.map(|(id, _)| *id).collect();
         let all = ids.len() == hosts.len();
-        say(comments, if all { comment.clone() } else { format!("{}: {comment}", ids.join(", ")) });
+        push_unique(comments, if all { comment.clone() } else { format!("{}: {comment}", ids.join(", ")) });
     }
 }
 
 /// Returns an entry of `data` that only says something.
-pub fn remark(comments: Vec<String>) -> Item {
-    Item { comments, ..Item::default() }
+pub fn comment_entry(comments: Vec<String>) -> ImportedItem {
+    ImportedItem { comments, ..ImportedItem::default() }
 }
 
 /// Returns a system without items.
-pub fn system(name: &str) -> System {
-    System { name: name.to_owned(), ..System::default() }
+pub fn empty_system(name: &str) -> ImportedSystem {
+    ImportedSystem { name: name.to_owned(), ..ImportedSystem::default() }
 }

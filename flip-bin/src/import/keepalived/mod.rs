@@ -20,23 +20,23 @@ mod servers;
 mod settings;
 mod strays;
 mod union;
-mod words;
+mod unsupported;
 
-use super::model::Cluster;
-use super::source::{Source, id};
-use super::{ImportMessages, say};
-use host::Host;
+use super::model::ImportedCluster;
+use super::source::{SourceFile, sanitize_id};
+use super::{ImportMessages, push_unique};
+use host::KeepalivedHost;
 
 /// Reads the files of all hosts.
-pub fn read(files: &[Source], report: &mut ImportMessages) -> anyhow::Result<Cluster> {
-    let mut hosts: Vec<Host> = Vec::new();
+pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
+    let mut hosts: Vec<KeepalivedHost> = Vec::new();
     for (at, file) in files.iter().enumerate() {
         if files[..at].iter().any(|other| other.text == file.text) && !lines::read(file, "")?.hosts.is_empty()
         {
             continue; // The same file for all hosts, with `@host` lines.
         }
         let named = lines::read(file, "")?.hosts;
-        let of_this_one = named.iter().find(|name| **name == file.server()).cloned();
+        let of_this_one = named.iter().find(|name| **name == file.guess_server_id()).cloned();
         let mut names: Vec<Option<String>> = match of_this_one {
             Some(name) if files.len() > 1 => vec![Some(name)],
             _ => named.into_iter().map(Some).collect(),
@@ -46,34 +46,38 @@ pub fn read(files: &[Source], report: &mut ImportMessages) -> anyhow::Result<Clu
             names.push(None);
         }
         for name in names {
-            hosts.push(host(file, name, report)?);
+            hosts.push(read_host(file, name, report)?);
         }
     }
     for host in hosts.iter().filter(|host| host.units.is_empty()) {
         report.note(format!("{} has no vrrp_instance, and so no addresses for flip", host.file));
     }
-    servers::name(&mut hosts, report);
+    servers::assign_unique_ids(&mut hosts, report);
     Ok(merge::merge(hosts, report))
 }
 
 /// Reads a file as the host with this name does.
-fn host(file: &Source, name: Option<String>, report: &mut ImportMessages) -> anyhow::Result<Host> {
+fn read_host(
+    file: &SourceFile,
+    name: Option<String>,
+    report: &mut ImportMessages,
+) -> anyhow::Result<KeepalivedHost> {
     let mut lines = lines::read(file, name.as_deref().unwrap_or_default())?;
     let blocks = blocks::parse(&lines.lines, &mut lines.problems);
     let mut host = host::read(&blocks, file.path.display().to_string(), report);
-    strays::find(&blocks, &mut host, report);
-    for missing in lines.missing {
-        say(&mut host.comments, format!("{missing}. Its addresses are not here."));
-        report.lose(missing);
+    strays::report_stray_addresses(&blocks, &mut host, report);
+    for missing in lines.missing_includes {
+        push_unique(&mut host.comments, format!("{missing}. Its addresses are not here."));
+        report.lost_address(missing);
     }
     for problem in lines.problems {
-        say(&mut host.comments, problem.clone());
+        push_unique(&mut host.comments, problem.clone());
         report.note(problem);
     }
     host.id = match (&name, &host.router_id) {
-        (Some(name), _) => id(name),
-        (None, Some(router_id)) => id(router_id),
-        (None, None) => file.server(),
+        (Some(name), _) => sanitize_id(name),
+        (None, Some(router_id)) => sanitize_id(router_id),
+        (None, None) => file.guess_server_id(),
     };
     Ok(host)
 }

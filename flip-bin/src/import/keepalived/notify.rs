@@ -2,19 +2,19 @@
 
 use serde_json::{Value, json};
 
-use super::super::say;
-use super::blocks::Block;
+use super::super::push_unique;
+use super::blocks::ConfigBlock;
 use super::scripts::{SHELL, quote};
-use super::words;
+use super::unsupported;
 
 /// The scripts of an instance or a group, by the state that starts them.
 #[derive(Clone, Debug, Default)]
-pub struct Notify {
-    calls: Vec<Call>,
+pub struct NotifyScripts {
+    calls: Vec<NotifyCall>,
 }
 
 #[derive(Clone, Debug)]
-struct Call {
+struct NotifyCall {
     state: NotifyState,
     command: String,
     /// The last argument of a script that hears of every state.
@@ -22,7 +22,7 @@ struct Call {
 }
 
 /// Hosts have different priorities, and the same scripts.
-impl PartialEq for Call {
+impl PartialEq for NotifyCall {
     fn eq(&self, other: &Self) -> bool {
         (self.state, &self.command) == (other.state, &other.command)
     }
@@ -37,27 +37,27 @@ enum NotifyState {
 
 /// The events of flip, and the states of keepalived. Like keepalived, flip tells a standby at its
 /// start what it is.
-const EVENTS: [(&str, NotifyState); 3] = [
+const EVENT_STATES: [(&str, NotifyState); 3] = [
     ("acquired", NotifyState::Master),
     ("released|standby", NotifyState::Backup),
     ("failing", NotifyState::Fault),
 ];
 /// The same without those for which a system has hooks.
-const WITHOUT_HOOKS: [(&str, NotifyState); 2] =
+const NON_HOOK_EVENT_STATES: [(&str, NotifyState); 2] =
     [("standby", NotifyState::Backup), ("failing", NotifyState::Fault)];
 
-impl Notify {
+impl NotifyScripts {
     /// Reads a line of an instance or group. Returns false if it is none of the notify scripts.
     /// `kind` is INSTANCE or GROUP.
-    pub fn line(
+    pub fn read_line(
         &mut self,
-        line: &Block,
+        line: &ConfigBlock,
         kind: &str,
         name: &str,
         priority: u32,
         comments: &mut Vec<String>,
     ) -> bool {
-        let states: &[(NotifyState, &str)] = match line.first() {
+        let states: &[(NotifyState, &str)] = match line.keyword() {
             "notify_master" => &[(NotifyState::Master, "")],
             "notify_backup" => &[(NotifyState::Backup, "")],
             "notify_fault" => &[(NotifyState::Fault, "")],
@@ -74,22 +74,25 @@ impl Notify {
         }
         for &(state, word) in states {
             let call = match word {
-                "" => Call { state, command: script.to_owned(), priority: None },
+                "" => NotifyCall { state, command: script.to_owned(), priority: None },
                 word => {
                     let command = format!("{script} {kind} {} {word}", quote(name));
-                    Call { state, command, priority: Some(priority) }
+                    NotifyCall { state, command, priority: Some(priority) }
                 }
             };
             self.calls.push(call);
         }
         if line.words.len() > 2 {
             let user = line.words[2..].join(" ");
-            say(comments, format!("{} for the user {user}: {}", line.first(), words::reason("user")));
+            push_unique(
+                comments,
+                format!("{} for the user {user}: {}", line.keyword(), unsupported::reason("user")),
+            );
         }
         true
     }
 
-    pub fn add(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         for call in other.calls {
             if !self.calls.contains(&call) {
                 self.calls.push(call);
@@ -99,7 +102,7 @@ impl Notify {
 
     /// Returns the same scripts without the argument in which hosts always differ.
     fn without_priority(&self) -> Self {
-        Self { calls: self.calls.iter().map(|call| Call { priority: None, ..call.clone() }).collect() }
+        Self { calls: self.calls.iter().map(|call| NotifyCall { priority: None, ..call.clone() }).collect() }
     }
 
     fn commands(&self, state: NotifyState) -> String {
@@ -122,7 +125,7 @@ impl Notify {
     }
 
     /// Returns the line for these events.
-    fn cases(&self, events: &[(&str, NotifyState)]) -> String {
+    fn shell_case(&self, events: &[(&str, NotifyState)]) -> String {
         let cases = events.iter().map(|(event, state)| (event, self.commands(*state)));
         let cases = cases.filter(|(_, run)| !run.is_empty());
         let cases: Vec<_> = cases.map(|(event, run)| format!("{event}) {run};;")).collect();
@@ -135,26 +138,30 @@ impl Notify {
 }
 
 /// The scripts of hosts, each with the id of its server.
-pub type Hosts<'a> = [(&'a str, &'a Notify)];
+pub type ScriptsByHost<'a> = [(&'a str, &'a NotifyScripts)];
 
 /// Returns the value of `notify`: a line for the shell that starts the right script. None without
 /// scripts.
-pub fn value(hosts: &Hosts) -> Option<Value> {
-    program(hosts, |notify| notify.cases(&EVENTS))
+pub fn notify_value(hosts: &ScriptsByHost) -> Option<Value> {
+    shell_program(hosts, |notify| notify.shell_case(&EVENT_STATES))
 }
 
 /// Returns the keys of a system whose items are nothing but their scripts.
-pub fn hooks(hosts: &Hosts) -> Vec<(&'static str, Value)> {
-    let run = |state| program(hosts, |notify| notify.commands(state)).unwrap_or_else(|| json!(["/bin/true"]));
+pub fn hook_keys(hosts: &ScriptsByHost) -> Vec<(&'static str, Value)> {
+    let run =
+        |state| shell_program(hosts, |notify| notify.commands(state)).unwrap_or_else(|| json!(["/bin/true"]));
     let mut keys = vec![("alive", run(NotifyState::Master)), ("down", run(NotifyState::Backup))];
-    keys.extend(program(hosts, |notify| notify.cases(&WITHOUT_HOOKS)).map(|notify| ("notify", notify)));
+    keys.extend(
+        shell_program(hosts, |notify| notify.shell_case(&NON_HOOK_EVENT_STATES))
+            .map(|notify| ("notify", notify)),
+    );
     keys
 }
 
 /// Returns a program that runs the line of its host. None if all are empty.
-fn program(hosts: &Hosts, line: impl Fn(&Notify) -> String) -> Option<Value> {
+fn shell_program(hosts: &ScriptsByHost, line: impl Fn(&NotifyScripts) -> String) -> Option<Value> {
     let first = hosts.iter().map(|(_, notify)| *notify).find(|notify| !line(notify).is_empty())?;
-    let alike = |notify: &Notify| line(&notify.without_priority());
+    let alike = |notify: &NotifyScripts| line(&notify.without_priority());
     let line = if hosts.iter().all(|(_, notify)| alike(notify) == alike(first)) {
         line(first)
     } else {

@@ -2,25 +2,25 @@
 //! `~LST({name, ...}, {value, ...}, ...)` goes through a list.
 
 /// The values of the names in one turn.
-pub type Turn = Vec<(String, String)>;
+pub type LoopBindings = Vec<(String, String)>;
 
 /// Longer sequences are not meant.
-const MOST_TURNS: i64 = 65_536;
+const MAX_ITERATIONS: i64 = 65_536;
 
 /// Returns the turns of a line, and what is repeated. None if the line does not begin so.
-pub fn turns(text: &str) -> Option<(Vec<Turn>, &str)> {
+pub fn parse_loop(text: &str) -> Option<(Vec<LoopBindings>, &str)> {
     let (word, rest) = text.strip_prefix('~')?.split_once('(')?;
     let (inner, rest) = rest.split_once(')')?;
     let turns = match word {
-        "SEQ" => sequence(inner, false)?,
-        "SEQx" => sequence(inner, true)?,
-        "LST" => list(inner)?,
+        "SEQ" => expand_sequence(inner, false)?,
+        "SEQx" => expand_sequence(inner, true)?,
+        "LST" => expand_list(inner)?,
         _ => return None,
     };
     Some((turns, rest.trim_start()))
 }
 
-fn sequence(inner: &str, hexadecimal: bool) -> Option<Vec<Turn>> {
+fn expand_sequence(inner: &str, hexadecimal: bool) -> Option<Vec<LoopBindings>> {
     let mut words = inner.split(',').map(str::trim);
     let name = words.next()?;
     let number = |word: &str| match word.strip_prefix("0x") {
@@ -35,14 +35,14 @@ fn sequence(inner: &str, hexadecimal: bool) -> Option<Vec<Turn>> {
         _ => return None,
     };
     let count = end.checked_sub(start)?.checked_div(step)?;
-    if count > MOST_TURNS {
+    if count > MAX_ITERATIONS {
         return None;
     }
     let value = |number: i64| if hexadecimal { format!("{number:x}") } else { number.to_string() };
     Some((0..=count).map(|turn| vec![(name.to_owned(), value(start + turn * step))]).collect())
 }
 
-fn list(inner: &str) -> Option<Vec<Turn>> {
+fn expand_list(inner: &str) -> Option<Vec<LoopBindings>> {
     let mut groups = Vec::new();
     let mut rest = inner.trim();
     while !rest.is_empty() {
@@ -60,10 +60,10 @@ fn list(inner: &str) -> Option<Vec<Turn>> {
 
 #[cfg(test)]
 mod tests {
-    use super::turns;
+    use super::parse_loop;
 
     fn show(text: &str) -> Option<String> {
-        let (turns, rest) = turns(text)?;
+        let (turns, rest) = parse_loop(text)?;
         let turns: Vec<_> = turns
             .iter()
             .map(|turn| turn.iter().map(|(name, value)| format!("{name}{value}")).collect::<String>())

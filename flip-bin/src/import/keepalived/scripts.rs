@@ -2,17 +2,17 @@
 
 use serde_json::{Value, json};
 
-use super::super::address::{self, milliseconds};
-use super::super::say;
-use super::blocks::Block;
-use super::words;
+use super::super::address::{self, seconds_to_millis};
+use super::super::push_unique;
+use super::blocks::ConfigBlock;
+use super::unsupported;
 
 /// The program that runs lines for the shell.
 pub const SHELL: &str = "/bin/sh";
 
 /// A `vrrp_script` or a `vrrp_track_process`.
 #[derive(Clone, Debug)]
-pub struct Script {
+pub struct TrackScript {
     pub name: String,
     pub check: Value,
     pub comments: Vec<String>,
@@ -23,8 +23,8 @@ pub struct Script {
 }
 
 /// Reads a `vrrp_script`.
-pub fn script(block: &Block) -> Script {
-    let mut found = Script {
+pub fn read_vrrp_script(block: &ConfigBlock) -> TrackScript {
+    let mut found = TrackScript {
         name: block.word(1).unwrap_or_default().to_owned(),
         check: Value::Null,
         comments: Vec::new(),
@@ -33,26 +33,31 @@ pub fn script(block: &Block) -> Script {
     };
     let (mut interval, mut timeout, mut rise, mut fall) = (1000, None, 1, 1);
     let mut command = String::new();
-    for line in &block.inner {
+    for line in &block.children {
         let value = line.word(1).unwrap_or_default();
-        match line.first() {
+        match line.keyword() {
             "script" => command = line.words[1..].join(" "),
-            "interval" => interval = milliseconds(value, 50, 3_600_000).unwrap_or(interval),
-            "timeout" => timeout = milliseconds(value, 10, 600_000),
+            "interval" => interval = seconds_to_millis(value, 50, 3_600_000).unwrap_or(interval),
+            "timeout" => timeout = seconds_to_millis(value, 10, 600_000),
             "rise" => rise = value.parse::<u32>().unwrap_or(rise).clamp(1, 1000),
             "fall" => fall = value.parse::<u32>().unwrap_or(fall).clamp(1, 1000),
             "weight" => {
                 found.weight = value.parse().unwrap_or(0);
                 found.inverted = line.word(2) == Some("reverse");
             }
-            "init_fail" => {
-                say(&mut found.comments, "init_fail: no check counts as good before its first run".into())
+            "init_fail" => push_unique(
+                &mut found.comments,
+                "init_fail: no check counts as good before its first run".into(),
+            ),
+            "user" => {
+                push_unique(&mut found.comments, format!("{}: {}", line.text(), unsupported::reason("user")))
             }
-            "user" => say(&mut found.comments, format!("{}: {}", line.text(), words::reason("user"))),
-            other => say(&mut found.comments, format!("{}: {}", line.text(), words::reason(other))),
+            other => {
+                push_unique(&mut found.comments, format!("{}: {}", line.text(), unsupported::reason(other)))
+            }
         }
     }
-    let mut check = program(&command, found.inverted);
+    let mut check = command_check(&command, found.inverted);
     check["interval"] = interval.into();
     check["timeout"] = timeout.unwrap_or(interval.max(10)).into();
     if rise != 1 {
@@ -66,37 +71,39 @@ pub fn script(block: &Block) -> Script {
 }
 
 /// Reads a `vrrp_track_process`.
-pub fn process(block: &Block) -> Script {
+pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
     let name = block.word(1).unwrap_or_default().to_owned();
-    let mut found = Script { name, check: Value::Null, comments: Vec::new(), weight: 0, inverted: false };
+    let mut found =
+        TrackScript { name, check: Value::Null, comments: Vec::new(), weight: 0, inverted: false };
     let mut whole = "-x";
     let mut process = None;
-    for line in &block.inner {
-        match line.first() {
+    for line in &block.children {
+        match line.keyword() {
             "process" => process = line.word(1).map(str::to_owned),
             "weight" => {
                 found.weight = line.word(1).and_then(|word| word.parse().ok()).unwrap_or(0);
                 found.inverted = line.word(2) == Some("reverse");
             }
             "full_command" => whole = "-f",
-            _ => {
-                say(&mut found.comments, format!("{}: flip only looks whether the process runs", line.text()))
-            }
+            _ => push_unique(
+                &mut found.comments,
+                format!("{}: flip only looks whether the process runs", line.text()),
+            ),
         }
     }
     if let Some(process) = process {
         let args = json!(["-c", format!("pgrep {whole} {}", quote(&process))]);
         found.check = json!({ "type": "exec", "command": SHELL, "args": args, "interval": 1000, "fall": 1 });
         if found.inverted {
-            found.check = turned(&found.check);
+            found.check = invert_check(&found.check);
         }
     }
     found
 }
 
 /// Returns the check that succeeds where this one fails.
-pub fn turned(check: &Value) -> Value {
-    let line = command(check);
+pub fn invert_check(check: &Value) -> Value {
+    let line = shell_command(check);
     let inner = line.strip_prefix("! { ").and_then(|rest| rest.strip_suffix("; }"));
     let line = inner.map_or_else(|| format!("! {{ {line}; }}"), str::to_owned);
     let mut turned = check.clone();
@@ -109,13 +116,13 @@ pub fn turned(check: &Value) -> Value {
 }
 
 /// Returns the check that an interface has a carrier.
-pub fn interface(name: &str) -> Value {
+pub fn carrier_check(name: &str) -> Value {
     let file = format!("/sys/class/net/{name}/carrier");
     json!({ "type": "exec", "command": "/bin/grep", "args": ["-q", "1", file], "interval": 1000, "fall": 1 })
 }
 
 /// Returns a check that runs a command. A shell runs it if only a shell understands it.
-fn program(command: &str, inverted: bool) -> Value {
+fn command_check(command: &str, inverted: bool) -> Value {
     let command = command.trim();
     // A connection to a port, written for bash.
     let port = command.trim_start_matches(['<', ' ', '>']).strip_prefix("/dev/tcp/");
@@ -155,7 +162,7 @@ pub fn quote(word: &str) -> String {
 }
 
 /// Returns what a shell runs for a check.
-pub fn command(check: &Value) -> String {
+pub fn shell_command(check: &Value) -> String {
     let text = |key: &str| check.get(key).and_then(Value::as_str).unwrap_or_default();
     if let Some(port) = check.get("port") {
         let host = if text("host").is_empty() { "127.0.0.1" } else { text("host") };
@@ -170,8 +177,8 @@ pub fn command(check: &Value) -> String {
 }
 
 /// Returns the address that a word begins with, for lines such as `10.0.0.2 min_ttl 5`.
-pub fn peers(block: &Block) -> Vec<std::net::IpAddr> {
-    let words = block.inner.iter().flat_map(|line| &line.words);
+pub fn read_peers(block: &ConfigBlock) -> Vec<std::net::IpAddr> {
+    let words = block.children.iter().flat_map(|line| &line.words);
     words
         .filter_map(|word| address::parse(word).filter(|(_, prefix)| prefix.is_none()))
         .map(|(ip, _)| ip)

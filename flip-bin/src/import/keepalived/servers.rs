@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use super::super::model::Server;
-use super::super::source::{Source, id};
-use super::super::{ImportMessages, say};
-use super::host::Host;
+use super::super::model::ImportedServer;
+use super::super::source::{SourceFile, sanitize_id};
+use super::super::{ImportMessages, push_unique};
+use super::host::KeepalivedHost;
 
 /// Gives each host an id of its own. Files that were copied from a sample share a `router_id`.
-pub fn name(hosts: &mut [Host], report: &mut ImportMessages) {
+pub fn assign_unique_ids(hosts: &mut [KeepalivedHost], report: &mut ImportMessages) {
     let ids: Vec<_> = hosts.iter().map(|host| host.id.clone()).collect();
     let mut used: Vec<String> = Vec::new();
     for (at, host) in hosts.iter_mut().enumerate() {
@@ -20,12 +20,12 @@ pub fn name(hosts: &mut [Host], report: &mut ImportMessages) {
                     "several files have the router_id {id}; the servers are named after the files instead"
                 ));
             }
-            host.id = Source { path: host.file.clone().into(), text: String::new() }.server();
+            host.id = SourceFile { path: host.file.clone().into(), text: String::new() }.guess_server_id();
         }
         let first = host.id.clone();
         let mut number = 2;
         while used.contains(&host.id) {
-            host.id = id(&format!("{first}-{number}"));
+            host.id = sanitize_id(&format!("{first}-{number}"));
             number += 1;
         }
         used.push(host.id.clone());
@@ -33,28 +33,28 @@ pub fn name(hosts: &mut [Host], report: &mut ImportMessages) {
 }
 
 /// The addresses that the files of all hosts name.
-struct Named {
+struct KnownAddresses {
     virtual_ips: HashSet<IpAddr>,
-    own: HashSet<IpAddr>,
+    own_ips: HashSet<IpAddr>,
 }
 
-impl Named {
+impl KnownAddresses {
     /// Returns whether the other servers could reach a server at this address.
-    fn fits(&self, ip: IpAddr) -> bool {
+    fn is_usable_server_ip(&self, ip: IpAddr) -> bool {
         let link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         !link_local && !ip.is_loopback() && !self.virtual_ips.contains(&ip)
     }
 }
 
 /// Returns the servers in the order of the files, and then those that are only named as peers.
-pub fn servers(hosts: &[Host], report: &mut ImportMessages) -> Vec<Server> {
-    let mut named = Named {
+pub fn build_servers(hosts: &[KeepalivedHost], report: &mut ImportMessages) -> Vec<ImportedServer> {
+    let mut named = KnownAddresses {
         virtual_ips: hosts.iter().flat_map(|host| &host.virtual_ips).copied().collect(),
-        own: hosts.iter().flat_map(|host| &host.own).copied().collect(),
+        own_ips: hosts.iter().flat_map(|host| &host.own_ips).copied().collect(),
     };
-    let mut servers: Vec<Server> = Vec::new();
+    let mut servers: Vec<ImportedServer> = Vec::new();
     for host in hosts {
-        let server = described(host, &named, &servers);
+        let server = server_for_host(host, &named, &servers);
         servers.push(server);
     }
     // A host that does not tell its own address is the peer that the others name and it does not.
@@ -64,38 +64,55 @@ pub fn servers(hosts: &[Host], report: &mut ImportMessages) -> Vec<Server> {
         }
         let others =
             hosts.iter().enumerate().filter(|(other, _)| *other != at).flat_map(|(_, other)| &other.peers);
-        let fits = |ip: &&IpAddr| named.fits(**ip) && !named.own.contains(ip) && !host.peers.contains(ip);
+        let fits = |ip: &&IpAddr| {
+            named.is_usable_server_ip(**ip) && !named.own_ips.contains(ip) && !host.peers.contains(ip)
+        };
         let candidates: HashSet<IpAddr> = others.filter(fits).copied().collect();
         if let (1, Some(ip)) = (candidates.len(), candidates.into_iter().next()) {
             servers[at].ip = Some(ip);
-            named.own.insert(ip);
+            named.own_ips.insert(ip);
         }
     }
-    unknown(hosts, &named, &mut servers, report);
+    add_peer_only_servers(hosts, &named, &mut servers, report);
     servers
 }
 
-fn described(host: &Host, named: &Named, before: &[Server]) -> Server {
-    let mut server = Server { id: host.id.clone(), ..Server::default() };
-    for &ip in &host.own {
+fn server_for_host(
+    host: &KeepalivedHost,
+    named: &KnownAddresses,
+    before: &[ImportedServer],
+) -> ImportedServer {
+    let mut server = ImportedServer { id: host.id.clone(), ..ImportedServer::default() };
+    for &ip in &host.own_ips {
         let file = &host.file;
         if let Some(other) = before.iter().find(|server| server.ip == Some(ip)) {
-            say(&mut server.comments, format!("{file} names {ip} as its own address, as {} does.", other.id));
-        } else if !named.fits(ip) {
+            push_unique(
+                &mut server.comments,
+                format!("{file} names {ip} as its own address, as {} does.", other.id),
+            );
+        } else if !named.is_usable_server_ip(ip) {
             let why = "cannot be the `ip` of a server";
-            say(&mut server.comments, format!("{ip}, which {file} names as its own address, {why}."));
+            push_unique(&mut server.comments, format!("{ip}, which {file} names as its own address, {why}."));
         } else if server.ip.is_none() {
             server.ip = Some(ip);
         } else {
-            say(&mut server.comments, format!("{file} also names {ip} as its own address; flip needs one."));
+            push_unique(
+                &mut server.comments,
+                format!("{file} also names {ip} as its own address; flip needs one."),
+            );
         }
     }
     server
 }
 
 /// Adds the servers that are only known as peers.
-fn unknown(hosts: &[Host], named: &Named, servers: &mut Vec<Server>, report: &mut ImportMessages) {
-    let mut seen = named.own.clone();
+fn add_peer_only_servers(
+    hosts: &[KeepalivedHost],
+    named: &KnownAddresses,
+    servers: &mut Vec<ImportedServer>,
+    report: &mut ImportMessages,
+) {
+    let mut seen = named.own_ips.clone();
     let mut first: Vec<String> = Vec::new();
     for unit in hosts.iter().flat_map(|host| &host.units) {
         let peers: Vec<IpAddr> = unit.peers.iter().filter(|ip| seen.insert(**ip)).copied().collect();
@@ -107,21 +124,21 @@ fn unknown(hosts: &[Host], named: &Named, servers: &mut Vec<Server>, report: &mu
                         "{} names {ip}, which is taken for another address of this server.",
                         unit.name
                     );
-                    say(&mut server.comments, comment);
+                    push_unique(&mut server.comments, comment);
                 }
             }
             continue;
         }
         for ip in &peers {
-            let id = id(&ip.to_string());
+            let id = sanitize_id(&ip.to_string());
             report.note(format!(
                 "replace the id {id} by the name of that host: the files only know it as a peer"
             ));
             let comments = vec![
                 "Known only as a peer. Replace its id by its host name, also where items name it.".to_owned(),
             ];
-            let ip = Some(*ip).filter(|ip| named.fits(*ip));
-            servers.push(Server { comments, id: id.clone(), ip, interface: None });
+            let ip = Some(*ip).filter(|ip| named.is_usable_server_ip(*ip));
+            servers.push(ImportedServer { comments, id: id.clone(), ip, interface: None });
             first.push(id);
         }
     }

@@ -2,29 +2,29 @@
 
 use serde_json::{Map, Value, json};
 
-use super::super::model::Server;
-use super::super::{ImportMessages, say};
+use super::super::model::ImportedServer;
+use super::super::{ImportMessages, push_unique};
 use super::checks;
-use super::host::Host;
-use super::merge::{Draft, attribute};
+use super::host::KeepalivedHost;
+use super::merge::{ItemDraft, merge_comments};
 
 /// Items with a hardware address from the block of VRRP.
-const MOST_MACS: usize = 255;
+const MAX_VIRTUAL_MACS: usize = 255;
 
 /// Adds the keys of an item, and names where the hosts differ. The first host of the draft counts.
-pub fn settings(
-    draft: &Draft,
-    hosts: &[Host],
-    servers: &[Server],
+pub fn add_item_settings(
+    draft: &ItemDraft,
+    hosts: &[KeepalivedHost],
+    servers: &[ImportedServer],
     comments: &mut Vec<String>,
     keys: &mut Map<String, Value>,
     report: &mut ImportMessages,
 ) {
     let (first, main) = &draft[0];
-    let called = |host: &usize| hosts[*host].called(hosts);
+    let called = |host: &usize| hosts[*host].display_name(hosts);
     let id = |host: &usize| hosts[*host].id.clone();
     let ids: Vec<_> = draft.iter().map(|(host, _)| id(host)).collect();
-    let peers = |server: &Server| {
+    let peers = |server: &ImportedServer| {
         draft.iter().any(|(_, unit)| unit.peers.iter().any(|peer| server.ip == Some(*peer)))
     };
     let may: Vec<_> = servers
@@ -35,18 +35,19 @@ pub fn settings(
     if may.len() < servers.len() && hosts.len() > 1 {
         keys.insert("servers".into(), json!(may));
     }
-    let differ = draft.iter().any(|(_, unit)| (unit.priority, unit.master) != (main.priority, main.master));
+    let differ =
+        draft.iter().any(|(_, unit)| (unit.priority, unit.is_master) != (main.priority, main.is_master));
     if differ {
         keys.insert("prefer".into(), json!(ids));
     } else if draft.len() > 1 {
-        say(
+        push_unique(
             comments,
             format!("Its servers have the same priority, {}. flip deals such items in turn.", main.priority),
         );
-    } else if main.master {
+    } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
-        say(
+        push_unique(
             comments,
             format!(
                 "State BACKUP and priority {} in the only file: name its usual server in `prefer`.",
@@ -55,7 +56,7 @@ pub fn settings(
         );
     }
     keys.extend(main.keys.clone());
-    let (checks, keep) = checks::all(draft, hosts, comments, report);
+    let (checks, keep) = checks::item_checks(draft, hosts, comments, report);
     if !checks.is_empty() {
         keys.insert("checks".into(), checks.into());
     }
@@ -63,7 +64,7 @@ pub fn settings(
         keys.insert("when_all_fail".into(), "keep".into());
     }
     let said: Vec<_> = draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.comments)).collect();
-    attribute(&said, comments);
+    merge_comments(&said, comments);
     for (host, unit) in draft {
         if host == first {
             continue;
@@ -76,11 +77,11 @@ pub fn settings(
                 // It is about a server that could take the item back, which is the first one here.
                 let says =
                     if unit.keys.contains_key(key) { "nopreempt or preempt_delay" } else { "no nopreempt" };
-                say(comments, format!("{} has {says}; that of {} counts.", id(host), id(first)));
+                push_unique(comments, format!("{} has {says}; that of {} counts.", id(host), id(first)));
                 continue;
             }
             let theirs = unit.keys.get(key).map_or_else(|| "nothing".to_owned(), Value::to_string);
-            say(comments, format!("{} has other settings for `{key}`: {theirs}", id(host)));
+            push_unique(comments, format!("{} has other settings for `{key}`: {theirs}", id(host)));
             let (one, other) = (called(first), called(host));
             report.note(format!("{one} and {other} differ in `{key}` of {}; {one} counts", main.name));
         }
@@ -89,24 +90,27 @@ pub fn settings(
 
 /// Gives an item another hardware address if one before it has the same. Instances of IPv4 and
 /// IPv6, and those of other networks, may share a virtual router id.
-pub fn one_mac_each(
+pub fn ensure_unique_mac(
     keys: &mut Map<String, Value>,
     macs: &mut Vec<Value>,
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) {
     let Some(mac) = keys.get_mut("mac") else { return };
-    if macs.len() >= MOST_MACS {
+    if macs.len() >= MAX_VIRTUAL_MACS {
         keys.shift_remove("mac");
         report.note(format!(
-            "only {MOST_MACS} items can have a virtual hardware address; the others go without"
+            "only {MAX_VIRTUAL_MACS} items can have a virtual hardware address; the others go without"
         ));
-        say(comments, format!("All {MOST_MACS} virtual hardware addresses are in use: this one has none."));
+        push_unique(
+            comments,
+            format!("All {MAX_VIRTUAL_MACS} virtual hardware addresses are in use: this one has none."),
+        );
         return;
     }
     if macs.contains(mac) {
         let text = mac.as_str().unwrap_or_default();
-        say(
+        push_unique(
             comments,
             format!("{text} belongs to an item above; this one gets the next free hardware address."),
         );

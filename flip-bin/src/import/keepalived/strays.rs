@@ -1,12 +1,12 @@
 //! Addresses that a file has where keepalived does not look for them, as after a missing brace.
 
 use super::super::address::parse;
-use super::super::{ImportMessages, say};
-use super::blocks::Block;
-use super::host::Host;
+use super::super::{ImportMessages, push_unique};
+use super::blocks::ConfigBlock;
+use super::host::KeepalivedHost;
 
 /// Blocks whose lines begin with addresses of something else.
-const OTHERS: [&str; 10] = [
+const NON_VIP_BLOCKS: [&str; 10] = [
     "virtual_server",
     "virtual_server_group",
     "real_server",
@@ -20,19 +20,23 @@ const OTHERS: [&str; 10] = [
 ];
 
 /// Names each address that became part of no item.
-pub fn find(blocks: &[Block], host: &mut Host, report: &mut ImportMessages) {
-    for block in blocks.iter().filter(|block| !OTHERS.contains(&block.first())) {
+pub fn report_stray_addresses(
+    blocks: &[ConfigBlock],
+    host: &mut KeepalivedHost,
+    report: &mut ImportMessages,
+) {
+    for block in blocks.iter().filter(|block| !NON_VIP_BLOCKS.contains(&block.keyword())) {
         for word in &block.words {
             let stray = parse(word).is_some_and(|(ip, _)| {
-                !host.virtual_ips.contains(&ip) && !host.own.contains(&ip) && !host.peers.contains(&ip)
+                !host.virtual_ips.contains(&ip) && !host.own_ips.contains(&ip) && !host.peers.contains(&ip)
             });
             // Other words of a line, such as `smtp_server 10.0.0.9`, are no virtual addresses.
-            if stray && (word == block.first() || block.first().starts_with("virtual_ipaddress")) {
+            if stray && (word == block.keyword() || block.keyword().starts_with("virtual_ipaddress")) {
                 let why = "it stands outside of the `virtual_ipaddress` of a vrrp_instance";
-                report.lose(format!("{}: {word} is not imported: {why}", block.place));
-                say(&mut host.comments, format!("{word} ({}) is not here: {why}.", block.place));
+                report.lost_address(format!("{}: {word} is not imported: {why}", block.location));
+                push_unique(&mut host.comments, format!("{word} ({}) is not here: {why}.", block.location));
             }
         }
-        find(&block.inner, host, report);
+        report_stray_addresses(&block.children, host, report);
     }
 }

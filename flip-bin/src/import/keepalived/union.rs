@@ -4,15 +4,15 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::super::{ImportMessages, say};
+use super::super::{ImportMessages, push_unique};
 use super::address::VirtualAddress;
-use super::host::Host;
-use super::merge::Draft;
+use super::host::KeepalivedHost;
+use super::merge::ItemDraft;
 
 /// Returns the addresses of all hosts, each with the interface that it names and its value.
-pub fn union(
-    draft: &Draft,
-    hosts: &[Host],
+pub fn merge_addresses(
+    draft: &ItemDraft,
+    hosts: &[KeepalivedHost],
     usual: &[String],
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
@@ -31,7 +31,7 @@ pub fn union(
                 Some((other, of)) => {
                     of.push(*host);
                     if other.text != address.text {
-                        say(
+                        push_unique(
                             comments,
                             format!("{} writes {} as {}", hosts[*host].id, other.text, address.text),
                         );
@@ -44,12 +44,12 @@ pub fn union(
     for (address, of) in found {
         let lacking = draft.iter().filter(|(host, _)| !of.contains(host)).map(|(host, _)| *host);
         for host in lacking {
-            let (other, first) = (hosts[host].called(hosts), hosts[of[0]].called(hosts));
+            let (other, first) = (hosts[host].display_name(hosts), hosts[of[0]].display_name(hosts));
             report.note(format!(
                 "{first} has {} in {}, and {other} has not; all servers get it",
                 address.text, draft[0].1.name
             ));
-            say(comments, format!("{} is not in {other}.", address.text));
+            push_unique(comments, format!("{} is not in {other}.", address.text));
         }
         let on = |host: usize| {
             let units = draft.iter().filter(|(of, _)| *of == host).flat_map(|(_, unit)| &unit.addresses);
@@ -65,7 +65,7 @@ pub fn union(
         } else {
             let places: Vec<_> =
                 of.iter().filter_map(|&host| Some(format!("{} on {}", on(host)?, hosts[host].id))).collect();
-            say(
+            push_unique(
                 comments,
                 format!(
                     "{}: {}. `auto` finds the interface in the same network.",

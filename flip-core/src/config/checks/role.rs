@@ -1,7 +1,7 @@
 //! Tells whether a check looks for a role that one server has at a time: the key `passes_on`, and the
 //! default for a check without it.
 
-use super::{Check, CheckKind, Role};
+use super::{Check, CheckKind, PostgresRole};
 
 /// The servers that pass a check while all is well (the key `passes_on`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl Check {
     /// Returns whether it succeeds on one server at most while all is well.
     #[must_use]
     pub const fn asks_for_one(&self) -> bool {
-        matches!(self.kind, CheckKind::Postgres { role: Some(Role::Primary), .. })
+        matches!(self.kind, CheckKind::Postgres { role: Some(PostgresRole::Primary), .. })
     }
 
     /// Returns whether other servers may fail it while all is well, because it looks for a role
@@ -39,15 +39,15 @@ impl Check {
             CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. } | CheckKind::Ping { .. } => {
                 Some(PassesOn::All)
             }
-            kind => names_role(kind).then_some(PassesOn::One),
+            kind => mentions_role(kind).then_some(PassesOn::One),
         })
     }
 }
 
 /// Returns whether a check has the name of a role as a whole word. Released configs rely on that.
-fn names_role(kind: &CheckKind) -> bool {
+fn mentions_role(kind: &CheckKind) -> bool {
     match kind {
-        CheckKind::Http(http) => has_role(&words(&http.path), true),
+        CheckKind::Http(http) => has_role_word(&normalize_words(&http.path), true),
         CheckKind::Exec { command, args } => {
             is_named_for_role(command) || args.iter().any(|arg| is_role_argument(arg))
         }
@@ -60,25 +60,26 @@ fn names_role(kind: &CheckKind) -> bool {
 /// called `master`.
 fn is_named_for_role(program: &str) -> bool {
     let name = program.rsplit('/').next().unwrap_or(program);
-    has_role(&words(name), name != "master")
+    has_role_word(&normalize_words(name), name != "master")
 }
 
 /// Many processes and units are called "master", so that word counts only in the path of a URL, or in
 /// a question for the role.
 fn is_role_argument(argument: &str) -> bool {
     let paths = argument.split_whitespace().filter_map(|word| word.split_once("://")?.1.split_once('/'));
-    let all = words(argument);
+    let all = normalize_words(argument);
     let asks = all.contains(" role ") || all.contains(" is master ");
-    has_role(&all, asks) || paths.into_iter().any(|(_, path)| has_role(&words(path), true))
+    has_role_word(&all, asks)
+        || paths.into_iter().any(|(_, path)| has_role_word(&normalize_words(path), true))
 }
 
-fn has_role(words: &str, master_counts: bool) -> bool {
+fn has_role_word(words: &str, master_counts: bool) -> bool {
     let roles = [" primary ", " leader ", " read write ", " isprimary ", " isleader ", " ismaster "];
     roles.iter().any(|role| words.contains(role)) || master_counts && words.contains(" master ")
 }
 
 /// Returns the words of a text in lower case, with a space before and after each.
-fn words(text: &str) -> String {
+fn normalize_words(text: &str) -> String {
     let mut words = String::from(" ");
     for word in text.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| !word.is_empty()) {
         let mut after_lower = false;
@@ -98,7 +99,7 @@ fn words(text: &str) -> String {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::config::{self, Failback, Overrides, Source};
+    use crate::config::{self, ConfigOverrides, ConfigSource, Failback};
 
     /// Returns the default of `failback` for an item with this check; none if it is refused.
     fn failback(check: &Value) -> Option<Failback> {
@@ -106,7 +107,8 @@ mod tests {
         let server = json!({"ip": "127.0.0.1", "systems": ["job"]});
         let text =
             json!({"id": "a", "servers": {"a": server}, "cluster": {"system": {"job": system}}}).to_string();
-        let loaded = config::load(&Source { file: "test", text: &text }, &Overrides::default()).ok()?;
+        let loaded =
+            config::load(&ConfigSource { file: "test", text: &text }, &ConfigOverrides::default()).ok()?;
         Some(loaded.config.systems[0].items[0].policy.failback)
     }
 

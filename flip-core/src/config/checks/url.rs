@@ -1,13 +1,13 @@
 //! Reads the URL of an `http` check: scheme, host, port and path (RFC 3986 §3). A check does not
 //! use the other parts.
 
-use super::Endpoint;
+use super::CheckEndpoint;
 
 /// The parts of a URL.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::config) struct Url {
+pub(in crate::config) struct CheckUrl {
     pub tls: bool,
-    pub to: Endpoint,
+    pub endpoint: CheckEndpoint,
     /// Path and query.
     pub path: String,
 }
@@ -16,7 +16,7 @@ pub(in crate::config) struct Url {
 ///
 /// # Errors
 /// Returns the remedy.
-pub(in crate::config) fn parse(text: &str) -> Result<Url, &'static str> {
+pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
     if text.bytes().any(|byte| !byte.is_ascii_graphic()) {
         return Err("write blanks and other characters than ASCII's as %20 and the like");
     }
@@ -61,7 +61,7 @@ pub(in crate::config) fn parse(text: &str) -> Result<Url, &'static str> {
         Some(_) | None => return Err("a port is a number from 1 to 65535"),
     };
     let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-    Ok(Url { tls, to: Endpoint { host: host.to_owned(), port }, path })
+    Ok(CheckUrl { tls, endpoint: CheckEndpoint { host: host.to_owned(), port }, path })
 }
 
 #[cfg(test)]
@@ -77,8 +77,8 @@ mod tests {
             ("https://[fd00::1]:8443/x", true, "fd00::1", 8443, "/x"),
             ("http://[::1]?q", false, "::1", 80, "/?q"),
         ] {
-            let to = Endpoint { host: host.into(), port };
-            assert_eq!(parse(text), Ok(Url { tls, to, path: path.into() }), "{text}");
+            let to = CheckEndpoint { host: host.into(), port };
+            assert_eq!(parse(text), Ok(CheckUrl { tls, endpoint: to, path: path.into() }), "{text}");
         }
         for text in [
             "",

@@ -15,12 +15,12 @@ pub const AUTO: &str = "auto";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IpItem {
     /// Its addresses in listed order: at least one, at most `bounds::PARTS`.
-    pub parts: Vec<IpPart>,
+    pub parts: Vec<IpItemAddress>,
 }
 
 /// One address of an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct IpPart {
+pub struct IpItemAddress {
     /// The address, with the prefix that it gets on the interface.
     pub net: IpNet,
     /// The interface on this server that gets the address.
@@ -29,7 +29,7 @@ pub struct IpPart {
     /// it, and no two items do. None if the address is on the interface itself.
     pub mac: Option<[u8; 6]>,
     /// The scope of the address; IPv4 only.
-    pub scope: Scope,
+    pub scope: Ipv4Scope,
     /// True if the kernel must not create a route to the network of the prefix.
     pub noprefixroute: bool,
     /// Routes that exist while the address does.
@@ -41,7 +41,7 @@ pub struct IpPart {
 /// The scope of an IPv4 address (ip-address(8)). The kernel does not use an address as the source
 /// of packets that leave its scope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Scope {
+pub enum Ipv4Scope {
     /// Valid everywhere.
     #[default]
     Global,
@@ -53,13 +53,13 @@ pub enum Scope {
     Host,
 }
 
-impl Scope {
+impl Ipv4Scope {
     /// The values in the config.
     pub const NAMES: [(&'static str, Self); 4] =
         [("global", Self::Global), ("site", Self::Site), ("link", Self::Link), ("host", Self::Host)];
 }
 
-impl IpPart {
+impl IpItemAddress {
     /// Returns an address without further settings.
     #[must_use]
     pub fn new(net: IpNet, interface: Interface) -> Self {
@@ -67,7 +67,7 @@ impl IpPart {
             net,
             interface,
             mac: None,
-            scope: Scope::default(),
+            scope: Ipv4Scope::default(),
             noprefixroute: false,
             routes: Vec::new(),
             rules: Vec::new(),
@@ -91,8 +91,8 @@ impl IpItem {
     /// # Errors
     /// Returns the expectation, as a fragment that fits after "found …, expected ".
     pub fn parse(text: &str, default: &Interface) -> Result<Self, String> {
-        let (net, interface) = parse_place(text)?;
-        Ok(Self { parts: vec![IpPart::new(net, interface.unwrap_or_else(|| default.clone()))] })
+        let (net, interface) = parse_address_and_interface(text)?;
+        Ok(Self { parts: vec![IpItemAddress::new(net, interface.unwrap_or_else(|| default.clone()))] })
     }
 
     /// Returns whether this is one of its addresses.
@@ -120,7 +120,7 @@ impl fmt::Display for Interface {
 }
 
 /// Parses an address and its interface, if there is one.
-pub(super) fn parse_place(text: &str) -> Result<(IpNet, Option<Interface>), String> {
+pub(super) fn parse_address_and_interface(text: &str) -> Result<(IpNet, Option<Interface>), String> {
     let Some((net, interface)) = text.split_once('@') else { return Ok((parse_vip(text)?, None)) };
     let net = parse_vip(net)?;
     if interface.contains('@') || check_interface_name(interface).is_err() {

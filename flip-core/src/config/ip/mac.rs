@@ -11,47 +11,47 @@ use std::net::IpAddr;
 use super::super::Item;
 use super::super::policy;
 use super::super::problem::Problems;
-use super::super::raw::{Node, clip};
-use super::super::source::{At, Spanned};
+use super::super::raw::{JsonNode, abbreviate};
+use super::super::source::{LocatedValue, SourceLocation};
 
 /// The first five bytes of an IPv4 virtual router's address.
-const BLOCK: [u8; 5] = [0x00, 0x00, 0x5e, 0x00, 0x01];
+const VRRP_MAC_PREFIX: [u8; 5] = [0x00, 0x00, 0x5e, 0x00, 0x01];
 
 /// The value of `mac` in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::config) enum WrittenMac {
+pub(in crate::config) enum ParsedMac {
     /// flip chooses the number.
     Virtual,
     /// This address.
-    Given([u8; 6]),
+    Explicit([u8; 6]),
 }
 
 /// Reads the value of `mac`.
-pub(super) fn read(node: &Node, problems: &mut Problems) -> Option<Spanned<WrittenMac>> {
+pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<ParsedMac>> {
     let expected =
         "\"virtual\", \"virtual:NUMBER\" with 1 to 255, or a hardware address such as 02:00:5e:00:00:07";
     let text = node.text(expected, problems)?;
     let Some(mac) = parse(&text.value) else {
-        node.refuse(expected, problems);
+        node.reject(expected, problems);
         return None;
     };
-    if let WrittenMac::Given(given) = mac
+    if let ParsedMac::Explicit(given) = mac
         && (given[0] & 1 != 0 || given == [0; 6])
     {
-        let message = format!("found \"{}\", which is not the address of a host", clip(&text.value));
-        problems.error_help(&node.at, message, "the first byte must be even; 02:… is for own use");
+        let message = format!("found \"{}\", which is not the address of a host", abbreviate(&text.value));
+        problems.error_with_help(&node.at, message, "the first byte must be even; 02:… is for own use");
         return None;
     }
     Some(node.spanned(mac))
 }
 
-fn parse(text: &str) -> Option<WrittenMac> {
+fn parse(text: &str) -> Option<ParsedMac> {
     if text == "virtual" {
-        return Some(WrittenMac::Virtual);
+        return Some(ParsedMac::Virtual);
     }
     if let Some(number) = text.strip_prefix("virtual:") {
         let number = number.parse::<u8>().ok().filter(|number| *number > 0)?;
-        return Some(WrittenMac::Given(block(number)));
+        return Some(ParsedMac::Explicit(vrrp_mac(number)));
     }
     let mut bytes = text.split(':').map(|byte| {
         let is_byte = byte.len() == 2 && byte.bytes().all(|b| b.is_ascii_hexdigit());
@@ -61,21 +61,21 @@ fn parse(text: &str) -> Option<WrittenMac> {
     for byte in &mut mac {
         *byte = bytes.next()??;
     }
-    bytes.next().is_none().then_some(WrittenMac::Given(mac))
+    bytes.next().is_none().then_some(ParsedMac::Explicit(mac))
 }
 
 /// Says that another host has the hardware address of an item.
 #[must_use]
-pub fn mac_in_use(mac: [u8; 6], by: IpAddr) -> String {
+pub fn describe_mac_conflict(mac: [u8; 6], by: IpAddr) -> String {
     let (written, other) = match mac {
-        [.., number] if mac == block(number) => (format!("virtual:{number}"), "choose another number"),
-        _ => (mac_text(mac), "choose another"),
+        [.., number] if mac == vrrp_mac(number) => (format!("virtual:{number}"), "choose another number"),
+        _ => (format_mac(mac), "choose another"),
     };
     format!("{by} has the same hardware address (\"mac\": \"{written}\"): {other}")
 }
 
-fn block(number: u8) -> [u8; 6] {
-    let [a, b, c, d, e] = BLOCK;
+fn vrrp_mac(number: u8) -> [u8; 6] {
+    let [a, b, c, d, e] = VRRP_MAC_PREFIX;
     [a, b, c, d, e, number]
 }
 
@@ -83,15 +83,15 @@ fn block(number: u8) -> [u8; 6] {
 /// for each system and item.
 pub(in crate::config) fn assign(
     items: &mut [Vec<Item>],
-    written: &[Vec<Option<Spanned<WrittenMac>>>],
+    written: &[Vec<Option<LocatedValue<ParsedMac>>>],
     problems: &mut Problems,
 ) {
-    let mut taken: BTreeMap<[u8; 6], &At> = BTreeMap::new();
+    let mut taken: BTreeMap<[u8; 6], &SourceLocation> = BTreeMap::new();
     let mut wishes = Vec::new();
     for (system, macs) in written.iter().enumerate() {
         for (item, mac) in macs.iter().enumerate() {
             let Some(mac) = mac else { continue };
-            let WrittenMac::Given(given) = mac.value else {
+            let ParsedMac::Explicit(given) = mac.value else {
                 wishes.push((system, item, &mac.at));
                 continue;
             };
@@ -99,38 +99,42 @@ pub(in crate::config) fn assign(
                 let message = format!(
                     "two items have the hardware address {}, the first is {}; each needs its own, because \
                      they may be on different servers",
-                    mac_text(given),
-                    policy::place(first, problems),
+                    format_mac(given),
+                    policy::describe_location(first, problems),
                 );
-                problems.error_help(&mac.at, message, "give one of them another, or make them one group");
+                problems.error_with_help(
+                    &mac.at,
+                    message,
+                    "give one of them another, or make them one group",
+                );
                 continue;
             }
             taken.insert(given, &mac.at);
-            give(&mut items[system][item], given);
+            set_mac(&mut items[system][item], given);
         }
     }
     for (system, item, at) in wishes {
         let crate::base::id::ItemId(id) = items[system][item].id;
         // 1 to 255, because no router has the number 0.
         let mut numbers = (0..255u64).filter_map(|step| u8::try_from((id % 255 + step) % 255 + 1).ok());
-        let Some(mac) = numbers.find_map(|n| Some(block(n)).filter(|mac| !taken.contains_key(mac))) else {
+        let Some(mac) = numbers.find_map(|n| Some(vrrp_mac(n)).filter(|mac| !taken.contains_key(mac))) else {
             let message = "found more than 255 items with virtual hardware addresses";
-            problems.error_help(at, message, "give the others an address each: \"mac\": \"02:…\"");
+            problems.error_with_help(at, message, "give the others an address each: \"mac\": \"02:…\"");
             return;
         };
         taken.insert(mac, at);
-        give(&mut items[system][item], mac);
+        set_mac(&mut items[system][item], mac);
     }
 }
 
-fn give(item: &mut Item, mac: [u8; 6]) {
+fn set_mac(item: &mut Item, mac: [u8; 6]) {
     for part in item.ip.iter_mut().flat_map(|ip| &mut ip.parts) {
         part.mac = Some(mac);
     }
 }
 
 /// Formats a hardware address: `02:00:00:00:00:01`.
-pub(crate) fn mac_text(mac: [u8; 6]) -> String {
+pub(crate) fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
@@ -140,9 +144,9 @@ mod tests {
 
     #[test]
     fn texts() {
-        let given = WrittenMac::Given;
+        let given = ParsedMac::Explicit;
         for (text, expected) in [
-            ("virtual", Some(WrittenMac::Virtual)),
+            ("virtual", Some(ParsedMac::Virtual)),
             ("virtual:1", Some(given([0, 0, 0x5e, 0, 1, 1]))),
             ("virtual:255", Some(given([0, 0, 0x5e, 0, 1, 255]))),
             ("02:00:5E:00:00:0a", Some(given([2, 0, 0x5e, 0, 0, 10]))),

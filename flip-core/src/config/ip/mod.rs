@@ -3,23 +3,23 @@
 mod group;
 pub(super) mod item;
 pub(super) mod mac;
-pub use mac::mac_in_use;
-pub(crate) use mac::mac_text;
+pub use mac::describe_mac_conflict;
+pub(crate) use mac::format_mac;
 pub(super) mod options;
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
-pub use self::group::{AUTO, Interface, IpItem, IpPart, Scope};
+pub use self::group::{AUTO, Interface, IpItem, IpItemAddress, Ipv4Scope};
 pub use self::options::{IpRoute, IpRule};
 use super::hosts::is_host_name;
 use super::nearest::nearest;
+use super::parsed::{ParsedConfig, ParsedServer, ParsedSetting, ParsedSystem};
 use super::problem::Problems;
-use super::raw::{Node, clip, list};
-use super::source::{At, Spanned};
-use super::written::{Setting, Written, WrittenServer, WrittenSystem};
-use super::{IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, announce, bounds, finish, foreign, reference};
+use super::raw::{JsonNode, abbreviate, format_names};
+use super::source::{LocatedValue, SourceLocation};
+use super::{IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, announce, bounds, conflict, finish, reference};
 
 /// Parses an item of an `ip` system: `address` or `address/prefix`, IPv4 or IPv6. An address
 /// without a prefix gets /32 or /128. The host part is kept: a server holds the `addr()` of the
@@ -34,7 +34,7 @@ pub fn parse_vip(text: &str) -> Result<IpNet, String> {
     };
     let example = "an IP address such as 192.168.0.1, 192.168.0.1/24 or fd00::1";
     let address: IpAddr = address.parse().map_err(|_| example.to_owned())?;
-    if let Some(why) = unusable(address) {
+    if let Some(why) = unusable_reason(address) {
         return Err(format!("the address of a host, and this is {why}"));
     }
     let most = if address.is_ipv4() { 32 } else { 128 };
@@ -53,51 +53,55 @@ pub fn parse_vip(text: &str) -> Result<IpNet, String> {
 }
 
 /// Reads the address of a server, which is not a host name.
-pub(super) fn server_address(node: &Node, problems: &mut Problems) -> Option<Spanned<IpAddr>> {
-    const ROLE: AddressWords = AddressWords {
+pub(super) fn read_server_address(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<IpAddr>> {
+    const HINTS: AddressHints = AddressHints {
         port: "the port goes into the key `port`",
         prefix: "an address of a server has no prefix",
         link_local: "flip does not listen on link-local addresses; use a global or unique local one",
-        host: "the address of one server",
-        remedy: "give the address at which the other servers reach this one",
+        expected: "the address of one server",
+        help: "give the address at which the other servers reach this one",
     };
-    host_address(node, &ROLE, problems)
+    read_host_address(node, &HINTS, problems)
 }
 
 /// Reads the value of `ping` in `witness`.
-pub(super) fn witness_address(node: &Node, problems: &mut Problems) -> Option<Spanned<IpAddr>> {
-    const ROLE: AddressWords = AddressWords {
+pub(super) fn read_witness_address(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<IpAddr>> {
+    const HINTS: AddressHints = AddressHints {
         port: "an echo request goes to no port; give the address alone",
         prefix: "the address of a witness has no prefix",
         link_local: "a witness has no link-local address; use a global or unique local one",
-        host: "the address of one host",
-        remedy: "name the gateway, or another host that is always there",
+        expected: "the address of one host",
+        help: "name the gateway, or another host that is always there",
     };
-    host_address(node, &ROLE, problems)
+    read_host_address(node, &HINTS, problems)
 }
 
 /// Reads the value of `ip` in a `ping` check.
-pub(super) fn check_address(node: &Node, problems: &mut Problems) -> Option<Spanned<IpAddr>> {
-    const ROLE: AddressWords = AddressWords {
+pub(super) fn read_ping_address(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<IpAddr>> {
+    const HINTS: AddressHints = AddressHints {
         port: "an echo request goes to no port; give the address alone",
         prefix: "the address of a host has no prefix",
         link_local: "a link-local address means another host on every interface; use a global one",
-        host: "the address of one host",
-        remedy: "name the host that has to answer",
+        expected: "the address of one host",
+        help: "name the host that has to answer",
     };
-    host_address(node, &ROLE, problems)
+    read_host_address(node, &HINTS, problems)
 }
 
 /// The words of messages about an address of a host.
-struct AddressWords {
+struct AddressHints {
     port: &'static str,
     prefix: &'static str,
     link_local: &'static str,
-    host: &'static str,
-    remedy: &'static str,
+    expected: &'static str,
+    help: &'static str,
 }
 
-fn host_address(node: &Node, role: &AddressWords, problems: &mut Problems) -> Option<Spanned<IpAddr>> {
+fn read_host_address(
+    node: &JsonNode,
+    role: &AddressHints,
+    problems: &mut Problems,
+) -> Option<LocatedValue<IpAddr>> {
     let expected = "an IP address such as 10.0.0.1";
     let text = node.text(expected, problems)?;
     let Ok(address) = text.value.parse::<IpAddr>() else {
@@ -114,21 +118,21 @@ fn host_address(node: &Node, role: &AddressWords, problems: &mut Problems) -> Op
         } else {
             "an IPv4 address has four numbers from 0 to 255 without leading zeros"
         };
-        node.refuse_help(expected, help, problems);
+        node.reject_with_help(expected, help, problems);
         return None;
     };
     let link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
-    let why = unusable(address).or(link_local.then_some("a link-local address"));
+    let why = unusable_reason(address).or(link_local.then_some("a link-local address"));
     if let Some(why) = why {
-        let message = format!("found \"{address}\", which is {why}, expected {}", role.host);
-        problems.error_help(&node.at, message, role.remedy);
+        let message = format!("found \"{address}\", which is {why}, expected {}", role.expected);
+        problems.error_with_help(&node.at, message, role.help);
         return None;
     }
     Some(node.spanned(address))
 }
 
 /// Returns the reason why no single host can have this address, if there is one.
-fn unusable(address: IpAddr) -> Option<&'static str> {
+fn unusable_reason(address: IpAddr) -> Option<&'static str> {
     if address.is_unspecified() {
         Some("the unspecified address")
     } else if address.is_multicast() {
@@ -141,19 +145,19 @@ fn unusable(address: IpAddr) -> Option<&'static str> {
 }
 
 /// Returns true if the system's items are addresses.
-pub(super) fn is_ip(system: &WrittenSystem) -> bool {
+pub(super) fn is_ip(system: &ParsedSystem) -> bool {
     super::handlers::alive_name(system) == "ip_up"
 }
 
 /// Checks all settings that an `ip` system reads, and that every server has an interface for it.
-pub(super) fn check_settings(written: &Written, problems: &mut Problems) {
+pub(super) fn check_settings(written: &ParsedConfig, problems: &mut Problems) {
     let systems = &written.systems;
     let any = systems.iter().any(is_ip);
     check_level(&written.config, any, any && systems.iter().all(is_ip), problems);
     for system in systems.iter().filter(|system| is_ip(system)) {
         check_level(&system.config, true, true, problems);
         finish::check_system(system, problems);
-        check_interface(written, system, problems);
+        check_has_interface(written, system, problems);
     }
     for server in &written.servers {
         let own = || systems.iter().filter(|system| takes_part(server, system));
@@ -161,88 +165,88 @@ pub(super) fn check_settings(written: &Written, problems: &mut Problems) {
     }
 }
 
-pub(super) fn takes_part(server: &WrittenServer, system: &WrittenSystem) -> bool {
+pub(super) fn takes_part(server: &ParsedServer, system: &ParsedSystem) -> bool {
     server.systems.iter().any(|name| name.value == system.name.value)
 }
 
 /// Checks one `config`. If only `ip` systems read it, it must not have other keys.
-fn check_level(settings: &[Setting], read_by_ip: bool, only_by_ip: bool, problems: &mut Problems) {
+fn check_level(settings: &[ParsedSetting], read_by_ip: bool, only_by_ip: bool, problems: &mut Problems) {
     let known = reference::keys_at(&["settings"]);
-    for Setting { key, value } in settings {
+    for ParsedSetting { key, value } in settings {
         if read_by_ip {
             announce::check(&key.value, value, problems);
         }
         if read_by_ip && key.value == "interface" {
-            check_name(value, problems);
+            check_interface_value(value, problems);
         } else if read_by_ip && [IP_KILL_CONNECTIONS, IP_TICKLE].contains(&key.value.as_str()) {
-            check_truth(value, problems);
+            check_bool(value, problems);
         } else if read_by_ip && key.value == "conflict" {
-            foreign::check_conflict(value, problems);
+            conflict::check_conflict(value, problems);
         } else if read_by_ip && key.value == "probe" {
-            foreign::check_probe(value, problems);
+            conflict::check_probe(value, problems);
         } else if read_by_ip && key.value == IP_FINISH {
             finish::check(value, problems);
         } else if read_by_ip && key.value == "scope" {
             check_scope(value, problems);
         } else if read_by_ip && key.value == "noprefixroute" {
-            check_truth(value, problems);
+            check_bool(value, problems);
         } else if only_by_ip && !known.contains(&key.value.as_str()) {
             match nearest(&key.value, known.iter().copied()) {
-                Some(near) => problems.error_help(
+                Some(near) => problems.error_with_help(
                     &key.at,
-                    format!("unknown key `{}`", clip(&key.value)),
+                    format!("unknown key `{}`", abbreviate(&key.value)),
                     format!("did you mean `{near}`?"),
                 ),
                 None => problems.warning(
                     &key.at,
-                    format!("`{}` has no effect here", clip(&key.value)),
-                    format!("an ip system reads {}; remove this key", list(known.iter().copied())),
+                    format!("`{}` has no effect here", abbreviate(&key.value)),
+                    format!("an ip system reads {}; remove this key", format_names(known.iter().copied())),
                 ),
             }
         }
     }
 }
 
-fn check_truth(value: &Spanned<serde_json::Value>, problems: &mut Problems) {
+fn check_bool(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
     match &value.value {
         serde_json::Value::Bool(_) => {}
         serde_json::Value::String(text) if ["true", "false"].contains(&text.as_str()) => {
-            problems.error_help(&value.at, "expected `true` or `false`", "remove the quotes");
+            problems.error_with_help(&value.at, "expected `true` or `false`", "remove the quotes");
         }
         _ => problems.error(&value.at, "expected `true` or `false`"),
     }
 }
 
-fn check_scope(value: &Spanned<serde_json::Value>, problems: &mut Problems) {
-    if scope_of(&value.value).is_none() {
-        let expected = list(Scope::NAMES.iter().map(|(name, _)| *name));
+fn check_scope(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
+    if parse_scope(&value.value).is_none() {
+        let expected = format_names(Ipv4Scope::NAMES.iter().map(|(name, _)| *name));
         problems.error(&value.at, format!("expected one of {expected}, in double quotes"));
     }
 }
 
-fn scope_of(value: &serde_json::Value) -> Option<Scope> {
+fn parse_scope(value: &serde_json::Value) -> Option<Ipv4Scope> {
     let text = value.as_str()?;
-    Scope::NAMES.iter().find(|(name, _)| *name == text).map(|(_, scope)| *scope)
+    Ipv4Scope::NAMES.iter().find(|(name, _)| *name == text).map(|(_, scope)| *scope)
 }
 
-fn check_name(value: &Spanned<serde_json::Value>, problems: &mut Problems) {
+fn check_interface_value(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
     let serde_json::Value::String(name) = &value.value else {
-        problems.error(&value.at, format!("expected {INTERFACE}, in double quotes"));
+        problems.error(&value.at, format!("expected {EXPECTED_INTERFACE}, in double quotes"));
         return;
     };
-    refuse_interface_name(&Spanned { value: name.clone(), at: value.at.clone() }, problems);
+    validate_interface_name(&LocatedValue { value: name.clone(), at: value.at.clone() }, problems);
 }
 
-const INTERFACE: &str = "the name of a network interface such as \"eth0\"";
+const EXPECTED_INTERFACE: &str = "the name of a network interface such as \"eth0\"";
 
 /// Reports a name that no interface can have, and returns false for it.
-fn refuse_interface_name(name: &Spanned<String>, problems: &mut Problems) -> bool {
+fn validate_interface_name(name: &LocatedValue<String>, problems: &mut Problems) -> bool {
     let Err(long) = check_interface_name(&name.value) else { return true };
-    let mut message = format!("found \"{}\", expected {INTERFACE}", clip(&name.value));
+    let mut message = format!("found \"{}\", expected {EXPECTED_INTERFACE}", abbreviate(&name.value));
     if long {
         message = format!(
-            "found \"{}\" ({} bytes), expected {INTERFACE} of 1 to {} bytes",
-            clip(&name.value),
+            "found \"{}\" ({} bytes), expected {EXPECTED_INTERFACE} of 1 to {} bytes",
+            abbreviate(&name.value),
             name.value.len(),
             bounds::INTERFACE
         );
@@ -252,7 +256,7 @@ fn refuse_interface_name(name: &Spanned<String>, problems: &mut Problems) -> boo
     } else {
         "`ip link` lists the interfaces"
     };
-    problems.error_help(&name.at, message, help);
+    problems.error_with_help(&name.at, message, help);
     false
 }
 
@@ -266,16 +270,16 @@ fn check_interface_name(name: &str) -> Result<(), bool> {
     if name.contains(refused) { Err(false) } else { Ok(()) }
 }
 
-fn check_interface(written: &Written, system: &WrittenSystem, problems: &mut Problems) {
+fn check_has_interface(written: &ParsedConfig, system: &ParsedSystem, problems: &mut Problems) {
     // A misspelt key has been reported already.
     let is_interface = |key: &str| key == "interface" || nearest(key, ["interface"]).is_some();
-    let says = |settings: &[Setting]| settings.iter().any(|setting| is_interface(&setting.key.value));
+    let says = |settings: &[ParsedSetting]| settings.iter().any(|setting| is_interface(&setting.key.value));
     let all_say = !system.items.is_empty()
-        && system.items.iter().flat_map(|item| &item.parts).all(|part| part.interface.is_some());
+        && system.items.iter().flat_map(|item| &item.addresses).all(|part| part.interface.is_some());
     if all_say || says(&written.config) || says(&system.config) {
         return;
     }
-    let name = clip(&system.name.value);
+    let name = abbreviate(&system.name.value);
     let without: Vec<_> = written
         .servers
         .iter()
@@ -285,29 +289,34 @@ fn check_interface(written: &Written, system: &WrittenSystem, problems: &mut Pro
     let Some(first) = without.first() else { return };
     let message = format!(
         "system `{name}` names no `interface` for {}, expected one for each server that takes part",
-        list(without.iter().copied())
+        format_names(without.iter().copied())
     );
     let help = format!(
         "add \"config\": {{\"interface\": \"eth0\"}} to `{name}`, or to `{}` for that server alone",
-        clip(first)
+        abbreviate(first)
     );
-    problems.error_help(&system.name.at, message, help);
+    problems.error_with_help(&system.name.at, message, help);
 }
 
 /// Reports the address of a server's daemon among the items, because the daemon would remove it
 /// from its own host.
-fn refuse_own_address(address: IpAddr, at: &At, written: &Written, problems: &mut Problems) {
-    let is_it = |ip: &Spanned<IpAddr>| ip.value == address.to_canonical();
-    let owns = |server: &&WrittenServer| server.ip.iter().chain(&server.more).any(is_it);
+fn reject_server_address(
+    address: IpAddr,
+    at: &SourceLocation,
+    written: &ParsedConfig,
+    problems: &mut Problems,
+) {
+    let is_it = |ip: &LocatedValue<IpAddr>| ip.value == address.to_canonical();
+    let owns = |server: &&ParsedServer| server.ip.iter().chain(&server.extra_ips).any(is_it);
     let Some(server) = written.servers.iter().find(owns) else { return };
-    let id = clip(&server.id.value);
+    let id = abbreviate(&server.id.value);
     let message = format!("found {address}, the address of server `{id}` itself, expected one that may move");
     let help = format!("remove it from `data`, or correct `ip` of `{id}`");
     if server.ip.iter().any(is_it) {
-        problems.error_help(at, message, help);
+        problems.error_with_help(at, message, help);
     } else {
         // Edits are refused for it, but a released config that has it stays valid.
-        problems.stray(at, message, help);
+        problems.dangling_reference(at, message, help);
     }
 }
 

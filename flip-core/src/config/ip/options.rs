@@ -7,9 +7,9 @@ use ipnet::IpNet;
 
 use super::super::bounds;
 use super::super::problem::Problems;
-use super::super::raw::{Fields, Node, clip};
-use super::super::source::Spanned;
-use super::Scope;
+use super::super::raw::{Fields, JsonNode, abbreviate};
+use super::super::source::LocatedValue;
+use super::Ipv4Scope;
 
 /// A route that exists while its address does.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,30 +41,30 @@ pub struct IpRule {
 
 /// The options in the file; `None` for those that are not there.
 #[derive(Clone, Debug, Default)]
-pub(in crate::config) struct WrittenOptions {
-    pub scope: Option<Spanned<Scope>>,
-    pub noprefixroute: Option<Spanned<bool>>,
+pub(in crate::config) struct ParsedAddressOptions {
+    pub scope: Option<LocatedValue<Ipv4Scope>>,
+    pub noprefixroute: Option<LocatedValue<bool>>,
     pub routes: Vec<IpRoute>,
     pub rules: Vec<IpRule>,
 }
 
 /// Reads the options of a group, which apply to all its addresses.
-pub(super) fn of_group(fields: &Fields, problems: &mut Problems) -> WrittenOptions {
+pub(super) fn read_group_options(fields: &Fields, problems: &mut Problems) -> ParsedAddressOptions {
     for key in ["routes", "rules"] {
         if let Some(node) = fields.get(key) {
             let message = format!("`{key}` concerns one address, and here is a group");
             let help = format!("write {{\"ip\": …, \"{key}\": …}} within the group");
-            problems.error_help(&node.at, message, help);
+            problems.error_with_help(&node.at, message, help);
         }
     }
-    WrittenOptions {
-        scope: fields.get("scope").and_then(|node| node.one_of(&Scope::NAMES, problems)),
-        noprefixroute: fields.get("noprefixroute").and_then(|node| node.truth(problems)),
-        ..WrittenOptions::default()
+    ParsedAddressOptions {
+        scope: fields.get("scope").and_then(|node| node.one_of(&Ipv4Scope::NAMES, problems)),
+        noprefixroute: fields.get("noprefixroute").and_then(|node| node.boolean(problems)),
+        ..ParsedAddressOptions::default()
     }
 }
 
-impl WrittenOptions {
+impl ParsedAddressOptions {
     /// Adds the options of the group where the address has none of its own.
     pub(super) fn or(self, group: &Self) -> Self {
         Self {
@@ -76,25 +76,25 @@ impl WrittenOptions {
 }
 
 /// Reads the options of an address.
-pub(super) fn read(fields: &Fields, net: IpNet, problems: &mut Problems) -> WrittenOptions {
-    let scope = fields.get("scope").and_then(|node| node.one_of(&Scope::NAMES, problems));
+pub(super) fn read(fields: &Fields, net: IpNet, problems: &mut Problems) -> ParsedAddressOptions {
+    let scope = fields.get("scope").and_then(|node| node.one_of(&Ipv4Scope::NAMES, problems));
     if let Some(scope) = &scope {
         check_scope(scope, net, problems);
     }
-    WrittenOptions {
+    ParsedAddressOptions {
         scope,
-        noprefixroute: fields.get("noprefixroute").and_then(|node| node.truth(problems)),
-        routes: each(fields.get("routes"), "an array of routes", problems, |node, problems| {
-            route(node, net, problems)
+        noprefixroute: fields.get("noprefixroute").and_then(|node| node.boolean(problems)),
+        routes: read_array(fields.get("routes"), "an array of routes", problems, |node, problems| {
+            read_route(node, net, problems)
         }),
-        rules: each(fields.get("rules"), "an array of rules", problems, |node, problems| {
-            rule(node, net, problems)
+        rules: read_array(fields.get("rules"), "an array of rules", problems, |node, problems| {
+            read_rule(node, net, problems)
         }),
     }
 }
 
-fn check_scope(scope: &Spanned<Scope>, net: IpNet, problems: &mut Problems) {
-    if scope.value == Scope::Global {
+fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems: &mut Problems) {
+    if scope.value == Ipv4Scope::Global {
         return;
     }
     match net {
@@ -102,7 +102,7 @@ fn check_scope(scope: &Spanned<Scope>, net: IpNet, problems: &mut Problems) {
             let message = format!("found a scope for {net}, expected one for IPv4 addresses only");
             let help =
                 "remove it: an IPv6 address says its scope itself, and flip's are never a source address";
-            problems.error_help(&scope.at, message, help);
+            problems.error_with_help(&scope.at, message, help);
         }
         IpNet::V4(v4) if v4.prefix_len() < 32 => {
             let message = format!(
@@ -115,11 +115,11 @@ fn check_scope(scope: &Spanned<Scope>, net: IpNet, problems: &mut Problems) {
     }
 }
 
-fn each<T>(
-    node: Option<&Node>,
+fn read_array<T>(
+    node: Option<&JsonNode>,
     expected: &str,
     problems: &mut Problems,
-    read: impl Fn(&Node, &mut Problems) -> Option<T>,
+    read: impl Fn(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Vec<T> {
     let Some(node) = node else { return Vec::new() };
     let elements = node.elements(expected, problems).unwrap_or_default();
@@ -131,41 +131,46 @@ fn each<T>(
     elements.iter().filter_map(|element| read(element, problems)).collect()
 }
 
-fn route(node: &Node, net: IpNet, problems: &mut Problems) -> Option<IpRoute> {
+fn read_route(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpRoute> {
     const EXAMPLE: &str = "write for instance {\"to\": \"default\", \"via\": \"10.0.0.254\", \"table\": 100}";
     let fields = node.fields("a route: an object with the key `to`", &["routes"], problems)?;
     let Some(to) = fields.get("to") else {
-        problems.error_help(&node.at, "found no `to`, expected where the route leads", EXAMPLE);
+        problems.error_with_help(&node.at, "found no `to`, expected where the route leads", EXAMPLE);
         return None;
     };
     Some(IpRoute {
-        to: network(to, net, problems)?,
-        via: fields.get("via").and_then(|node| host(node, net, problems)),
-        src: fields.get("src").and_then(|node| host(node, net, problems)),
-        table: number(&fields, "table", problems),
-        metric: number(&fields, "metric", problems),
+        to: read_network(to, net, problems)?,
+        via: fields.get("via").and_then(|node| read_ip(node, net, problems)),
+        src: fields.get("src").and_then(|node| read_ip(node, net, problems)),
+        table: read_number(&fields, "table", problems),
+        metric: read_number(&fields, "metric", problems),
     })
 }
 
-fn rule(node: &Node, net: IpNet, problems: &mut Problems) -> Option<IpRule> {
+fn read_rule(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpRule> {
     const EXAMPLE: &str = "write for instance {\"table\": 100}: packets from the address itself";
     let fields = node.fields("a rule: an object with the key `table`", &["rules"], problems)?;
     if fields.get("table").is_none() {
-        problems.error_help(&node.at, "found no `table`, expected the number of a routing table", EXAMPLE);
+        problems.error_with_help(
+            &node.at,
+            "found no `table`, expected the number of a routing table",
+            EXAMPLE,
+        );
     }
-    let of = |key, problems: &mut Problems| fields.get(key).and_then(|node| network(node, net, problems));
+    let of =
+        |key, problems: &mut Problems| fields.get(key).and_then(|node| read_network(node, net, problems));
     let (from, to) = (of("from", problems), of("to", problems));
     let itself = fields.get("from").is_none() && fields.get("to").is_none();
     Some(IpRule {
         from: if itself { Some(IpNet::from(net.addr())) } else { from },
         to,
-        table: number(&fields, "table", problems)?,
-        priority: number(&fields, "priority", problems),
+        table: read_number(&fields, "table", problems)?,
+        priority: read_number(&fields, "priority", problems),
     })
 }
 
 /// Reads a destination or a source, of the address's family.
-fn network(node: &Node, of: IpNet, problems: &mut Problems) -> Option<IpNet> {
+fn read_network(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<IpNet> {
     let expected = "a network such as 10.1.0.0/16, or \"default\"";
     let text = node.text(expected, problems)?;
     let unspecified: IpAddr = match of {
@@ -177,36 +182,36 @@ fn network(node: &Node, of: IpNet, problems: &mut Problems) -> Option<IpNet> {
     }
     let parsed = text.value.parse::<IpNet>().or_else(|_| text.value.parse::<IpAddr>().map(IpNet::from));
     let Ok(net) = parsed else {
-        node.refuse(expected, problems);
+        node.reject(expected, problems);
         return None;
     };
-    same_family(node, net.addr(), of, problems).then(|| net.trunc())
+    check_same_family(node, net.addr(), of, problems).then(|| net.trunc())
 }
 
-fn host(node: &Node, of: IpNet, problems: &mut Problems) -> Option<IpAddr> {
+fn read_ip(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<IpAddr> {
     let expected = "an IP address such as 10.0.0.254";
     let text = node.text(expected, problems)?;
     let Ok(address) = text.value.parse::<IpAddr>() else {
-        node.refuse(expected, problems);
+        node.reject(expected, problems);
         return None;
     };
-    same_family(node, address, of, problems).then_some(address)
+    check_same_family(node, address, of, problems).then_some(address)
 }
 
-fn same_family(node: &Node, address: IpAddr, of: IpNet, problems: &mut Problems) -> bool {
+fn check_same_family(node: &JsonNode, address: IpAddr, of: IpNet, problems: &mut Problems) -> bool {
     let same = address.is_ipv4() == of.addr().is_ipv4();
     if !same {
         let family = if of.addr().is_ipv4() { "an IPv4" } else { "an IPv6" };
         let message = format!(
             "found {address} beside {}, expected {family} address like that one",
-            clip(&of.to_string())
+            abbreviate(&of.to_string())
         );
         problems.error(&node.at, message);
     }
     same
 }
 
-fn number(fields: &Fields, key: &str, problems: &mut Problems) -> Option<u32> {
-    let number = fields.get(key)?.whole("a whole number", bounds::ROUTE_NUMBER, problems)?;
+fn read_number(fields: &Fields, key: &str, problems: &mut Problems) -> Option<u32> {
+    let number = fields.get(key)?.integer("a whole number", bounds::ROUTE_NUMBER, problems)?;
     u32::try_from(number.value).ok()
 }

@@ -4,10 +4,10 @@ use serde_json::json;
 
 use super::DefaultValue::Required;
 use super::systems::{port, priority};
-use super::{Key, Place, Values, alias, is, key, none, place, text};
+use super::{ConfigSection, Key, Values, alias, default_is, default_text, key, section, text};
 
-pub(super) fn places() -> Vec<Place> {
-    vec![place(
+pub(super) fn sections() -> Vec<ConfigSection> {
+    vec![section(
         "joining",
         "The file of a server that joins",
         "It has no `servers` and no `cluster`: the server gets them from the members. Beside these keys it \
@@ -28,7 +28,7 @@ fn joining() -> Vec<Key> {
         key(
             "join",
             text("`\"HOST\"` or `\"HOST:PORT\"`, or an array of them"),
-            none("`--join`"),
+            default_text("`--join`"),
             "Members of the cluster, of which one has to answer. A host name may lead to several, and each is \
              asked. `--join` overrides it.",
             r#""join": ["flip.example.net", "10.0.0.2:2201"]"#,
@@ -37,7 +37,7 @@ fn joining() -> Vec<Key> {
         key(
             "systems",
             text("an array of system names"),
-            is(json!([])),
+            default_is(json!([])),
             "The systems whose items it may hold.",
             r#""systems": ["ip"]"#,
         ),
@@ -46,14 +46,14 @@ fn joining() -> Vec<Key> {
         key(
             "interface",
             text("the name of an interface"),
-            none("that of the systems"),
+            default_text("that of the systems"),
             "Where this server puts addresses that name no interface.",
             r#""interface": "eth1""#,
         ),
         key(
             "votes",
             Values::Truth,
-            none("`true` while fewer than three servers vote"),
+            default_text("`true` while fewer than three servers vote"),
             "Whether it [votes](failover.md#voters).",
             r#""votes": true"#,
         ),

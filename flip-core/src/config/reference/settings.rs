@@ -4,18 +4,22 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::{Key, Place, Values, is, key, ms, none, number, place, seconds, text, words};
-use crate::config::{Announce, CONFLICT_NAMES, IP_FINISH, Notify, PROBE, Scope, bounds};
+use super::{
+    ConfigSection, Key, Values, default_is, default_text, key, ms, number, seconds, section, text, words,
+};
+use crate::config::{
+    AnnounceSchedule, CONFLICT_NAMES, DEFAULT_PROBE_MS, IP_FINISH, Ipv4Scope, NotifySettings, bounds,
+};
 
-pub(super) fn places() -> Vec<Place> {
+pub(super) fn sections() -> Vec<ConfigSection> {
     vec![
-        place(
+        section(
             "settings",
             "config, of systems with addresses",
             "Settings of ip systems. Those of other systems are for their [scripts](scripts.md).",
             settings(),
         ),
-        place(
+        section(
             "announce",
             "config.announce",
             "When an address is [announced](network.md#announcing).",
@@ -25,12 +29,12 @@ pub(super) fn places() -> Vec<Place> {
 }
 
 fn settings() -> Vec<Key> {
-    let notify = Notify::default();
+    let notify = NotifySettings::default();
     vec![
         key(
             "interface",
             text("the name of an interface, or `\"auto\"`"),
-            none("none"),
+            default_text("none"),
             "Where addresses are put; required, unless each address names its own. `auto` chooses the \
              interface that is [in the same network](addresses.md#interfaces).",
             r#""interface": "eth0""#,
@@ -38,14 +42,14 @@ fn settings() -> Vec<Key> {
         key(
             "announce",
             text("an object"),
-            is(json!({})),
+            default_is(json!({})),
             "When addresses are [announced](#announce).",
             r#""announce": {"count": 5, "interval": 200}"#,
         ),
         key(
             "announce_rate",
             number(bounds::ANNOUNCE_RATE),
-            is(notify.rate),
+            default_is(notify.rate),
             "How many announcements the daemon sends a second at most. Of several systems, the lowest \
              number counts.",
             r#""announce_rate": 200"#,
@@ -53,7 +57,7 @@ fn settings() -> Vec<Key> {
         key(
             "arp_cache",
             seconds(bounds::ARP_CACHE),
-            is(notify.arp_cache.as_secs()),
+            default_is(notify.arp_cache.as_secs()),
             "How often servers tell each other which neighbours they know. 0 is never. Of several systems, \
              the lowest number above 0 counts.",
             r#""arp_cache": 300"#,
@@ -65,7 +69,7 @@ fn settings() -> Vec<Key> {
                 bounds::NOTIFY,
                 1 << bounds::NOTIFY_BITS
             )),
-            is(json!(["arp-cache"])),
+            default_is(json!(["arp-cache"])),
             "Which hosts hear of an address one by one, beside the announcement to all. `arp-cache` stands \
              for the neighbours that the servers know. Of several systems, the first one's list counts.",
             r#""notify": ["arp-cache", "10.0.0.0/26"]"#,
@@ -73,7 +77,7 @@ fn settings() -> Vec<Key> {
         key(
             "conflict",
             Values::Words(CONFLICT_NAMES.to_vec()),
-            is(CONFLICT_NAMES[0]),
+            default_is(CONFLICT_NAMES[0]),
             "What a server does when a host outside the cluster uses [one of its \
              addresses](network.md#conflicts). `defend`: it announces the address again. `release`: it \
              gives the item up.",
@@ -82,7 +86,7 @@ fn settings() -> Vec<Key> {
         key(
             "probe",
             ms(bounds::PROBE),
-            is(PROBE),
+            default_is(DEFAULT_PROBE_MS),
             "How long a server asks whether another host has an address, before it takes that in a planned \
              move. 0 does not ask.",
             r#""probe": 300"#,
@@ -90,7 +94,7 @@ fn settings() -> Vec<Key> {
         key(
             "kill_connections",
             Values::Truth,
-            is(false),
+            default_is(false),
             "Resets the [TCP connections](network.md#connections) to an address before it leaves in a \
              planned move.",
             r#""kill_connections": true"#,
@@ -98,7 +102,7 @@ fn settings() -> Vec<Key> {
         key(
             "tickle",
             Values::Truth,
-            is(false),
+            default_is(false),
             "Lets clients notice that an address has a new holder, so that they [connect \
              again](network.md#connections) at once.",
             r#""tickle": true"#,
@@ -106,15 +110,15 @@ fn settings() -> Vec<Key> {
         key(
             IP_FINISH,
             ms(bounds::FINISH),
-            is(0),
+            default_is(0),
             "How long the old server may go on serving the open connections of an address after a [planned \
              move](network.md#moves-that-break-no-connection). 0 ends them with the move.",
             r#""finish": 600000"#,
         ),
         key(
             "scope",
-            words(&Scope::NAMES),
-            is("global"),
+            words(&Ipv4Scope::NAMES),
+            default_is("global"),
             "The scope of IPv4 addresses without a prefix. With `host`, the server never uses them for its \
              own connections.",
             r#""scope": "host""#,
@@ -122,7 +126,7 @@ fn settings() -> Vec<Key> {
         key(
             "noprefixroute",
             Values::Truth,
-            is(false),
+            default_is(false),
             "Adds no route to the network of an address with a prefix.",
             r#""noprefixroute": true"#,
         ),
@@ -130,20 +134,20 @@ fn settings() -> Vec<Key> {
 }
 
 fn announce() -> Vec<Key> {
-    let default = Announce::default();
+    let default = AnnounceSchedule::default();
     let millis = |time: &Duration| time.as_millis() as u64;
     vec![
         key(
             "count",
             number(bounds::ANNOUNCE_COUNT),
-            is(default.count),
+            default_is(default.count),
             "Announcements when the address comes.",
             r#""count": 5"#,
         ),
         key(
             "interval",
             ms(bounds::ANNOUNCE_INTERVAL),
-            is(millis(&default.interval)),
+            default_is(millis(&default.interval)),
             "The time between these.",
             r#""interval": 200"#,
         ),
@@ -151,17 +155,17 @@ fn announce() -> Vec<Key> {
             "again_after",
             text(format!(
                 "up to {} times of {}, in order",
-                bounds::ANNOUNCE_AGAIN,
+                bounds::ANNOUNCE_AGAIN_ENTRIES,
                 ms(bounds::ANNOUNCE_AFTER)
             )),
-            is(default.again_after.iter().map(millis).collect::<Vec<_>>()),
+            default_is(default.again_after.iter().map(millis).collect::<Vec<_>>()),
             "When it is announced again, counted from the first time: for switch ports that were not ready.",
             r#""again_after": [1000, 5000, 20000]"#,
         ),
         key(
             "refresh",
             text(format!("0, or {}", ms(bounds::ANNOUNCE_REFRESH))),
-            is(millis(&default.refresh)),
+            default_is(millis(&default.refresh)),
             "How often it is announced after that, as long as it is here. 0 is never.",
             r#""refresh": 30000"#,
         ),

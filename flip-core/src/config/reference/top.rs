@@ -1,15 +1,15 @@
 //! Keys at the top of a file that concern the whole cluster.
 
 use super::DefaultValue::Required;
-use super::{Key, Place, is, key, ms, none, place, text, words};
+use super::{ConfigSection, Key, default_is, default_text, key, ms, section, text, words};
 use crate::base::limits;
-use crate::config::check::TURBO_SERVERS;
-use crate::config::{ClusterRules, LEASE, Profile, bounds};
+use crate::config::warnings::MAX_TURBO_SERVERS;
+use crate::config::{ClusterRules, DEFAULT_LEASE_TTL, Profile, bounds};
 
-pub(super) fn places() -> Vec<Place> {
+pub(super) fn sections() -> Vec<ConfigSection> {
     vec![
-        place("cluster-wide", "Top level: the cluster", "", cluster_wide()),
-        place(
+        section("cluster-wide", "Top level: the cluster", "", cluster_wide()),
+        section(
             "timings",
             "Top level: timings",
             "`profile` sets all of these, and each other key overrides one of them. The defaults are those \
@@ -35,14 +35,14 @@ fn cluster_wide() -> Vec<Key> {
         key(
             "cluster",
             text("an object"),
-            none("no systems"),
+            default_text("no systems"),
             "The systems with their items, and settings for all systems.",
             r#""cluster": {"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}"#,
         ),
         key(
             "version",
             text("a whole number"),
-            is(0),
+            default_is(0),
             "The version of this file. All servers run the file with the highest version, so raise it when \
              you [change the file](operating.md#change-the-config).",
             r#""version": 7"#,
@@ -50,10 +50,10 @@ fn cluster_wide() -> Vec<Key> {
         key(
             "voters",
             text("an array of server ids"),
-            none(format!(
+            default_text(format!(
                 "all servers; {} of them if there are more than {}",
-                limits::VOTERS,
-                limits::ALL_VOTE
+                limits::LARGE_CLUSTER_VOTERS,
+                limits::MAX_ALL_VOTING_SERVERS
             )),
             "The servers that [vote](failover.md#voters) on whether a silent server is down.",
             r#""voters": ["web1", "web2", "vote"]"#,
@@ -61,7 +61,7 @@ fn cluster_wide() -> Vec<Key> {
         key(
             "quorum",
             text("1 to the number of voters"),
-            none("more than half of the voters"),
+            default_text("more than half of the voters"),
             "How many voters must find a server silent before it counts as down. With a lower number than \
              the default, both sides of a split network may hold the same items.",
             r#""quorum": 2"#,
@@ -74,20 +74,20 @@ fn timings() -> Vec<Key> {
     let profile = key(
         "profile",
         words(&Profile::NAMES),
-        is("balanced"),
-        format!("Sets all timings at once. `turbo` is for up to {TURBO_SERVERS} servers on one LAN."),
+        default_is("balanced"),
+        format!("Sets all timings at once. `turbo` is for up to {MAX_TURBO_SERVERS} servers on one LAN."),
         r#""profile": "fast""#,
     );
     let lease = key(
         "lease",
         ms(bounds::LEASE),
-        is(timing.lease().as_millis() as u64),
+        default_is(timing.lease().as_millis() as u64),
         format!(
             "How long a server may hold an item with `\"isolated\": \"drop\"` before a majority must allow it \
              again. When the server dies, the item [waits for this long](failover.md#leases). The default is \
              1.6 times `ping_timeout`. Where scripts release such items, it is {}, and the least is {}.",
-            LEASE.as_millis(),
-            bounds::LEASE_OF_HOOKS
+            DEFAULT_LEASE_TTL.as_millis(),
+            bounds::MIN_HOOK_LEASE_MS
         ),
         r#""lease": 2000"#,
     );

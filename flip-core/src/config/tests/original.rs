@@ -9,8 +9,8 @@ const ORIGINAL: &str = include_str!("../../../../examples/original/cluster.json"
 
 #[test]
 fn it_means_what_it_meant() {
-    let source = Source { file: "cluster.json", text: ORIGINAL };
-    let Loaded { config, warnings } = load(&source, &Overrides::default()).expect("valid");
+    let source = ConfigSource { file: "cluster.json", text: ORIGINAL };
+    let LoadedConfig { config, warnings } = load(&source, &ConfigOverrides::default()).expect("valid");
     assert_eq!(config.my().id, "flip");
     assert_eq!(config.quorum, 2);
     assert_eq!(config.voters, [0, 1, 2]);
@@ -52,8 +52,8 @@ fn it_means_what_it_meant() {
 
 #[test]
 fn digests_do_not_change_between_releases() {
-    let config = load_quickly(ORIGINAL, &Overrides::default()).expect("valid").config;
-    let other = load_quickly(ORIGINAL, &Overrides { id: Some("flip2"), ..Overrides::default() });
+    let config = load_quickly(ORIGINAL, &ConfigOverrides::default()).expect("valid").config;
+    let other = load_quickly(ORIGINAL, &ConfigOverrides { id: Some("flip2"), ..ConfigOverrides::default() });
     let other = other.expect("valid").config;
     assert_eq!(config.voters_hash(), other.voters_hash());
     assert_eq!(config.content_hash(), other.content_hash());
@@ -62,7 +62,7 @@ fn digests_do_not_change_between_releases() {
 
 #[test]
 fn no_prefix_panics() {
-    let overrides = Overrides { host_name: Some("flip"), ..Overrides::default() };
+    let overrides = ConfigOverrides { host_name: Some("flip"), ..ConfigOverrides::default() };
     for end in 0..=ORIGINAL.len() {
         let text = &ORIGINAL[..end];
         let whole = text.trim_end() == ORIGINAL.trim_end();
@@ -74,7 +74,7 @@ fn no_prefix_panics() {
 
 #[test]
 fn no_changed_byte_panics() {
-    let overrides = Overrides { host_name: Some("flip"), ..Overrides::default() };
+    let overrides = ConfigOverrides { host_name: Some("flip"), ..ConfigOverrides::default() };
     for at in 0..ORIGINAL.len() {
         for byte in *b"{}[]\",:0-9e.\\/*\n\r\t\0\x1b\x7fa" {
             let mut bytes = ORIGINAL.as_bytes().to_vec();
@@ -90,7 +90,7 @@ fn no_changed_byte_panics() {
 
 /// Checks that the answer to a change at `at` names places that exist. It must not show the key,
 /// unless the change renamed it.
-fn check_sane(text: &str, at: usize, overrides: &Overrides) {
+fn check_sane(text: &str, at: usize, overrides: &ConfigOverrides) {
     let name = ORIGINAL.find("\"key\"").expect("there");
     let renamed = (name..name + "\"key\" : \"".len()).contains(&at);
     let problems = match load_quickly(text, overrides) {

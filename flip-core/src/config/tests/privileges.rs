@@ -1,11 +1,11 @@
 //! The privileges that a daemon keeps, depending on its config.
 
 use super::*;
-use crate::config::privileges::Plan;
-use crate::config::{Capability, Script, ScriptFound};
+use crate::config::privileges::PrivilegePlan;
+use crate::config::{Capability, NamedScript, ScriptFileStatus};
 use Capability::{NetAdmin, NetBindService, NetRaw, SysNice};
 
-fn plan(keys: &str, systems: &str, id: &str) -> Plan {
+fn plan(keys: &str, systems: &str, id: &str) -> PrivilegePlan {
     let text = format!(
         r#"{{{keys}
         "servers": {{
@@ -15,9 +15,9 @@ fn plan(keys: &str, systems: &str, id: &str) -> Plan {
         }},
         "cluster": {{"system": {{"s": {{{systems}}}}}}}}}"#
     );
-    let script = |name| Script { name, found: ScriptFound::Body };
+    let script = |name| NamedScript { name, found: ScriptFileStatus::Body };
     let scripts = [script("job_up"), script("job_down"), script("look"), script("after")];
-    let overrides = Overrides { id: Some(id), scripts: &scripts, ..Overrides::default() };
+    let overrides = ConfigOverrides { id: Some(id), scripts: &scripts, ..ConfigOverrides::default() };
     let loaded = load_quickly(&text, &overrides);
     loaded.unwrap_or_else(|problems| panic!("{}", render(&problems))).config.privilege_plan()
 }

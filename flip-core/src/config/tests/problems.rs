@@ -46,10 +46,12 @@ fn say(head: &str, input: &str) -> String {
     let (name, option) = head.split_once(" --").unwrap_or((head, "id a"));
     let (option, value) = option.split_once(' ').unwrap_or((option, ""));
     let overrides = match option {
-        "id" => Overrides { id: Some(value), ..Overrides::default() },
-        "host" => Overrides { host_name: Some(value), ..Overrides::default() },
-        "key-file" => Overrides { id: Some("a"), key_file: Some(value.as_bytes()), ..Overrides::default() },
-        "nothing" => Overrides::default(),
+        "id" => ConfigOverrides { id: Some(value), ..ConfigOverrides::default() },
+        "host" => ConfigOverrides { host_name: Some(value), ..ConfigOverrides::default() },
+        "key-file" => {
+            ConfigOverrides { id: Some("a"), key_file: Some(value.as_bytes()), ..ConfigOverrides::default() }
+        }
+        "nothing" => ConfigOverrides::default(),
         other => panic!("unknown option {other}"),
     };
     let text = SHORT.iter().fold(input.to_owned(), |text, (short, long)| text.replace(short, long));

@@ -2,15 +2,15 @@
 //! that each release computed, the `content_hash` and the `voters_hash`.
 
 use super::*;
-use crate::config::{Config, Script, ScriptFound};
+use crate::config::{Config, NamedScript, ScriptFileStatus};
 
 const OF_98C8019: &str = include_str!("../testdata/released/98c8019.txt");
 const OF_A7E94E9: &str = include_str!("../testdata/released/a7e94e9.txt");
 
 /// Returns the configs of a release whose digests are others now.
 fn other_digests(released: &str, digest: fn(&Config) -> u64) -> Vec<&str> {
-    let scripts = [Script { name: "job", found: ScriptFound::Body }];
-    let overrides = Overrides { id: Some("a"), scripts: &scripts, ..Overrides::default() };
+    let scripts = [NamedScript { name: "job", found: ScriptFileStatus::Body }];
+    let overrides = ConfigOverrides { id: Some("a"), scripts: &scripts, ..ConfigOverrides::default() };
     let differs = |line: &&str| {
         let (digests, text) = line.split_at("0123456789abcdef 01234567 ".len());
         let config = load_quickly(text, &overrides).unwrap_or_else(|why| panic!("{}", render(&why))).config;
@@ -42,8 +42,8 @@ fn settings_of_scripts_keep_their_names() {
             r#"{{"servers": {{"a": {{"ip": "10.0.0.1", "systems": ["s"]}}, "b": {{"ip": "10.0.0.2", "systems": ["s"]}}}},
             "cluster": {{"system": {{"s": {{"alive": "job", "down": "job"{system}, "data": [{{"name": "x"{settings}}}]}}}}}}}}"#
         );
-        let scripts = [Script { name: "job", found: ScriptFound::Body }];
-        let overrides = Overrides { id: Some("a"), scripts: &scripts, ..Overrides::default() };
+        let scripts = [NamedScript { name: "job", found: ScriptFileStatus::Body }];
+        let overrides = ConfigOverrides { id: Some("a"), scripts: &scripts, ..ConfigOverrides::default() };
         load_quickly(&text, &overrides).unwrap_or_else(|why| panic!("{}", render(&why))).config
     };
     let plain = config("", "");

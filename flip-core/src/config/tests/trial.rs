@@ -2,22 +2,22 @@
 
 use super::load_quickly;
 use crate::base::id::ItemRef;
-use crate::config::merge::{Needs, merge};
-use crate::config::{Config, Overrides};
+use crate::config::merge::{RetentionNeeds, merge};
+use crate::config::{Config, ConfigOverrides};
 
 /// A server that still has all its items.
 struct HasAll;
 
-impl Needs for HasAll {
-    fn server(&self, _: usize) -> bool {
+impl RetentionNeeds for HasAll {
+    fn needs_server(&self, _: usize) -> bool {
         false
     }
 
-    fn here(&self, _: ItemRef) -> bool {
+    fn is_item_local(&self, _: ItemRef) -> bool {
         true
     }
 
-    fn somewhere(&self, _: ItemRef) -> bool {
+    fn may_item_be_held(&self, _: ItemRef) -> bool {
         true
     }
 }
@@ -27,7 +27,7 @@ fn with_trial(value: &str) -> Config {
         r#"{{ "key": "a key for this test", "servers": {{ "a": {{ "ip": "10.0.0.1" }} }},
              "cluster": {{ "system": {{ "ip": {{ "data": ["10.0.0.9"], "trial": {value} }} }} }} }}"#
     );
-    let asked = Overrides { id: Some("a"), ..Overrides::default() };
+    let asked = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
     load_quickly(&text, &asked).unwrap().config
 }
 

@@ -15,46 +15,46 @@ use crate::base::event::{Event, Refusal};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
-use crate::node::channel::sessions::SessionStanding;
-use crate::wire::message::{self, Duplicate, Hello, Message};
-use crate::wire::seal::{Header, OVERHEAD};
+use crate::node::channel::sessions::SessionStatus;
+use crate::wire::message::{self, DuplicateNotice, Hello, Message};
+use crate::wire::seal::{OVERHEAD, PacketHeader};
 
 /// Number of unopened datagrams after which the operator gets a hint.
-pub(crate) const HINT_AFTER: u32 = 3;
+pub(crate) const UNDECRYPTABLE_HINT_THRESHOLD: u32 = 3;
 
 /// The refused datagrams: how many, and from which servers.
 #[derive(Debug)]
-pub(crate) struct Refused {
+pub(crate) struct RefusedDatagrams {
     /// By position in `Refusal::ALL`: the number of datagrams, and when the last one was reported.
     counts: [(u64, Option<Time>); Refusal::ALL.len()],
     /// Datagrams from the address of a server that did not open, by server.
-    pub(crate) unopened: BTreeMap<usize, Unopened>,
+    pub(crate) undecryptable: BTreeMap<usize, UndecryptableDatagrams>,
     /// Servers that were heard at another address than the known one: the address, when, and whether
     /// another daemon runs under the same id.
-    pub(crate) elsewhere: BTreeMap<usize, (SocketAddr, Time, bool)>,
+    pub(crate) seen_at_other_address: BTreeMap<usize, (SocketAddr, Time, bool)>,
     /// When a second daemon was last reported.
-    duplicate: Option<Time>,
+    duplicate_reported_at: Option<Time>,
 }
 
 /// Datagrams of one server that did not open.
 #[derive(Debug)]
-pub(crate) struct Unopened {
-    pub(crate) why: Refusal,
+pub(crate) struct UndecryptableDatagrams {
+    pub(crate) reason: Refusal,
     pub(crate) count: u32,
-    pub(crate) first: Time,
-    pub(crate) last: Time,
+    pub(crate) first_at: Time,
+    pub(crate) last_at: Time,
 }
 
-impl Refused {
+impl RefusedDatagrams {
     /// Creates the record of a node that has refused nothing yet.
     pub(crate) fn new() -> Self {
         Self {
             counts: [(0, None); Refusal::ALL.len()],
-            unopened: BTreeMap::new(),
-            elsewhere: BTreeMap::new(),
-            duplicate: None,
+            undecryptable: BTreeMap::new(),
+            seen_at_other_address: BTreeMap::new(),
+            duplicate_reported_at: None,
         }
     }
 
@@ -63,23 +63,28 @@ impl Refused {
         self.counts.map(|(count, _)| count)
     }
 
-    pub(crate) fn translate(&mut self, to: &Translation) {
-        let Self { counts: _, unopened, elsewhere, duplicate: _ } = self;
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self {
+            counts: _,
+            undecryptable: unopened,
+            seen_at_other_address: elsewhere,
+            duplicate_reported_at: _,
+        } = self;
         to.by_server(unopened);
         to.by_server(elsewhere);
     }
 
     /// Returns whether refused datagrams came from a server or in its name.
-    pub(crate) fn is_heard_of(&self, server: usize) -> bool {
-        self.unopened.contains_key(&server) || self.elsewhere.contains_key(&server)
+    pub(crate) fn has_any_from(&self, server: usize) -> bool {
+        self.undecryptable.contains_key(&server) || self.seen_at_other_address.contains_key(&server)
     }
 
     /// Returns whether such datagrams came lately, so that the server runs, whatever is wrong with
     /// them.
-    pub(crate) fn is_heard_lately(&self, server: usize, now: Time) -> bool {
-        let unopened = self.unopened.get(&server).map(|unopened| unopened.last);
-        let elsewhere = self.elsewhere.get(&server).map(|(_, last, _)| *last);
-        unopened.into_iter().chain(elsewhere).any(|last| now.since(last) <= limits::HINT_LIFE)
+    pub(crate) fn has_recent_from(&self, server: usize, now: Time) -> bool {
+        let unopened = self.undecryptable.get(&server).map(|unopened| unopened.last_at);
+        let elsewhere = self.seen_at_other_address.get(&server).map(|(_, last, _)| *last);
+        unopened.into_iter().chain(elsewhere).any(|last| now.since(last) <= limits::HINT_TTL)
     }
 
     /// Returns the number of refused datagrams for each reason that occurred.
@@ -96,7 +101,7 @@ impl Refused {
         let Some(at) = Refusal::ALL.iter().position(|each| *each == why) else { return false };
         let (count, told) = &mut self.counts[at];
         *count += 1;
-        let tell = told.is_none_or(|last| now.since(last) >= limits::REFUSAL_PAUSE);
+        let tell = told.is_none_or(|last| now.since(last) >= limits::MIN_REFUSAL_EVENT_INTERVAL);
         if tell {
             *told = Some(now);
         }
@@ -105,22 +110,24 @@ impl Refused {
 
     /// Notes that a datagram from a server's own address did not open. Allocates memory once per
     /// server.
-    fn note_unopened(&mut self, config: &Config, from: SocketAddr, why: Refusal, now: Time) {
+    fn record_undecryptable(&mut self, config: &Config, from: SocketAddr, why: Refusal, now: Time) {
         let Some(server) = config.servers.speaking_from(from) else { return };
-        let fresh = Unopened { why, count: 0, first: now, last: now };
-        let entry = self.unopened.entry(server).or_insert(fresh);
-        if now.since(entry.last) > limits::HINT_LIFE || entry.why != why {
-            *entry = Unopened { why, count: 0, first: now, last: now };
+        let fresh = UndecryptableDatagrams { reason: why, count: 0, first_at: now, last_at: now };
+        let entry = self.undecryptable.entry(server).or_insert(fresh);
+        if now.since(entry.last_at) > limits::HINT_TTL || entry.reason != why {
+            *entry = UndecryptableDatagrams { reason: why, count: 0, first_at: now, last_at: now };
         }
         entry.count = entry.count.saturating_add(1);
-        entry.last = now;
+        entry.last_at = now;
     }
 
     /// Returns whether so many datagrams from an address did not open that the operator gets a
     /// hint.
-    pub(crate) fn is_hinted(&self, config: &Config, from: SocketAddr) -> bool {
+    pub(crate) fn exceeds_hint_threshold(&self, config: &Config, from: SocketAddr) -> bool {
         let server = config.servers.speaking_from(from);
-        server.and_then(|server| self.unopened.get(&server)).is_some_and(|entry| entry.count >= HINT_AFTER)
+        server
+            .and_then(|server| self.undecryptable.get(&server))
+            .is_some_and(|entry| entry.count >= UNDECRYPTABLE_HINT_THRESHOLD)
     }
 }
 
@@ -132,9 +139,9 @@ impl Ctx {
         from: Option<SocketAddr>,
         data: &[u8],
         longest: usize,
-    ) -> Result<(Header, SessionStanding, Vec<u8>), Refusal> {
-        let header = self.channel.seals.header(data, limits::SHORTEST, longest)?;
-        self.channel.sessions.check(&header)?;
+    ) -> Result<(PacketHeader, SessionStatus, Vec<u8>), Refusal> {
+        let header = self.channel.seals.header(data, limits::MIN_DATAGRAM_LEN, longest)?;
+        self.channel.sessions.check_replay(&header)?;
         // Streams need no budget, because there are few of them.
         if let Some(from) = from {
             let expected = from == self.addr_of(header.server);
@@ -146,7 +153,7 @@ impl Ctx {
         if header.server == self.config.me {
             return Err(Refusal::OwnId);
         }
-        let standing = self.channel.sessions.mark(&header, self.now);
+        let standing = self.channel.sessions.mark_received(&header, self.now);
         Ok((header, standing, body))
     }
 
@@ -157,22 +164,24 @@ impl Ctx {
         server: usize,
         session: u64,
         at: SocketAddr,
-        header: &Header,
+        header: &PacketHeader,
     ) {
-        let second = Header { session, ..*header };
-        let Some((first, known)) = self.channel.sessions.other_lives(&second, self.now) else { return };
-        if self.channel.sessions.may_tell(server, self.now) {
+        let second = PacketHeader { session, ..*header };
+        let Some((first, known)) = self.channel.sessions.other_live_session(&second, self.now) else {
+            return;
+        };
+        if self.channel.sessions.may_notify_duplicate(server, self.now) {
             let known_ms = u32::try_from(known.as_millis()).unwrap_or(u32::MAX).max(1);
             let other = self.addr_of(server);
-            self.answer(at, &Message::Duplicate(Duplicate { session, known_ms, other }), header);
+            self.reply_now(at, &Message::Duplicate(DuplicateNotice { session, known_ms, other }), header);
             let mut body = Vec::new();
-            Message::Duplicate(Duplicate { session: first, known_ms: 0, other: at }).encode(&mut body);
-            self.emit(server, body);
+            Message::Duplicate(DuplicateNotice { session: first, known_ms: 0, other: at }).encode(&mut body);
+            self.seal_and_send(server, body);
         }
     }
 
     /// Sends a message at once, with the key and wire version of the datagram that it answers.
-    pub(crate) fn answer(&mut self, to: SocketAddr, message: &Message, header: &Header) {
+    pub(crate) fn reply_now(&mut self, to: SocketAddr, message: &Message, header: &PacketHeader) {
         let mut body = Vec::new();
         message.encode(&mut body);
         message::pad(&mut body);
@@ -186,11 +195,11 @@ impl Ctx {
     pub(crate) fn refuse(&mut self, from: SocketAddr, why: Refusal) {
         // The config has another server at the address of this one, as when it gets another name.
         // So this node hears what it sends to that server, and no second daemon.
-        if why == Refusal::OwnId && from == self.here() {
+        if why == Refusal::OwnId && from == self.local_addr() {
             return;
         }
         if matches!(why, Refusal::Version | Refusal::Cluster | Refusal::Seal) {
-            self.channel.refused.note_unopened(&self.config, from, why, self.now);
+            self.channel.refused.record_undecryptable(&self.config, from, why, self.now);
         }
         if why == Refusal::OwnId {
             self.report_duplicate(self.config.me, from);
@@ -202,9 +211,13 @@ impl Ctx {
 
     /// Reports that two daemons use the id of a server, unless that was done recently.
     pub(crate) fn report_duplicate(&mut self, server: usize, from: SocketAddr) {
-        if self.channel.refused.duplicate.is_none_or(|last| self.now.since(last) >= limits::DUPLICATE_MEMORY)
+        if self
+            .channel
+            .refused
+            .duplicate_reported_at
+            .is_none_or(|last| self.now.since(last) >= limits::DUPLICATE_ID_WINDOW)
         {
-            self.channel.refused.duplicate = Some(self.now);
+            self.channel.refused.duplicate_reported_at = Some(self.now);
             self.event(Event::DuplicateId { server, from });
         }
     }
@@ -216,14 +229,14 @@ impl Ctx {
     pub(crate) fn answer_challenge(&mut self, server: usize, challenge: [u8; 8]) -> bool {
         let hello = Message::Hello(self.hello(server, challenge));
         self.send(server, &hello);
-        match self.channel.sessions.take_unheard(server, self.now) {
+        match self.channel.sessions.take_resend_buffer(server, self.now) {
             Some(content) => {
-                let body = self.channel.outbox.of(server);
-                if body.len() + content.len() + OVERHEAD <= limits::DATAGRAM {
+                let body = self.channel.outbox.body_for(server);
+                if body.len() + content.len() + OVERHEAD <= limits::MAX_DATAGRAM_LEN {
                     body.extend_from_slice(&content);
                 } else {
                     let full = std::mem::replace(body, content);
-                    self.emit(server, full);
+                    self.seal_and_send(server, full);
                 }
             }
             None => return true,
@@ -237,8 +250,8 @@ impl Ctx {
     pub(crate) fn challenge_sender(
         &mut self,
         from: Option<SocketAddr>,
-        header: &Header,
-        standing: SessionStanding,
+        header: &PacketHeader,
+        standing: SessionStatus,
         hello: Option<Hello>,
         vacant: bool,
     ) -> bool {
@@ -250,16 +263,17 @@ impl Ctx {
         // receives more than they sent.
         let answers = hello.is_some_and(|hello| hello.proof != [0; 8]);
         let is_likely = from != addr && (answers || self.may_be_at(server, from));
-        let elsewhere = from != addr && (is_likely || !self.channel.sessions.is_turn_of_config(server));
-        if standing == SessionStanding::Second || elsewhere {
-            return self.check_elsewhere(from, header, hello, vacant);
+        let elsewhere =
+            from != addr && (is_likely || !self.channel.sessions.alternate_challenge_target(server));
+        if standing == SessionStatus::Duplicate || elsewhere {
+            return self.verify_other_address(from, header, hello, vacant);
         }
         self.challenge_at(addr, header, hello);
         false
     }
 
     /// Asks the daemon at the known address of a server to prove its session, and proves this one.
-    fn challenge_at(&mut self, addr: SocketAddr, header: &Header, hello: Option<Hello>) {
+    fn challenge_at(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
         let server = header.server;
         if self.channel.sessions.may_answer(server, self.now) {
             let proof = hello.map_or([0; 8], |hello| hello.challenge);
@@ -267,7 +281,7 @@ impl Ctx {
             let random = rand::RngExt::random(&mut self.rng);
             let challenge = self.channel.sessions.challenge(server, random, self.now);
             let hello = Hello { challenge, proof, wire: self.channel.seals.newest() };
-            self.answer(addr, &Message::Hello(hello), header);
+            self.reply_now(addr, &Message::Hello(hello), header);
         }
     }
 
@@ -276,34 +290,34 @@ impl Ctx {
     /// from there. If the known place is `vacant`, the server has moved. Otherwise, the challenge
     /// contains no proof, so that the daemon does not count this node as a contact. Returns true if
     /// the server has to be pinged.
-    pub(crate) fn check_elsewhere(
+    pub(crate) fn verify_other_address(
         &mut self,
         at: SocketAddr,
-        header: &Header,
+        header: &PacketHeader,
         hello: Option<Hello>,
         vacant: bool,
     ) -> bool {
         let server = header.server;
-        let bound = |number: [u8; 8]| bind(number, at);
+        let bound = |number: [u8; 8]| bind_to_address(number, at);
         let answer = hello.map(|hello| Hello { proof: bound(hello.proof), ..hello });
-        if !self.channel.sessions.proves_elsewhere(header, answer, self.now) {
+        if !self.channel.sessions.verify_other_address(header, answer, self.now) {
             let random = rand::RngExt::random(&mut self.rng);
-            if let Some(challenge) = self.channel.sessions.challenge_elsewhere(server, random, self.now) {
+            if let Some(challenge) = self.channel.sessions.challenge_other_address(server, random, self.now) {
                 let proof = hello.filter(|_| vacant).map_or([0; 8], |hello| hello.challenge);
                 let hello = Hello { challenge: bound(challenge), proof, wire: self.channel.seals.newest() };
-                self.answer(at, &Message::Hello(hello), header);
+                self.reply_now(at, &Message::Hello(hello), header);
             }
             return false;
         }
-        let other_lives = self.channel.sessions.first_lives(header, self.now);
+        let other_lives = self.channel.sessions.is_duplicate_session(header, self.now);
         if vacant && !other_lives && at != self.addr_of(server) {
             reached!("place: a server has moved");
-            self.found_at(server, at);
+            self.record_address(server, at);
             self.challenge_at(at, header, hello);
             return false;
         }
         if at != self.addr_of(server) {
-            self.channel.refused.elsewhere.insert(server, (at, self.now, other_lives));
+            self.channel.refused.seen_at_other_address.insert(server, (at, self.now, other_lives));
         }
         if other_lives {
             self.report_duplicate(server, at);
@@ -316,7 +330,7 @@ impl Ctx {
 }
 
 /// Binds a challenge to the address that it is sent to. The same function gives it back.
-fn bind(number: [u8; 8], at: SocketAddr) -> [u8; 8] {
+fn bind_to_address(number: [u8; 8], at: SocketAddr) -> [u8; 8] {
     let hash = blake3::hash(at.to_string().as_bytes());
     std::array::from_fn(|n| number[n] ^ hash.as_bytes()[n])
 }

@@ -10,47 +10,53 @@ use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
-use crate::config::{Config, Isolated, Release};
+use crate::config::index_map::IndexMap;
+use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
 use crate::io::Output;
 use crate::node::channel::Channel;
-use crate::node::channel::history::History;
-use crate::node::channel::ways::REPORT;
-use crate::report::tally::Tally;
-use crate::rules::facts::Changes;
-use crate::rules::lease::Row;
+use crate::node::channel::history::OperatorHistory;
+use crate::node::channel::paths::PATH_REPORT_INTERVAL;
+use crate::report::counters::Counters;
+use crate::rules::facts::ItemStateChanges;
+use crate::rules::lease::ItemIndex;
 use crate::rules::timer::Timers;
-use crate::wire::message::About;
-use crate::wire::seal::Seals;
+use crate::wire::message::MemberId;
+use crate::wire::seal::PacketSealer;
 
 /// Returns the digest of a config from its `voters_hash` and its `content_hash`.
-pub(crate) const fn fold(electorate: u32, content: u64) -> u32 {
+pub(crate) const fn fold_config_digest(electorate: u32, content: u64) -> u32 {
     electorate ^ (content >> 32) as u32 ^ content as u32
 }
 
 impl Ctx {
     /// Creates the context of a node that starts at `now`.
-    pub(crate) fn new(config: Arc<Config>, generation: u64, seals: Seals, rng: StdRng, now: Time) -> Self {
+    pub(crate) fn new(
+        config: Arc<Config>,
+        generation: u64,
+        seals: PacketSealer,
+        rng: StdRng,
+        now: Time,
+    ) -> Self {
         let mut timers = Timers::default();
-        timers.set(Timer::Ways, now + REPORT);
+        timers.set(NodeTimer::PathReport, now + PATH_REPORT_INTERVAL);
         Self {
             now,
             started: now,
             generation,
-            electorate: config.voters_hash(),
-            newcomers: Vec::new(),
-            content: config.content_hash(),
-            content_of_a7e94e9: config.content_hash_of_a7e94e9(),
+            voters_hash: config.voters_hash(),
+            pending_voters: Vec::new(),
+            content_hash: config.content_hash(),
+            content_hash_of_a7e94e9: config.content_hash_of_a7e94e9(),
             rng,
             timers,
             outputs: VecDeque::new(),
             channel: Channel::new(seals, &config),
-            history: History::default(),
-            tally: Tally::default(),
-            news: News::default(),
-            row: Row::new(&config),
-            checked: false,
-            global: false,
+            history: OperatorHistory::default(),
+            counters: Counters::default(),
+            changes: PendingChanges::default(),
+            item_index: ItemIndex::new(&config),
+            has_health_checks: false,
+            is_federation: false,
             facts_seq: 0,
             config,
         }
@@ -58,18 +64,19 @@ impl Ctx {
 
     /// Returns the digest of the config that this node works with.
     pub(crate) const fn config_digest(&self) -> u32 {
-        fold(self.electorate, self.content)
+        fold_config_digest(self.voters_hash, self.content_hash)
     }
 
     /// Returns whether this digest from another server stands for the config that this node works
     /// with. Release a7e94e9 has a digest of its own for some configs.
     pub(crate) const fn is_config_digest(&self, said: u32) -> bool {
-        said == self.config_digest() || said == fold(self.electorate, self.content_of_a7e94e9)
+        said == self.config_digest()
+            || said == fold_config_digest(self.voters_hash, self.content_hash_of_a7e94e9)
     }
 
     /// Returns the time that servers have to show up after a start, before a case about them is
     /// opened.
-    pub(crate) fn grace(&self) -> Duration {
+    pub(crate) fn startup_grace(&self) -> Duration {
         (self.config.timing.window() * 3).max(Duration::from_secs(1))
     }
 
@@ -89,16 +96,16 @@ impl Ctx {
     }
 
     /// Returns the item with this id.
-    pub(crate) fn find(&self, item: ItemId) -> Option<ItemRef> {
-        self.row.find(item).map(|at| self.row.item(at))
+    pub(crate) fn find_item(&self, item: ItemId) -> Option<ItemRef> {
+        self.item_index.find(item).map(|at| self.item_index.item(at))
     }
 
     /// Answers a command. Each command gets one answer.
-    pub(crate) fn done(&mut self, asker: u64, result: Result<String, String>) {
+    pub(crate) fn complete_command(&mut self, asker: u64, result: Result<String, String>) {
         self.outputs.push_back(Output::Done { asker, result });
     }
 
-    pub(crate) fn is_checked(&self, at: ItemRef) -> bool {
+    pub(crate) fn has_health_check(&self, at: ItemRef) -> bool {
         let system = &self.config.systems[at.system];
         !system.checks.is_empty() || !system.items[at.item].checks.is_empty()
     }
@@ -106,28 +113,28 @@ impl Ctx {
     /// Returns the time until the next step of an item that waits for another server's answer. It
     /// grows with the number of items: if thousands wait, their steps must not take the time that
     /// the answers need.
-    pub(crate) fn item_pause(&self) -> Duration {
+    pub(crate) fn item_retry_interval(&self) -> Duration {
         let items = u32::try_from(self.config.item_count()).unwrap_or(u32::MAX);
-        limits::REPEAT_PAUSE.max(limits::NEEDLESS_PAUSE * items)
+        limits::BROADCAST_RETRANSMIT_INTERVAL.max(limits::PER_ITEM_CLEANUP_DELAY * items)
     }
 
     /// Returns the ids of the other servers that `which` selects, separated by commas.
-    pub(crate) fn names(&self, which: impl Fn(usize) -> bool) -> String {
+    pub(crate) fn joined_ids_where(&self, which: impl Fn(usize) -> bool) -> String {
         let ids = self.others().filter(|server| which(*server)).map(|n| self.config.servers[n].id.as_str());
         ids.collect::<Vec<_>>().join(", ")
     }
 
-    pub(crate) fn isolated(&self, at: ItemRef) -> Isolated {
+    pub(crate) fn isolation_policy(&self, at: ItemRef) -> IsolationPolicy {
         self.config.systems[at.system].items[at.item].policy.isolated
     }
 
     pub(crate) fn released_by_kernel(&self, at: ItemRef) -> bool {
-        self.config.systems[at.system].release == Release::Kernel
+        self.config.systems[at.system].release == ReleaseMechanism::Kernel
     }
 
     /// Returns whether something of an item goes on here if its `down` hook fails. The kernel alone
     /// ends an address, but not what runs before it (`first`).
-    pub(crate) fn needs_its_hook(&self, at: ItemRef) -> bool {
+    pub(crate) fn needs_down_hook(&self, at: ItemRef) -> bool {
         !self.released_by_kernel(at) || !self.config.systems[at.system].items[at.item].first.is_empty()
     }
 
@@ -137,20 +144,20 @@ impl Ctx {
     }
 
     /// Returns whether the config lets no server have an item.
-    pub(crate) fn is_parked(&self, at: ItemRef) -> bool {
+    pub(crate) fn has_no_eligible_server(&self, at: ItemRef) -> bool {
         let item = &self.config.systems[at.system].items[at.item];
         let may = |server| self.config.takes_part(server, at.system) && item.may_be_on(server);
         !item.retired && !(0..self.config.servers.len()).any(may)
     }
 
     /// Returns the servers that grant leases: the voters, and newcomers that will be.
-    pub(crate) fn granters(&self) -> Vec<usize> {
-        self.config.voters.iter().chain(&self.newcomers).copied().collect()
+    pub(crate) fn lease_granters(&self) -> Vec<usize> {
+        self.config.voters.iter().chain(&self.pending_voters).copied().collect()
     }
 
     /// Returns whether a server grants leases.
-    pub(crate) fn grants(&self, server: usize) -> bool {
-        self.config.voters.binary_search(&server).is_ok() || self.newcomers.contains(&server)
+    pub(crate) fn grants_leases(&self, server: usize) -> bool {
+        self.config.voters.binary_search(&server).is_ok() || self.pending_voters.contains(&server)
     }
 
     /// Returns the ids of all other servers.
@@ -166,7 +173,7 @@ impl Ctx {
         self.config.systems[at.system].items[at.item].id
     }
 
-    pub(crate) fn server_of(&self, about: About) -> Option<usize> {
+    pub(crate) fn server_of(&self, about: MemberId) -> Option<usize> {
         self.config.server_index(ShortId(about.id))
     }
 
@@ -179,7 +186,7 @@ impl Ctx {
             .flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }))
     }
 
-    pub(crate) fn name(&self, server: usize) -> String {
+    pub(crate) fn server_name(&self, server: usize) -> String {
         self.config.servers[server].id.clone()
     }
 }
@@ -194,68 +201,68 @@ pub(crate) struct Ctx {
     /// The current config, with leftovers of earlier ones that are still needed.
     pub(crate) config: Arc<Config>,
     /// All items of the config in one row, so that tables about them are vectors.
-    pub(crate) row: Row,
+    pub(crate) item_index: ItemIndex,
     /// True if any item has a health check.
-    pub(crate) checked: bool,
+    pub(crate) has_health_checks: bool,
     /// True if the servers are the sites of a federation.
-    pub(crate) global: bool,
+    pub(crate) is_federation: bool,
     /// The generation of this node.
     pub(crate) generation: u64,
     /// The config's `voters_hash`.
-    pub(crate) electorate: u32,
+    pub(crate) voters_hash: u32,
     /// Servers that get a vote as soon as they have stored the catalog, ascending. They grant leases
     /// before that, so that no holder loses one when they begin to count.
-    pub(crate) newcomers: Vec<usize>,
+    pub(crate) pending_voters: Vec<usize>,
     /// The config's `content_hash`, which covers everything that must be equal on all servers.
-    pub(crate) content: u64,
+    pub(crate) content_hash: u64,
     /// The same as release a7e94e9 computes it.
-    pub(crate) content_of_a7e94e9: u64,
+    pub(crate) content_hash_of_a7e94e9: u64,
     pub(crate) rng: StdRng,
-    pub(crate) timers: Timers<Timer>,
+    pub(crate) timers: Timers<NodeTimer>,
     pub(crate) outputs: VecDeque<Output>,
     pub(crate) channel: Channel,
-    pub(crate) news: News,
+    pub(crate) changes: PendingChanges,
     /// Sequence number of the newest facts that this node stated.
     pub(crate) facts_seq: u32,
     /// Recorded for the operator. No rule reads it.
-    pub(crate) history: History,
+    pub(crate) history: OperatorHistory,
     /// Counted for the operator. No rule reads it.
-    pub(crate) tally: Tally,
+    pub(crate) counters: Counters,
 }
 
 /// The timers of a node. Each name says what is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Timer {
+pub(crate) enum NodeTimer {
     /// The next step of the case about this server: a ping, a ballot or the end of a window.
     Case(usize),
     /// Check whether this server answered the ping of a turn.
-    Answer(usize),
+    ProbeTimeout(usize),
     /// Ping the witness again, while no other voter is in contact.
     Witness,
     /// Ping this server, unless it pings first.
-    Turn(usize),
+    ProbeTurn(usize),
     /// Greet the servers that are not up.
     Greet,
     /// Ask the voters after a stall whether they are alive.
-    Ask,
+    StallProbe,
     /// Open cases about servers that were never seen.
     NeverSeen,
     /// Compute the placement, which has waited long enough for other cases.
-    Settle,
+    DeferredPlacement,
     /// Repeat the verdict on this server to the voters that have not acknowledged it.
     Verdict(usize),
     /// Repeat this node's facts.
     Facts,
     /// State a long list of facts that changed shortly after it was last stated.
-    State,
+    PublishFacts,
     /// Compare digests with a random member.
     Digest,
     /// Repeat or give up long messages.
-    LongMessages,
+    Fragments,
     /// Try again the paths to other servers that do not work.
-    Paths,
+    TransportProbe,
     /// Tell servers with several addresses by which ways they are heard.
-    Ways,
+    PathReport,
     /// Repeat the goodbye.
     Leave,
     /// Release the items of this node, which is leaving: other servers had long enough to take
@@ -268,7 +275,7 @@ pub(crate) enum Timer {
     /// Repeat the facts of this node's scripts.
     ScriptFacts,
     /// Compute the placement, because a server has been up for long enough to get items.
-    Mature,
+    HoldDownEnd,
     /// Repeat a change of the keys.
     Keys,
     /// Drop the removed keys, which then open no more messages.
@@ -276,58 +283,58 @@ pub(crate) enum Timer {
     /// The next step of this item, such as another try of a hook or the end of `Failing`.
     Item(ItemRef),
     /// Continue with the items that are still due after the last input.
-    Look,
+    ContinueSteps,
     /// End the startup of this node, during which other servers wait for its first health checks.
-    Young,
+    WarmUpEnd,
     /// Run this health check, or give up a run that takes too long.
     Check(usize),
     /// The link of an item has been up for long enough to be usable again.
-    LinkTroubles,
+    LinkRecovery,
     /// This node's own address has been gone for long enough to give up items.
     OwnAddress,
     /// Check whether leftovers of an earlier config are still needed.
-    Adopt,
+    DropLeftovers,
     /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
     Catalog,
     /// Write to the catalog which items stay on this node (`failback`).
     Stay,
 }
 
-impl Timer {
+impl NodeTimer {
     /// Returns the name under another config; none if its server, item or check is gone. `checks`
     /// has the new position of each health check.
-    pub(crate) fn translate(self, to: &Translation, checks: &[Option<usize>]) -> Option<Self> {
+    pub(crate) fn reindex(self, to: &IndexMap, checks: &[Option<usize>]) -> Option<Self> {
         Some(match self {
             Self::Case(server) => Self::Case(to.server(server)?),
-            Self::Turn(server) => Self::Turn(to.server(server)?),
-            Self::Answer(server) => Self::Answer(to.server(server)?),
+            Self::ProbeTurn(server) => Self::ProbeTurn(to.server(server)?),
+            Self::ProbeTimeout(server) => Self::ProbeTimeout(to.server(server)?),
             Self::Verdict(server) => Self::Verdict(to.server(server)?),
             Self::Item(item) => Self::Item(to.item(item)?),
             Self::Check(check) => Self::Check(checks.get(check).copied().flatten()?),
             Self::Witness
             | Self::Greet
-            | Self::Ask
+            | Self::StallProbe
             | Self::NeverSeen
-            | Self::Settle
+            | Self::DeferredPlacement
             | Self::Facts
-            | Self::State
+            | Self::PublishFacts
             | Self::Digest
-            | Self::LongMessages
-            | Self::Paths
-            | Self::Ways
+            | Self::Fragments
+            | Self::TransportProbe
+            | Self::PathReport
             | Self::Leave
             | Self::Handover
             | Self::Lease
             | Self::Flags
             | Self::ScriptFacts
-            | Self::Mature
+            | Self::HoldDownEnd
             | Self::Keys
             | Self::RetireKeys
-            | Self::Look
-            | Self::Young
-            | Self::LinkTroubles
+            | Self::ContinueSteps
+            | Self::WarmUpEnd
+            | Self::LinkRecovery
             | Self::OwnAddress
-            | Self::Adopt
+            | Self::DropLeftovers
             | Self::Catalog
             | Self::Stay => self,
         })
@@ -336,26 +343,26 @@ impl Timer {
 
 /// Changes that concern the items. The items take them in before they act.
 #[derive(Debug, Default)]
-pub(crate) struct News {
+pub(crate) struct PendingChanges {
     /// True if a server came into reach or went out of it.
-    pub(crate) reach: bool,
+    pub(crate) reachability_changed: bool,
     /// True if a server works with another config than before.
-    pub(crate) configs: bool,
+    pub(crate) peer_config_changed: bool,
     /// True if every item needs a step.
-    pub(crate) items: bool,
+    pub(crate) step_all_items: bool,
     /// True if a server is up, which may be a neighbour of items and a place for them.
-    pub(crate) up: bool,
+    pub(crate) server_came_up: bool,
     /// True if all items that are here must be announced to their neighbours again.
-    pub(crate) announce: bool,
+    pub(crate) reannounce_all: bool,
     /// True if the placement must be computed.
-    pub(crate) place: bool,
+    pub(crate) needs_placement: bool,
     /// True if another server is fit for other items than before.
-    pub(crate) fitness: bool,
+    pub(crate) fitness_changed: bool,
     /// The latest time to compute the placement, which waits for other cases that may become
     /// verdicts.
-    pub(crate) settle: Option<Time>,
+    pub(crate) placement_deadline: Option<Time>,
     /// Changes in the facts of other servers, by server.
-    pub(crate) moved: Vec<(usize, Changes)>,
+    pub(crate) fact_changes: Vec<(usize, ItemStateChanges)>,
     /// Items that must be announced to their neighbours again.
     pub(crate) reannounce: Vec<ItemId>,
     /// Items that another server released.
@@ -363,11 +370,11 @@ pub(crate) struct News {
     /// Items that an operator confirmed as released here.
     pub(crate) confirmed: Vec<ItemRef>,
     /// True if no case is near a verdict, so that the placement need not wait for one.
-    pub(crate) settled: bool,
+    pub(crate) cases_settled: bool,
     /// True if this node sees a quorum, for the first time or again.
-    pub(crate) quorum: bool,
+    pub(crate) quorum_gained: bool,
     /// Servers that were declared down.
-    pub(crate) died: Vec<usize>,
+    pub(crate) servers_down: Vec<usize>,
     /// The generation of this node that a quorum declared down.
     pub(crate) declared_down: Option<u64>,
 }

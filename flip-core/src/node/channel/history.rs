@@ -8,15 +8,15 @@ use crate::base::event::Reason;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::report::why::What;
+use crate::report::why::MoveKind;
 
 /// The record. It has names instead of positions, because the config may have changed before it is
 /// read.
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub(crate) struct OperatorHistory {
     pub(crate) moves: VecDeque<PastMove>,
     /// Refused leases by item and voter, and until when another claim would be refused.
-    pub(crate) refused: BTreeMap<(ItemId, ShortId), Time>,
+    pub(crate) refused_leases: BTreeMap<(ItemId, ShortId), Time>,
     /// Servers whose digest differs from this node's, and since when.
     pub(crate) diverged: BTreeMap<ShortId, Time>,
 }
@@ -26,53 +26,61 @@ pub(crate) struct History {
 pub(crate) struct PastMove {
     pub(crate) item: ItemId,
     pub(crate) server: ShortId,
-    pub(crate) what: What,
+    pub(crate) kind: MoveKind,
     pub(crate) trigger: Option<Reason>,
     pub(crate) at: Time,
 }
 
-impl History {
+impl OperatorHistory {
     /// Adds a move, and drops the oldest one if there are too many.
-    pub(crate) fn moved(&mut self, moved: PastMove) {
-        if self.moves.len() >= limits::MOVES {
+    pub(crate) fn record_move(&mut self, moved: PastMove) {
+        if self.moves.len() >= limits::MOVE_HISTORY_LEN {
             self.moves.pop_front();
         }
         self.moves.push_back(moved);
     }
 
     /// Returns all recorded moves, oldest first.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &PastMove> {
+    pub(crate) fn all_moves(&self) -> impl Iterator<Item = &PastMove> {
         self.moves.iter()
     }
 
     /// Returns the last moves of an item, oldest first.
-    pub(crate) fn of(&self, item: ItemId) -> Vec<PastMove> {
+    pub(crate) fn moves_of(&self, item: ItemId) -> Vec<PastMove> {
         let moves = self.moves.iter().rev().filter(|moved| moved.item == item);
-        let mut last: Vec<_> = moves.take(limits::MOVES_SHOWN).copied().collect();
+        let mut last: Vec<_> = moves.take(limits::MAX_MOVES_SHOWN).copied().collect();
         last.reverse();
         last
     }
 
     /// Notes a voter's answer to a claim. `refuses` is the time for which it refuses; none if it
     /// granted the lease.
-    pub(crate) fn answered(&mut self, item: ItemId, voter: ShortId, refuses: Option<Duration>, now: Time) {
+    pub(crate) fn record_claim_response(
+        &mut self,
+        item: ItemId,
+        voter: ShortId,
+        refuses: Option<Duration>,
+        now: Time,
+    ) {
         match refuses {
             None => {
-                self.refused.remove(&(item, voter));
+                self.refused_leases.remove(&(item, voter));
             }
             Some(wait) => {
-                if self.refused.len() >= limits::REFUSALS_KEPT {
-                    self.refused.retain(|_, until| *until > now);
+                if self.refused_leases.len() >= limits::LEASE_REFUSAL_HISTORY_LEN {
+                    self.refused_leases.retain(|_, until| *until > now);
                 }
-                if self.refused.len() < limits::REFUSALS_KEPT || self.refused.contains_key(&(item, voter)) {
-                    self.refused.insert((item, voter), now + wait);
+                if self.refused_leases.len() < limits::LEASE_REFUSAL_HISTORY_LEN
+                    || self.refused_leases.contains_key(&(item, voter))
+                {
+                    self.refused_leases.insert((item, voter), now + wait);
                 }
             }
         }
     }
 
     /// Notes whether a server's digest differs from this node's.
-    pub(crate) fn compared(&mut self, server: ShortId, differs: bool, now: Time) {
+    pub(crate) fn record_digest_comparison(&mut self, server: ShortId, differs: bool, now: Time) {
         if differs {
             self.diverged.entry(server).or_insert(now);
         } else {
@@ -82,7 +90,7 @@ impl History {
 
     /// Returns for how much longer a voter refuses an item.
     pub(crate) fn refused_for(&self, item: ItemId, voter: ShortId, now: Time) -> Option<Duration> {
-        let until = self.refused.get(&(item, voter))?;
+        let until = self.refused_leases.get(&(item, voter))?;
         (*until > now).then(|| until.since(now))
     }
 }

@@ -19,26 +19,26 @@ use std::collections::BTreeMap;
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::io::Output;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::report::status::KeyStatus;
-use crate::wire::message::{Keys, Message, NewRing};
-use crate::wire::ring::{Ring, Stamp, key_id};
-use crate::wire::seal::WIRE;
+use crate::wire::message::{KeyIds, Message, NewRing};
+use crate::wire::ring::{KeyRing, RingStamp, key_id};
+use crate::wire::seal::WIRE_VERSION;
 use crate::wire::stored::StoredKeys;
 
 /// The keys that other servers have, and the change of the ring that is in progress.
 #[derive(Debug, Default)]
-pub(crate) struct KeyRing {
+pub(crate) struct KeyDistribution {
     /// The keys that each server stated.
-    pub(crate) have: BTreeMap<usize, Keys>,
+    pub(crate) peer_keys: BTreeMap<usize, KeyIds>,
     pub(crate) change: Option<RingChange>,
 }
 
-impl KeyRing {
-    pub(crate) fn translate(&mut self, to: &Translation) {
-        let Self { have, change: _ } = self;
+impl KeyDistribution {
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self { peer_keys: have, change: _ } = self;
         to.by_server(have);
     }
 }
@@ -46,11 +46,11 @@ impl KeyRing {
 /// A change of the ring that was requested on this node.
 #[derive(Debug)]
 pub(crate) struct RingChange {
-    pub(crate) asker: u64,
+    pub(crate) requester: u64,
     /// The change in a few words, for the operator.
-    pub(crate) what: String,
+    pub(crate) description: String,
     /// The ring to adopt once all servers have the current one; none if it has been adopted.
-    pub(crate) next: Option<Ring>,
+    pub(crate) next: Option<KeyRing>,
     pub(crate) since: Time,
 }
 
@@ -64,7 +64,7 @@ impl Ctx {
     /// Seals a body for `to`, with a key and in a wire version that it knows.
     pub(crate) fn seal(&mut self, to: usize, body: &[u8]) -> Vec<u8> {
         let random = self.random_number();
-        let (wire, key) = (self.wire_for(to), self.key_for(to, random));
+        let (wire, key) = (self.wire_version_for(to), self.key_for(to, random));
         self.channel.seals.seal(self.addr_of(to), wire, key, body, random)
     }
 
@@ -73,7 +73,7 @@ impl Ctx {
     pub(crate) fn key_for(&self, to: usize, random: u64) -> u8 {
         let ring = self.channel.seals.ring();
         let active = ring.active();
-        if self.channel.keys.have.get(&to).is_some_and(|keys| keys.ids.contains(&active)) {
+        if self.channel.keys.peer_keys.get(&to).is_some_and(|keys| keys.ids.contains(&active)) {
             return active;
         }
         let used = self.channel.sessions.key(to).filter(|id| ring.ids().any(|key| key == *id));
@@ -86,42 +86,43 @@ impl Ctx {
 
     /// Returns the wire version for messages to a server: the newest one if the server and all
     /// voters speak it.
-    pub(crate) fn wire_for(&self, to: usize) -> u8 {
+    pub(crate) fn wire_version_for(&self, to: usize) -> u8 {
         let newest = self.channel.seals.newest();
-        let speaks =
-            |server: usize| server == self.config.me || self.channel.sessions.wire(server) >= Some(newest);
-        if newest > WIRE && speaks(to) && self.config.voters.iter().all(|voter| speaks(*voter)) {
+        let speaks = |server: usize| {
+            server == self.config.me || self.channel.sessions.wire_version(server) >= Some(newest)
+        };
+        if newest > WIRE_VERSION && speaks(to) && self.config.voters.iter().all(|voter| speaks(*voter)) {
             newest
         } else {
-            WIRE
+            WIRE_VERSION
         }
     }
 
-    pub(crate) fn stamp(&self) -> Stamp {
+    pub(crate) fn ring_stamp(&self) -> RingStamp {
         self.channel.seals.ring().stamp()
     }
 
     /// Returns the message that states this node's keys. `want` asks the receiver for the same.
-    pub(crate) fn own_keys(&self, want: bool) -> Keys {
+    pub(crate) fn own_keys(&self, want: bool) -> KeyIds {
         let ring = self.channel.seals.ring();
-        Keys { stamp: ring.stamp(), ids: ring.ids().collect(), active: ring.active(), want }
+        KeyIds { stamp: ring.stamp(), ids: ring.ids().collect(), active: ring.active(), want }
     }
 
-    pub(crate) fn has_present_ring(&self, server: usize) -> bool {
-        self.channel.keys.have.get(&server).is_some_and(|keys| keys.stamp == self.stamp())
+    pub(crate) fn has_current_ring(&self, server: usize) -> bool {
+        self.channel.keys.peer_keys.get(&server).is_some_and(|keys| keys.stamp == self.ring_stamp())
     }
 
     /// Returns the keys that go along with a datagram to a member; none if it is known to have the
     /// same ring. A ring that was never changed is not stated.
-    pub(crate) fn keys_to_go_along(&self, to: usize) -> Option<Message> {
-        let changed = self.stamp().version > 0;
-        (changed && self.channel.sessions.is_live(to) && !self.has_present_ring(to))
+    pub(crate) fn piggybacked_keys(&self, to: usize) -> Option<Message> {
+        let changed = self.ring_stamp().version > 0;
+        (changed && self.channel.sessions.is_live(to) && !self.has_current_ring(to))
             .then(|| Message::Keys(self.own_keys(true)))
     }
 
     /// Forgets the keys of a server, because another process runs there and may have others.
     pub(crate) fn forget_keys(&mut self, server: usize) {
-        self.channel.keys.have.remove(&server);
+        self.channel.keys.peer_keys.remove(&server);
     }
 
     /// Sends the whole ring to a server.
@@ -133,13 +134,13 @@ impl Ctx {
     }
 
     /// Replaces the ring. The new one is on the disk before any other server learns about it.
-    pub(crate) fn adopt_ring(&mut self, ring: Ring) {
+    pub(crate) fn adopt_ring(&mut self, ring: KeyRing) {
         let stored = StoredKeys::new(&self.config.key, ring.clone());
         self.outputs.push_back(Output::StoreKeys(stored));
         self.event(Event::KeysChanged { ids: ring.ids().collect(), active: ring.active() });
         self.channel.seals.set_ring(ring);
         // A server that has not learned about the change may still use a removed key.
-        self.timers.set(Timer::RetireKeys, self.now + limits::KEY_GRACE);
+        self.timers.set(NodeTimer::RetireKeys, self.now + limits::KEY_GRACE_PERIOD);
     }
 
     pub(crate) fn retire_keys(&mut self) {
@@ -151,7 +152,7 @@ impl Ctx {
         let ring = self.channel.seals.ring();
         let has = |server: usize, id: u8| {
             server == self.config.me
-                || self.channel.keys.have.get(&server).is_some_and(|keys| keys.ids.contains(&id))
+                || self.channel.keys.peer_keys.get(&server).is_some_and(|keys| keys.ids.contains(&id))
                 || self.channel.sessions.key(server) == Some(id)
         };
         let servers = |id| {

@@ -7,33 +7,33 @@ use std::net::SocketAddr;
 
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::report::hint::OperatorHint;
 use crate::wire::ring::key_id;
-use crate::wire::seal::HEADER;
+use crate::wire::seal::HEADER_LEN;
 
 /// Ports that are tried for one datagram. This takes a tenth of a millisecond.
-const PORTS_AT_ONCE: u16 = 1024;
+const PORTS_PER_DATAGRAM: u16 = 1024;
 
 /// Datagrams that were rewritten on their way, by server.
 #[derive(Debug, Default)]
-pub(crate) struct Nat {
+pub(crate) struct NatDetector {
     /// The source addresses of live sessions, if they differ from the config, and when they were
     /// last seen.
-    from: BTreeMap<usize, (SocketAddr, Time)>,
+    rewritten_sources: BTreeMap<usize, (SocketAddr, Time)>,
     /// The searches for the addresses that unopened datagrams were sealed for.
-    sealed: BTreeMap<usize, SealSearch>,
+    searches: BTreeMap<usize, SealSearch>,
 }
 
 /// The search for the address that a server's datagrams are sealed for. Its cost is bounded: every
 /// port is tried once in the life of a hint.
 #[derive(Debug)]
 struct SealSearch {
-    began: Time,
+    started: Time,
     /// The next port to try at this server's own IP address; none if the search is over.
-    port: Option<u16>,
-    found: SealMismatch,
+    next_port: Option<u16>,
+    mismatch: SealMismatch,
 }
 
 /// The reasons why datagrams do not open.
@@ -50,73 +50,73 @@ pub(crate) enum SealMismatch {
     Address(SocketAddr),
 }
 
-impl Nat {
+impl NatDetector {
     /// Continues with another config.
-    pub(crate) fn translate(&mut self, to: &Translation) {
-        let Self { from, sealed } = self;
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self { rewritten_sources: from, searches: sealed } = self;
         to.by_server(from);
         to.by_server(sealed);
     }
 
     /// Returns why datagrams of a server do not open, if that was examined.
-    pub(crate) fn found(&self, server: usize) -> Option<SealMismatch> {
-        self.sealed.get(&server).map(|search| search.found)
+    pub(crate) fn seal_mismatch(&self, server: usize) -> Option<SealMismatch> {
+        self.searches.get(&server).map(|search| search.mismatch)
     }
 }
 
 impl Ctx {
     /// Notes the address from which a live session sends.
-    pub(crate) fn note_source(&mut self, server: usize, from: SocketAddr) {
+    pub(crate) fn record_source(&mut self, server: usize, from: SocketAddr) {
         if self.addr_of(server).ip().is_unspecified() {
             // Its host name is not found, so this is the only place that is known.
-            self.found_at(server, from);
+            self.record_address(server, from);
         } else if from != self.addr_of(server) {
-            self.channel.nat.from.insert(server, (from, self.now));
-        } else if !self.channel.nat.from.is_empty() {
+            self.channel.nat.rewritten_sources.insert(server, (from, self.now));
+        } else if !self.channel.nat.rewritten_sources.is_empty() {
             // The datagram with the other address was passed on by somebody else, or the NAT rule
             // is gone.
-            self.channel.nat.from.remove(&server);
+            self.channel.nat.rewritten_sources.remove(&server);
         }
     }
 
     /// Looks for the address that a datagram was sealed for, because its mark does not fit this
     /// server's.
-    pub(crate) fn look_for_receiver(&mut self, from: SocketAddr, data: &[u8]) {
-        let Some(head) = data.first_chunk::<HEADER>() else { return };
+    pub(crate) fn diagnose_seal_mismatch(&mut self, from: SocketAddr, data: &[u8]) {
+        let Some(head) = data.first_chunk::<HEADER_LEN>() else { return };
         let Some(server) = self.config.servers.speaking_from(from) else { return };
         let filter = self.channel.seals.filter();
-        let fresh = || SealSearch { began: self.now, port: Some(0), found: SealMismatch::OtherKey };
-        let search = self.channel.nat.sealed.entry(server).or_insert_with(fresh);
-        if self.now.since(search.began) > limits::HINT_LIFE {
+        let fresh = || SealSearch { started: self.now, next_port: Some(0), mismatch: SealMismatch::OtherKey };
+        let search = self.channel.nat.searches.entry(server).or_insert_with(fresh);
+        if self.now.since(search.started) > limits::HINT_TTL {
             *search = fresh();
         }
         if !filter.has_key_of(head) {
             let is_of_file = head[1] == key_id(&self.config.key);
-            search.found = if is_of_file { SealMismatch::FileKey } else { SealMismatch::OtherKey };
+            search.mismatch = if is_of_file { SealMismatch::FileKey } else { SealMismatch::OtherKey };
             return;
         }
-        let Some(port) = search.port else { return };
-        if matches!(search.found, SealMismatch::OtherKey | SealMismatch::FileKey) {
-            search.found = SealMismatch::SameKey;
+        let Some(port) = search.next_port else { return };
+        if matches!(search.mismatch, SealMismatch::OtherKey | SealMismatch::FileKey) {
+            search.mismatch = SealMismatch::SameKey;
             let others = self.config.servers.iter().map(|server| server.addr);
             if let Some(addr) = others.into_iter().find(|addr| filter.is_sealed_for(head, *addr)) {
-                (search.found, search.port) = (SealMismatch::Address(addr), None);
+                (search.mismatch, search.next_port) = (SealMismatch::Address(addr), None);
                 return;
             }
         }
-        let (here, last) = (filter.here(), port.saturating_add(PORTS_AT_ONCE - 1));
+        let (here, last) = (filter.local_addr(), port.saturating_add(PORTS_PER_DATAGRAM - 1));
         let found = (port..=last).find(|port| filter.is_sealed_for(head, SocketAddr::new(here.ip(), *port)));
         if let Some(port) = found {
-            search.found = SealMismatch::Address(SocketAddr::new(here.ip(), port));
+            search.mismatch = SealMismatch::Address(SocketAddr::new(here.ip(), port));
         }
-        search.port = if found.is_some() { None } else { last.checked_add(1) };
+        search.next_port = if found.is_some() { None } else { last.checked_add(1) };
     }
 
     /// Returns why datagrams of a server do not open, as the end of a hint that begins with
     /// "datagrams from … (server …) ".
-    pub(crate) fn why_unopened(&self, server: usize) -> String {
-        let (here, id) = (self.channel.seals.filter().here(), &self.config.servers[server].id);
-        match self.channel.nat.found(server) {
+    pub(crate) fn describe_seal_mismatch(&self, server: usize) -> String {
+        let (here, id) = (self.channel.seals.filter().local_addr(), &self.config.servers[server].id);
+        match self.channel.nat.seal_mismatch(server) {
             Some(SealMismatch::Address(addr)) if addr.ip() == here.ip() => format!(
                 "were sent to port {} and arrive at port {}: a NAT rule on the way rewrites it; exempt UDP port {} from \
                  NAT on both hosts, or correct the port in the config of {id}",
@@ -146,7 +146,12 @@ impl Ctx {
     /// Returns a hint for each server whose messages are accepted though they come from another
     /// address than the config says.
     pub(crate) fn nat_hints(&self, now: Time) -> Vec<OperatorHint> {
-        let recent = self.channel.nat.from.iter().filter(|(_, (_, at))| now.since(*at) <= limits::HINT_LIFE);
+        let recent = self
+            .channel
+            .nat
+            .rewritten_sources
+            .iter()
+            .filter(|(_, (_, at))| now.since(*at) <= limits::HINT_TTL);
         let hint = |(server, (from, _)): (&usize, &(SocketAddr, Time))| {
             let (id, addr) = (&self.config.servers[*server].id, self.addr_of(*server));
             let port = addr.port();

@@ -6,22 +6,22 @@ use rand::Rng;
 
 use crate::base::limits;
 use crate::io::Output;
-use crate::node::channel::ctx::{Ctx, Timer};
-use crate::node::channel::ways::{REPORT, WayTo};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::paths::{PATH_REPORT_INTERVAL, PathTarget};
 use crate::wire::message::{self, Hello, Message};
 use crate::wire::seal::OVERHEAD;
 
 /// Number of buffers that are kept for later use.
-const KEPT: usize = 16;
+const MAX_SPARE_BUFFERS: usize = 16;
 
 /// Initial capacity of a buffer in bytes. It is enough for most bodies.
-const ROOM: usize = 256;
+const INITIAL_BUFFER_CAPACITY: usize = 256;
 
 /// The bodies of the datagrams that leave when the current input has been processed.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     /// By destination, ascending.
-    open: Vec<(usize, Vec<u8>)>,
+    bodies: Vec<(usize, Vec<u8>)>,
     spare: Vec<Vec<u8>>,
     /// Destinations that get a ping or a pong.
     pinged: Vec<usize>,
@@ -29,21 +29,21 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     pub(crate) fn has(&self, to: usize) -> bool {
-        self.open.binary_search_by_key(&to, |(to, _)| *to).is_ok()
+        self.bodies.binary_search_by_key(&to, |(to, _)| *to).is_ok()
     }
 
     /// Returns the body for a destination, and starts one if there is none.
-    pub(crate) fn of(&mut self, to: usize) -> &mut Vec<u8> {
-        let at = self.open.binary_search_by_key(&to, |(to, _)| *to).unwrap_or_else(|at| {
-            let body = self.spare.pop().unwrap_or_else(|| Vec::with_capacity(ROOM));
-            self.open.insert(at, (to, body));
+    pub(crate) fn body_for(&mut self, to: usize) -> &mut Vec<u8> {
+        let at = self.bodies.binary_search_by_key(&to, |(to, _)| *to).unwrap_or_else(|at| {
+            let body = self.spare.pop().unwrap_or_else(|| Vec::with_capacity(INITIAL_BUFFER_CAPACITY));
+            self.bodies.insert(at, (to, body));
             at
         });
-        &mut self.open[at].1
+        &mut self.bodies[at].1
     }
 
     /// Notes that a destination gets a ping or a pong.
-    pub(crate) fn pinged(&mut self, to: usize) {
+    pub(crate) fn record_ping(&mut self, to: usize) {
         if !self.pinged.contains(&to) {
             self.pinged.push(to);
         }
@@ -56,20 +56,20 @@ impl Outbox {
 
     /// Takes all bodies, in the order of their destinations.
     pub(crate) fn take(&mut self) -> Vec<(usize, Vec<u8>)> {
-        std::mem::take(&mut self.open)
+        std::mem::take(&mut self.bodies)
     }
 
     /// Takes back the list that [`Self::take`] returned, so that its memory is used again.
-    pub(crate) fn give_back(&mut self, mut list: Vec<(usize, Vec<u8>)>) {
-        if list.capacity() <= KEPT && self.open.is_empty() {
+    pub(crate) fn recycle_list(&mut self, mut list: Vec<(usize, Vec<u8>)>) {
+        if list.capacity() <= MAX_SPARE_BUFFERS && self.bodies.is_empty() {
             list.clear();
-            self.open = list;
+            self.bodies = list;
         }
     }
 
     /// Keeps a buffer for later use.
-    pub(crate) fn spare(&mut self, mut body: Vec<u8>) {
-        if self.spare.len() < KEPT {
+    pub(crate) fn recycle_buffer(&mut self, mut body: Vec<u8>) {
+        if self.spare.len() < MAX_SPARE_BUFFERS {
             body.clear();
             self.spare.push(body);
         }
@@ -82,7 +82,7 @@ impl Outbox {
 
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn len(&self) -> usize {
-        self.open.len()
+        self.bodies.len()
     }
 }
 
@@ -94,18 +94,18 @@ impl Ctx {
             // If the server does not know this session either, it ignores all messages but the
             // hello.
             let hello = Message::Hello(self.hello(to, [0; 8]));
-            let body = self.channel.outbox.of(to);
+            let body = self.channel.outbox.body_for(to);
             hello.encode(body);
-            self.tally.sent.add(hello.kind(), body.len());
+            self.counters.sent.add(hello.kind(), body.len());
         }
-        let body = self.channel.outbox.of(to);
+        let body = self.channel.outbox.body_for(to);
         let before = body.len();
         message.encode(body);
-        self.tally.sent.add(message.kind(), body.len() - before);
-        if body.len() + OVERHEAD > limits::DATAGRAM && before > 0 {
+        self.counters.sent.add(message.kind(), body.len() - before);
+        if body.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN && before > 0 {
             let last = body.split_off(before);
             let full = std::mem::replace(body, last);
-            self.emit(to, full);
+            self.seal_and_send(to, full);
         }
     }
 
@@ -126,31 +126,31 @@ impl Ctx {
     pub(crate) fn flush(&mut self) {
         let mut list = self.channel.outbox.take();
         for (to, mut body) in list.drain(..) {
-            if let Some(keys) = self.keys_to_go_along(to) {
+            if let Some(keys) = self.piggybacked_keys(to) {
                 let before = body.len();
                 keys.encode(&mut body);
-                if body.len() + OVERHEAD > limits::DATAGRAM {
+                if body.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN {
                     body.truncate(before);
                 }
             }
-            self.emit(to, body);
+            self.seal_and_send(to, body);
         }
-        self.channel.outbox.give_back(list);
+        self.channel.outbox.recycle_list(list);
     }
 
     /// Seals a body and sends it. If the receiver may not know this session yet, the content is
     /// kept, to be sent again.
-    pub(crate) fn emit(&mut self, to: usize, mut body: Vec<u8>) {
+    pub(crate) fn seal_and_send(&mut self, to: usize, mut body: Vec<u8>) {
         if !self.channel.sessions.is_live(to) {
             let content = message::without_hello(&body);
             if !content.is_empty() {
-                self.channel.sessions.keep(to, content, self.now);
+                self.channel.sessions.buffer_for_resend(to, content, self.now);
             }
         }
         message::pad(&mut body);
         let data = self.seal(to, &body);
-        self.channel.outbox.spare(body);
-        debug_assert!(data.len() <= limits::DATAGRAM, "a message of {} bytes", data.len());
+        self.channel.outbox.recycle_buffer(body);
+        debug_assert!(data.len() <= limits::MAX_DATAGRAM_LEN, "a message of {} bytes", data.len());
         self.send_datagram(self.addr_of(to), data);
     }
 
@@ -160,16 +160,16 @@ impl Ctx {
         if to.ip().is_unspecified() {
             return;
         }
-        if self.channel.ways.is_empty() {
-            return self.send_by(WayTo::by_udp(to), data);
+        if self.channel.paths.is_empty() {
+            return self.send_on_path(PathTarget::by_udp(to), data);
         }
-        for way in self.channel.ways.route(to, self.now) {
-            self.send_by(way, data.clone());
+        for way in self.channel.paths.route(to, self.now) {
+            self.send_on_path(way, data.clone());
         }
     }
 
     /// Sends a sealed datagram by one way to its receiver.
-    fn send_by(&mut self, way: WayTo, data: Vec<u8>) {
+    fn send_on_path(&mut self, way: PathTarget, data: Vec<u8>) {
         self.channel.sent.0 += 1;
         self.channel.sent.1 += data.len() as u64;
         let to = way.address;
@@ -180,32 +180,32 @@ impl Ctx {
     }
 
     /// Sends to a server by TCP too, because UDP is blocked. Returns the position of that way.
-    pub(crate) fn open_stream_way(&mut self, server: usize) -> usize {
-        self.timers.set_earlier(Timer::Ways, self.now + REPORT);
-        self.channel.ways.open_stream(self.addr_of(server), self.now)
+    pub(crate) fn open_stream_path(&mut self, server: usize) -> usize {
+        self.timers.set_earlier(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
+        self.channel.paths.open_stream(self.addr_of(server), self.now)
     }
 
     /// Tells each server with several addresses by which ways it was heard lately, by all of them.
-    pub(crate) fn report_ways(&mut self) {
-        if self.channel.ways.is_empty() {
+    pub(crate) fn send_path_reports(&mut self) {
+        if self.channel.paths.is_empty() {
             return;
         }
-        self.timers.set(Timer::Ways, self.now + REPORT);
-        self.channel.ways.close_streams(self.now);
-        self.channel.ways.servers().into_iter().for_each(|addr| self.report_ways_to(addr));
+        self.timers.set(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
+        self.channel.paths.close_streams(self.now);
+        self.channel.paths.servers().into_iter().for_each(|addr| self.send_path_report(addr));
     }
 
     /// Tells the server at its first address by which ways it was heard lately, by all of them.
-    pub(crate) fn report_ways_to(&mut self, addr: SocketAddr) {
+    pub(crate) fn send_path_report(&mut self, addr: SocketAddr) {
         let server = self.server_at(addr).filter(|server| self.channel.sessions.is_live(*server));
         let Some(server) = server else { return };
-        let heard = self.channel.ways.report(addr, self.now);
+        let heard = self.channel.paths.report(addr, self.now);
         let mut body = Vec::new();
         Message::Ways(heard).encode(&mut body);
         message::pad(&mut body);
         let data = self.seal(server, &body);
-        let ways: Vec<_> = self.channel.ways.all(addr).collect();
-        ways.into_iter().for_each(|way| self.send_by(way, data.clone()));
+        let ways: Vec<_> = self.channel.paths.targets(addr).collect();
+        ways.into_iter().for_each(|way| self.send_on_path(way, data.clone()));
     }
 
     /// Opens a stream to a server, if its address is known.
@@ -225,14 +225,14 @@ mod tests {
     fn in_the_order_of_destinations() {
         let mut bodies = Outbox::default();
         for (to, byte) in [(5, 1), (2, 2), (9, 3), (5, 4)] {
-            bodies.of(to).push(byte);
+            bodies.body_for(to).push(byte);
         }
         assert!(bodies.has(9) && !bodies.has(3));
         let mut list = bodies.take();
         let taken = std::mem::take(&mut list);
         assert_eq!(taken, [(2, vec![2]), (5, vec![1, 4]), (9, vec![3])]);
-        bodies.give_back(list);
-        bodies.spare(vec![7; 3]);
-        assert!(bodies.of(1).is_empty(), "a buffer that is used again has nothing of its former use");
+        bodies.recycle_list(list);
+        bodies.recycle_buffer(vec![7; 3]);
+        assert!(bodies.body_for(1).is_empty(), "a buffer that is used again has nothing of its former use");
     }
 }

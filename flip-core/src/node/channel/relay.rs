@@ -5,20 +5,20 @@ use crate::base::event::Refusal;
 use crate::base::limits;
 use crate::io::Output;
 use crate::node::channel::ctx::Ctx;
-use crate::wire::message::Aside;
+use crate::wire::message::UserMessage;
 
 impl Ctx {
     /// Passes on a message from a system of another server, unless it is too long or that server
     /// sends too many.
-    pub(crate) fn on_relayed(&mut self, server: usize, aside: Aside) {
-        let allowed = if aside.data.len() > limits::ASIDE {
+    pub(crate) fn on_relayed(&mut self, server: usize, aside: UserMessage) {
+        let allowed = if aside.data.len() > limits::MAX_USER_MESSAGE_LEN {
             Err(Refusal::Malformed)
         } else {
-            self.channel.sessions.charge_aside(server, self.now)
+            self.channel.sessions.charge_user_message(server, self.now)
         };
         match allowed {
             Ok(()) => {
-                let Aside { topic, data } = aside;
+                let UserMessage { topic, data } = aside;
                 self.outputs.push_back(Output::Heard { from: server, topic, data });
             }
             Err(why) => self.refuse(self.addr_of(server), why),
@@ -74,7 +74,7 @@ mod tests {
                 while let Some(output) = self.nodes[busy].poll_output() {
                     match output {
                         Output::Datagram { to, data } => {
-                            assert!(data.len() <= limits::DATAGRAM);
+                            assert!(data.len() <= limits::MAX_DATAGRAM_LEN);
                             air.push_back((self.nodes[busy].parts.base.cx.config.my().addr, to, data));
                         }
                         Output::Heard { from, topic, data } => self.heard[busy].push((from, topic, data)),
@@ -122,12 +122,12 @@ mod tests {
     #[test]
     fn the_longest_fits_and_a_longer_one_is_not_sent() {
         let mut net = Net::new("ab");
-        net.say(0, None, vec![7; limits::ASIDE]);
-        assert_eq!(net.take()[1], [(0, 9, vec![7; limits::ASIDE])]);
-        net.say(0, None, vec![7; limits::ASIDE + 1]);
+        net.say(0, None, vec![7; limits::MAX_USER_MESSAGE_LEN]);
+        assert_eq!(net.take()[1], [(0, 9, vec![7; limits::MAX_USER_MESSAGE_LEN])]);
+        net.say(0, None, vec![7; limits::MAX_USER_MESSAGE_LEN + 1]);
         assert!(net.take()[1].is_empty());
         // A longer message from another sender is refused.
-        let long = Aside { topic: 9, data: vec![7; limits::ASIDE + 1] };
+        let long = UserMessage { topic: 9, data: vec![7; limits::MAX_USER_MESSAGE_LEN + 1] };
         net.nodes[1].parts.base.cx.on_relayed(0, long);
         assert!(net.nodes[1].parts.base.cx.channel.refused.counts().contains_key("malformed"));
     }
@@ -135,10 +135,10 @@ mod tests {
     #[test]
     fn a_talker_is_heard_so_often_and_others_all_the_same() {
         let mut net = Net::new("abc");
-        for _ in 0..limits::ASIDES_AT_ONCE + 50 {
+        for _ in 0..limits::USER_MESSAGE_BURST + 50 {
             net.say(0, Some(2), vec![1]);
         }
-        assert_eq!(net.take()[2].len(), limits::ASIDES_AT_ONCE as usize);
+        assert_eq!(net.take()[2].len(), limits::USER_MESSAGE_BURST as usize);
         assert_eq!(net.nodes[2].parts.base.cx.channel.refused.counts().get("budget"), Some(&50));
         net.say(1, Some(2), vec![2]);
         assert_eq!(net.take()[2], [(1, 9, vec![2])]);
@@ -146,6 +146,6 @@ mod tests {
         for _ in 0..100 {
             net.say(0, Some(2), vec![1]);
         }
-        assert_eq!(net.take()[2].len(), limits::ASIDES as usize / 10);
+        assert_eq!(net.take()[2].len(), limits::USER_MESSAGE_RATE as usize / 10);
     }
 }

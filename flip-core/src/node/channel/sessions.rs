@@ -20,10 +20,10 @@ use std::time::Duration;
 use crate::base::event::Refusal;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::wire::message::Hello;
-use crate::wire::replay::Window;
-use crate::wire::seal::Header;
+use crate::wire::replay::ReplayWindow;
+use crate::wire::seal::PacketHeader;
 
 /// The sessions of all other servers, by position in the config.
 #[derive(Debug, Default)]
@@ -35,31 +35,31 @@ pub(crate) struct Sessions {
 /// The sessions of one server.
 #[derive(Debug, Default)]
 struct PeerSessions {
-    live: Option<Session>,
+    live: Option<ProvenSession>,
     /// The session that was live before; most servers have none.
-    former: Option<Box<Session>>,
+    former: Option<Box<ProvenSession>>,
     /// The session of a second daemon with this id, which is refused while the first one is alive,
     /// and since when it is known.
-    second: Option<(u64, Time)>,
+    duplicate: Option<(u64, Time)>,
     /// The challenge that a new session has to return.
-    challenge: Challenge,
+    challenge: SessionChallenge,
     /// When a session that had not proven itself was last answered.
-    answered: Option<Time>,
+    last_challenged: Option<Time>,
     /// The same two for senders at other addresses than the config's. Their proof makes no session
     /// live.
-    elsewhere: (Challenge, Option<Time>),
+    other_address_challenge: (SessionChallenge, Option<Time>),
     /// True if the next sender at another address is challenged at the address in the config
     /// instead.
-    ask_by_config: bool,
+    challenge_configured_address: bool,
     /// When two daemons with this id were last informed about each other.
-    told: Option<Time>,
+    duplicate_notified_at: Option<Time>,
     /// The last body that was sent while no session of the server was live.
-    unheard: Option<(Vec<u8>, Time)>,
+    resend_buffer: Option<(Vec<u8>, Time)>,
     /// Budgets for datagrams: from its address in the config in the live session, from there in
     /// other sessions, and from other addresses.
-    buckets: [Bucket; 3],
+    buckets: [TokenBucket; 3],
     /// Budget for messages between systems.
-    asides: Bucket,
+    user_message_bucket: TokenBucket,
     /// Id of the key that the live session used last.
     key: Option<u8>,
     /// The newest wire version that the server speaks.
@@ -68,29 +68,29 @@ struct PeerSessions {
 
 /// A random number of this process, and since when it waits for its echo.
 #[derive(Debug, Default)]
-struct Challenge(Option<(u64, Time)>);
+struct SessionChallenge(Option<(u64, Time)>);
 
-impl Challenge {
+impl SessionChallenge {
     /// Returns the challenge. It stays the same until it is answered or too old, so that nobody can
     /// void it by asking for another.
     fn get(&mut self, random: u64, now: Time) -> [u8; 8] {
-        let valid = self.0.filter(|(_, since)| now.since(*since) <= limits::CHALLENGE_LIFE / 2);
+        let valid = self.0.filter(|(_, since)| now.since(*since) <= limits::CHALLENGE_TTL / 2);
         let (challenge, _) = *self.0.insert(valid.unwrap_or((random.max(1), now)));
         challenge.to_be_bytes()
     }
 
     /// Returns whether a hello answers the challenge in time. A challenge can be answered once.
-    fn is_answered(&mut self, hello: &Hello, now: Time) -> bool {
+    fn verify(&mut self, hello: &Hello, now: Time) -> bool {
         let proof = u64::from_be_bytes(hello.proof);
         let answers = |(challenge, since): &mut (u64, Time)| {
-            *challenge == proof && now.since(*since) <= limits::CHALLENGE_LIFE
+            *challenge == proof && now.since(*since) <= limits::CHALLENGE_TTL
         };
         self.0.take_if(answers).is_some()
     }
 }
 
 /// Returns true if `last` was at least `pause` ago, and then sets it to `now`.
-fn is_time(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
+fn pass_rate_limit(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
     let is = last.is_none_or(|last| now.since(last) >= pause);
     if is {
         *last = Some(now);
@@ -100,57 +100,57 @@ fn is_time(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
 
 /// One process of another server.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct ProvenSession {
     id: u64,
-    window: Window,
+    window: ReplayWindow,
     /// When it first proved itself.
     since: Time,
-    heard: Time,
+    last_heard: Time,
     from: Option<SocketAddr>,
 }
 
 /// A token bucket that limits the work on datagrams.
 #[derive(Debug, Default)]
-struct Bucket {
+struct TokenBucket {
     /// When it will be full again; in the past if it is full.
-    full: Time,
+    full_at: Time,
 }
 
-impl Bucket {
+impl TokenBucket {
     /// Takes a token, if there is one. This is the "virtual scheduling" form of the leaky bucket
     /// (ITU-T I.371 annex A).
     pub(crate) fn take(&mut self, rate: u32, burst: u32, now: Time) -> bool {
         let each = std::time::Duration::from_secs(1) / rate;
-        let full = self.full.max(now);
+        let full = self.full_at.max(now);
         if full.since(now) > each * (burst - 1) {
             return false;
         }
-        self.full = full + each;
+        self.full_at = full + each;
         true
     }
 }
 
 /// The standing of the session of an opened datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SessionStanding {
+pub(crate) enum SessionStatus {
     /// It has proven itself.
     Live,
     /// It has not proven itself, or another session did so later.
     Unproven,
     /// It belongs to the second of two daemons that are alive.
-    Second,
+    Duplicate,
 }
 
 /// The effect of a proof.
 #[derive(Debug)]
-pub(crate) enum Proof {
+pub(crate) enum ProofOutcome {
     /// None: it is missing or invalid, or proves what is known.
-    Nothing,
+    Unchanged,
     /// This session is the live one from now on.
-    New,
+    NewSession,
     /// The former session is alive and becomes the live one again. The fields describe the second
     /// daemon, whose session replaced it for a while.
-    Both {
+    DuplicateDaemon {
         /// Id of the second daemon's session.
         second: u64,
         /// The address from which it was heard.
@@ -160,35 +160,35 @@ pub(crate) enum Proof {
 
 impl Sessions {
     /// Returns the entry of a server, and creates it if there is none.
-    fn peer(&mut self, server: usize) -> &mut PeerSessions {
+    fn peer_mut(&mut self, server: usize) -> &mut PeerSessions {
         if self.peers.len() <= server {
             self.peers.resize_with(server + 1, || None);
         }
         self.peers[server].get_or_insert_default()
     }
 
-    pub(crate) fn translate(&mut self, to: &Translation) {
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self { peers } = self;
         peers.resize_with(to.servers().max(peers.len()), || None);
         to.row_of_servers(peers, || None);
     }
 
-    fn known(&self, server: usize) -> Option<&PeerSessions> {
+    fn get(&self, server: usize) -> Option<&PeerSessions> {
         self.peers.get(server)?.as_deref()
     }
 
     /// Takes a token from the budget of a datagram's source. `expected` is true if it came from the
     /// address in the config. Nobody else can use up the budget of a live session at that address:
     /// that takes a header of the session that was not seen before.
-    pub(crate) fn charge(&mut self, header: &Header, expected: bool, now: Time) -> Result<(), Refusal> {
-        let peer = self.peer(header.server);
+    pub(crate) fn charge(&mut self, header: &PacketHeader, expected: bool, now: Time) -> Result<(), Refusal> {
+        let peer = self.peer_mut(header.server);
         let live = peer.live.as_ref().is_some_and(|live| live.id == header.session);
         let source = match (expected, live) {
             (true, true) => 0,
             (true, false) => 1,
             (false, _) => 2,
         };
-        if peer.buckets[source].take(limits::RATE, limits::BURST, now) {
+        if peer.buckets[source].take(limits::DECRYPT_RATE, limits::DECRYPT_BURST, now) {
             Ok(())
         } else {
             Err(Refusal::Budget)
@@ -196,14 +196,18 @@ impl Sessions {
     }
 
     /// Takes a token for a message from a system of another server.
-    pub(crate) fn charge_aside(&mut self, server: usize, now: Time) -> Result<(), Refusal> {
-        let taken = self.peer(server).asides.take(limits::ASIDES, limits::ASIDES_AT_ONCE, now);
+    pub(crate) fn charge_user_message(&mut self, server: usize, now: Time) -> Result<(), Refusal> {
+        let taken = self.peer_mut(server).user_message_bucket.take(
+            limits::USER_MESSAGE_RATE,
+            limits::USER_MESSAGE_BURST,
+            now,
+        );
         if taken { Ok(()) } else { Err(Refusal::Budget) }
     }
 
     /// Refuses a datagram that was seen before. This is cheaper than decryption, so it comes first.
-    pub(crate) fn check(&self, header: &Header) -> Result<(), Refusal> {
-        let Some(peer) = self.known(header.server) else { return Ok(()) };
+    pub(crate) fn check_replay(&self, header: &PacketHeader) -> Result<(), Refusal> {
+        let Some(peer) = self.get(header.server) else { return Ok(()) };
         let mut known = peer.live.iter().chain(peer.former.as_deref());
         match known.find(|session| session.id == header.session) {
             Some(session) if !session.window.is_new(header.counter) => Err(Refusal::Replay),
@@ -213,162 +217,186 @@ impl Sessions {
 
     /// Marks an opened datagram as seen, if its session is known. Returns the standing of the
     /// session.
-    pub(crate) fn mark(&mut self, header: &Header, now: Time) -> SessionStanding {
-        let peer = self.peer(header.server);
+    pub(crate) fn mark_received(&mut self, header: &PacketHeader, now: Time) -> SessionStatus {
+        let peer = self.peer_mut(header.server);
         if let Some(live) = &mut peer.live
             && live.id == header.session
         {
             live.window.mark(header.counter);
-            live.heard = now;
+            live.last_heard = now;
             peer.key = Some(header.key);
-            return SessionStanding::Live;
+            return SessionStatus::Live;
         }
         if let Some(former) = &mut peer.former
             && former.id == header.session
         {
             former.window.mark(header.counter);
         }
-        if self.first_lives(header, now) { SessionStanding::Second } else { SessionStanding::Unproven }
+        if self.is_duplicate_session(header, now) {
+            SessionStatus::Duplicate
+        } else {
+            SessionStatus::Unproven
+        }
     }
 
     /// Returns whether this session is the second of two that are alive. The first one must have
     /// been heard recently, and after the second one became known. If a server was restarted at
     /// another address, only one is alive.
-    pub(crate) fn first_lives(&self, header: &Header, now: Time) -> bool {
-        let Some(PeerSessions { live: Some(live), second: Some((second, since)), .. }) =
-            self.known(header.server)
+    pub(crate) fn is_duplicate_session(&self, header: &PacketHeader, now: Time) -> bool {
+        let Some(PeerSessions { live: Some(live), duplicate: Some((second, since)), .. }) =
+            self.get(header.server)
         else {
             return false;
         };
-        *second == header.session && live.heard >= *since && now.since(live.heard) <= limits::DUPLICATE_MEMORY
+        *second == header.session
+            && live.last_heard >= *since
+            && now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW
     }
 
     /// Checks the proof in the hello of an opened datagram, and makes its session the live one if
     /// it is valid.
-    pub(crate) fn prove(
+    pub(crate) fn verify_proof(
         &mut self,
-        header: &Header,
+        header: &PacketHeader,
         hello: &Hello,
         from: Option<SocketAddr>,
         now: Time,
-    ) -> Proof {
-        let peer = self.peer(header.server);
-        if !peer.challenge.is_answered(hello, now) {
-            return Proof::Nothing;
+    ) -> ProofOutcome {
+        let peer = self.peer_mut(header.server);
+        if !peer.challenge.verify(hello, now) {
+            return ProofOutcome::Unchanged;
         }
         peer.wire = Some(hello.wire);
         peer.key = Some(header.key);
         if peer.live.as_ref().is_some_and(|live| live.id == header.session) {
-            return Proof::Nothing;
+            return ProofOutcome::Unchanged;
         }
         if let Some(mut first) = peer.former.take_if(|former| former.id == header.session) {
-            first.heard = now;
+            first.last_heard = now;
             let second = peer.live.replace(*first);
-            peer.second = second.as_ref().map(|second| (second.id, now));
+            peer.duplicate = second.as_ref().map(|second| (second.id, now));
             return match second {
-                Some(second) => Proof::Both { second: second.id, from: second.from },
-                None => Proof::New,
+                Some(second) => ProofOutcome::DuplicateDaemon { second: second.id, from: second.from },
+                None => ProofOutcome::NewSession,
             };
         }
-        let window = Window::after(header.counter);
-        let session = Session { id: header.session, window, since: now, heard: now, from };
+        let window = ReplayWindow::after(header.counter);
+        let session = ProvenSession { id: header.session, window, since: now, last_heard: now, from };
         peer.former = peer.live.replace(session).map(Box::new);
-        peer.second = None;
-        Proof::New
+        peer.duplicate = None;
+        ProofOutcome::NewSession
     }
 
     /// Returns the challenge for a server.
     pub(crate) fn challenge(&mut self, server: usize, random: u64, now: Time) -> [u8; 8] {
-        self.peer(server).challenge.get(random, now)
+        self.peer_mut(server).challenge.get(random, now)
     }
 
     /// Returns the challenge for a sender at another address than the config's; none if the last
     /// one was sent a moment ago.
-    pub(crate) fn challenge_elsewhere(&mut self, server: usize, random: u64, now: Time) -> Option<[u8; 8]> {
-        let (challenge, answered) = &mut self.peer(server).elsewhere;
-        is_time(answered, limits::CHALLENGE_PAUSE, now).then(|| challenge.get(random, now))
+    pub(crate) fn challenge_other_address(
+        &mut self,
+        server: usize,
+        random: u64,
+        now: Time,
+    ) -> Option<[u8; 8]> {
+        let (challenge, answered) = &mut self.peer_mut(server).other_address_challenge;
+        pass_rate_limit(answered, limits::MIN_CHALLENGE_INTERVAL, now).then(|| challenge.get(random, now))
     }
 
     /// Returns whether a hello proves that a daemon with a server's id runs at another address than
     /// the config's. If the one at the config's address is heard after that, there are two.
-    pub(crate) fn proves_elsewhere(&mut self, header: &Header, hello: Option<Hello>, now: Time) -> bool {
-        let peer = self.peer(header.server);
-        let proves = hello.is_some_and(|hello| peer.elsewhere.0.is_answered(&hello, now));
+    pub(crate) fn verify_other_address(
+        &mut self,
+        header: &PacketHeader,
+        hello: Option<Hello>,
+        now: Time,
+    ) -> bool {
+        let peer = self.peer_mut(header.server);
+        let proves = hello.is_some_and(|hello| peer.other_address_challenge.0.verify(&hello, now));
         if proves {
             // If there are several, all count as known since the first one came.
-            let known = peer.second.map(|(_, since)| since);
-            let lately = known.filter(|since| now.since(*since) <= limits::DUPLICATE_MEMORY);
-            peer.second = Some((header.session, lately.unwrap_or(now)));
+            let known = peer.duplicate.map(|(_, since)| since);
+            let lately = known.filter(|since| now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
+            peer.duplicate = Some((header.session, lately.unwrap_or(now)));
         }
         proves
     }
 
     /// Returns true every other time: a sender at another address is then challenged at the address
     /// in the config.
-    pub(crate) fn is_turn_of_config(&mut self, server: usize) -> bool {
-        let turn = &mut self.peer(server).ask_by_config;
+    pub(crate) fn alternate_challenge_target(&mut self, server: usize) -> bool {
+        let turn = &mut self.peer_mut(server).challenge_configured_address;
         *turn = !*turn;
         !*turn
     }
 
     /// Returns whether a session that has not proven itself may be answered now.
     pub(crate) fn may_answer(&mut self, server: usize, now: Time) -> bool {
-        is_time(&mut self.peer(server).answered, limits::CHALLENGE_PAUSE, now)
+        pass_rate_limit(&mut self.peer_mut(server).last_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
     }
 
     /// Returns whether two daemons with this id may be informed about each other now.
-    pub(crate) fn may_tell(&mut self, server: usize, now: Time) -> bool {
-        is_time(&mut self.peer(server).told, limits::CHALLENGE_PAUSE * 10, now)
+    pub(crate) fn may_notify_duplicate(&mut self, server: usize, now: Time) -> bool {
+        pass_rate_limit(
+            &mut self.peer_mut(server).duplicate_notified_at,
+            limits::MIN_CHALLENGE_INTERVAL * 10,
+            now,
+        )
     }
 
     /// Returns the live session of a server and for how long it is known, if it was heard recently
     /// and is not the one in the header.
-    pub(crate) fn other_lives(&self, header: &Header, now: Time) -> Option<(u64, std::time::Duration)> {
-        let live = self.known(header.server)?.live.as_ref()?;
-        let lately = now.since(live.heard) <= limits::DUPLICATE_MEMORY;
+    pub(crate) fn other_live_session(
+        &self,
+        header: &PacketHeader,
+        now: Time,
+    ) -> Option<(u64, std::time::Duration)> {
+        let live = self.get(header.server)?.live.as_ref()?;
+        let lately = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
         (lately && live.id != header.session).then(|| (live.id, now.since(live.since)))
     }
 
     /// Returns true if a session of this server has proven itself.
     pub(crate) fn is_live(&self, server: usize) -> bool {
-        self.known(server).is_some_and(|peer| peer.live.is_some())
+        self.get(server).is_some_and(|peer| peer.live.is_some())
     }
 
     /// Returns when the live session of a server was last heard.
-    pub(crate) fn heard(&self, server: usize) -> Option<Time> {
-        self.known(server)?.live.as_ref().map(|live| live.heard)
+    pub(crate) fn last_heard(&self, server: usize) -> Option<Time> {
+        self.get(server)?.live.as_ref().map(|live| live.last_heard)
     }
 
     /// Returns when the live session of a server proved itself.
     pub(crate) fn proven_since(&self, server: usize) -> Option<Time> {
-        self.known(server)?.live.as_ref().map(|live| live.since)
+        self.get(server)?.live.as_ref().map(|live| live.since)
     }
 
     /// Returns the live session of a server.
     #[cfg(test)]
     pub(crate) fn live_session(&self, server: usize) -> Option<u64> {
-        self.known(server)?.live.as_ref().map(|live| live.id)
+        self.get(server)?.live.as_ref().map(|live| live.id)
     }
 
     /// Returns the id of the key that a server used last.
     pub(crate) fn key(&self, server: usize) -> Option<u8> {
-        self.known(server)?.key
+        self.get(server)?.key
     }
 
     /// Returns the newest wire version that a server speaks, if it is known.
-    pub(crate) fn wire(&self, server: usize) -> Option<u8> {
-        self.known(server)?.wire
+    pub(crate) fn wire_version(&self, server: usize) -> Option<u8> {
+        self.get(server)?.wire
     }
 
     /// Keeps a body that was sent to a server which may not know this session yet.
-    pub(crate) fn keep(&mut self, server: usize, body: &[u8], now: Time) {
-        self.peer(server).unheard = Some((body.to_vec(), now));
+    pub(crate) fn buffer_for_resend(&mut self, server: usize, body: &[u8], now: Time) {
+        self.peer_mut(server).resend_buffer = Some((body.to_vec(), now));
     }
 
     /// Takes the body that was kept for a server, if it is recent enough to be sent again.
-    pub(crate) fn take_unheard(&mut self, server: usize, now: Time) -> Option<Vec<u8>> {
-        let (body, sent) = self.peers.get_mut(server)?.as_mut()?.unheard.take()?;
-        (now.since(sent) <= limits::REPEAT_WITHIN).then_some(body)
+    pub(crate) fn take_resend_buffer(&mut self, server: usize, now: Time) -> Option<Vec<u8>> {
+        let (body, sent) = self.peers.get_mut(server)?.as_mut()?.resend_buffer.take()?;
+        (now.since(sent) <= limits::HANDSHAKE_RESEND_WINDOW).then_some(body)
     }
 }
 
@@ -377,8 +405,8 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn header(session: u64, counter: u64) -> Header {
-        Header { wire: 1, key: 0, server: 1, session, counter }
+    fn header(session: u64, counter: u64) -> PacketHeader {
+        PacketHeader { wire: 1, key: 0, server: 1, session, counter }
     }
 
     fn hello(proof: [u8; 8]) -> Hello {
@@ -387,40 +415,65 @@ mod tests {
 
     const AT: Time = Time::from_millis(1_000);
 
-    fn live(sessions: &mut Sessions, session: u64, now: Time) -> Proof {
+    fn live(sessions: &mut Sessions, session: u64, now: Time) -> ProofOutcome {
         let challenge = sessions.challenge(1, session ^ 0xABCD, now);
-        sessions.prove(&header(session, 1), &hello(challenge), None, now)
+        sessions.verify_proof(&header(session, 1), &hello(challenge), None, now)
     }
 
     #[test]
     fn only_an_echo_makes_a_session_live() {
         let mut sessions = Sessions::default();
-        assert_eq!(sessions.mark(&header(7, 1), AT), SessionStanding::Unproven);
-        assert!(matches!(sessions.prove(&header(7, 1), &hello([0; 8]), None, AT), Proof::Nothing));
+        assert_eq!(sessions.mark_received(&header(7, 1), AT), SessionStatus::Unproven);
+        assert!(matches!(
+            sessions.verify_proof(&header(7, 1), &hello([0; 8]), None, AT),
+            ProofOutcome::Unchanged
+        ));
         let challenge = sessions.challenge(1, 5, AT);
         assert_eq!(sessions.challenge(1, 6, AT), challenge, "the same until it is answered");
-        assert!(matches!(sessions.prove(&header(7, 2), &hello(challenge), None, AT), Proof::New));
-        assert_eq!(sessions.check(&header(7, 2)), Err(Refusal::Replay));
-        assert_eq!(sessions.mark(&header(7, 3), AT), SessionStanding::Live);
-        assert!(matches!(sessions.prove(&header(8, 1), &hello(challenge), None, AT), Proof::Nothing), "once");
+        assert!(matches!(
+            sessions.verify_proof(&header(7, 2), &hello(challenge), None, AT),
+            ProofOutcome::NewSession
+        ));
+        assert_eq!(sessions.check_replay(&header(7, 2)), Err(Refusal::Replay));
+        assert_eq!(sessions.mark_received(&header(7, 3), AT), SessionStatus::Live);
+        assert!(
+            matches!(
+                sessions.verify_proof(&header(8, 1), &hello(challenge), None, AT),
+                ProofOutcome::Unchanged
+            ),
+            "once"
+        );
         let challenge = sessions.challenge(1, 9, AT);
-        let late = AT + limits::CHALLENGE_LIFE + Duration::from_nanos(1);
-        assert!(matches!(sessions.prove(&header(8, 1), &hello(challenge), None, late), Proof::Nothing));
+        let late = AT + limits::CHALLENGE_TTL + Duration::from_nanos(1);
+        assert!(matches!(
+            sessions.verify_proof(&header(8, 1), &hello(challenge), None, late),
+            ProofOutcome::Unchanged
+        ));
         assert!(sessions.challenge(1, 10, late) != challenge);
     }
 
     #[test]
     fn a_new_process_takes_over_and_the_old_one_does_not_come_back() {
         let mut sessions = Sessions::default();
-        assert!(matches!(live(&mut sessions, 7, AT), Proof::New));
-        assert!(matches!(live(&mut sessions, 8, AT), Proof::New));
-        assert_eq!(sessions.mark(&header(8, 2), AT), SessionStanding::Live);
-        assert_eq!(sessions.mark(&header(7, 2), AT), SessionStanding::Unproven, "it must prove itself again");
-        let Proof::Both { second: 8, .. } = live(&mut sessions, 7, AT) else { panic!("both live") };
-        assert_eq!(sessions.mark(&header(7, 3), AT), SessionStanding::Live, "the first keeps all");
-        assert_eq!(sessions.mark(&header(8, 3), AT), SessionStanding::Second);
-        let later = AT + limits::DUPLICATE_MEMORY + Duration::from_nanos(1);
-        assert_eq!(sessions.mark(&header(8, 4), later), SessionStanding::Unproven, "the first is silent");
+        assert!(matches!(live(&mut sessions, 7, AT), ProofOutcome::NewSession));
+        assert!(matches!(live(&mut sessions, 8, AT), ProofOutcome::NewSession));
+        assert_eq!(sessions.mark_received(&header(8, 2), AT), SessionStatus::Live);
+        assert_eq!(
+            sessions.mark_received(&header(7, 2), AT),
+            SessionStatus::Unproven,
+            "it must prove itself again"
+        );
+        let ProofOutcome::DuplicateDaemon { second: 8, .. } = live(&mut sessions, 7, AT) else {
+            panic!("both live")
+        };
+        assert_eq!(sessions.mark_received(&header(7, 3), AT), SessionStatus::Live, "the first keeps all");
+        assert_eq!(sessions.mark_received(&header(8, 3), AT), SessionStatus::Duplicate);
+        let later = AT + limits::DUPLICATE_ID_WINDOW + Duration::from_nanos(1);
+        assert_eq!(
+            sessions.mark_received(&header(8, 4), later),
+            SessionStatus::Unproven,
+            "the first is silent"
+        );
     }
 
     /// A flood spends its own budget, not that of the live session at the right address.
@@ -429,11 +482,11 @@ mod tests {
         let mut sessions = Sessions::default();
         live(&mut sessions, 7, AT);
         let opened = (0..10_000).filter(|_| sessions.charge(&header(9, 1), true, AT).is_ok()).count();
-        assert_eq!(opened, limits::BURST as usize);
+        assert_eq!(opened, limits::DECRYPT_BURST as usize);
         assert!(sessions.charge(&header(7, 1), true, AT).is_ok());
         assert!(sessions.charge(&header(9, 1), false, AT).is_ok());
         let later = AT + Duration::from_secs(1);
         let opened = (0..10_000).filter(|_| sessions.charge(&header(9, 1), true, later).is_ok()).count();
-        assert_eq!(opened, limits::RATE as usize);
+        assert_eq!(opened, limits::DECRYPT_RATE as usize);
     }
 }

@@ -14,68 +14,78 @@ use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{Edit, HOME};
-use crate::config::{Failback, PORT, no_key};
+use crate::config::{DEFAULT_PORT, Failback, default_key};
 use crate::io::Command;
 use crate::node::channel::nat::SealMismatch;
 use crate::node::explain::Observer;
-use crate::report::hint::{HintStep, OperatorHint, StepPremise, by_number, listed, named};
-use crate::rules::view::Life;
+use crate::report::hint::{
+    HintStep, OperatorHint, StepPrecondition, join_first_names, join_names, pluralize,
+};
+use crate::rules::view::Liveness;
 use crate::wire::ring::key_id;
 
 /// How long a server may be away before there is a hint: a restart is no trouble.
-const MISSED: Duration = Duration::from_secs(10);
+const MISSING_SERVER_HINT_DELAY: Duration = Duration::from_secs(10);
 
 /// Number of hints about items that are nowhere. More would hide the others.
-const NOWHERE: usize = 3;
+const MAX_UNHELD_HINTS: usize = 3;
 
 impl Observer<'_> {
     /// Returns all hints, the most urgent first.
     pub(crate) fn hints(&self, now: Time) -> Vec<OperatorHint> {
-        let recent = |at: Time| now.since(at) <= limits::HINT_LIFE;
+        let recent = |at: Time| now.since(at) <= limits::HINT_TTL;
         let mut hints: Vec<_> = self.removed_hint().into_iter().collect();
         hints.extend(self.network_hints(now));
         hints.extend(self.cluster.catalog_hints(self.base));
-        hints.extend(self.nowhere_hints());
-        hints.extend(self.missing_hint(now));
+        hints.extend(self.unheld_hints());
+        hints.extend(self.missing_servers_hint(now));
         hints.extend(self.base.cx.nat_hints(now));
-        hints.extend(self.base.cx.place_hints());
+        hints.extend(self.base.cx.address_hints());
         hints.extend(self.cluster.lookup_hints(self.base));
         hints.extend(self.base.leases.clock_hints(&self.base.cx, now));
         hints.extend(self.items.own_address_hint(self.base));
         hints.extend(self.items.host_item_hint(self.base));
-        hints.extend(self.stay_hints());
+        hints.extend(self.manual_failback_hints());
         hints.extend(self.role_hints());
         hints.extend(self.key_hint());
-        for (server, unopened) in &self.base.cx.channel.refused.unopened {
-            let heard =
-                self.base.cx.channel.sessions.heard(*server).is_some_and(|heard| heard >= unopened.first);
-            if !recent(unopened.last) || unopened.count < crate::node::channel::admission::HINT_AFTER || heard
+        for (server, unopened) in &self.base.cx.channel.refused.undecryptable {
+            let heard = self
+                .base
+                .cx
+                .channel
+                .sessions
+                .last_heard(*server)
+                .is_some_and(|heard| heard >= unopened.first_at);
+            if !recent(unopened.last_at)
+                || unopened.count < crate::node::channel::admission::UNDECRYPTABLE_HINT_THRESHOLD
+                || heard
             {
                 continue;
             }
             let spec = &self.base.cx.config.servers[*server];
-            let what = if unopened.why == Refusal::Version {
+            let what = if unopened.reason == Refusal::Version {
                 "have a protocol version that this server does not know: update the older of the two"
                     .to_owned()
             } else {
-                self.base.cx.why_unopened(*server)
+                self.base.cx.describe_seal_mismatch(*server)
             };
             let hint =
                 OperatorHint::new(format!("datagrams from {} (server {}) {what}", spec.addr.ip(), spec.id));
-            hints.push(match self.base.cx.channel.nat.found(*server) {
+            hints.push(match self.base.cx.channel.nat.seal_mismatch(*server) {
                 Some(SealMismatch::FileKey) => {
-                    let wish = StepPremise::Wish(format!("to let {} in", spec.id));
+                    let wish = StepPrecondition::Wish(format!("to let {} in", spec.id));
                     hint.run(wish, Command::KeyAddOwn)
                 }
                 Some(SealMismatch::OtherKey) if !self.base.members.has_quorum => {
                     let changed = "or, if the key was changed while this server was off".to_owned();
-                    hint.run_on(vec![spec.id.clone()], StepPremise::Wish(changed), Command::KeyAddOwn)
+                    hint.run_on(vec![spec.id.clone()], StepPrecondition::Wish(changed), Command::KeyAddOwn)
                 }
                 _ => hint,
             });
         }
-        for (server, (at, since, beside)) in &self.base.cx.channel.refused.elsewhere {
-            let heard = self.base.cx.channel.sessions.heard(*server).is_some_and(|heard| heard >= *since);
+        for (server, (at, since, beside)) in &self.base.cx.channel.refused.seen_at_other_address {
+            let heard =
+                self.base.cx.channel.sessions.last_heard(*server).is_some_and(|heard| heard >= *since);
             if !recent(*since) || heard && !beside {
                 continue;
             }
@@ -100,11 +110,11 @@ impl Observer<'_> {
                 );
                 let edit = Edit::ChangeServer { id: id.clone(), change };
                 OperatorHint::new(trouble)
-                    .run(StepPremise::Moved(id.clone(), *at), Command::of_edits(vec![edit], false))
+                    .run(StepPrecondition::Moved(id.clone(), *at), Command::from_edits(vec![edit], false))
                     .act(format!("if {addr} is right, restart the daemon of {id}"))
             });
         }
-        hints.iter_mut().for_each(|hint| hint.global = self.base.cx.global);
+        hints.iter_mut().for_each(|hint| hint.global = self.base.cx.is_federation);
         hints
     }
 
@@ -112,12 +122,12 @@ impl Observer<'_> {
     /// itself that it cannot judge them.
     fn network_hints(&self, now: Time) -> Vec<OperatorHint> {
         let (cx, members) = (&self.base.cx, &self.base.members);
-        let mut hints: Vec<_> = self.contact_hint().into_iter().collect();
-        hints.extend(members.path_hints(cx).map(OperatorHint::new));
+        let mut hints: Vec<_> = self.no_quorum_hint().into_iter().collect();
+        hints.extend(members.transport_hints(cx).map(OperatorHint::new));
         hints.extend(members.loss_hints(cx));
-        hints.extend(members.cut_hints(cx, now));
-        hints.extend(members.way_hints(cx).into_iter().map(OperatorHint::new));
-        if hints.is_empty() || !members.was_late(now) {
+        hints.extend(members.partial_partition_hints(cx, now));
+        hints.extend(members.dead_path_hints(cx).into_iter().map(OperatorHint::new));
+        if hints.is_empty() || !members.has_recent_stall(now) {
             return hints;
         }
         let trouble = "this server was stopped or too busy a moment ago, and has missed answers of others";
@@ -130,14 +140,14 @@ impl Observer<'_> {
     /// Returns a hint if the config has a key, and the cluster goes on without one.
     fn key_hint(&self) -> Option<OperatorHint> {
         let cx = &self.base.cx;
-        let (ring, none) = (cx.channel.seals.ring(), no_key(&cx.config.cluster_id));
+        let (ring, none) = (cx.channel.seals.ring(), default_key(&cx.config.cluster_id));
         let (own, open) = (key_id(&cx.config.key), ring.active());
         (*ring.active_key() == none && cx.config.key != none).then(|| {
             OperatorHint::new(
                 "the config has a key, but the cluster still works without one, so anybody may join",
             )
-            .run(StepPremise::Always, Command::KeyUse { id: own })
-            .run(StepPremise::Always, Command::KeyRemove { id: open })
+            .run(StepPrecondition::Always, Command::KeyUse { id: own })
+            .run(StepPrecondition::Always, Command::KeyRemove { id: open })
         })
     }
 
@@ -149,7 +159,7 @@ impl Observer<'_> {
             let systems: Vec<_> =
                 me.systems.iter().map(|system| cx.config.systems[*system].name.clone()).collect();
             let mut value = Map::from_iter([("ip".to_owned(), json!(me.written()))]);
-            if me.addr.port() != PORT {
+            if me.addr.port() != DEFAULT_PORT {
                 value.insert("port".to_owned(), me.addr.port().into());
             }
             if !systems.is_empty() {
@@ -160,41 +170,41 @@ impl Observer<'_> {
                 .act("if that is right, stop this daemon")
                 .run_on(
                     cx.other_ids(),
-                    StepPremise::Wish("to use it again".into()),
-                    Command::of_edits(vec![edit], false),
+                    StepPrecondition::Wish("to use it again".into()),
+                    Command::from_edits(vec![edit], false),
                 )
         })
     }
 
     /// Returns a hint about the servers that are missing for longer than a restart takes. Without a
-    /// quorum, [`Self::contact_hint`] names them.
-    fn missing_hint(&self, now: Time) -> Option<OperatorHint> {
+    /// quorum, [`Self::no_quorum_hint`] names them.
+    fn missing_servers_hint(&self, now: Time) -> Option<OperatorHint> {
         let (cx, members) = (&self.base.cx, &self.base.members);
         let is_missing = |server: &usize| {
             let record = members.view.get(*server);
             let since = match record.life {
-                Life::Unknown => cx.started,
-                Life::Down => record.since,
-                Life::Up | Life::Left => return false,
+                Liveness::Unknown => cx.started,
+                Liveness::Down => record.since,
+                Liveness::Up | Liveness::Left => return false,
             };
             // A server that is heard has a hint of its own.
             !cx.config.servers[*server].retired
-                && now.since(since) >= MISSED
-                && !cx.channel.refused.is_heard_lately(*server, now)
+                && now.since(since) >= MISSING_SERVER_HINT_DELAY
+                && !cx.channel.refused.has_recent_from(*server, now)
         };
         let missing: Vec<_> = cx.others().filter(is_missing).collect();
         if missing.is_empty() || !members.has_quorum || members.is_removed() {
             return None;
         }
         let ids: Vec<String> = cx.ids(&missing).into_iter().map(str::to_owned).collect();
-        Some(OperatorHint::silent("", &ids).remove_gone(&ids, false))
+        Some(OperatorHint::unreachable_servers("", &ids).with_removal_step(&ids, false))
     }
 
     /// Returns a hint about the likely cause, if this node sees no quorum, and the way to go on.
-    fn contact_hint(&self) -> Option<OperatorHint> {
+    fn no_quorum_hint(&self) -> Option<OperatorHint> {
         let (cx, members) = (&self.base.cx, &self.base.members);
         // A server that does not vote needs a voter.
-        let no_voter = !cx.is_voter() && members.gone_voters(cx).len() == cx.config.voters.len();
+        let no_voter = !cx.is_voter() && members.unreachable_voters(cx).len() == cx.config.voters.len();
         if members.has_quorum && !no_voter || members.is_removed() {
             return None;
         }
@@ -209,8 +219,9 @@ impl Observer<'_> {
         let lost = cx.item_refs().filter(|at| !self.silent_holders(*at).is_empty());
         let lost: Vec<_> = lost.map(|at| cx.config.systems[at.system].items[at.item].name.as_str()).collect();
         if !lost.is_empty() {
-            let verb = by_number(lost.len(), "was", "were");
-            hint.trouble += &format!(". {} {verb} there, and {verb} probably lost with them", named(&lost));
+            let verb = pluralize(lost.len(), "was", "were");
+            hint.trouble +=
+                &format!(". {} {verb} there, and {verb} probably lost with them", join_first_names(&lost));
         }
         Some(hint)
     }
@@ -221,14 +232,14 @@ impl Observer<'_> {
         let id = cx.item_id(at);
         let had = |server: &usize| {
             members.view.is_up(*server)
-                && members.is_out_of_reach(*server)
-                && self.base.gossip.states(members, *server, id, ItemState::Active)
+                && members.is_unreachable(*server)
+                && self.base.gossip.has_published_state(members, *server, id, ItemState::Active)
         };
         cx.others().filter(had).collect()
     }
 
     /// Returns hints about items that no server holds, because those that may are down or drained.
-    fn nowhere_hints(&self) -> Vec<OperatorHint> {
+    fn unheld_hints(&self) -> Vec<OperatorHint> {
         let cx = &self.base.cx;
         if !self.base.members.has_quorum || self.base.members.is_removed() {
             return Vec::new();
@@ -238,8 +249,8 @@ impl Observer<'_> {
         for at in cx.item_refs() {
             let item = &cx.config.systems[at.system].items[at.item];
             // A holder may keep an item that belongs to a server that is down.
-            let placed = !self.items.holders_now(self.base, at).is_empty() || self.is_held(at);
-            if item.retired || placed || self.items.outside(self.base, at).is_some() {
+            let placed = !self.items.assigned_holders(self.base, at).is_empty() || self.is_held(at);
+            if item.retired || placed || self.items.external_owner(self.base, at).is_some() {
                 continue;
             }
             let may = |server: &usize| {
@@ -251,9 +262,9 @@ impl Observer<'_> {
             nowhere.entry((at.system, may)).or_default().push(at.item);
         }
         let hint = |((system, may), items): (&(usize, Vec<usize>), &Vec<usize>)| {
-            self.nowhere_hint(*system, may, items)
+            self.unheld_hint(*system, may, items)
         };
-        nowhere.iter().filter_map(hint).take(NOWHERE).collect()
+        nowhere.iter().filter_map(hint).take(MAX_UNHELD_HINTS).collect()
     }
 
     /// Returns whether a server that answers has an item.
@@ -261,18 +272,18 @@ impl Observer<'_> {
         let (members, id) = (&self.base.members, self.base.cx.item_id(at));
         let has = |server: usize| {
             members.view.is_up(server)
-                && !members.is_out_of_reach(server)
-                && self.base.gossip.states(members, server, id, ItemState::Active)
+                && !members.is_unreachable(server)
+                && self.base.gossip.has_published_state(members, server, id, ItemState::Active)
         };
         self.items.item_state(at).0 == ItemState::Active || self.base.cx.others().any(has)
     }
 
     /// Returns that hint for items that these servers may hold; none if one of them could.
-    fn nowhere_hint(&self, system: usize, may: &[usize], items: &[usize]) -> Option<OperatorHint> {
+    fn unheld_hint(&self, system: usize, may: &[usize], items: &[usize]) -> Option<OperatorHint> {
         let (cx, members) = (&self.base.cx, &self.base.members);
         let spec = &cx.config.systems[system];
         let names: Vec<_> = items.iter().map(|item| spec.items[*item].name.as_str()).collect();
-        let (names, is) = (named(&names), by_number(names.len(), "is", "are"));
+        let (names, is) = (join_first_names(&names), pluralize(names.len(), "is", "are"));
         let up: Vec<_> = may.iter().copied().filter(|server| members.view.is_up(*server)).collect();
         if let [_, ..] = &up[..] {
             let is_drained = |server: &usize| self.base.gossip.is_drained(cx, *server);
@@ -280,14 +291,14 @@ impl Observer<'_> {
             return up.iter().all(is_drained).then(|| {
                 let undrain = |id: &&str| HintStep::Type {
                     command: Command::Undrain { server: (*id).to_owned() },
-                    premise: StepPremise::Wish("when the work there is done".into()),
+                    premise: StepPrecondition::Wish("when the work there is done".into()),
                     on: Vec::new(),
                 };
                 let trouble = format!(
                     "{names} {is} nowhere: {} {} drained, and no other server may have {}",
-                    listed(&drained),
-                    by_number(drained.len(), "is", "are"),
-                    by_number(items.len(), "it", "them"),
+                    join_names(&drained),
+                    pluralize(drained.len(), "is", "are"),
+                    pluralize(items.len(), "it", "them"),
                 );
                 drained.iter().map(undrain).fold(OperatorHint::new(trouble), OperatorHint::step)
             });
@@ -299,16 +310,16 @@ impl Observer<'_> {
         }
         let trouble = format!(
             "{names} {is} nowhere: the config gives {} to {} only, and {} down",
-            by_number(items.len(), "it", "them"),
-            listed(&down),
-            by_number(down.len(), "that server is", "those servers are"),
+            pluralize(items.len(), "it", "them"),
+            join_names(&down),
+            pluralize(down.len(), "that server is", "those servers are"),
         );
-        let hint = OperatorHint::new(trouble).act(by_number(down.len(), "start it", "start one of them"));
+        let hint = OperatorHint::new(trouble).act(pluralize(down.len(), "start it", "start one of them"));
         // Voters leave one at a time. Without the last of these servers, the config has to say who may
         // have the items.
         let remove = |hint: OperatorHint, id: &&str| {
             let edit = Edit::RemoveServer { id: (*id).to_owned() };
-            hint.run(StepPremise::Gone(vec![(*id).to_owned()]), Command::of_edits(vec![edit], false))
+            hint.run(StepPrecondition::Gone(vec![(*id).to_owned()]), Command::from_edits(vec![edit], false))
         };
         Some(down.iter().fold(hint, remove))
     }
@@ -338,7 +349,9 @@ impl Observer<'_> {
         let id = self.base.cx.item_id(at);
         let has = |server: &&usize| match **server == self.base.cx.config.me {
             true => self.items.item_state(at).0 == ItemState::Active,
-            false => self.base.gossip.states(&self.base.members, **server, id, ItemState::Active),
+            false => {
+                self.base.gossip.has_published_state(&self.base.members, **server, id, ItemState::Active)
+            }
         };
         let name = |server: &usize| self.base.cx.config.servers[*server].id.as_str();
         let item = &self.base.cx.config.systems[at.system].items[at.item];
@@ -352,13 +365,13 @@ impl Observer<'_> {
         let names: Vec<_> = servers.iter().map(name).collect();
         let both = if names.len() == 2 { "both" } else { "all" };
         let trouble =
-            format!("{} {both} say that they are the primary of the database; {stays}", listed(&names));
+            format!("{} {both} say that they are the primary of the database; {stays}", join_names(&names));
         let act = "find out which of them has the newest data, and stop the others or make them standbys";
         Some(OperatorHint::new(trouble).act(act))
     }
 
     /// Returns hints about items that stay away from home until an operator moves them back.
-    fn stay_hints(&self) -> Vec<OperatorHint> {
+    fn manual_failback_hints(&self) -> Vec<OperatorHint> {
         let away = |at: ItemRef| {
             let system = &self.base.cx.config.systems[at.system];
             let item = &system.items[at.item];
@@ -374,12 +387,14 @@ impl Observer<'_> {
                 let name = &item.name;
                 let trouble =
                     format!("item {name} stays on {stay}, and its home is {home} (\"failback\": \"manual\")");
-                OperatorHint::new(trouble)
-                    .run(StepPremise::Wish("to send it home".into()), Command::of_edits(vec![edit], false))
+                OperatorHint::new(trouble).run(
+                    StepPrecondition::Wish("to send it home".into()),
+                    Command::from_edits(vec![edit], false),
+                )
             })
         };
-        let mut hints: Vec<_> = self.items.staying(self.base).filter_map(away).collect();
-        if self.cluster.replica.is_none() && self.items.staying(self.base).next().is_some() {
+        let mut hints: Vec<_> = self.items.sticky_items(self.base).filter_map(away).collect();
+        if self.cluster.replica.is_none() && self.items.sticky_items(self.base).next().is_some() {
             hints.push(OperatorHint::new(
                 "`failback` has no effect: this program keeps no catalog, so nobody remembers where an item stays",
             ));

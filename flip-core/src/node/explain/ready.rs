@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::time::Time;
-use crate::config::Release;
+use crate::config::ReleaseMechanism;
 use crate::node::explain::Observer;
-use crate::rules::supervise::Seen;
-use crate::rules::view::Life;
+use crate::rules::supervise::NodeSummary;
+use crate::rules::view::Liveness;
 
 /// Longest time for which the first hooks may keep a node from being ready, after it has looked for
 /// the other servers.
-const FIRST_HOOKS: Duration = Duration::from_secs(10);
+const STARTUP_HOOKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Observer<'_> {
     /// Returns this node's condition in a few numbers.
-    pub(crate) fn seen(&self, now: Time) -> Seen {
-        let mut seen = Seen {
+    pub(crate) fn summary(&self, now: Time) -> NodeSummary {
+        let mut seen = NodeSummary {
             ready: self.is_ready(now),
             leaving: self.base.members.leaving.is_some(),
             isolated: !self.base.members.has_quorum,
@@ -48,17 +48,21 @@ impl Observer<'_> {
         let timing = &self.base.cx.config.timing;
         // A server that never appears gets the grace period, then a case of about one window, and
         // then its verdict spreads.
-        let look = self.base.cx.started + self.base.cx.grace() + timing.ping_timeout * 2 + timing.settle;
+        let look =
+            self.base.cx.started + self.base.cx.startup_grace() + timing.ping_timeout * 2 + timing.settle;
         let known =
-            self.base.cx.others().all(|server| self.base.members.view.get(server).life != Life::Unknown);
+            self.base.cx.others().all(|server| self.base.members.view.get(server).life != Liveness::Unknown);
         let looked = known && self.base.members.has_quorum || now >= look;
-        looked && (!self.base.members.has_quorum || self.addresses_rest() || now >= look + FIRST_HOOKS)
+        looked
+            && (!self.base.members.has_quorum
+                || self.addresses_settled()
+                || now >= look + STARTUP_HOOKS_TIMEOUT)
     }
 
-    fn addresses_rest(&self) -> bool {
-        self.items.table.at_rest(|at| {
+    fn addresses_settled(&self) -> bool {
+        self.items.table.is_settled(|at| {
             let system = &self.base.cx.config.systems[at.system];
-            system.release == Release::Kernel && system.items[at.item].first.is_empty()
+            system.release == ReleaseMechanism::Kernel && system.items[at.item].first.is_empty()
         })
     }
 }

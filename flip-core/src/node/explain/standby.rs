@@ -5,56 +5,58 @@ use std::collections::BTreeMap;
 
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
-use crate::base::limits::{ENOUGH_VOTERS, PLANNED_STOP};
+use crate::base::limits::{AUTO_VOTER_TARGET, PLANNED_STOP_PERIOD};
 use crate::base::time::Time;
 use crate::node::explain::Observer;
-use crate::placement::plan::stop::lost_by_stop;
-use crate::placement::plan::{self, NoTakeover};
-use crate::report::hint::named;
-use crate::report::status::{ExposedBy, ExposedStatus, TROUBLES};
-use crate::rules::view::Life;
+use crate::placement::plan::stop::impact_of_stop;
+use crate::placement::plan::{self, TakeoverBlocker};
+use crate::report::hint::join_first_names;
+use crate::report::status::{ExposureCause, ExposureStatus, PROBLEMS_FACT};
+use crate::rules::view::Liveness;
 
 /// The reason that keeps an item from a server, and whether an operator wants that for a while.
-type Against = (String, bool);
+type StandbyObstacle = (String, bool);
 
 /// Why some items have no standby: the kind, and the reason against each server.
-type WhyExposed = (ExposedBy, Vec<(usize, String)>);
+type ExposureReasons = (ExposureCause, Vec<(usize, String)>);
 
 impl Observer<'_> {
     /// Returns the items that no server could take if their holder died, grouped by the reasons.
     /// None without a quorum, because that is the trouble then.
-    pub(crate) fn exposed(&self, now: Time) -> Option<Vec<ExposedStatus>> {
+    pub(crate) fn exposed_items(&self, now: Time) -> Option<Vec<ExposureStatus>> {
         let cx = &self.base.cx;
         if !self.base.members.has_quorum || self.base.members.is_removed() {
             return None;
         }
-        let without_vote = self.missing_votes();
-        let mut groups: BTreeMap<WhyExposed, Vec<ItemRef>> = BTreeMap::new();
-        for exposed in plan::exposed(&cx.config, self.items.cluster_state(self.base, now)) {
+        let without_vote = self.pending_voters();
+        let mut groups: BTreeMap<ExposureReasons, Vec<ItemRef>> = BTreeMap::new();
+        for exposed in plan::unprotected_items(&cx.config, self.items.cluster_state(self.base, now)) {
             let at = exposed.item;
-            if self.items.outside(self.base, at).is_some() {
+            if self.items.external_owner(self.base, at).is_some() {
                 continue;
             }
             let spec = &cx.config.systems[at.system].items[at.item];
             let mut others = (0..cx.config.servers.len())
                 .filter(|server| *server != exposed.holder)
                 .filter(|server| cx.config.takes_part(*server, at.system) && spec.may_be_on(*server));
-            let against: Vec<(usize, Against)> = match exposed.because {
-                NoTakeover::Config if !without_vote.is_empty() && others.next().is_some() => {
+            let against: Vec<(usize, StandbyObstacle)> = match exposed.because {
+                TakeoverBlocker::Config if !without_vote.is_empty() && others.next().is_some() => {
                     without_vote.clone()
                 }
-                NoTakeover::Config => {
-                    groups.entry((ExposedBy::Config, Vec::new())).or_default().push(at);
+                TakeoverBlocker::Config => {
+                    groups.entry((ExposureCause::Config, Vec::new())).or_default().push(at);
                     continue;
                 }
-                NoTakeover::Quorum => {
+                TakeoverBlocker::Quorum => {
                     let gone = cx.config.voters.iter().copied();
-                    gone.filter_map(|voter| Some((voter, self.is_gone(voter)?))).collect()
+                    gone.filter_map(|voter| Some((voter, self.absence_reason(voter)?))).collect()
                 }
-                NoTakeover::Servers => others.map(|server| (server, self.keeps_away(at, server))).collect(),
+                TakeoverBlocker::Servers => {
+                    others.map(|server| (server, self.standby_obstacle(at, server))).collect()
+                }
             };
             let planned = against.iter().all(|(_, (_, planned))| *planned);
-            let by = if planned { ExposedBy::Operator } else { ExposedBy::Trouble };
+            let by = if planned { ExposureCause::Operator } else { ExposureCause::Trouble };
             let mut why: Vec<_> = against.into_iter().map(|(server, (why, _))| (server, why)).collect();
             let has_standby = why.iter().any(|(server, _)| self.items.may_be_standby(self.base, *server, at));
             if let Some((_, last)) = why.last_mut().filter(|_| has_standby) {
@@ -66,78 +68,84 @@ impl Observer<'_> {
     }
 
     /// Returns the servers that run and wait for their vote, while too few vote to lose one.
-    fn missing_votes(&self) -> Vec<(usize, Against)> {
+    fn pending_voters(&self) -> Vec<(usize, StandbyObstacle)> {
         let cx = &self.base.cx;
         let is_missed = |server: &&usize| {
-            cx.config.voters.len() < ENOUGH_VOTERS && self.base.members.view.is_up(**server)
+            cx.config.voters.len() < AUTO_VOTER_TARGET && self.base.members.view.is_up(**server)
         };
         let why = |server: &usize| (*server, ("gets its vote in some seconds".to_owned(), false));
-        cx.newcomers.iter().filter(is_missed).map(why).collect()
+        cx.pending_voters.iter().filter(is_missed).map(why).collect()
     }
 
-    fn exposed_status(&self, by: ExposedBy, why: &[(usize, String)], items: &[ItemRef]) -> ExposedStatus {
+    fn exposed_status(
+        &self,
+        by: ExposureCause,
+        why: &[(usize, String)],
+        items: &[ItemRef],
+    ) -> ExposureStatus {
         let config = &self.base.cx.config;
         let names = items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
         let names: Vec<_> = names.collect();
         let reasons: Vec<_> =
             why.iter().map(|(server, why)| format!("{}: {why}", config.servers[*server].id)).collect();
         let reasons = match by {
-            ExposedBy::Config => "by the config".to_owned(),
+            ExposureCause::Config => "by the config".to_owned(),
             _ => reasons.join("; "),
         };
-        ExposedStatus {
+        ExposureStatus {
             by,
-            text: format!("no other server could take {} ({reasons})", named(&names)),
+            text: format!("no other server could take {} ({reasons})", join_first_names(&names)),
             items: names.into_iter().map(str::to_owned).collect(),
         }
     }
 
     /// Returns why a server should not stop now; none if no item would be missing then.
-    pub(crate) fn against_stop(&self, server: usize, now: Time) -> Option<String> {
+    pub(crate) fn stop_refusal(&self, server: usize, now: Time) -> Option<String> {
         let config = &self.base.cx.config;
-        let mut lost = lost_by_stop(config, &self.items.cluster_state(self.base, now), server);
-        lost.items.retain(|at| self.items.outside(self.base, *at).is_none());
-        let first = *lost.items.first()?;
+        let mut lost = impact_of_stop(config, &self.items.cluster_state(self.base, now), server);
+        lost.lost_items.retain(|at| self.items.external_owner(self.base, *at).is_none());
+        let first = *lost.lost_items.first()?;
         let spec = &config.systems[first.system].items[first.item];
-        let is_missed = |other: &usize| match lost.quorum {
+        let is_missed = |other: &usize| match lost.has_quorum {
             true => config.takes_part(*other, first.system) && spec.may_be_on(*other),
-            false => config.voters.contains(other) && lost.gone.contains(other),
+            false => config.voters.contains(other) && lost.stopped_servers.contains(other),
         };
         let others = (0..config.servers.len()).filter(|other| *other != server).filter(is_missed);
-        let why =
-            |other: usize| format!("{} ({})", config.servers[other].id, self.keeps_away(first, other).0);
+        let why = |other: usize| {
+            format!("{} ({})", config.servers[other].id, self.standby_obstacle(first, other).0)
+        };
         let why: Vec<_> = others.map(why).collect();
         let next = match &why.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            [] if lost.quorum => "The config gives this to no other server".to_owned(),
+            [] if lost.has_quorum => "The config gives this to no other server".to_owned(),
             [] => "By the config, there is no quorum without it".to_owned(),
-            others => format!("Wait for {}", named(others)),
+            others => format!("Wait for {}", join_first_names(others)),
         };
-        let names = lost.items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
-        let names = named(&names.collect::<Vec<_>>());
+        let names = lost.lost_items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
+        let names = join_first_names(&names.collect::<Vec<_>>());
         let id = &config.servers[server].id;
         Some(format!("{id} may not stop now: no server would have {names}. {next}"))
     }
 
     /// Returns why a server is not there; none if nothing speaks against it.
-    fn is_gone(&self, server: usize) -> Option<Against> {
+    fn absence_reason(&self, server: usize) -> Option<StandbyObstacle> {
         let record = self.base.members.view.get(server);
         match record.life {
-            Life::Down => Some(("down".to_owned(), false)),
+            Liveness::Down => Some(("down".to_owned(), false)),
             // Somebody may have forgotten it, or its service does not start at boot.
-            Life::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP => {
+            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => {
                 Some(("stopped over 15 minutes ago; there: systemctl enable --now flip".to_owned(), false))
             }
-            Life::Left => Some(("stopped".to_owned(), true)),
-            Life::Up | Life::Unknown => None,
+            Liveness::Left => Some(("stopped".to_owned(), true)),
+            Liveness::Up | Liveness::Unknown => None,
         }
     }
 
     /// Returns what keeps an item from a server that may have it by the config.
-    fn keeps_away(&self, at: ItemRef, server: usize) -> Against {
+    fn standby_obstacle(&self, at: ItemRef, server: usize) -> StandbyObstacle {
         let Self { base, items, .. } = self;
         let (cx, gossip, members) = (&base.cx, &base.gossip, &base.members);
         let trouble = |why: &str| (why.to_owned(), false);
-        if let Some(gone) = self.is_gone(server) {
+        if let Some(gone) = self.absence_reason(server) {
             return gone;
         }
         if gossip.is_drained(cx, server) {
@@ -149,11 +157,11 @@ impl Observer<'_> {
         if gossip.is_inactive(members, server) {
             return trouble(&gossip.inactive_reasons(members, server).join(", "));
         }
-        let told = self.told_trouble(at, server);
+        let told = self.reported_problem(at, server);
         if items.may_be_standby(base, server, at) {
             return (told.unwrap_or_else(|| "unhealthy".to_owned()), true);
         }
-        if items.failed_on(base, server, at) {
+        if items.has_only_hook_failure(base, server, at) {
             return (told.unwrap_or_else(|| "its hooks fail there".to_owned()), false);
         }
         match items.fitness_on(base, server, at) {
@@ -167,17 +175,17 @@ impl Observer<'_> {
     }
 
     /// Returns the trouble that a server told about an item or its system.
-    pub(crate) fn told_trouble(&self, at: ItemRef, server: usize) -> Option<String> {
+    pub(crate) fn reported_problem(&self, at: ItemRef, server: usize) -> Option<String> {
         let system = &self.base.cx.config.systems[at.system];
-        let mut told = self.server_troubles(server);
+        let mut told = self.reported_problems(server);
         let own = format!("{}/{}", system.name, system.items[at.item].name);
         told.remove(&own).or_else(|| told.remove(&system.name))
     }
 
     /// Returns the troubles that a server told about itself, by system or `system/item`.
-    pub(crate) fn server_troubles(&self, server: usize) -> BTreeMap<String, String> {
-        let facts = self.base.gossip.facts_by_scripts(&self.base.members, server);
-        let text = facts.and_then(|facts| facts.get(TROUBLES));
+    pub(crate) fn reported_problems(&self, server: usize) -> BTreeMap<String, String> {
+        let facts = self.base.gossip.current_script_facts(&self.base.members, server);
+        let text = facts.and_then(|facts| facts.get(PROBLEMS_FACT));
         // A program that embeds a node may say something else under this name.
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }

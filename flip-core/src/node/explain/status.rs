@@ -4,13 +4,13 @@ use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::{Time, millis};
-use crate::config::{Isolated, System};
+use crate::config::{IsolationPolicy, System};
 use crate::node::explain::Observer;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 use crate::node::items::health::CheckReport;
 use crate::report::status::{
-    CaseStatus, CatalogStatus, CheckHealth, CheckStatus, HolderStatus, ItemStatus, MemberState, MemberStatus,
-    OlderStatus, Status, TROUBLES,
+    CaseStatus, CatalogStatus, CheckHealth, CheckStatus, DrainingStatus, HolderStatus, ItemStatus,
+    MemberState, MemberStatus, PROBLEMS_FACT, Status,
 };
 
 impl Observer<'_> {
@@ -28,14 +28,14 @@ impl Observer<'_> {
             edits: replica.catalog.len(),
             pushes: replica.pushes.len(),
             complete: replica.catalog.is_complete() || self.cluster.adoption.wanted.servers.len() == 1,
-            conflicts: replica.catalog.others().keys().map(id).collect(),
-            refuses: replica.trouble.clone(),
-            invalid: replica.invalid.clone(),
+            conflicts: replica.catalog.file_conflicts().keys().map(id).collect(),
+            refuses: replica.write_error.clone(),
+            invalid: replica.config_error.clone(),
         })
     }
 
     /// Returns the whole status.
-    pub(crate) fn report(&self, now: Time) -> Status {
+    pub(crate) fn status(&self, now: Time) -> Status {
         let named = &self.base.cx.config.servers[..self.base.cx.config.named_servers()];
         let ids: Vec<ShortId> = named.iter().map(|server| server.short).collect();
         let servers = 0..self.base.cx.config.servers.len();
@@ -50,8 +50,8 @@ impl Observer<'_> {
             members: servers.map(|server| self.member_status(server, now)).collect(),
             items: self.base.cx.item_refs().map(|at| self.item_status(at, now)).collect(),
             refused: self.base.cx.channel.refused.counts(),
-            grants_in_ms: self.grants_in(now),
-            exposed: self.exposed(now),
+            grants_in_ms: self.time_until_grants_ms(now),
+            exposed: self.exposed_items(now),
             frozen: self.base.cx.config.frozen.clone(),
             federation: None,
             hints: Vec::new(),
@@ -69,11 +69,11 @@ impl Observer<'_> {
     }
 
     /// Returns the time until this voter grants leases; none if it does, or if nobody else asks.
-    fn grants_in(&self, now: Time) -> Option<u64> {
-        let Base { cx, leases, .. } = self.base;
+    fn time_until_grants_ms(&self, now: Time) -> Option<u64> {
+        let LowerLayers { cx, leases, .. } = self.base;
         let asked = cx.is_voter() && cx.config.voters.len() > 1;
         let needed = asked && cx.config.systems.iter().any(System::has_leases);
-        Some(millis(leases.silent_for(now))).filter(|left| needed && *left > 0)
+        Some(millis(leases.quarantine_remaining(now))).filter(|left| needed && *left > 0)
     }
 
     /// Returns the status of one server.
@@ -86,7 +86,7 @@ impl Observer<'_> {
             down_ballots: self
                 .base
                 .members
-                .standing(&self.base.cx, server, now)
+                .down_ballots(&self.base.cx, server, now)
                 .into_iter()
                 .map(|(voter, _)| self.base.cx.config.servers[voter].id.clone())
                 .collect(),
@@ -115,18 +115,18 @@ impl Observer<'_> {
                 .map(|took| u32::try_from(took.as_micros()).unwrap_or(u32::MAX)),
             case,
             retired: spec.retired,
-            config_differs: self.base.members.reported_for_config().any(|other| other == server),
-            older_release: server != self.base.cx.config.me && self.base.members.is_older(server),
+            config_differs: self.base.members.servers_with_reported_skew().any(|other| other == server),
+            older_release: server != self.base.cx.config.me && self.base.members.runs_older_release(server),
             drained: self.base.gossip.is_drained(&self.base.cx, server),
             inactive: self.base.gossip.inactive_reasons(&self.base.members, server),
             facts: {
                 let mut facts = self.base.gossip.script_facts(&self.base.members, server);
-                facts.remove(TROUBLES);
+                facts.remove(PROBLEMS_FACT);
                 facts
             },
-            troubles: self.server_troubles(server),
+            troubles: self.reported_problems(server),
             immature_ms: (state == MemberState::Up)
-                .then(|| millis(self.base.members.mature_at(&self.base.cx, server, now).since(now)))
+                .then(|| millis(self.base.members.hold_down_end(&self.base.cx, server, now).since(now)))
                 .filter(|left| *left > 0),
         }
     }
@@ -144,7 +144,7 @@ impl Observer<'_> {
             } else {
                 self.base
                     .gossip
-                    .stated(&self.base.members, server, id)
+                    .published_state(&self.base.members, server, id)
                     .filter(|_| self.base.members.view.is_up(server) && !silent.contains(&server))
             };
             let Some((state, since)) = stated else { continue };
@@ -156,8 +156,9 @@ impl Observer<'_> {
                 });
             }
         }
-        let policy = self.base.cx.isolated(at);
-        let word = Isolated::NAMES.iter().find(|(_, known)| *known == policy).map_or("", |(word, _)| word);
+        let policy = self.base.cx.isolation_policy(at);
+        let word =
+            IsolationPolicy::NAMES.iter().find(|(_, known)| *known == policy).map_or("", |(word, _)| word);
         ItemStatus {
             system: system.name.clone(),
             item: system.items[at.item].name.clone(),
@@ -176,27 +177,27 @@ impl Observer<'_> {
             unhealthy_on: self.unhealthy_on(at).map(name).collect(),
             failure: self.items.table.failure(at, now),
             unusable: self.items.unusable_status(self.base, at, now),
-            announced: self.items.announced(self.base, at, now),
+            announced: self.items.announcement_status(self.base, at, now),
             commands: self.base.leases.commands.get(&id).copied().unwrap_or_default(),
-            older: self.older_status(id, now),
-            parked: self.base.cx.is_parked(at),
-            wanted: self.items.holders_now(self.base, at).iter().map(|server| name(*server)).collect(),
+            older: self.draining_status(id, now),
+            parked: self.base.cx.has_no_eligible_server(at),
+            wanted: self.items.assigned_holders(self.base, at).iter().map(|server| name(*server)).collect(),
             holders,
             silent_on: silent.into_iter().map(name).collect(),
-            outside: self.items.outside(self.base, at),
-            outside_on: self.items.hosts(self.base, at).map(name).collect(),
+            outside: self.items.external_owner(self.base, at),
+            outside_on: self.items.hosts_with_item(self.base, at).map(name).collect(),
             trial: system.trial,
             both: system.both,
         }
     }
 
     /// Returns the older connections of an item, by server.
-    fn older_status(&self, item: ItemId, now: Time) -> Vec<OlderStatus> {
-        let all = self.base.gossip.older.get(&item).into_iter().flatten();
+    fn draining_status(&self, item: ItemId, now: Time) -> Vec<DrainingStatus> {
+        let all = self.base.gossip.draining_connections.get(&item).into_iter().flatten();
         let status = |(server, connections, until): &(ShortId, u32, Time)| {
             let server = &self.base.cx.config.servers[self.base.cx.config.server_index(*server)?];
             let left_ms = millis(until.since(now));
-            Some(OlderStatus { server: server.id.clone(), connections: *connections, left_ms })
+            Some(DrainingStatus { server: server.id.clone(), connections: *connections, left_ms })
         };
         all.filter_map(status).collect()
     }
@@ -214,7 +215,7 @@ impl Observer<'_> {
             failures: check.failures,
             error: check.error.map(|(text, _)| text.clone()),
             error_ms: check.error.map(|(_, at)| millis(now.since(*at))),
-            unanswered: check.unanswered,
+            unanswered: check.inconclusive,
         };
         self.items.health_of(at).map(status).collect()
     }

@@ -10,30 +10,31 @@ use std::time::Duration;
 use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
-use crate::base::limits::{PLAN_COST, PLAN_EVENTS};
+use crate::base::limits::{MAX_PLAN_COST, MAX_PLAN_EVENTS};
 use crate::base::time::{Time, millis};
-use crate::config::{Config, Isolated, SystemKind, mac_text};
+use crate::config::{Config, IsolationPolicy, SystemKind, format_mac};
 use crate::node::channel::history::PastMove;
 use crate::node::explain::Observer;
+use crate::node::items::acquisition::TakeWait;
 use crate::node::items::handover::ReleaseWait;
-use crate::node::items::host_items::some_of;
-use crate::node::items::next::Demand;
-use crate::node::items::taking::TakeWait;
+use crate::node::items::host_items::abbreviated_list;
+use crate::node::items::next::ItemDemand;
 use crate::node::membership::cases::Case;
 use crate::placement;
 use crate::placement::plan::{self, Plan, WhatIf};
 use crate::report::status::CheckHealth;
 use crate::report::why::{
-    Because, Candidate, CaseWhy, FailedCheck, Home, ItemMoved, LeaseWhy, Moved, Obstacle, RefusedLease, Stay,
-    Wait, What, Why,
+    CandidateServer, CaseExplanation, FailedCheck, HomeExplanation, ItemExplanation, ItemMoveSummary,
+    LeaseExplanation, MoveKind, MoveSummary, PlacementObstacle, PlacementReason, RefusedLease,
+    StayExplanation, WaitReason,
 };
-use crate::rules::view::Life;
+use crate::rules::view::Liveness;
 
 /// Refuses a plan that would keep the node from its work. A single event is always allowed.
 fn check_cost(config: &Config, what_if: &[WhatIf]) -> Result<(), String> {
     let events = what_if.len();
-    if events > PLAN_EVENTS {
-        return Err(format!("found {events} events in one plan, expected at most {PLAN_EVENTS}"));
+    if events > MAX_PLAN_EVENTS {
+        return Err(format!("found {events} events in one plan, expected at most {MAX_PLAN_EVENTS}"));
     }
     let visits = |event: &WhatIf| match event {
         // It places all items several times.
@@ -43,7 +44,7 @@ fn check_cost(config: &Config, what_if: &[WhatIf]) -> Result<(), String> {
     };
     let added = what_if.iter().filter(|event| matches!(event, WhatIf::AddItem { .. })).count();
     let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
-    if events > 1 && what_if.iter().map(visits).sum::<usize>().saturating_mul(items + added) > PLAN_COST {
+    if events > 1 && what_if.iter().map(visits).sum::<usize>().saturating_mul(items + added) > MAX_PLAN_COST {
         return Err(format!(
             "a plan with these {events} events would hold up this server, which has {items} items; ask for \
              fewer at a time, above all fewer of `stop`"
@@ -67,19 +68,19 @@ impl Observer<'_> {
             WhatIf::Stop(id) => servers.iter().position(|server| server.id == *id),
             _ => None,
         });
-        plan.against = stops.filter_map(|server| self.against_stop(server, now)).collect();
+        plan.against = stops.filter_map(|server| self.stop_refusal(server, now)).collect();
         let is_trial = |at: &ItemRef| self.base.cx.config.systems[at.system].trial;
         let outside = self
             .base
             .cx
             .item_refs()
-            .filter(|at| !is_trial(at) && self.items.outside(self.base, *at).is_some());
+            .filter(|at| !is_trial(at) && self.items.external_owner(self.base, *at).is_some());
         let names: Vec<_> =
             outside.map(|at| self.base.cx.config.systems[at.system].items[at.item].name.as_str()).collect();
         if !names.is_empty() {
             plan.notes.push(format!(
                 "set up outside of flip at present: {}. This is what flip would do with them",
-                some_of(&names)
+                abbreviated_list(&names)
             ));
         }
         Ok(plan)
@@ -90,57 +91,59 @@ impl Observer<'_> {
     ///
     /// # Errors
     /// If there is no such item, or more than one: one line for the operator.
-    pub(crate) fn explain(&self, name: &str, now: Time) -> Result<Why, String> {
-        let at = self.called(name)?;
+    pub(crate) fn explain(&self, name: &str, now: Time) -> Result<ItemExplanation, String> {
+        let at = self.find_item(name)?;
         let system = &self.base.cx.config.systems[at.system];
         let spec = &system.items[at.item];
         let status = self.item_status(at, now);
-        let alone = !self.base.members.has_quorum && self.base.cx.isolated(at) == Isolated::Take;
-        let wanted = self.items.holders_now(self.base, at).to_vec();
+        let alone =
+            !self.base.members.has_quorum && self.base.cx.isolation_policy(at) == IsolationPolicy::Take;
+        let wanted = self.items.assigned_holders(self.base, at).to_vec();
         let home = self.items.table.home(at);
         let because = match &wanted[..] {
-            [] => Because::Nobody,
-            _ if system.kind == SystemKind::Replicate => Because::Replicated,
-            _ if alone => Because::InReach,
-            [one] if home == Some(*one) => Because::Home,
-            _ => Because::Fewest,
+            [] => PlacementReason::Nobody,
+            _ if system.kind == SystemKind::Replicate => PlacementReason::Replicated,
+            _ if alone => PlacementReason::InReach,
+            [one] if home == Some(*one) => PlacementReason::Home,
+            _ => PlacementReason::Fewest,
         };
         let usable = self.base.members.usable_servers(&self.base.cx, !alone);
         let eligible = self.items.rules_over(self.base, at.system, &usable, now).eligible(at.item);
-        let loads = self.loads(at.system);
-        let candidate = |server: usize| Candidate {
-            server: self.base.cx.name(server),
+        let loads = self.items_per_server(at.system);
+        let candidate = |server: usize| CandidateServer {
+            server: self.base.cx.server_name(server),
             eligible: eligible[server],
-            against: self.against(at, server, alone, now),
+            against: self.obstacles(at, server, alone, now),
             items: loads[server],
         };
-        Ok(Why {
-            node: self.base.cx.name(self.base.cx.config.me),
+        Ok(ItemExplanation {
+            node: self.base.cx.server_name(self.base.cx.config.me),
             system: system.name.clone(),
             item: spec.name.clone(),
             replicated: system.kind == SystemKind::Replicate,
-            home: home.map(|home| Home {
-                server: self.base.cx.name(home),
+            home: home.map(|home| HomeExplanation {
+                server: self.base.cx.server_name(home),
                 preferred: spec.prefer == Some(home),
                 kept: spec.prefer != Some(home) && spec.home == Some(home),
                 place: at.item + 1,
                 dealt_over: placement::members(&self.base.cx.config, at.system)
                     .into_iter()
-                    .map(|server| self.base.cx.name(server))
+                    .map(|server| self.base.cx.server_name(server))
                     .collect(),
             }),
-            stay: spec.stay.filter(|server| home != Some(*server)).map(|server| Stay {
-                server: self.base.cx.name(server),
+            stay: spec.stay.filter(|server| home != Some(*server)).map(|server| StayExplanation {
+                server: self.base.cx.server_name(server),
                 failback: spec.policy.failback.to_string(),
-                home_in_ms: self.items.stays_for(self.base, at, now).map(millis),
+                home_in_ms: self.items.failback_remaining(self.base, at, now).map(millis),
             }),
             servers: (0..self.base.cx.config.servers.len()).map(candidate).collect(),
             trial: system.trial,
             because,
-            waits: self.waits(at, &wanted, now),
-            wanted: wanted.iter().map(|server| self.base.cx.name(*server)).collect(),
-            lease: (self.base.cx.isolated(at) == Isolated::Drop).then(|| self.lease_why(at, now)),
-            cases: self.cases_about(at, now),
+            waits: self.wait_reasons(at, &wanted, now),
+            wanted: wanted.iter().map(|server| self.base.cx.server_name(*server)).collect(),
+            lease: (self.base.cx.isolation_policy(at) == IsolationPolicy::Drop)
+                .then(|| self.explain_lease(at, now)),
+            cases: self.explain_cases(at, now),
             moves: self.moves_of(at, now),
             isolated: status.isolated,
             holders: status.holders,
@@ -150,23 +153,23 @@ impl Observer<'_> {
     }
 
     /// Returns why an item cannot be at home although that server is up; none if that is not so.
-    pub(crate) fn unfit_home(&self, at: ItemRef) -> Option<Reason> {
+    pub(crate) fn unfit_home_reason(&self, at: ItemRef) -> Option<Reason> {
         let home = self.items.table.home(at)?;
         let unfit = self.items.fitness_on(self.base, home, at) == Fitness::Unhealthy;
-        let reason = if self.base.cx.is_checked(at) { Reason::HealthCheck } else { Reason::Unusable };
+        let reason = if self.base.cx.has_health_check(at) { Reason::HealthCheck } else { Reason::Unusable };
         (self.base.members.view.is_up(home) && unfit).then_some(reason)
     }
 
     /// Returns the server with which an item was lost, unless another one has had it since.
-    pub(crate) fn died_with(&self, at: ItemRef) -> Option<usize> {
+    pub(crate) fn last_dead_holder(&self, at: ItemRef) -> Option<usize> {
         let (cx, id) = (&self.base.cx, self.base.cx.item_id(at));
         let me = cx.config.my().short;
         let last = cx.history.moves.iter().rev().find(|moved| moved.item == id && moved.server != me)?;
-        cx.config.server_index(last.server).filter(|_| last.what == What::Died)
+        cx.config.server_index(last.server).filter(|_| last.kind == MoveKind::Died)
     }
 
     /// Returns the item with this name. [`Self::explain`] says which names are possible.
-    pub(crate) fn called(&self, name: &str) -> Result<ItemRef, String> {
+    pub(crate) fn find_item(&self, name: &str) -> Result<ItemRef, String> {
         let named = |at: &ItemRef| {
             let system = &self.base.cx.config.systems[at.system];
             let item = &system.items[at.item];
@@ -189,10 +192,10 @@ impl Observer<'_> {
     }
 
     /// Returns how many items of a system placement gives to each server.
-    pub(crate) fn loads(&self, system: usize) -> Vec<usize> {
+    pub(crate) fn items_per_server(&self, system: usize) -> Vec<usize> {
         let mut loads = vec![0; self.base.cx.config.servers.len()];
         for item in 0..self.base.cx.config.systems[system].items.len() {
-            for server in self.items.holders_now(self.base, ItemRef { system, item }) {
+            for server in self.items.assigned_holders(self.base, ItemRef { system, item }) {
                 loads[*server] += 1;
             }
         }
@@ -201,63 +204,71 @@ impl Observer<'_> {
 
     /// Returns the reasons against a server as a place for an item. `alone` is true if this node
     /// sees no quorum and the item goes to a server in reach.
-    pub(crate) fn against(&self, at: ItemRef, server: usize, alone: bool, now: Time) -> Vec<Obstacle> {
+    pub(crate) fn obstacles(
+        &self,
+        at: ItemRef,
+        server: usize,
+        alone: bool,
+        now: Time,
+    ) -> Vec<PlacementObstacle> {
         let mut against = Vec::new();
         if !self.base.cx.config.takes_part(server, at.system) {
-            return vec![Obstacle::NotInSystem];
+            return vec![PlacementObstacle::NotInSystem];
         }
         let items = &self.base.cx.config.systems[at.system].items;
         if !items[at.item].may_be_on(server) {
-            return vec![Obstacle::NotListed];
+            return vec![PlacementObstacle::NotListed];
         }
         let is_there = |item: &usize| {
-            self.items.holders_now(self.base, ItemRef { system: at.system, item: *item }).contains(&server)
+            self.items
+                .assigned_holders(self.base, ItemRef { system: at.system, item: *item })
+                .contains(&server)
         };
         let rivals = placement::apart_from(items, at.item).into_iter().filter(is_there);
-        against.extend(rivals.map(|item| Obstacle::Apart { from: items[item].name.clone() }));
+        against.extend(rivals.map(|item| PlacementObstacle::Apart { from: items[item].name.clone() }));
         let record = self.base.members.view.get(server);
         let since_ms = millis(now.since(record.since));
         match record.life {
-            Life::Down => {
+            Liveness::Down => {
                 let ballots = record.verdict.as_ref().map(|verdict| verdict.ballots.clone());
                 let voters = ballots.unwrap_or_default().into_iter();
                 let voters = voters
                     .filter_map(|ballot| self.base.cx.server_of(ballot))
-                    .map(|voter| self.base.cx.name(voter));
-                against.push(Obstacle::Down { since_ms, voters: voters.collect() });
+                    .map(|voter| self.base.cx.server_name(voter));
+                against.push(PlacementObstacle::Down { since_ms, voters: voters.collect() });
             }
-            Life::Left => against.push(Obstacle::Left { since_ms }),
-            Life::Up | Life::Unknown
-                if alone && server != self.base.cx.config.me && self.base.members.is_out_of_reach(server) =>
+            Liveness::Left => against.push(PlacementObstacle::Left { since_ms }),
+            Liveness::Up | Liveness::Unknown
+                if alone && server != self.base.cx.config.me && self.base.members.is_unreachable(server) =>
             {
-                against.push(Obstacle::OutOfReach);
+                against.push(PlacementObstacle::OutOfReach);
             }
-            Life::Up | Life::Unknown => {}
+            Liveness::Up | Liveness::Unknown => {}
         }
         if self.base.gossip.is_drained(&self.base.cx, server) {
-            against.push(Obstacle::Drained);
+            against.push(PlacementObstacle::Drained);
         }
         if self.base.gossip.is_inactive(&self.base.members, server) {
-            against.push(Obstacle::Inactive {
+            against.push(PlacementObstacle::Inactive {
                 reasons: self.base.gossip.inactive_reasons(&self.base.members, server),
             });
         }
         if self.base.gossip.is_departing(&self.base.cx, &self.base.members, server) {
-            against.push(Obstacle::Leaving);
+            against.push(PlacementObstacle::Leaving);
         }
-        let mature = self.base.members.mature_at(&self.base.cx, server, now);
+        let mature = self.base.members.hold_down_end(&self.base.cx, server, now);
         if mature > now
-            && record.life == Life::Up
+            && record.life == Liveness::Up
             && self.base.cx.config.systems[at.system].kind == SystemKind::Shard
         {
-            against.push(Obstacle::Immature { for_ms: millis(mature.since(now)) });
+            against.push(PlacementObstacle::Immature { for_ms: millis(mature.since(now)) });
         }
-        self.unfit_against(at, server, now, &mut against);
+        self.add_fitness_obstacles(at, server, now, &mut against);
         if let Some(on) = self.base.gossip.unclean_on(&self.base.cx, self.base.cx.item_id(at)) {
-            against.push(Obstacle::Unclean { on: self.base.cx.name(on) });
+            against.push(PlacementObstacle::Unclean { on: self.base.cx.server_name(on) });
         }
         if let Some(on) = self.items.host_owner(self.base, at) {
-            against.push(Obstacle::HostHas { on: self.base.cx.name(on) });
+            against.push(PlacementObstacle::HostHas { on: self.base.cx.server_name(on) });
         }
         against
     }
@@ -273,16 +284,24 @@ impl Observer<'_> {
     }
 
     /// Adds the reasons from health checks, the item's link and its hooks.
-    pub(crate) fn unfit_against(&self, at: ItemRef, server: usize, now: Time, against: &mut Vec<Obstacle>) {
+    pub(crate) fn add_fitness_obstacles(
+        &self,
+        at: ItemRef,
+        server: usize,
+        now: Time,
+        against: &mut Vec<PlacementObstacle>,
+    ) {
         let mine = server == self.base.cx.config.me;
         let ground = self.items.unusable_status(self.base, at, now).filter(|_| mine);
         match self.items.fitness_on(self.base, server, at) {
             Fitness::Fit => {}
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
-                against.push(Obstacle::Preparing { for_ms: ground.and_then(|g| g.returns_in_ms) });
+                against.push(PlacementObstacle::Preparing { for_ms: ground.and_then(|g| g.returns_in_ms) });
             }
             Fitness::Young | Fitness::Unproven => {
-                against.push(Obstacle::Unproven { returns_in_ms: ground.and_then(|g| g.returns_in_ms) });
+                against.push(PlacementObstacle::Unproven {
+                    returns_in_ms: ground.and_then(|g| g.returns_in_ms),
+                });
             }
             Fitness::Unhealthy => {
                 let checks = self.check_status(at, now).into_iter().filter(|_| mine);
@@ -290,22 +309,22 @@ impl Observer<'_> {
                 let failed = failed.map(|check| FailedCheck { check: check.check, error: check.error });
                 let trouble = match mine {
                     true => ground.filter(|ground| ground.returns_in_ms.is_none()).map(|ground| ground.why),
-                    false => self.told_trouble(at, server),
+                    false => self.reported_problem(at, server),
                 };
-                against.push(Obstacle::Unhealthy { checks: failed.collect(), trouble });
+                against.push(PlacementObstacle::Unhealthy { checks: failed.collect(), trouble });
             }
         }
-        if self.items.failed_on(self.base, server, at) {
+        if self.items.has_only_hook_failure(self.base, server, at) {
             let error = match mine {
                 true => self.items.table.failure(at, now).map(|failure| failure.error),
-                false => self.told_trouble(at, server),
+                false => self.reported_problem(at, server),
             };
-            against.push(Obstacle::HooksFailing { error });
+            against.push(PlacementObstacle::HooksFailing { error });
         }
     }
 
     /// Returns everything that keeps an item from being where it belongs.
-    pub(crate) fn waits(&self, at: ItemRef, wanted: &[usize], now: Time) -> Vec<Wait> {
+    pub(crate) fn wait_reasons(&self, at: ItemRef, wanted: &[usize], now: Time) -> Vec<WaitReason> {
         let id = self.base.cx.item_id(at);
         let me = self.base.cx.config.me;
         let state_on = |server: usize| match server == me {
@@ -313,7 +332,7 @@ impl Observer<'_> {
             false => self
                 .base
                 .gossip
-                .stated(&self.base.members, server, id)
+                .published_state(&self.base.members, server, id)
                 .map_or(ItemState::Standby, |(state, _)| state),
         };
         let has = |server: usize| {
@@ -321,23 +340,23 @@ impl Observer<'_> {
         };
         let mut waits = Vec::new();
         if let Some(on) = self.base.gossip.unclean_on(&self.base.cx, id) {
-            waits.push(Wait::Unclean { on: self.base.cx.name(on) });
+            waits.push(WaitReason::Unclean { on: self.base.cx.server_name(on) });
         } else if let Some(on) = self.items.host_owner(self.base, at) {
-            waits.push(Wait::HostHas { on: self.base.cx.name(on) });
+            waits.push(WaitReason::HostHas { on: self.base.cx.server_name(on) });
         } else if wanted.is_empty() {
-            waits.push(Wait::NobodyMay);
+            waits.push(WaitReason::NobodyMay);
         }
         let missing: Vec<_> = wanted.iter().copied().filter(|server| !has(*server)).collect();
         let holders = (0..self.base.cx.config.servers.len()).filter(|server| has(*server));
         let extra: Vec<_> = holders.filter(|server| !wanted.contains(server)).collect();
         if self.items.table.is_stale() {
-            waits.push(Wait::Settling);
+            waits.push(WaitReason::Settling);
         }
         if !self.base.members.has_quorum && (!missing.is_empty() || !extra.is_empty()) {
             let live = (0..self.base.cx.config.servers.len())
                 .filter(|server| self.base.members.view.is_up(*server))
                 .count();
-            waits.push(Wait::NoQuorum { live, quorum: self.base.cx.config.quorum });
+            waits.push(WaitReason::NoQuorum { live, quorum: self.base.cx.config.quorum });
         }
         if !waits.is_empty() || !missing.is_empty() || !extra.is_empty() {
             let shares = |server: &usize| {
@@ -348,15 +367,15 @@ impl Observer<'_> {
                 .cx
                 .others()
                 .filter(shares)
-                .filter_map(|server| self.base.members.blocked_text(&self.base.cx, server));
-            waits.extend(blocked.map(|what| Wait::PathBlocked { what }));
+                .filter_map(|server| self.base.members.describe_blocked_transport(&self.base.cx, server));
+            waits.extend(blocked.map(|what| WaitReason::PathBlocked { what }));
         }
         // The present holder may be the server that does not answer.
         for server in wanted.iter().chain(&extra).copied().collect::<BTreeSet<_>>() {
-            if self.base.members.cases.get(&server).is_some_and(Case::silent) {
-                let ballots = self.base.members.standing(&self.base.cx, server, now).len();
-                waits.push(Wait::Case {
-                    server: self.base.cx.name(server),
+            if self.base.members.cases.get(&server).is_some_and(Case::is_silent) {
+                let ballots = self.base.members.down_ballots(&self.base.cx, server, now).len();
+                waits.push(WaitReason::Case {
+                    server: self.base.cx.server_name(server),
                     ballots,
                     quorum: self.base.cx.config.quorum,
                     heard_by: self
@@ -364,136 +383,146 @@ impl Observer<'_> {
                         .members
                         .heard_by(&self.base.cx, server, now)
                         .into_iter()
-                        .map(|voter| self.base.cx.name(voter))
+                        .map(|voter| self.base.cx.server_name(voter))
                         .collect(),
                 });
             }
         }
         for server in missing {
             if server == me {
-                self.waits_here(at, now, &mut waits);
+                self.add_local_wait_reasons(at, now, &mut waits);
             } else if self.base.members.view.is_live(server) {
-                waits.push(Wait::NotYet { server: self.base.cx.name(server), state: state_on(server) });
+                waits.push(WaitReason::NotYet {
+                    server: self.base.cx.server_name(server),
+                    state: state_on(server),
+                });
             }
         }
         for server in extra {
             let others: Vec<_> =
-                wanted.iter().filter(|to| **to != server).map(|to| self.base.cx.name(*to)).collect();
+                wanted.iter().filter(|to| **to != server).map(|to| self.base.cx.server_name(*to)).collect();
             if others.is_empty() {
                 continue;
             }
-            let from = self.base.cx.name(server);
+            let from = self.base.cx.server_name(server);
             let here = self.items.release_wait(self.base, at, now).filter(|_| server == me);
             waits.push(match here {
-                Some(ReleaseWait::Answer(successor)) => {
-                    Wait::AsksHolder { holder: self.base.cx.name(successor) }
+                Some(ReleaseWait::SuccessorPong(successor)) => {
+                    WaitReason::AsksHolder { holder: self.base.cx.server_name(successor) }
                 }
-                Some(ReleaseWait::OtherConfig | ReleaseWait::Configs(_)) => {
-                    Wait::OtherConfig { holder: from }
+                Some(ReleaseWait::OtherConfig | ReleaseWait::SuccessorConfigs(_)) => {
+                    WaitReason::OtherConfig { holder: from }
                 }
-                Some(ReleaseWait::Voters { until }) => {
-                    Wait::VotersChanged { from, in_ms: millis(until.since(now)) }
+                Some(ReleaseWait::VoterSetChange { until }) => {
+                    WaitReason::VotersChanged { from, in_ms: millis(until.since(now)) }
                 }
-                _ if self.base.cx.isolated(at) == Isolated::Drop => Wait::Releasing { from },
-                _ if wanted.iter().any(|to| *to != server && has(*to)) => Wait::Lingers { from, to: others },
-                Some(_) | None => Wait::Handover { from, to: others },
+                _ if self.base.cx.isolation_policy(at) == IsolationPolicy::Drop => {
+                    WaitReason::Releasing { from }
+                }
+                _ if wanted.iter().any(|to| *to != server && has(*to)) => {
+                    WaitReason::Lingers { from, to: others }
+                }
+                Some(_) | None => WaitReason::Handover { from, to: others },
             });
         }
         if let (ItemState::Releasing, progress) = (self.items.item_state(at).0, self.items.table.progress(at))
             && progress.hook.is_some()
         {
-            self.waits_here(at, now, &mut waits);
+            self.add_local_wait_reasons(at, now, &mut waits);
         }
         waits
     }
 
     /// Adds what this node has to wait for before it can take or release an item.
-    pub(crate) fn waits_here(&self, at: ItemRef, now: Time, waits: &mut Vec<Wait>) {
+    pub(crate) fn add_local_wait_reasons(&self, at: ItemRef, now: Time, waits: &mut Vec<WaitReason>) {
         let progress = self.items.table.progress(at);
         if let Some(action) = progress.hook {
             let since_ms = millis(now.since(self.items.item_state(at).1));
-            waits.push(Wait::HookRuns { action: action.name().to_owned(), since_ms });
+            waits.push(WaitReason::HookRuns { action: action.name().to_owned(), since_ms });
             return;
         }
         if let Some(failure) = self.items.table.failure(at, now)
             && let Some(in_ms) = failure.retry_ms
         {
-            waits.push(Wait::Retry { error: failure.error, in_ms });
+            waits.push(WaitReason::Retry { error: failure.error, in_ms });
         }
-        if let Some(running) = progress.waits_for {
+        if let Some(running) = progress.blocking_hooks {
             let limit = self.base.cx.config.systems[at.system].hooks.parallel;
-            waits.push(Wait::Parallel { running, limit });
+            waits.push(WaitReason::Parallel { running, limit });
         }
-        let is_taken = self.items.demand(self.base, at) == Demand::Here
+        let is_taken = self.items.demand(self.base, at) == ItemDemand::Here
             && matches!(self.items.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
         let Some(wait) = self.items.take_wait(self.base, at, now).filter(|_| is_taken) else { return };
-        let name = |server| self.base.cx.name(server);
+        let name = |server| self.base.cx.server_name(server);
         match wait {
-            TakeWait::Facts(server) => waits.push(Wait::WordMissing { server: name(server) }),
+            TakeWait::MissingFacts(server) => waits.push(WaitReason::WordMissing { server: name(server) }),
             TakeWait::Holder(holder) | TakeWait::OtherConfig(holder) => {
-                waits.push(Wait::OtherConfig { holder: name(holder) });
+                waits.push(WaitReason::OtherConfig { holder: name(holder) });
             }
-            TakeWait::Answer(holder) => waits.push(Wait::AsksHolder { holder: name(holder) }),
-            TakeWait::Wire(_) => waits.extend(self.wire_wait(at, now)),
+            TakeWait::HolderPong(holder) => waits.push(WaitReason::AsksHolder { holder: name(holder) }),
+            TakeWait::Probe(_) => waits.extend(self.arp_witness_wait(at, now)),
             TakeWait::Lease => {
-                let lease = self.lease_why(at, now);
-                waits.push(Wait::Lease { granted: lease.granted.len(), needed: lease.needed });
+                let lease = self.explain_lease(at, now);
+                waits.push(WaitReason::Lease { granted: lease.granted.len(), needed: lease.needed });
             }
         }
     }
 
     /// Returns which other host answers for an item; none if nobody has answered yet.
-    fn wire_wait(&self, at: ItemRef, now: Time) -> Option<Wait> {
-        let on_wire = self.items.table.progress(at).on_wire?;
-        if let Some(on) = self.items.outside(self.base, at) {
-            return Some(Wait::HostHas { on });
+    fn arp_witness_wait(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
+        let on_wire = self.items.table.progress(at).responder?;
+        if let Some(on) = self.items.external_owner(self.base, at) {
+            return Some(WaitReason::HostHas { on });
         }
-        let patience = self.items.patience(self.base, at)?;
+        let patience = self.items.takeover_delay_limit(self.base, at)?;
         let by = on_wire.server.and_then(|server| self.base.cx.config.server_index(server));
-        Some(Wait::StillAnswered {
-            by: by.map(|by| self.base.cx.name(by)),
-            mac: mac_text(on_wire.mac),
+        Some(WaitReason::StillAnswered {
+            by: by.map(|by| self.base.cx.server_name(by)),
+            mac: format_mac(on_wire.mac),
             since_ms: millis(now.since(on_wire.since)),
             taken_in_ms: millis((on_wire.since + patience).since(now)),
         })
     }
 
     /// Returns the state of an item's lease, with the voters that granted or refused it.
-    pub(crate) fn lease_why(&self, at: ItemRef, now: Time) -> LeaseWhy {
+    pub(crate) fn explain_lease(&self, at: ItemRef, now: Time) -> LeaseExplanation {
         let id = self.base.cx.item_id(at);
-        let look = self.base.leases.look(self.base.cx.row.at(at), now);
+        let look = self.base.leases.snapshot(self.base.cx.item_index.at(at), now);
         let granted = self.base.cx.config.voters.iter().filter(|voter| look.granted.contains(voter));
         let refused = self.base.cx.config.voters.iter().filter_map(|voter| {
             let wait =
                 self.base.cx.history.refused_for(id, self.base.cx.config.servers[*voter].short, now)?;
-            Some(RefusedLease { voter: self.base.cx.name(*voter), for_ms: millis(wait) })
+            Some(RefusedLease { voter: self.base.cx.server_name(*voter), for_ms: millis(wait) })
         });
-        LeaseWhy {
+        LeaseExplanation {
             claimed: look.claimed,
             held_for_ms: look.deadline.filter(|until| *until > now).map(|until| millis(until.since(now))),
             needed: look.needed,
-            granted: granted.map(|voter| self.base.cx.name(*voter)).collect(),
+            granted: granted.map(|voter| self.base.cx.server_name(*voter)).collect(),
             refused: refused.collect(),
-            promised_to: look.promised_to.filter(|_| self.base.cx.is_voter()).map(|to| self.base.cx.name(to)),
-            silent_for_ms: (self.base.cx.is_voter() && look.silent > Duration::ZERO)
-                .then(|| millis(look.silent)),
+            promised_to: look
+                .promised_to
+                .filter(|_| self.base.cx.is_voter())
+                .map(|to| self.base.cx.server_name(to)),
+            silent_for_ms: (self.base.cx.is_voter() && look.quarantine_remaining > Duration::ZERO)
+                .then(|| millis(look.quarantine_remaining)),
         }
     }
 
     /// Returns the open cases about servers that take part in the item's system.
-    pub(crate) fn cases_about(&self, at: ItemRef, now: Time) -> Vec<CaseWhy> {
+    pub(crate) fn explain_cases(&self, at: ItemRef, now: Time) -> Vec<CaseExplanation> {
         let takes_part = |server: &usize| self.base.cx.config.takes_part(*server, at.system);
         let cases = self.base.members.cases.iter().filter(|(server, _)| takes_part(server));
-        let why = |(server, case): (&usize, &Case)| CaseWhy {
-            server: self.base.cx.name(*server),
+        let why = |(server, case): (&usize, &Case)| CaseExplanation {
+            server: self.base.cx.server_name(*server),
             cause: case.cause().name().to_owned(),
             since_ms: millis(now.since(case.opened())),
             ballots: self
                 .base
                 .members
-                .standing(&self.base.cx, *server, now)
+                .down_ballots(&self.base.cx, *server, now)
                 .into_iter()
-                .map(|(voter, _)| self.base.cx.name(voter))
+                .map(|(voter, _)| self.base.cx.server_name(voter))
                 .collect(),
             quorum: self.base.cx.config.quorum,
             abstains: case.abstains(),
@@ -502,15 +531,15 @@ impl Observer<'_> {
     }
 
     /// Returns the last moves of all items, oldest first, up to
-    /// [`limits::MOVES`](crate::base::limits::MOVES).
-    pub(crate) fn moves(&self, now: Time) -> Vec<ItemMoved> {
+    /// [`limits::MOVE_HISTORY_LEN`](crate::base::limits::MOVE_HISTORY_LEN).
+    pub(crate) fn moves(&self, now: Time) -> Vec<ItemMoveSummary> {
         let systems = self.base.cx.config.systems.iter();
         let items = systems.flat_map(|system| system.items.iter().map(move |item| (system, item)));
         let names: BTreeMap<_, _> = items.map(|(system, item)| (item.id, (system, item))).collect();
         let named = |moved: &PastMove| {
             let (system, item) = names.get(&moved.item)?;
-            let Moved { ago_ms, server, what, trigger } = self.moved(moved, now)?;
-            Some(ItemMoved {
+            let MoveSummary { ago_ms, server, what, trigger } = self.summarize_move(moved, now)?;
+            Some(ItemMoveSummary {
                 system: system.name.clone(),
                 item: item.name.clone(),
                 ago_ms,
@@ -520,28 +549,28 @@ impl Observer<'_> {
             })
         };
         // Moves of items and servers that have left the config are not shown.
-        self.base.cx.history.all().filter_map(named).collect()
+        self.base.cx.history.all_moves().filter_map(named).collect()
     }
 
     /// Returns a move in words; none if its server has left the config.
-    pub(crate) fn moved(&self, moved: &PastMove, now: Time) -> Option<Moved> {
+    pub(crate) fn summarize_move(&self, moved: &PastMove, now: Time) -> Option<MoveSummary> {
         let server = self.base.cx.config.server_index(moved.server)?;
-        Some(Moved {
+        Some(MoveSummary {
             ago_ms: millis(now.since(moved.at)),
-            server: self.base.cx.name(server),
-            what: moved.what,
+            server: self.base.cx.server_name(server),
+            what: moved.kind,
             trigger: moved.trigger.map(|reason| reason.name().to_owned()),
         })
     }
 
     /// Returns the last moves of one item, oldest first.
-    pub(crate) fn moves_of(&self, at: ItemRef, now: Time) -> Vec<Moved> {
+    pub(crate) fn moves_of(&self, at: ItemRef, now: Time) -> Vec<MoveSummary> {
         self.base
             .cx
             .history
-            .of(self.base.cx.item_id(at))
+            .moves_of(self.base.cx.item_id(at))
             .iter()
-            .filter_map(|moved| self.moved(moved, now))
+            .filter_map(|moved| self.summarize_move(moved, now))
             .collect()
     }
 }

@@ -7,7 +7,7 @@ use crate::node::membership::Membership;
 
 impl Gossip {
     /// Returns whether a server has to release all items, whatever its config says.
-    pub(crate) fn is_to_be_empty(&self, cx: &Ctx, members: &Membership, server: usize) -> bool {
+    pub(crate) fn must_release_all(&self, cx: &Ctx, members: &Membership, server: usize) -> bool {
         self.is_drained(cx, server)
             || self.is_inactive(members, server)
             || self.is_departing(cx, members, server)
@@ -20,15 +20,15 @@ impl Gossip {
         if cx.config.servers.get(holder).is_none_or(|server| server.retired) {
             return !self.is_departing(cx, members, holder);
         }
-        members.has_other_config(holder) && !self.is_to_be_empty(cx, members, holder)
+        members.has_other_config(holder) && !self.must_release_all(cx, members, holder)
     }
 
     /// Returns whether this node runs the config of the first server that may have items, in the
     /// order of short ids. If two configs give an item to different servers, that side may take it
     /// sooner.
-    pub(crate) fn is_on_first_side(&self, cx: &Ctx, members: &Membership) -> bool {
+    pub(crate) fn wins_config_tiebreak(&self, cx: &Ctx, members: &Membership) -> bool {
         let able =
-            |server: &usize| members.view.is_live(*server) && !self.is_to_be_empty(cx, members, *server);
+            |server: &usize| members.view.is_live(*server) && !self.must_release_all(cx, members, *server);
         let first = cx.others().filter(able).min_by_key(|server| cx.config.servers[*server].short);
         first.is_none_or(|first| {
             !members.has_other_config(first) || cx.config.my().short < cx.config.servers[first].short

@@ -5,36 +5,36 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::event::Event;
-use crate::base::hash::word;
+use crate::base::hash::finalize_u64;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::limits;
 use crate::io::Output;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
-use crate::wire::message::{Mark, Message};
-use crate::wire::stored::StoredMarks;
+use crate::wire::message::{Flag, Message};
+use crate::wire::stored::StoredFlags;
 
 /// All flags.
 #[derive(Debug, Default)]
-pub(crate) struct Flags {
+pub(crate) struct FlagStore {
     /// The version and value of each flag, by the server's short id and, for unclean, the item.
     by_subject: BTreeMap<(u16, Option<u64>), (u32, bool)>,
     /// Items that are unclean on any server, because placement looks up each item.
     unclean: BTreeSet<u64>,
     /// Number of times that the flags are still to be sent again.
-    repeats: u32,
+    retransmits_left: u32,
     /// True if the flags on the disk are out of date.
-    unstored: bool,
+    dirty: bool,
 }
 
-impl Flags {
+impl FlagStore {
     fn is_set(&self, server: u16, item: Option<u64>) -> bool {
         self.by_subject.get(&(server, item)).is_some_and(|(_, set)| *set)
     }
 
     /// Merges a flag, unless a newer version is known. Returns true if this changes its value.
-    pub(crate) fn take(&mut self, mark: &Mark) -> bool {
+    pub(crate) fn merge(&mut self, mark: &Flag) -> bool {
         let known = self.by_subject.entry((mark.server, mark.item)).or_default();
         let before = known.1;
         *known = (*known).max((mark.version, mark.set));
@@ -51,8 +51,8 @@ impl Flags {
     }
 
     /// Returns all flags as they are sent and stored.
-    fn all(&self) -> Vec<Mark> {
-        let mark = |((server, item), (version, set)): (&(u16, Option<u64>), &(u32, bool))| Mark {
+    fn all(&self) -> Vec<Flag> {
+        let mark = |((server, item), (version, set)): (&(u16, Option<u64>), &(u32, bool))| Flag {
             server: *server,
             item: *item,
             version: *version,
@@ -62,7 +62,7 @@ impl Flags {
     }
 
     /// Forgets the flags of servers and items that are not `known`.
-    pub(crate) fn keep(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
+    pub(crate) fn retain(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
         let is_known = |server: &u16, item: &Option<u64>| known(ShortId(*server), item.map(ItemId));
         self.by_subject.retain(|(server, item), _| is_known(server, item));
         let marked = &self.by_subject;
@@ -78,7 +78,7 @@ impl Flags {
             hasher.update(&[u8::from(item.is_some()), u8::from(*set)]);
             hasher.update(&version.to_be_bytes());
         }
-        word(&hasher)
+        finalize_u64(&hasher)
     }
 }
 
@@ -100,23 +100,23 @@ impl Gossip {
 
     /// Takes over the last content of `Output::StoreMarks` from an earlier generation, except for
     /// flags of servers and items that the config does not name.
-    pub(crate) fn load_flags(&mut self, cx: &Ctx, marks: &StoredMarks) {
+    pub(crate) fn load_flags(&mut self, cx: &Ctx, marks: &StoredFlags) {
         for mark in &marks.0 {
-            let known = |item: u64| cx.row.find(ItemId(item)).is_some();
+            let known = |item: u64| cx.item_index.find(ItemId(item)).is_some();
             if cx.config.server_index(ShortId(mark.server)).is_some() && mark.item.is_none_or(known) {
-                self.flags.take(mark);
+                self.flags.merge(mark);
             }
         }
     }
 
     /// Stores the flags if the current input has changed any: one write for all changes.
     pub(crate) fn store_flags(&mut self, cx: &mut Ctx) {
-        if std::mem::take(&mut self.flags.unstored) {
-            cx.outputs.push_back(Output::StoreMarks(StoredMarks(self.flags.all())));
+        if std::mem::take(&mut self.flags.dirty) {
+            cx.outputs.push_back(Output::StoreMarks(StoredFlags(self.flags.all())));
         }
     }
 
-    pub(crate) fn all_flags(&self) -> Vec<Mark> {
+    pub(crate) fn all_flags(&self) -> Vec<Flag> {
         self.flags.all()
     }
 
@@ -132,8 +132,8 @@ impl Gossip {
         let server = cx.config.servers[server].short.0;
         let item = item.map(|id| id.0);
         let version = self.flags.by_subject.get(&(server, item)).map_or(0, |(version, _)| *version);
-        let mark = Mark { server, item, version: version.saturating_add(1), set };
-        self.flags.repeats = 2;
+        let mark = Flag { server, item, version: version.saturating_add(1), set };
+        self.flags.retransmits_left = 2;
         self.merge_flags(cx, &[mark]);
         self.send_flags(cx, members);
     }
@@ -142,41 +142,41 @@ impl Gossip {
     pub(crate) fn send_flags(&mut self, cx: &mut Ctx, members: &Membership) {
         let all = self.flags.all();
         for to in members.up_others(cx) {
-            for part in all.chunks(limits::MARKS_PER_DATAGRAM) {
+            for part in all.chunks(limits::FLAGS_PER_DATAGRAM) {
                 cx.send(to, &Message::Marks(part.to_vec()));
             }
         }
-        if self.flags.repeats > 0 {
-            self.flags.repeats -= 1;
-            cx.timers.set(Timer::Flags, cx.now + limits::REPEAT_PAUSE);
+        if self.flags.retransmits_left > 0 {
+            self.flags.retransmits_left -= 1;
+            cx.timers.set(NodeTimer::Flags, cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL);
         }
     }
 
     /// Merges flags, and reports those that change. Ignores servers and items that are not in the
     /// config.
-    pub(crate) fn merge_flags(&mut self, cx: &mut Ctx, marks: &[Mark]) {
+    pub(crate) fn merge_flags(&mut self, cx: &mut Ctx, marks: &[Flag]) {
         let mut changed = false;
         for mark in marks {
             let Some(server) = cx.config.server_index(ShortId(mark.server)) else { continue };
-            let item = mark.item.map(|id| cx.row.find(ItemId(id)));
-            if item == Some(None) || !self.flags.take(mark) {
+            let item = mark.item.map(|id| cx.item_index.find(ItemId(id)));
+            if item == Some(None) || !self.flags.merge(mark) {
                 continue;
             }
             changed = true;
             match item.flatten() {
                 None => cx.event(Event::Drained { server, drained: mark.set }),
                 Some(at) => {
-                    let at = cx.row.item(at);
+                    let at = cx.item_index.item(at);
                     cx.event(Event::Unclean { server, item: at, unclean: mark.set });
                     if server == cx.config.me && !mark.set {
-                        cx.news.confirmed.push(at);
+                        cx.changes.confirmed.push(at);
                     }
                 }
             }
         }
         if changed {
-            self.flags.unstored = true;
-            cx.news.place = true;
+            self.flags.dirty = true;
+            cx.changes.needs_placement = true;
         }
     }
 
@@ -216,8 +216,8 @@ impl Gossip {
         members: &Membership,
         name: &str,
     ) -> Result<String, String> {
-        let found: Vec<_> = (0..cx.row.len())
-            .map(|at| cx.row.item(at))
+        let found: Vec<_> = (0..cx.item_index.len())
+            .map(|at| cx.item_index.item(at))
             .filter(|at| cx.config.systems[at.system].items[at.item].is_called(name))
             .map(|at| cx.item_id(at))
             .collect();

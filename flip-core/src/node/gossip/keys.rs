@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 use crate::base::limits;
 use crate::config::ClusterKey;
 use crate::io::Command;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::channel::keys::RingChange;
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
-use crate::wire::message::{Keys, Message, NewRing};
-use crate::wire::ring::{Ring, RingError, key_id};
+use crate::wire::message::{KeyIds, Message, NewRing};
+use crate::wire::ring::{KeyRing, RingError, key_id};
 
 impl Gossip {
     /// Handles a server's list of its keys. Sends it this node's ring if its own is older, or this
     /// node's list if it asks for one.
-    pub(crate) fn on_keys(&mut self, cx: &mut Ctx, members: &Membership, server: usize, keys: Keys) {
-        if keys.ids.len() > limits::KEYS {
+    pub(crate) fn on_keys(&mut self, cx: &mut Ctx, members: &Membership, server: usize, keys: KeyIds) {
+        if keys.ids.len() > limits::MAX_RING_KEYS {
             return;
         }
-        let (older, want) = (keys.stamp < cx.stamp(), keys.want);
-        cx.channel.keys.have.insert(server, keys);
+        let (older, want) = (keys.stamp < cx.ring_stamp(), keys.want);
+        cx.channel.keys.peer_keys.insert(server, keys);
         if older {
             cx.send_ring(server);
         } else if want {
@@ -33,14 +33,14 @@ impl Gossip {
     /// then fails, because it is based on the older ring.
     pub(crate) fn on_ring(&mut self, cx: &mut Ctx, members: &Membership, server: usize, mut new: NewRing) {
         let keys = std::mem::take(&mut new.keys);
-        let Some(ring) = Ring::from_parts(new.version, new.active, keys) else { return };
+        let Some(ring) = KeyRing::from_parts(new.version, new.active, keys) else { return };
         let (stamp, active, ids) = (ring.stamp(), ring.active(), ring.ids().collect());
-        cx.channel.keys.have.insert(server, Keys { stamp, ids, active, want: false });
-        if stamp > cx.stamp() {
+        cx.channel.keys.peer_keys.insert(server, KeyIds { stamp, ids, active, want: false });
+        if stamp > cx.ring_stamp() {
             cx.adopt_ring(ring);
             if let Some(change) = cx.channel.keys.change.take() {
                 let error = "another server has changed the keys meanwhile: see `flip key list`";
-                cx.done(change.asker, Err(error.into()));
+                cx.complete_command(change.requester, Err(error.into()));
             }
         }
         cx.send(server, &Message::Keys(cx.own_keys(false)));
@@ -65,7 +65,7 @@ impl Gossip {
             Command::KeyAdd { key } => add(key),
             Command::KeyAddOwn => add(&cx.config.key),
             Command::KeyUse { id } if *id == ring.active() => {
-                return cx.done(asker, Ok(format!("key {id:02x} is in use already")));
+                return cx.complete_command(asker, Ok(format!("key {id:02x} is in use already")));
             }
             Command::KeyUse { id } => ring.using(*id).map(|ring| (format!("key {id:02x} is in use"), ring)),
             Command::KeyRemove { id } => {
@@ -93,19 +93,19 @@ impl Gossip {
                     }
                     _ => "",
                 };
-                return cx.done(asker, Err(format!("{error}{next}")));
+                return cx.complete_command(asker, Err(format!("{error}{next}")));
             }
         };
         if cx.channel.keys.change.is_some() {
             let error = "this server is already changing the keys; wait until that is done";
-            return cx.done(asker, Err(error.into()));
+            return cx.complete_command(asker, Err(error.into()));
         }
         if !members.has_quorum && !force {
             let error = "this server sees no quorum, and a change that only a part of the servers knows \
                          would split the cluster. If the others are gone for good, use --force";
-            return cx.done(asker, Err(error.into()));
+            return cx.complete_command(asker, Err(error.into()));
         }
-        let mut change = RingChange { asker, what, next: Some(next), since: cx.now };
+        let mut change = RingChange { requester: asker, description: what, next: Some(next), since: cx.now };
         if matches!(command, Command::KeyAdd { .. } | Command::KeyAddOwn)
             && let Some(ring) = change.next.take()
         {
@@ -113,18 +113,18 @@ impl Gossip {
         }
         cx.channel.keys.change = Some(change);
         self.send_ring_to_all(cx, members);
-        cx.timers.set(Timer::Keys, cx.now + limits::KEY_REPEAT);
+        cx.timers.set(NodeTimer::Keys, cx.now + limits::KEY_RETRANSMIT_INTERVAL);
         self.continue_key_change(cx, members);
     }
 
     /// Returns the other servers that are up and have not confirmed the present ring.
-    pub(crate) fn without_present_ring(&self, cx: &Ctx, members: &Membership) -> Vec<usize> {
-        members.up_others(cx).into_iter().filter(|server| !cx.has_present_ring(*server)).collect()
+    pub(crate) fn servers_missing_ring(&self, cx: &Ctx, members: &Membership) -> Vec<usize> {
+        members.up_others(cx).into_iter().filter(|server| !cx.has_current_ring(*server)).collect()
     }
 
     /// Sends the present ring to all servers that are up and have not confirmed it.
     pub(crate) fn send_ring_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
-        for server in self.without_present_ring(cx, members) {
+        for server in self.servers_missing_ring(cx, members) {
             cx.send_ring(server);
         }
     }
@@ -134,7 +134,7 @@ impl Gossip {
     pub(crate) fn continue_key_change(&mut self, cx: &mut Ctx, members: &Membership) {
         let Some(change) = &mut cx.channel.keys.change else { return };
         let next = change.next.take();
-        if !self.without_present_ring(cx, members).is_empty() {
+        if !self.servers_missing_ring(cx, members).is_empty() {
             if let Some(change) = &mut cx.channel.keys.change {
                 change.next = next;
             }
@@ -146,39 +146,42 @@ impl Gossip {
             return self.continue_key_change(cx, members);
         }
         if let Some(change) = cx.channel.keys.change.take() {
-            cx.timers.cancel(Timer::Keys);
-            let away = cx.names(|server| !members.view.is_up(server));
+            cx.timers.cancel(NodeTimer::Keys);
+            let away = cx.joined_ids_where(|server| !members.view.is_up(server));
             let away = if away.is_empty() {
                 String::new()
             } else {
                 format!("; {away} will learn it on return, if one of its keys is still valid then")
             };
-            cx.done(change.asker, Ok(format!("{} on all servers that are up{away}", change.what)));
+            cx.complete_command(
+                change.requester,
+                Ok(format!("{} on all servers that are up{away}", change.description)),
+            );
         }
     }
 
-    /// Sends the ring again to servers that have not confirmed it. After [`limits::KEY_WAIT`], the
+    /// Sends the ring again to servers that have not confirmed it. After [`limits::KEY_CHANGE_TIMEOUT`], the
     /// change ends with an error.
-    pub(crate) fn repeat_keys(&mut self, cx: &mut Ctx, members: &Membership) {
+    pub(crate) fn retransmit_ring(&mut self, cx: &mut Ctx, members: &Membership) {
         let Some(change) = &cx.channel.keys.change else { return };
-        if cx.now.since(change.since) < limits::KEY_WAIT {
+        if cx.now.since(change.since) < limits::KEY_CHANGE_TIMEOUT {
             self.send_ring_to_all(cx, members);
-            cx.timers.set(Timer::Keys, cx.now + limits::KEY_REPEAT);
+            cx.timers.set(NodeTimer::Keys, cx.now + limits::KEY_RETRANSMIT_INTERVAL);
             // A server that did not confirm the ring may have been declared down meanwhile.
             return self.continue_key_change(cx, members);
         }
-        let missing: BTreeSet<_> = self.without_present_ring(cx, members).into_iter().collect();
-        let missing = cx.names(|server| missing.contains(&server));
+        let missing: BTreeSet<_> = self.servers_missing_ring(cx, members).into_iter().collect();
+        let missing = cx.joined_ids_where(|server| missing.contains(&server));
         if let Some(change) = cx.channel.keys.change.take() {
             let error = if change.next.is_some() {
                 format!("nothing was changed: {missing} did not confirm the present keys")
             } else {
                 format!(
                     "{}, but {missing} did not confirm it, and will learn it from the others",
-                    change.what
+                    change.description
                 )
             };
-            cx.done(change.asker, Err(error));
+            cx.complete_command(change.requester, Err(error));
         }
     }
 }

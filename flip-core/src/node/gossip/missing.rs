@@ -12,18 +12,18 @@ use std::collections::BTreeMap;
 
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 
 /// By server, the newest facts that it named and that this node does not have.
 #[derive(Debug, Default)]
-pub(crate) struct MissingFacts(pub(crate) BTreeMap<usize, NewestFacts>);
+pub(crate) struct MissingFacts(pub(crate) BTreeMap<usize, MissingFactsVersion>);
 
 /// Facts that a server has stated and that are missing here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NewestFacts {
+pub(crate) struct MissingFactsVersion {
     generation: u64,
     seq: u32,
     /// Since when nothing newer has arrived from that generation, although something was missing.
@@ -31,14 +31,14 @@ pub(crate) struct NewestFacts {
 }
 
 impl MissingFacts {
-    pub(crate) fn translate(&mut self, to: &Translation) {
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self(missing) = self;
         to.by_server(missing);
     }
 
     /// Notes that a server has named its newest facts, and that they are missing here.
-    fn name(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
-        let word = self.0.entry(server).or_insert(NewestFacts { generation, seq, since: now });
+    fn note_advertised(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
+        let word = self.0.entry(server).or_insert(MissingFactsVersion { generation, seq, since: now });
         if generation > word.generation {
             word.since = now;
         }
@@ -46,7 +46,7 @@ impl MissingFacts {
     }
 
     /// Notes that facts of a server have arrived. They may be older than the newest ones.
-    fn arrived(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
+    fn note_received(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
         let Some(word) = self.0.get_mut(&server) else { return };
         word.since = now;
         if (generation, seq) >= (word.generation, word.seq) {
@@ -58,35 +58,35 @@ impl MissingFacts {
 impl Gossip {
     /// Handles the sequence number of a server's newest facts. Returns true if they are missing
     /// here.
-    pub(crate) fn lacks_newest_facts(&mut self, server: usize, generation: u64, seq: u32, now: Time) -> bool {
+    pub(crate) fn note_facts_version(&mut self, server: usize, generation: u64, seq: u32, now: Time) -> bool {
         let misses = seq > 0 && self.facts.is_newer(server, generation, seq);
         if misses {
-            self.missing.name(server, generation, seq, now);
+            self.missing.note_advertised(server, generation, seq, now);
         }
         misses
     }
 
     /// Notes that newer facts of a server have arrived and are stored.
-    pub(crate) fn facts_arrived(&mut self, server: usize, now: Time) {
+    pub(crate) fn note_facts_received(&mut self, server: usize, now: Time) {
         let stated = self.facts.of(server);
-        self.missing.arrived(server, stated.generation, stated.seq, now);
+        self.missing.note_received(server, stated.generation, stated.seq, now);
     }
 
     /// Returns for how long facts of a server have been missing without any arriving; none if none
     /// are missing.
-    pub(crate) fn lacks_facts_for(&self, server: usize, now: Time) -> Option<std::time::Duration> {
+    pub(crate) fn facts_missing_for(&self, server: usize, now: Time) -> Option<std::time::Duration> {
         self.missing.0.get(&server).map(|word| now.since(word.since))
     }
 
     /// Returns whether a live server may hold items that this node does not know of.
-    pub(crate) fn lacks_facts_of(&self, cx: &Ctx, members: &Membership, server: usize, now: Time) -> bool {
+    pub(crate) fn has_stale_facts(&self, cx: &Ctx, members: &Membership, server: usize, now: Time) -> bool {
         let Some(word) = self.missing.0.get(&server) else { return false };
         let generation = members.view.get(server).generation;
         members.view.is_up(server)
-            && members.is_heard(server)
+            && members.is_responsive(server)
             && word.generation == generation
             && (self.facts.of(server).generation != generation
-                || now.since(word.since) >= limits::WORD_PATIENCE.max(cx.config.timing.digest_interval))
+                || now.since(word.since) >= limits::STALE_FACTS_TIMEOUT.max(cx.config.timing.digest_interval))
     }
 }
 
@@ -98,17 +98,29 @@ mod tests {
     fn a_word_is_missing_until_it_or_a_later_one_arrives() {
         let at = Time::from_millis;
         let mut missing = MissingFacts::default();
-        missing.name(1, 7, 3, at(100));
-        missing.name(1, 7, 5, at(200));
-        missing.name(1, 7, 4, at(300));
-        assert_eq!(missing.0[&1], NewestFacts { generation: 7, seq: 5, since: at(100) }, "since the first");
-        missing.arrived(1, 7, 4, at(400));
-        assert_eq!(missing.0[&1], NewestFacts { generation: 7, seq: 5, since: at(400) }, "something came");
-        missing.name(1, 8, 1, at(500));
-        assert_eq!(missing.0[&1], NewestFacts { generation: 8, seq: 1, since: at(500) }, "another life");
-        missing.arrived(1, 7, 9, at(600));
+        missing.note_advertised(1, 7, 3, at(100));
+        missing.note_advertised(1, 7, 5, at(200));
+        missing.note_advertised(1, 7, 4, at(300));
+        assert_eq!(
+            missing.0[&1],
+            MissingFactsVersion { generation: 7, seq: 5, since: at(100) },
+            "since the first"
+        );
+        missing.note_received(1, 7, 4, at(400));
+        assert_eq!(
+            missing.0[&1],
+            MissingFactsVersion { generation: 7, seq: 5, since: at(400) },
+            "something came"
+        );
+        missing.note_advertised(1, 8, 1, at(500));
+        assert_eq!(
+            missing.0[&1],
+            MissingFactsVersion { generation: 8, seq: 1, since: at(500) },
+            "another life"
+        );
+        missing.note_received(1, 7, 9, at(600));
         assert!(missing.0.contains_key(&1));
-        missing.arrived(1, 8, 2, at(700));
+        missing.note_received(1, 8, 2, at(700));
         assert!(missing.0.is_empty());
     }
 }

@@ -2,59 +2,59 @@
 
 pub(crate) mod eligibility;
 pub(crate) mod flags;
+pub(crate) mod item_facts;
 pub(crate) mod keys;
 pub(crate) mod missing;
 pub(crate) mod script_facts;
-pub(crate) mod stated;
 
 use std::collections::BTreeMap;
 
 use crate::base::id::{ItemId, ShortId};
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::config::translation::Translation;
-use crate::node::gossip::flags::Flags;
+use crate::config::index_map::IndexMap;
+use crate::node::gossip::flags::FlagStore;
+use crate::node::gossip::item_facts::SyncState;
 use crate::node::gossip::missing::MissingFacts;
-use crate::node::gossip::script_facts::ScriptFacts;
-use crate::node::gossip::stated::Spread;
-use crate::rules::facts::Facts;
-use crate::rules::lease::Row;
+use crate::node::gossip::script_facts::ScriptFactStore;
+use crate::rules::facts::FactStore;
+use crate::rules::lease::ItemIndex;
 
 /// The facts and flags of all servers, and the state of their exchange.
 pub(crate) struct Gossip {
-    pub(crate) facts: Facts,
-    pub(crate) flags: Flags,
-    pub(crate) scripts: ScriptFacts,
-    pub(crate) sync: Spread,
+    pub(crate) facts: FactStore,
+    pub(crate) flags: FlagStore,
+    pub(crate) scripts: ScriptFactStore,
+    pub(crate) sync: SyncState,
     pub(crate) missing: MissingFacts,
     /// Open connections of items that have moved: the server that still serves them, their number,
     /// and when the rest is ended.
-    pub(crate) older: BTreeMap<ItemId, Vec<(ShortId, u32, Time)>>,
+    pub(crate) draining_connections: BTreeMap<ItemId, Vec<(ShortId, u32, Time)>>,
 }
 
 impl Gossip {
     /// Returns the empty state for a config with so many servers.
     pub(crate) fn new(servers: usize) -> Self {
         Self {
-            facts: Facts::new(servers),
-            flags: Flags::default(),
-            scripts: ScriptFacts::default(),
-            sync: Spread::default(),
+            facts: FactStore::new(servers),
+            flags: FlagStore::default(),
+            scripts: ScriptFactStore::default(),
+            sync: SyncState::default(),
             missing: MissingFacts::default(),
-            older: BTreeMap::new(),
+            draining_connections: BTreeMap::new(),
         }
     }
 
     /// Continues with another config, which has the items in `row`.
-    pub(crate) fn translate(&mut self, to: &Translation, config: &Config, row: &Row) {
-        let Self { facts, flags, scripts, sync, missing, older } = self;
-        facts.translate(to);
-        flags.keep(|server, item| {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, row: &ItemIndex) {
+        let Self { facts, flags, scripts, sync, missing, draining_connections: older } = self;
+        facts.reindex(to);
+        flags.retain(|server, item| {
             config.server_index(server).is_some() && item.is_none_or(|item| row.find(item).is_some())
         });
-        scripts.translate(to);
-        sync.translate(to);
-        missing.translate(to);
+        scripts.reindex(to);
+        sync.reindex(to);
+        missing.reindex(to);
         older.retain(|item, _| row.find(*item).is_some());
     }
 }

@@ -12,34 +12,34 @@ use rand::seq::SliceRandom;
 
 use crate::base::event::Event;
 use crate::base::limits;
-use crate::config::translation::Translation;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
-use crate::report::status::TROUBLES;
-use crate::wire::message::{About, Heard, Message, Told};
+use crate::report::status::PROBLEMS_FACT;
+use crate::wire::message::{MemberId, Message, ScriptFactVersion, ScriptFacts};
 
 /// The newest script facts of all servers.
 #[derive(Debug, Default)]
-pub(crate) struct ScriptFacts {
+pub(crate) struct ScriptFactStore {
     /// By server. One that has published nothing is not in it.
-    servers: BTreeMap<usize, ServerFacts>,
+    servers: BTreeMap<usize, ServerScriptFacts>,
     /// Number of times that this node's own are still to be sent again.
-    repeats: u32,
+    retransmits_left: u32,
 }
 
 /// The script facts of one server.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ServerFacts {
+pub(crate) struct ServerScriptFacts {
     generation: u64,
     seq: u32,
     facts: BTreeMap<String, String>,
     inactive: BTreeSet<String>,
 }
 
-impl ScriptFacts {
-    pub(crate) fn translate(&mut self, to: &Translation) {
-        let Self { servers, repeats: _ } = self;
+impl ScriptFactStore {
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self { servers, retransmits_left: _ } = self;
         to.by_server(servers);
     }
 
@@ -49,128 +49,138 @@ impl ScriptFacts {
     }
 }
 
-impl ServerFacts {
+impl ServerScriptFacts {
     /// Returns the fact with this name.
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
         self.facts.get(key).map(String::as_str)
     }
 
     /// Returns their approximate size in a datagram.
-    fn bytes(&self) -> usize {
+    fn encoded_size(&self) -> usize {
         let facts = self.facts.iter().map(|(key, value)| key.len() + value.len() + 4);
         facts.chain(self.inactive.iter().map(|reason| reason.len() + 2)).sum()
     }
 
     /// Returns whether they are within the limits.
-    fn fits(&self) -> bool {
-        self.facts.len() <= limits::TOLD_FACTS
-            && self.inactive.len() <= limits::TOLD_REASONS
-            && self.facts.keys().chain(&self.inactive).all(|name| is_name(name))
-            && self.bytes() <= limits::TOLD_BYTES
+    fn is_within_limits(&self) -> bool {
+        self.facts.len() <= limits::MAX_SCRIPT_FACTS
+            && self.inactive.len() <= limits::MAX_INACTIVE_REASONS
+            && self.facts.keys().chain(&self.inactive).all(|name| is_valid_name(name))
+            && self.encoded_size() <= limits::MAX_SCRIPT_FACTS_LEN
     }
 }
 
 /// Returns whether this can be the name of a fact or a reason. Names are shown, logged and
 /// compared, so they are short and have no characters with a special meaning.
-fn is_name(name: &str) -> bool {
-    (1..=limits::TOLD_NAME).contains(&name.len())
+fn is_valid_name(name: &str) -> bool {
+    (1..=limits::MAX_SCRIPT_FACT_NAME_LEN).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte))
 }
 
 impl Gossip {
     /// Returns the facts that the scripts of a server published in its current generation.
     pub(crate) fn script_facts(&self, members: &Membership, server: usize) -> BTreeMap<String, String> {
-        self.facts_by_scripts(members, server).map(|word| word.facts.clone()).unwrap_or_default()
+        self.current_script_facts(members, server).map(|word| word.facts.clone()).unwrap_or_default()
     }
 
     /// Returns the reasons for which a server is inactive.
     pub(crate) fn inactive_reasons(&self, members: &Membership, server: usize) -> Vec<String> {
-        self.facts_by_scripts(members, server)
+        self.current_script_facts(members, server)
             .map(|word| word.inactive.iter().cloned().collect())
             .unwrap_or_default()
     }
 
     /// True while a server says that it is not fit for items.
     pub(crate) fn is_inactive(&self, members: &Membership, server: usize) -> bool {
-        self.facts_by_scripts(members, server).is_some_and(|word| !word.inactive.is_empty())
+        self.current_script_facts(members, server).is_some_and(|word| !word.inactive.is_empty())
     }
 
     /// Returns the script facts of a server's current generation. Those of earlier generations are
     /// void, because their scripts are gone.
-    pub(crate) fn facts_by_scripts(&self, members: &Membership, server: usize) -> Option<&ServerFacts> {
+    pub(crate) fn current_script_facts(
+        &self,
+        members: &Membership,
+        server: usize,
+    ) -> Option<&ServerScriptFacts> {
         let current = members.view.get(server).generation;
         self.scripts.servers.get(&server).filter(|word| word.generation == current)
     }
 
     /// Handles a statement about this node, and answers it.
-    pub(crate) fn on_statement(&mut self, cx: &mut Ctx, members: &Membership, asker: u64, told: Statement) {
-        let result = self.apply_statement(cx, members, told);
-        cx.done(asker, result);
+    pub(crate) fn on_script_fact_update(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        asker: u64,
+        told: ScriptFactUpdate,
+    ) {
+        let result = self.apply_script_fact_update(cx, members, told);
+        cx.complete_command(asker, result);
     }
 
     /// Adds a statement to this node's script facts, and sends them to all servers if they changed.
     /// Returns the answer.
-    pub(crate) fn apply_statement(
+    pub(crate) fn apply_script_fact_update(
         &mut self,
         cx: &mut Ctx,
         members: &Membership,
-        told: Statement,
+        told: ScriptFactUpdate,
     ) -> Result<String, String> {
         let me = cx.config.me;
         let mut word = self.scripts.servers.get(&me).cloned().unwrap_or_default();
         let name = match &told {
-            Statement::Fact { key, .. } => key,
-            Statement::Active { reason, .. } => reason,
+            ScriptFactUpdate::Fact { key, .. } => key,
+            ScriptFactUpdate::Active { reason, .. } => reason,
         };
-        if !is_name(name) {
+        if !is_valid_name(name) {
             return Err(format!(
                 "{:?} is not a valid name; expected 1 to {} letters, digits, spaces or . _ - /",
-                name.chars().take(limits::TOLD_NAME).collect::<String>(),
-                limits::TOLD_NAME
+                name.chars().take(limits::MAX_SCRIPT_FACT_NAME_LEN).collect::<String>(),
+                limits::MAX_SCRIPT_FACT_NAME_LEN
             ));
         }
-        let of_daemon = name == TROUBLES;
+        let of_daemon = name == PROBLEMS_FACT;
         let changed = match told {
-            Statement::Fact { key, value: Some(value) } => {
+            ScriptFactUpdate::Fact { key, value: Some(value) } => {
                 word.facts.insert(key, value.clone()) != Some(value)
             }
-            Statement::Fact { key, value: None } => word.facts.remove(&key).is_some(),
-            Statement::Active { active: true, reason } => word.inactive.remove(&reason),
-            Statement::Active { active: false, reason } => word.inactive.insert(reason),
+            ScriptFactUpdate::Fact { key, value: None } => word.facts.remove(&key).is_some(),
+            ScriptFactUpdate::Active { active: true, reason } => word.inactive.remove(&reason),
+            ScriptFactUpdate::Active { active: false, reason } => word.inactive.insert(reason),
         };
         if !changed {
             return Ok("said already".to_owned());
         }
         // The facts of the daemon itself give way to those of scripts.
-        if !word.fits() && !of_daemon {
-            word.facts.remove(TROUBLES);
+        if !word.is_within_limits() && !of_daemon {
+            word.facts.remove(PROBLEMS_FACT);
         }
-        if !word.fits() {
+        if !word.is_within_limits() {
             return Err(format!(
                 "a node may say at most {} facts and {} reasons, {} bytes together",
-                limits::TOLD_FACTS,
-                limits::TOLD_REASONS,
-                limits::TOLD_BYTES
+                limits::MAX_SCRIPT_FACTS,
+                limits::MAX_INACTIVE_REASONS,
+                limits::MAX_SCRIPT_FACTS_LEN
             ));
         }
         word.generation = cx.generation;
         word.seq += 1;
         self.replace_script_facts(cx, members, me, word);
-        self.repeat_script_facts(cx, members);
+        self.publish_script_facts(cx, members);
         Ok("said to all".to_owned())
     }
 
     /// Sends this node's script facts again, because it has begun another generation.
-    pub(crate) fn restate_script_facts(&mut self, cx: &mut Ctx, members: &Membership) {
+    pub(crate) fn republish_script_facts(&mut self, cx: &mut Ctx, members: &Membership) {
         if let Some(word) = self.scripts.servers.get_mut(&cx.config.me) {
             word.generation = cx.generation;
-            self.repeat_script_facts(cx, members);
+            self.publish_script_facts(cx, members);
         }
     }
 
     /// Sends this node's script facts to all servers now and twice more.
-    pub(crate) fn repeat_script_facts(&mut self, cx: &mut Ctx, members: &Membership) {
-        self.scripts.repeats = 2;
+    pub(crate) fn publish_script_facts(&mut self, cx: &mut Ctx, members: &Membership) {
+        self.scripts.retransmits_left = 2;
         self.send_script_facts_to_all(cx, members);
     }
 
@@ -180,17 +190,17 @@ impl Gossip {
         for to in members.up_others(cx) {
             self.send_script_facts(cx, to, cx.config.me);
         }
-        if self.scripts.repeats > 0 {
-            self.scripts.repeats -= 1;
-            cx.timers.set(Timer::ScriptFacts, cx.now + limits::REPEAT_PAUSE);
+        if self.scripts.retransmits_left > 0 {
+            self.scripts.retransmits_left -= 1;
+            cx.timers.set(NodeTimer::ScriptFacts, cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL);
         }
     }
 
     /// Sends the script facts of any server to the server `to`.
     pub(crate) fn send_script_facts(&mut self, cx: &mut Ctx, to: usize, server: usize) {
         let Some(word) = self.scripts.servers.get(&server) else { return };
-        let told = Told {
-            about: About { id: cx.config.servers[server].short.0, generation: word.generation },
+        let told = ScriptFacts {
+            about: MemberId { id: cx.config.servers[server].short.0, generation: word.generation },
             seq: word.seq,
             facts: word.facts.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
             inactive: word.inactive.iter().cloned().collect(),
@@ -200,20 +210,20 @@ impl Gossip {
 
     /// Handles the script facts of another server, which may come from a third one. Ignores them if
     /// they are old or exceed the limits.
-    pub(crate) fn on_script_facts(&mut self, cx: &mut Ctx, members: &Membership, told: Told) {
+    pub(crate) fn on_script_facts(&mut self, cx: &mut Ctx, members: &Membership, told: ScriptFacts) {
         let Some(server) = cx.server_of(told.about).filter(|server| *server != cx.config.me) else {
             return;
         };
         if told.seq == 0 || !self.scripts.is_older_than(server, told.about.generation, told.seq) {
             return;
         }
-        let word = ServerFacts {
+        let word = ServerScriptFacts {
             generation: told.about.generation,
             seq: told.seq,
             facts: told.facts.into_iter().collect(),
             inactive: told.inactive.into_iter().collect(),
         };
-        if word.fits() {
+        if word.is_within_limits() {
             self.replace_script_facts(cx, members, server, word);
         }
     }
@@ -225,7 +235,7 @@ impl Gossip {
         cx: &mut Ctx,
         members: &Membership,
         server: usize,
-        word: ServerFacts,
+        word: ServerScriptFacts,
     ) {
         let before: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         self.scripts.servers.insert(server, word);
@@ -235,7 +245,7 @@ impl Gossip {
             cx.event(Event::Inactive { server, reason: reason.clone(), inactive });
         }
         if before.is_empty() != after.is_empty() {
-            cx.news.place = true;
+            cx.changes.needs_placement = true;
         }
     }
 
@@ -249,24 +259,24 @@ impl Gossip {
 
     /// Returns the versions of the script facts that this node knows. If there are too many for one
     /// message, it is a random selection.
-    pub(crate) fn script_versions(&mut self, cx: &mut Ctx) -> Vec<Heard> {
+    pub(crate) fn script_versions(&mut self, cx: &mut Ctx) -> Vec<ScriptFactVersion> {
         let said = self.scripts.servers.iter();
         let mut heard: Vec<_> = said
-            .map(|(server, word)| Heard {
-                about: About { id: cx.config.servers[*server].short.0, generation: word.generation },
+            .map(|(server, word)| ScriptFactVersion {
+                about: MemberId { id: cx.config.servers[*server].short.0, generation: word.generation },
                 seq: word.seq,
             })
             .collect();
-        if heard.len() > limits::HEARD {
+        if heard.len() > limits::MAX_SCRIPT_FACT_VERSIONS {
             heard.shuffle(&mut cx.rng);
-            heard.truncate(limits::HEARD);
+            heard.truncate(limits::MAX_SCRIPT_FACT_VERSIONS);
         }
         heard
     }
 
     /// Handles the list of versions that `from` knows. Sends it what it lacks, and asks for what
     /// this node lacks.
-    pub(crate) fn on_script_versions(&mut self, cx: &mut Ctx, from: usize, heard: &[Heard]) {
+    pub(crate) fn on_script_versions(&mut self, cx: &mut Ctx, from: usize, heard: &[ScriptFactVersion]) {
         let mut known = BTreeMap::new();
         let mut missed = false;
         for entry in heard {
@@ -275,8 +285,8 @@ impl Gossip {
             missed |= server != cx.config.me
                 && self.scripts.is_older_than(server, entry.about.generation, entry.seq);
         }
-        let whole = heard.len() < limits::HEARD;
-        let behind = |(server, word): (&usize, &ServerFacts)| {
+        let whole = heard.len() < limits::MAX_SCRIPT_FACT_VERSIONS;
+        let behind = |(server, word): (&usize, &ServerScriptFacts)| {
             let behind = known.get(server).map_or(whole, |known| *known < (word.generation, word.seq));
             (behind && *server != from).then_some(*server)
         };
@@ -293,7 +303,7 @@ impl Gossip {
 
 /// A script's statement about this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Statement {
+pub(crate) enum ScriptFactUpdate {
     /// A fact; without a value, the fact is removed.
     Fact { key: String, value: Option<String> },
     /// A reason for which this node is inactive, or the end of that reason.

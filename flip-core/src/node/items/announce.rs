@@ -3,39 +3,43 @@
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
-use crate::config::mac_text;
-use crate::config::translation::Translation;
-use crate::io::Answered;
+use crate::config::format_mac;
+use crate::config::index_map::IndexMap;
+use crate::io::AddressResponder;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
-use crate::node::items::table::Announcing;
-use crate::report::status::AnnouncedStatus;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::table::AnnouncementState;
+use crate::report::status::AnnouncementStatus;
 
 /// The newest report of a member about which host answers for an item that is here.
 #[derive(Clone, Copy, Debug, Hash)]
-pub(crate) struct Confirmation {
+pub(crate) struct AnnouncementReport {
     by: usize,
-    answered: Answered,
+    answered: AddressResponder,
     at: Time,
 }
 
-impl Confirmation {
-    pub(crate) fn translate(self, to: &Translation) -> Option<Self> {
+impl AnnouncementReport {
+    pub(crate) fn reindex(self, to: &IndexMap) -> Option<Self> {
         let Self { by, answered, at } = self;
         Some(Self { by: to.server(by)?, answered, at })
     }
 }
 
-impl Announcing {
+impl AnnouncementState {
     /// A host outside of the cluster uses the item, too: what was confirmed before is over.
-    pub(crate) fn doubt(&mut self) {
-        self.confirmation.take_if(|before| before.answered == Answered::Here);
+    pub(crate) fn invalidate_confirmation(&mut self) {
+        self.confirmation.take_if(|before| before.answered == AddressResponder::Here);
     }
 }
 
 impl Items {
     /// Announces an item that is here again, or all such items, because an operator asked for it.
-    pub(crate) fn announce_command(&mut self, base: &Base, name: Option<&str>) -> Result<String, String> {
+    pub(crate) fn announce_command(
+        &mut self,
+        base: &LowerLayers,
+        name: Option<&str>,
+    ) -> Result<String, String> {
         let named = |at: &ItemRef| {
             name.is_none_or(|name| base.cx.config.systems[at.system].items[at.item].is_called(name))
         };
@@ -47,19 +51,19 @@ impl Items {
             Some(name) if found.is_empty() => {
                 return Err(format!("there is no item {name}; `flip status` lists them"));
             }
-            Some(name) if here.is_empty() => return Err(self.announced_elsewhere(base, name, &found)),
+            Some(name) if here.is_empty() => return Err(self.not_held_here_error(base, name, &found)),
             _ => {}
         }
-        let quiet = here.iter().find_map(|at| self.quiet_link(base, *at)).map(str::to_owned);
-        here.retain(|at| self.quiet_link(base, *at).is_none());
+        let quiet = here.iter().find_map(|at| self.no_arp_link(base, *at)).map(str::to_owned);
+        here.retain(|at| self.no_arp_link(base, *at).is_none());
         if let (Some(name), Some(link), true) = (name, quiet, here.is_empty()) {
             return Ok(format!("{name} is on `{link}`, where no neighbour hears an announcement"));
         }
         for at in &here {
             let item = self.table.at_mut(*at);
-            item.announcing.due = true;
-            (item.announcing.failures, item.announcing.not_before) = (0, None);
-            self.table.look_at(*at);
+            item.announcement.due = true;
+            (item.announcement.failures, item.announcement.not_before) = (0, None);
+            self.table.schedule(*at);
         }
         Ok(match name {
             Some(name) => format!("{name} is announced again by {me}"),
@@ -68,13 +72,13 @@ impl Items {
     }
 
     /// Returns the error for an item that is not here, with the servers that hold it.
-    pub(crate) fn announced_elsewhere(&self, base: &Base, name: &str, found: &[ItemRef]) -> String {
+    pub(crate) fn not_held_here_error(&self, base: &LowerLayers, name: &str, found: &[ItemRef]) -> String {
         let me = &base.cx.config.my().id;
         let holds = |server: &usize| {
             base.members.view.is_up(*server)
                 && found.iter().any(|at| {
                     let id = base.cx.item_id(*at);
-                    base.gossip.states(&base.members, *server, id, ItemState::Active)
+                    base.gossip.has_published_state(&base.members, *server, id, ItemState::Active)
                 })
         };
         let holders: Vec<_> =
@@ -87,56 +91,70 @@ impl Items {
     }
 
     /// Takes in a member's report about which host answers for an item that is here.
-    pub(crate) fn on_confirmed_by(&mut self, base: &mut Base, at: ItemRef, by: usize, answered: Answered) {
+    pub(crate) fn on_confirmed_by(
+        &mut self,
+        base: &mut LowerLayers,
+        at: ItemRef,
+        by: usize,
+        answered: AddressResponder,
+    ) {
         let known = base.cx.config.has_item(at) && by < base.cx.config.servers.len();
         if !known || self.table.at(at).state != ItemState::Active {
             return;
         }
-        let before = self.table.at_mut(at).announcing.confirmation.replace(Confirmation {
+        let before = self.table.at_mut(at).announcement.confirmation.replace(AnnouncementReport {
             by,
             answered,
             at: base.cx.now,
         });
-        let same = |before: Confirmation| before.answered == answered && before.by == by;
+        let same = |before: AnnouncementReport| before.answered == answered && before.by == by;
         match answered {
-            Answered::Here if before.is_some_and(same) => {}
-            Answered::Here => base.cx.event(Event::Confirmed { item: at, by }),
+            AddressResponder::Here if before.is_some_and(same) => {}
+            AddressResponder::Here => base.cx.event(Event::Confirmed { item: at, by }),
             // Reported each time, because the driver may announce the item again each time.
-            Answered::Other(mac) => base.cx.event(Event::AnsweredByOther { item: at, by, mac }),
+            AddressResponder::Other(mac) => base.cx.event(Event::AnsweredByOther { item: at, by, mac }),
         }
     }
 
     /// Takes in whether another host has the hardware address that an item brings with it.
-    pub(crate) fn on_same_mac(&mut self, base: &mut Base, at: ItemRef, with: Option<String>) {
+    pub(crate) fn on_same_mac(&mut self, base: &mut LowerLayers, at: ItemRef, with: Option<String>) {
         let known = base.cx.config.has_item(at);
-        if known && self.table.at(at).announcing.same_mac != with {
-            self.table.at_mut(at).announcing.same_mac.clone_from(&with);
+        if known && self.table.at(at).announcement.same_mac != with {
+            self.table.at_mut(at).announcement.same_mac.clone_from(&with);
             base.cx.event(Event::SameMac { item: at, with });
         }
     }
 
     /// Returns what members reported about an item that is here; none if it is not announced.
-    pub(crate) fn announced(&self, base: &Base, at: ItemRef, now: Time) -> Option<AnnouncedStatus> {
+    pub(crate) fn announcement_status(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        now: Time,
+    ) -> Option<AnnouncementStatus> {
         let item = self.table.at(at);
         let is_run = base.cx.config.systems[at.system].is_run();
         let is_announced = !is_run && base.cx.released_by_kernel(at) && base.cx.has_neighbours(at);
         if item.state != ItemState::Active || !is_announced {
             return None;
         }
-        let by = |proof: Confirmation| Some(base.cx.config.servers[proof.by].id.clone());
-        if let Some(link) = self.quiet_link(base, at) {
-            return Some(AnnouncedStatus { no_arp_on: Some(link.to_owned()), ..AnnouncedStatus::default() });
+        let by = |proof: AnnouncementReport| Some(base.cx.config.servers[proof.by].id.clone());
+        if let Some(link) = self.no_arp_link(base, at) {
+            return Some(AnnouncementStatus {
+                no_arp_on: Some(link.to_owned()),
+                ..AnnouncementStatus::default()
+            });
         }
-        let (mut status, proof) = (AnnouncedStatus::default(), item.announcing.confirmation);
+        let (mut status, proof) = (AnnouncementStatus::default(), item.announcement.confirmation);
         match proof.map(|proof| (proof, proof.answered)) {
-            Some((proof, Answered::Here)) => status.confirmed_by = by(proof),
-            Some((proof, Answered::Other(mac))) => {
-                status.other = Some(mac_text(mac));
+            Some((proof, AddressResponder::Here)) => status.confirmed_by = by(proof),
+            Some((proof, AddressResponder::Other(mac))) => {
+                status.other = Some(format_mac(mac));
                 status.seen_by = by(proof);
             }
             None => {}
         }
-        status.same_mac.clone_from(&item.announcing.same_mac);
+        status.same_mac.clone_from(&item.announcement.same_mac);
         status.since_ms = proof.map(|proof| millis(now.since(proof.at)));
         Some(status)
     }
@@ -151,8 +169,8 @@ mod tests {
     use crate::base::id::ItemRef;
     use crate::base::limits;
     use crate::base::time::Time;
-    use crate::config::{Interface, IpItem, Release, SystemKind};
-    use crate::io::{Answered, Command, HookAction, HookCall, Input, Output};
+    use crate::config::{Interface, IpItem, ReleaseMechanism, SystemKind};
+    use crate::io::{AddressResponder, Command, HookAction, HookCall, Input, Output};
     use crate::node::{Node, Start};
     use crate::testing;
 
@@ -177,7 +195,7 @@ mod tests {
             config.systems[0].items = testing::items(items);
             config.systems[0].items.iter_mut().for_each(|item| item.ip = addresses.clone());
             config.systems[0].kind = SystemKind::Replicate;
-            config.systems[0].release = Release::Kernel;
+            config.systems[0].release = ReleaseMechanism::Kernel;
             let now = Time::from_millis(1000);
             let node = Node::new(Arc::new(config), Start { generation: 1, seed: [5; 32], keys: None }, now);
             let (hooks, events, answers) = (Vec::new(), Vec::new(), Vec::new());
@@ -188,7 +206,7 @@ mod tests {
                 ItemState::Standby
             );
             // No server answers, so the node takes its items when it has waited for long enough.
-            let until = now + alone.node.parts.base.cx.grace();
+            let until = now + alone.node.parts.base.cx.startup_grace();
             while let Some(due) = alone.node.poll_timeout().filter(|due| *due <= until) {
                 alone.now = due;
                 alone.feed(Input::Timeout);
@@ -227,7 +245,7 @@ mod tests {
             self.answers.pop().expect("an answer")
         }
 
-        fn confirmed(&mut self, item: usize, answered: Answered) -> Vec<Event> {
+        fn confirmed(&mut self, item: usize, answered: AddressResponder) -> Vec<Event> {
             self.events.clear();
             self.feed(Input::Confirmed { item: ItemRef { system: 0, item }, by: 1, answered });
             std::mem::take(&mut self.events)
@@ -281,13 +299,13 @@ mod tests {
 
     #[test]
     fn of_many_items_some_are_announced_at_once_and_the_others_in_their_turn() {
-        let many = 2 * limits::ANNOUNCED_AT_ONCE + 1;
+        let many = 2 * limits::REANNOUNCE_BATCH_SIZE + 1;
         let mut alone = Alone::new(many);
         alone.announce(None).unwrap();
-        assert_eq!(alone.hooks.len(), limits::ANNOUNCED_AT_ONCE);
+        assert_eq!(alone.hooks.len(), limits::REANNOUNCE_BATCH_SIZE);
         let first = alone.hooks.remove(0);
         alone.feed(Input::HookDone { hook: first.id, result: Ok(()) });
-        assert_eq!(alone.hooks.len(), limits::ANNOUNCED_AT_ONCE);
+        assert_eq!(alone.hooks.len(), limits::REANNOUNCE_BATCH_SIZE);
         let others: BTreeSet<_> = alone.end().into_iter().map(|(_, item)| item).collect();
         assert!(others.len() == many - 1 && !others.contains(&first.item.item));
         assert_eq!(
@@ -300,25 +318,25 @@ mod tests {
     fn a_members_word_is_an_event_and_shown() {
         let mut alone = Alone::new(2);
         let shown = |alone: &Alone| alone.node.status(alone.now).items[0].announced.clone();
-        let nothing = crate::report::status::AnnouncedStatus::default();
+        let nothing = crate::report::status::AnnouncementStatus::default();
         assert_eq!(shown(&alone), Some(nothing));
         let item = ItemRef { system: 0, item: 0 };
         let mac = [2, 0, 0, 0, 0, 7];
-        let events = alone.confirmed(0, Answered::Other(mac));
+        let events = alone.confirmed(0, AddressResponder::Other(mac));
         assert_eq!(events, [Event::AnsweredByOther { item, by: 1, mac }]);
-        assert_eq!(alone.confirmed(0, Answered::Other(mac)).len(), 1, "and again");
+        assert_eq!(alone.confirmed(0, AddressResponder::Other(mac)).len(), 1, "and again");
         let status = shown(&alone).unwrap();
         assert_eq!(status.other.as_deref(), Some("02:00:00:00:00:07"));
         assert_eq!((status.confirmed_by, status.seen_by.as_deref()), (None, Some("b")));
-        let troubles = |alone: &Alone| alone.node.status(alone.now).troubles().collect::<Vec<_>>().join("\n");
+        let troubles = |alone: &Alone| alone.node.status(alone.now).problems().collect::<Vec<_>>().join("\n");
         let trouble = "0 on a: another host answers for it, too (02:00:00:00:00:07): take it off there";
         assert!(troubles(&alone).contains(trouble), "{}", troubles(&alone));
-        assert_eq!(alone.confirmed(0, Answered::Here), [Event::Confirmed { item, by: 1 }]);
-        assert_eq!(alone.confirmed(0, Answered::Here), [], "nothing new");
+        assert_eq!(alone.confirmed(0, AddressResponder::Here), [Event::Confirmed { item, by: 1 }]);
+        assert_eq!(alone.confirmed(0, AddressResponder::Here), [], "nothing new");
         assert_eq!(shown(&alone).unwrap().confirmed_by.as_deref(), Some("b"));
         assert!(!troubles(&alone).contains("another host"), "{}", troubles(&alone));
         // The hardware address of the item itself may be in use.
-        let text = crate::config::mac_in_use([0, 0, 0x5e, 0, 1, 51], [10, 0, 0, 254].into());
+        let text = crate::config::describe_mac_conflict([0, 0, 0x5e, 0, 1, 51], [10, 0, 0, 254].into());
         alone.feed(Input::SameMac { item, with: Some(text) });
         let same = "0 on a: 10.0.0.254 has the same hardware address (\"mac\": \"virtual:51\"): choose another number";
         assert!(troubles(&alone).contains(same), "{}", troubles(&alone));
@@ -330,26 +348,26 @@ mod tests {
         };
         conflict(&mut alone);
         assert_eq!(shown(&alone).unwrap().confirmed_by, None);
-        alone.confirmed(0, Answered::Other(mac));
+        alone.confirmed(0, AddressResponder::Other(mac));
         conflict(&mut alone);
         assert!(troubles(&alone).contains(trouble), "{}", troubles(&alone));
-        assert_eq!(alone.confirmed(0, Answered::Here), [Event::Confirmed { item, by: 1 }]);
+        assert_eq!(alone.confirmed(0, AddressResponder::Here), [Event::Confirmed { item, by: 1 }]);
         // Reports about unknown items or from unknown servers are ignored.
         alone.feed(Input::Confirmed {
             item: ItemRef { system: 9, item: 0 },
             by: 1,
-            answered: Answered::Here,
+            answered: AddressResponder::Here,
         });
-        alone.feed(Input::Confirmed { item, by: 99, answered: Answered::Here });
+        alone.feed(Input::Confirmed { item, by: 99, answered: AddressResponder::Here });
         // After another announcement, a member has to confirm the item again.
         alone.announce(Some("0")).unwrap();
         assert_eq!(shown(&alone).unwrap().confirmed_by, None);
         alone.end();
-        alone.confirmed(0, Answered::Here);
+        alone.confirmed(0, AddressResponder::Here);
         alone.feed(Input::Leave);
         assert_eq!(alone.end().len(), 2);
         assert_eq!(alone.node.parts.items.item_state(item).0, ItemState::Standby);
-        assert_eq!(alone.confirmed(0, Answered::Here), [], "it is not here any more");
+        assert_eq!(alone.confirmed(0, AddressResponder::Here), [], "it is not here any more");
         assert_eq!(shown(&alone), None);
     }
 }

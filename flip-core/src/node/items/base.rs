@@ -7,19 +7,19 @@ use crate::node::membership::Membership;
 
 /// The context, the membership, the gossip and the leases, on which the items and the catalog
 /// build.
-pub(crate) struct Base {
+pub(crate) struct LowerLayers {
     pub(crate) cx: Ctx,
     pub(crate) members: Membership,
     pub(crate) gossip: Gossip,
     pub(crate) leases: NodeLeases,
 }
 
-impl Base {
+impl LowerLayers {
     /// Sends the messages that this input has caused. A lease renewal that is nearly due goes along
     /// with each ping, and a change of the membership wakes the leases.
     pub(crate) fn flush(&mut self) {
         for to in self.cx.channel.outbox.take_pinged() {
-            self.leases.renew_along(&mut self.cx, &self.members, to);
+            self.leases.piggyback_renewal(&mut self.cx, &self.members, to);
         }
         self.leases.follow_membership(&mut self.cx, &self.members);
         self.cx.flush();

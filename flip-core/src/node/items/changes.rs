@@ -5,24 +5,28 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
-use crate::report::link::LinkState;
-use crate::rules::view::Life;
+use crate::node::items::base::LowerLayers;
+use crate::report::link_compat::LinkCompatState;
+use crate::rules::view::Liveness;
 
 impl Items {
     /// Returns why placement puts an item where it is.
-    pub(crate) fn why(&self, base: &Base, at: ItemRef) -> Reason {
+    pub(crate) fn placement_reason(&self, base: &LowerLayers, at: ItemRef) -> Reason {
         let is_address = base.cx.config.systems[at.system].items[at.item].ip.is_some();
         match self.table.home(at) {
             _ if !base.members.has_quorum => Reason::Isolated,
-            Some(_) if self.is_where_it_stays(base, at) && !self.table.placed => Reason::Home,
+            Some(_) if self.is_at_recorded_stay(base, at) && !self.table.placed => Reason::Home,
             Some(home) if base.gossip.is_drained(&base.cx, home) => Reason::Drain,
             Some(home) if base.gossip.is_inactive(&base.members, home) => Reason::Inactive,
             Some(home) if self.table.holders(at).contains(&home) => {
-                if self.table.placed && !self.table.at(at).fresh { Reason::Failback } else { Reason::Home }
+                if self.table.placed && !self.table.at(at).newly_added {
+                    Reason::Failback
+                } else {
+                    Reason::Home
+                }
             }
-            Some(home) if base.members.view.get(home).life == Life::Left => Reason::Leave,
-            Some(home) if self.failed_on(base, home, at) => Reason::HookFailed,
+            Some(home) if base.members.view.get(home).life == Liveness::Left => Reason::Leave,
+            Some(home) if self.has_only_hook_failure(base, home, at) => Reason::HookFailed,
             // No client waits for an address that no server has had, so there is time to probe for
             // another host that uses it.
             Some(_) if is_address && !self.table.at(at).was_held => Reason::Home,
@@ -34,15 +38,15 @@ impl Items {
     }
 
     /// Returns whether an item is kept from a server by nothing but failed hooks.
-    pub(crate) fn failed_on(&self, base: &Base, server: usize, at: ItemRef) -> bool {
+    pub(crate) fn has_only_hook_failure(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
         let id = base.cx.item_id(at);
         base.members.view.is_up(server)
-            && base.gossip.states(&base.members, server, id, ItemState::Failing)
+            && base.gossip.has_published_state(&base.members, server, id, ItemState::Failing)
             && self.fitness_on(base, server, at) == Fitness::Fit
     }
 
     /// Changes the state of an item here, and reports and records the change.
-    pub(crate) fn change(&mut self, base: &mut Base, at: ItemRef, to: ItemState, reason: Reason) {
+    pub(crate) fn set_state(&mut self, base: &mut LowerLayers, at: ItemRef, to: ItemState, reason: Reason) {
         let item = self.table.at_mut(at);
         let from = item.state;
         if from == to {
@@ -51,30 +55,30 @@ impl Items {
         item.state = to;
         item.since = base.cx.now;
         item.decided |= reason != Reason::Adopted;
-        item.fresh &= to != ItemState::Active;
+        item.newly_added &= to != ItemState::Active;
         item.was_held |= to == ItemState::Active;
-        item.here.unwanted = None;
+        item.holding.unwanted_since = None;
         if to == ItemState::Standby {
-            (item.here.rival, item.here.taken) = (None, false);
+            (item.holding.duplicate_holder, item.holding.maybe_displaced) = (None, false);
         }
         let why = item.reason;
         if (from, to) == (ItemState::Releasing, ItemState::Standby) {
             base.members.note_release(&mut base.cx);
         }
-        self.note_change(base, at, from, to, why);
-        self.table.unstated = true;
-        self.table.misplaced |= from == ItemState::Failing || to == ItemState::Failing;
-        self.table.look_at(at);
+        self.note_change_for_post(base, at, from, to, why);
+        self.table.facts_dirty = true;
+        self.table.placement_dirty |= from == ItemState::Failing || to == ItemState::Failing;
+        self.table.schedule(at);
         if matches!(to, ItemState::Standby | ItemState::Acquiring) {
             // Its program is about to hear that the item is not here, or nobody can wait for it.
             self.on_preparing(base, at, to == ItemState::Standby);
         }
-        self.remember_move(base, at, from, to, reason);
+        self.record_local_move(base, at, from, to, reason);
         base.cx.event(Event::Item { item: at, from, to, reason });
         if to == ItemState::Active {
-            self.may_stay_here(base, at);
+            self.schedule_stay_check_for(base, at);
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
-                self.note_rival(base, base.cx.item_id(at));
+                self.note_duplicate_holder(base, base.cx.item_id(at));
             }
         }
     }
@@ -93,7 +97,7 @@ impl Items {
     }
 
     /// Returns the LINK state of an item here.
-    pub(crate) fn link_state(&self, at: ItemRef) -> LinkState {
-        LinkState::of(self.item_state(at).0, self.is_undecided(at))
+    pub(crate) fn link_state(&self, at: ItemRef) -> LinkCompatState {
+        LinkCompatState::of(self.item_state(at).0, self.is_undecided(at))
     }
 }

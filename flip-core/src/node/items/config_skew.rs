@@ -14,110 +14,115 @@
 
 use crate::base::event::{Event, ItemState};
 use crate::base::id::{ItemId, ItemRef};
-use crate::base::limits::APART_PAUSE;
+use crate::base::limits::CONFIG_SKEW_DELAY;
 use crate::base::time::Time;
-use crate::config::{SystemKind, is_of_users};
-use crate::node::channel::ctx::Timer;
+use crate::config::{SystemKind, is_user_defined};
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 
 impl Items {
     /// Returns whether an item belongs only to servers with another config, which may never take
     /// it.
-    pub(crate) fn is_left_out(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn is_stranded_by_skew(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let apart = |server: &usize| base.members.has_other_config(*server);
         !base.members.all_have_this_config()
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
-            && !self.holders_now(base, at).is_empty()
-            && self.holders_now(base, at).iter().all(apart)
+            && !self.assigned_holders(base, at).is_empty()
+            && self.assigned_holders(base, at).iter().all(apart)
     }
 
     /// Returns whether another server has an item, and may keep it.
-    pub(crate) fn has_another_server(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn is_held_by_another(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let id = base.cx.item_id(at);
         base.cx.others().any(|server| {
-            let state = base.gossip.stated(&base.members, server, id).map(|(state, _)| state);
+            let state = base.gossip.published_state(&base.members, server, id).map(|(state, _)| state);
             base.members.view.is_up(server)
-                && (base.members.has_quorum || base.members.is_heard(server))
+                && (base.members.has_quorum || base.members.is_responsive(server))
                 && matches!(state, Some(ItemState::Acquiring | ItemState::Active | ItemState::Releasing))
-                && !base.gossip.is_to_be_empty(&base.cx, &base.members, server)
+                && !base.gossip.must_release_all(&base.cx, &base.members, server)
         })
     }
 
     /// Returns whether an item falls to this server, because it belongs only to servers with
     /// another config and none has had it for a while. Servers with either config may come to that
     /// conclusion, so one side waits longer than the other.
-    pub(crate) fn inherits(&mut self, base: &mut Base, at: ItemRef) -> bool {
-        let first = base.gossip.is_on_first_side(&base.cx, &base.members);
-        let since = *self.table.left_out(at).get_or_insert(base.cx.now);
-        let until = since + APART_PAUSE * if first { 2 } else { 4 };
-        self.ask_successors_again(base, at);
+    pub(crate) fn try_inherit(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
+        let first = base.gossip.wins_config_tiebreak(&base.cx, &base.members);
+        let since = *self.table.stranded_since_mut(at).get_or_insert(base.cx.now);
+        let until = since + CONFIG_SKEW_DELAY * if first { 2 } else { 4 };
+        self.poll_successor_configs(base, at);
         if base.cx.now < until {
             return false;
         }
-        if !self.without_skewed.contains_key(&at.system) {
+        if !self.same_config_placement.contains_key(&at.system) {
             let mut usable = base.members.usable_servers(&base.cx, base.members.has_quorum);
             for (server, usable) in usable.iter_mut().enumerate() {
                 *usable &= !base.members.has_other_config(server);
             }
             let rest = self.place_over(base, at.system, &usable);
-            self.without_skewed.insert(at.system, rest);
+            self.same_config_placement.insert(at.system, rest);
         }
-        self.without_skewed[&at.system][at.item].contains(&base.cx.config.me)
+        self.same_config_placement[&at.system][at.item].contains(&base.cx.config.me)
     }
 
     /// Asks the servers to which an item belongs for their config again. They report a change by
     /// themselves, but the report may be lost.
-    pub(crate) fn ask_successors_again(&mut self, base: &mut Base, at: ItemRef) {
-        for server in self.holders_now(base, at).clone() {
-            base.members.ask_config(&mut base.cx, server);
+    pub(crate) fn poll_successor_configs(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        for server in self.assigned_holders(base, at).clone() {
+            base.members.probe_config(&mut base.cx, server);
         }
-        base.cx.timers.set_earlier(Timer::Item(at), base.cx.now + APART_PAUSE);
+        base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + CONFIG_SKEW_DELAY);
     }
 
     /// Notes that another server states that it has an item that is here, as in every planned move.
-    pub(crate) fn note_rival(&mut self, base: &Base, id: ItemId) {
-        if let Some(at) = base.cx.find(id)
+    pub(crate) fn note_duplicate_holder(&mut self, base: &LowerLayers, id: ItemId) {
+        if let Some(at) = base.cx.find_item(id)
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
             && self.item_state(at).0 == ItemState::Active
         {
-            self.table.rival(at).get_or_insert(None);
-            self.table.look_at(at);
+            self.table.duplicate_holder_mut(at).get_or_insert(None);
+            self.table.schedule(at);
             // In a planned move, the former holder had it before the new one's hook began.
-            let began = self.table.at(at).hooks.began;
+            let began = self.table.at(at).hooks.alive_started_at;
             let came_later = |server| {
-                let stated = base.gossip.stated(&base.members, server, id);
+                let stated = base.gossip.published_state(&base.members, server, id);
                 matches!(stated, Some((ItemState::Active, since)) if Some(since) > began)
             };
-            self.table.at_mut(at).here.taken |= base.cx.others().any(came_later);
+            self.table.at_mut(at).holding.maybe_displaced |= base.cx.others().any(came_later);
         }
     }
 
     /// Notes the items here that a server states to have too.
-    pub(crate) fn note_rivals(&mut self, base: &Base, server: usize) {
+    pub(crate) fn note_duplicates_on(&mut self, base: &LowerLayers, server: usize) {
         let held = &base.gossip.facts.of(server).held;
         let active = held.iter().filter(|(_, (state, _))| *state == ItemState::Active);
         for id in active.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.note_rival(base, id);
+            self.note_duplicate_holder(base, id);
         }
     }
 
     /// Returns what becomes of an item that other servers have too; none if there are no such
     /// servers. First the servers that do not want it release it: all but one of them, then that
     /// one. Then those that want it by different configs do so, all but one.
-    pub(crate) fn rivalry(&self, base: &Base, at: ItemRef, now: Time) -> Option<Rivalry> {
-        let since = self.table.at(at).here.rival?;
+    pub(crate) fn duplicate_holder_outcome(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        now: Time,
+    ) -> Option<DuplicateHolderOutcome> {
+        let since = self.table.at(at).holding.duplicate_holder?;
         let id = base.cx.item_id(at);
         let has = |server: &usize| {
             base.members.view.is_up(*server)
-                && base.gossip.states(&base.members, *server, id, ItemState::Active)
+                && base.gossip.has_published_state(&base.members, *server, id, ItemState::Active)
         };
         let (rivals, unheard): (Vec<_>, Vec<_>) =
-            base.cx.others().filter(has).partition(|server| base.members.is_heard(*server));
+            base.cx.others().filter(has).partition(|server| base.members.is_responsive(*server));
         if rivals.is_empty() {
-            return (!unheard.is_empty()).then_some(Rivalry::Silent);
+            return (!unheard.is_empty()).then_some(DuplicateHolderOutcome::Undecided);
         }
-        let wanted = self.holders_now(base, at).contains(&base.cx.config.me);
+        let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
         // Among the servers with this config, only one wants the item once all know the same facts.
         let against = rivals.iter().filter(|server| !wanted || base.members.has_other_config(**server));
         let against = against.map(|server| base.cx.config.servers[*server].short).min();
@@ -132,47 +137,49 @@ impl Items {
         // An item that belonged here until a moment ago may be on a planned move, so the pause
         // begins then.
         let since = since.unwrap_or(now);
-        let until = since.max(self.table.unwanted(at).unwrap_or(since)) + APART_PAUSE * pause;
+        let until = since.max(self.table.unwanted_since(at).unwrap_or(since)) + CONFIG_SKEW_DELAY * pause;
         if against.is_some() && !(wanted && first) && now >= until {
-            return Some(Rivalry::Yields);
+            return Some(DuplicateHolderOutcome::Yield);
         }
-        Some(Rivalry::Waits { until, rivals })
+        Some(DuplicateHolderOutcome::Wait { until, rivals })
     }
 
     /// Settles which server keeps an item that others have too. Returns true if this one has to
     /// release it. If it keeps the item, and another one's script may have taken it away from here,
     /// its own scripts run again.
-    pub(crate) fn settle_rivalry(&mut self, base: &mut Base, at: ItemRef) -> bool {
+    pub(crate) fn resolve_duplicate_holders(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
         let now = base.cx.now;
-        let rivalry = self.rivalry(base, at, now);
-        let rival = self.table.rival(at);
+        let rivalry = self.duplicate_holder_outcome(base, at, now);
+        let rival = self.table.duplicate_holder_mut(at);
         *rival = match rivalry {
             None => None,
             // A silent server may be heard again, and then both have the item.
-            Some(Rivalry::Silent) => Some(None),
-            Some(Rivalry::Waits { .. } | Rivalry::Yields) => Some(Some(rival.flatten().unwrap_or(now))),
+            Some(DuplicateHolderOutcome::Undecided) => Some(None),
+            Some(DuplicateHolderOutcome::Wait { .. } | DuplicateHolderOutcome::Yield) => {
+                Some(Some(rival.flatten().unwrap_or(now)))
+            }
         };
-        if rivalry.is_none() && std::mem::take(&mut self.table.at_mut(at).here.taken) {
-            self.table.at_mut(at).found.adopted |= is_of_users(&base.cx.config.systems[at.system].alive);
+        if rivalry.is_none() && std::mem::take(&mut self.table.at_mut(at).holding.maybe_displaced) {
+            self.table.at_mut(at).drift.adopted |= is_user_defined(&base.cx.config.systems[at.system].alive);
             base.cx.event(Event::Kept { item: at });
         }
-        if let Some(Rivalry::Waits { until, rivals }) = &rivalry {
+        if let Some(DuplicateHolderOutcome::Wait { until, rivals }) = &rivalry {
             if now >= *until {
-                rivals.iter().for_each(|server| base.members.ask_config(&mut base.cx, *server));
+                rivals.iter().for_each(|server| base.members.probe_config(&mut base.cx, *server));
             }
-            base.cx.timers.set_earlier(Timer::Item(at), (*until).max(now + APART_PAUSE));
+            base.cx.timers.set_earlier(NodeTimer::Item(at), (*until).max(now + CONFIG_SKEW_DELAY));
         }
-        rivalry == Some(Rivalry::Yields)
+        rivalry == Some(DuplicateHolderOutcome::Yield)
     }
 }
 
 /// The fate of an item that this server has, and others too.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Rivalry {
+pub(crate) enum DuplicateHolderOutcome {
     /// They are not heard, or no quorum is in sight: nobody can tell yet.
-    Silent,
+    Undecided,
     /// One of them may release it until then.
-    Waits { until: Time, rivals: Vec<usize> },
+    Wait { until: Time, rivals: Vec<usize> },
     /// This server has to release it.
-    Yields,
+    Yield,
 }

@@ -4,66 +4,66 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::{Isolated, SystemKind};
+use crate::config::{IsolationPolicy, SystemKind};
 use crate::io::Output;
-use crate::node::channel::ctx::Timer;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 use crate::placement::{self, Holders};
 
 impl Items {
     /// Stops the announcements of an item that another server is about to take. If this node
     /// announced it after the new holder, clients would come back to this host.
-    pub(crate) fn stop_announcing(&mut self, base: &mut Base, at: ItemRef) {
+    pub(crate) fn stop_announcing(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.at_mut(at);
-        if !std::mem::replace(&mut item.announcing.stopped, true) {
+        if !std::mem::replace(&mut item.announcement.stopped, true) {
             base.cx.outputs.push_back(Output::Hush { item: at });
         }
     }
 
     /// Remembers the former servers of items that belong here after a change of placement.
-    pub(crate) fn note_former_places(&mut self, base: &Base, system: usize, before: &[Holders]) {
+    pub(crate) fn note_previous_owners(&mut self, base: &LowerLayers, system: usize, before: &[Holders]) {
         let me = base.cx.config.me;
         for (item, before) in before.iter().enumerate() {
             let at = ItemRef { system, item };
             if !self.table.holders(at).contains(&me) {
-                self.table.at_mut(at).before = None;
+                self.table.at_mut(at).previous_owner = None;
             } else if let Some(former) = before.first().filter(|_| !before.contains(&me)) {
-                self.table.at_mut(at).before = Some(base.cx.config.servers[*former].short);
+                self.table.at_mut(at).previous_owner = Some(base.cx.config.servers[*former].short);
             }
         }
     }
 
     /// Returns whether an item belongs here because the server to which it belonged before is gone.
-    pub(crate) fn is_inherited(&self, base: &Base, at: ItemRef) -> bool {
-        let former = self.table.at(at).before;
+    pub(crate) fn is_inherited(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let former = self.table.at(at).previous_owner;
         former.is_some_and(|id| {
             base.cx.config.server_index(id).is_none_or(|server| !base.members.view.is_live(server))
         })
     }
 
     /// Returns whether another server to which an item belongs is up.
-    pub(crate) fn somebody_else_is_up(&self, base: &Base, at: ItemRef) -> bool {
-        self.holders_now(base, at)
+    pub(crate) fn has_successor_up(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.assigned_holders(base, at)
             .iter()
             .any(|holder| *holder != base.cx.config.me && base.members.view.is_up(*holder))
     }
 
     /// Returns whether another server may take an item. The one to which it belongs may be new and
     /// never heard: if a quorum finds it down, the item goes to the next one.
-    pub(crate) fn may_have_successor(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn may_have_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let is_live = |server: &usize| *server != base.cx.config.me && base.members.view.is_live(*server);
-        self.holders_now(base, at).iter().any(is_live)
+        self.assigned_holders(base, at).iter().any(is_live)
     }
 
     /// Returns whether clients should hear of an item from another server from now on: from the one
     /// to which it belongs; or, if that one works with another config, from the one that has taken
     /// it.
-    pub(crate) fn is_successor_announced(&self, base: &Base, at: ItemRef) -> bool {
-        if self.is_left_out(base, at) {
-            self.confirmed(base, at).is_some()
+    pub(crate) fn is_successor_announced(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        if self.is_stranded_by_skew(base, at) {
+            self.confirmed_successor(base, at).is_some()
         } else {
-            self.somebody_else_is_up(base, at)
+            self.has_successor_up(base, at)
         }
     }
 
@@ -72,116 +72,126 @@ impl Items {
     /// holds the item (rule K3), and a moment longer, to answer clients that have not heard of the
     /// successor yet. A replicated item needs no successor. One that needs a lease goes first, but
     /// only if a successor can take it and get the lease now.
-    pub(crate) fn release_wait(&self, base: &Base, at: ItemRef, now: Time) -> Option<ReleaseWait> {
+    pub(crate) fn release_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<ReleaseWait> {
         let spec = &base.cx.config.systems[at.system];
-        if spec.kind == SystemKind::Replicate || self.gives_way(base, at) {
+        if spec.kind == SystemKind::Replicate || self.yields_to_anti_affinity(base, at) {
             return None;
         }
-        if base.cx.isolated(at) == Isolated::Drop {
+        if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
             let is_there = base.members.has_quorum
-                && self.somebody_else_is_up(base, at)
-                && self.successor_is_known(base, at);
+                && self.has_successor_up(base, at)
+                && self.has_fit_successor(base, at);
             if !is_there {
                 return Some(ReleaseWait::Quorum);
             }
-            let until = base.leases.nothing_new_until();
-            let voters = (now < until).then_some(ReleaseWait::Voters { until });
+            let until = base.leases.no_new_grants_until();
+            let voters = (now < until).then_some(ReleaseWait::VoterSetChange { until });
             return self.successor_config_wait(base, at).or(voters);
         }
-        let Some((since, successor)) = self.confirmed(base, at) else { return Some(ReleaseWait::Successor) };
+        let Some((since, successor)) = self.confirmed_successor(base, at) else {
+            return Some(ReleaseWait::Successor);
+        };
         if !base.members.answers_since_stall(successor) {
-            return Some(ReleaseWait::Answer(successor));
+            return Some(ReleaseWait::SuccessorPong(successor));
         }
         let item = self.table.at(at);
         // The successor may be about to release the item for this node, to which it belonged a
         // moment ago.
-        let since = since.max(item.here.unwanted.unwrap_or(now));
+        let since = since.max(item.holding.unwanted_since.unwrap_or(now));
         // Clients may have heard an announcement of this node after the successor's first one. The
         // successor sends the second one a moment later.
-        let announced = item.announcing.last.map(|announced| announced + limits::LINGER / 2);
-        let until = since.max(announced.unwrap_or(since)) + limits::LINGER;
+        let announced =
+            item.announcement.last_sent.map(|announced| announced + limits::HANDOVER_LINGER_PERIOD / 2);
+        let until = since.max(announced.unwrap_or(since)) + limits::HANDOVER_LINGER_PERIOD;
         (now < until).then_some(ReleaseWait::Clients { until })
     }
 
     /// Returns what a holder waits for so that a successor with the same config takes an item that
     /// needs a lease. A server that has to be empty does not wait for the same config.
-    fn successor_config_wait(&self, base: &Base, at: ItemRef) -> Option<ReleaseWait> {
+    fn successor_config_wait(&self, base: &LowerLayers, at: ItemRef) -> Option<ReleaseWait> {
         let me = base.cx.config.me;
         let successors: Vec<_> =
-            self.holders_now(base, at).iter().copied().filter(|server| *server != me).collect();
-        let said = |server: &usize| base.members.has_stated_config(*server);
+            self.assigned_holders(base, at).iter().copied().filter(|server| *server != me).collect();
+        let said = |server: &usize| base.members.is_config_known(*server);
         if successors.iter().any(|server| said(server) && !base.members.has_other_config(*server)) {
             return None;
         }
         if successors.iter().all(said) {
-            let is_empty = base.gossip.is_to_be_empty(&base.cx, &base.members, me);
+            let is_empty = base.gossip.must_release_all(&base.cx, &base.members, me);
             return (!is_empty).then_some(ReleaseWait::OtherConfig);
         }
-        Some(ReleaseWait::Configs(successors))
+        Some(ReleaseWait::SuccessorConfigs(successors))
     }
 
     /// Asks for what a holder waits for, and schedules the next step of the item.
-    pub(crate) fn wait_to_release(&mut self, base: &mut Base, at: ItemRef, wait: ReleaseWait) {
-        if base.cx.isolated(at) != Isolated::Drop {
-            self.table.at_mut(at).here.unwanted.get_or_insert(base.cx.now);
+    pub(crate) fn wait_to_release(&mut self, base: &mut LowerLayers, at: ItemRef, wait: ReleaseWait) {
+        if base.cx.isolation_policy(at) != IsolationPolicy::Drop {
+            self.table.at_mut(at).holding.unwanted_since.get_or_insert(base.cx.now);
         }
         match wait {
             ReleaseWait::Quorum => {}
             // A silent successor may answer again in a moment, which causes no step of the item.
             ReleaseWait::Successor => {
-                base.cx.timers.set_earlier(Timer::Item(at), base.cx.now + base.cx.item_pause());
+                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
             }
-            ReleaseWait::Answer(successor) => base.members.ask_successor(&mut base.cx, at, successor),
-            ReleaseWait::OtherConfig => self.ask_successors_again(base, at),
-            ReleaseWait::Configs(successors) => {
+            ReleaseWait::SuccessorPong(successor) => base.members.ping_successor(&mut base.cx, at, successor),
+            ReleaseWait::OtherConfig => self.poll_successor_configs(base, at),
+            ReleaseWait::SuccessorConfigs(successors) => {
                 for server in successors {
-                    base.members.ask_holder(&mut base.cx, at, server, Time::ZERO);
+                    base.members.ping_holder(&mut base.cx, at, server, Time::ZERO);
                 }
             }
-            ReleaseWait::Voters { until } | ReleaseWait::Clients { until } => {
-                base.cx.timers.set_earlier(Timer::Item(at), until)
+            ReleaseWait::VoterSetChange { until } | ReleaseWait::Clients { until } => {
+                base.cx.timers.set_earlier(NodeTimer::Item(at), until)
             }
         }
     }
 
     /// Returns whether an item has to leave although it has no other place, because it must be
     /// apart from one that belongs here.
-    pub(crate) fn gives_way(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn yields_to_anti_affinity(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let items = &base.cx.config.systems[at.system].items;
-        let is_here =
-            |item| self.holders_now(base, ItemRef { system: at.system, item }).contains(&base.cx.config.me);
+        let is_here = |item| {
+            self.assigned_holders(base, ItemRef { system: at.system, item }).contains(&base.cx.config.me)
+        };
         base.members.has_quorum
-            && self.holders_now(base, at).is_empty()
+            && self.assigned_holders(base, at).is_empty()
             && placement::apart_from(items, at.item).into_iter().any(is_here)
     }
 
     /// Returns since when a successor has stated that it holds an item, and which one. The
     /// statement of a silent server does not count, because it may be outdated.
-    pub(crate) fn confirmed(&self, base: &Base, at: ItemRef) -> Option<(Time, usize)> {
+    pub(crate) fn confirmed_successor(&self, base: &LowerLayers, at: ItemRef) -> Option<(Time, usize)> {
         let id = base.cx.item_id(at);
-        let answers = |holder: &usize| base.members.view.is_up(*holder) && base.members.is_heard(*holder);
+        let answers =
+            |holder: &usize| base.members.view.is_up(*holder) && base.members.is_responsive(*holder);
         // If the item belongs only to servers with another config, any holder can be the successor.
         // Two holders must not leave it to each other, so the one with the lower id keeps it.
         let own = base.cx.config.my().short;
-        let empty = base.gossip.is_to_be_empty(&base.cx, &base.members, base.cx.config.me);
+        let empty = base.gossip.must_release_all(&base.cx, &base.members, base.cx.config.me);
         let stays = |other: &usize| {
             let first = base.cx.config.servers[*other].short < own;
-            !base.gossip.is_to_be_empty(&base.cx, &base.members, *other) && (empty || first)
+            !base.gossip.must_release_all(&base.cx, &base.members, *other) && (empty || first)
         };
-        let successors: Vec<_> = if self.is_left_out(base, at) {
+        let successors: Vec<_> = if self.is_stranded_by_skew(base, at) {
             base.cx.others().filter(stays).collect()
         } else {
-            self.holders_now(base, at).clone()
+            self.assigned_holders(base, at).clone()
         };
         let holders = successors.into_iter().filter(answers);
-        let stated =
-            holders.filter_map(|holder| Some((base.gossip.stated(&base.members, holder, id)?, holder)));
+        let stated = holders
+            .filter_map(|holder| Some((base.gossip.published_state(&base.members, holder, id)?, holder)));
         let active = stated.filter(|((state, _), _)| *state == ItemState::Active);
         active.map(|((_, since), holder)| (since, holder)).min()
     }
 
     /// Returns a server that may have an item although no server is known to have it.
-    pub(crate) fn may_be_hidden_on(&self, base: &Base, at: ItemRef, now: Time) -> Option<usize> {
+    pub(crate) fn possible_unknown_holder(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        now: Time,
+    ) -> Option<usize> {
         if base.gossip.missing.0.is_empty() {
             return None;
         }
@@ -191,7 +201,7 @@ impl Items {
         }
         let incomplete = |server: &usize| {
             base.cx.config.takes_part(*server, at.system)
-                && base.gossip.lacks_facts_of(&base.cx, &base.members, *server, now)
+                && base.gossip.has_stale_facts(&base.cx, &base.members, *server, now)
         };
         base.gossip.missing.0.keys().copied().find(incomplete)
     }
@@ -205,13 +215,13 @@ pub(crate) enum ReleaseWait {
     /// No successor states yet that it has the item.
     Successor,
     /// This successor has not answered since the last stall.
-    Answer(usize),
+    SuccessorPong(usize),
     /// All successors work with another config.
     OtherConfig,
     /// These successors have not said with which config they work.
-    Configs(Vec<usize>),
+    SuccessorConfigs(Vec<usize>),
     /// The voters have changed, and grant no successor a lease yet.
-    Voters { until: Time },
+    VoterSetChange { until: Time },
     /// Some clients may not have heard of the successor yet.
     Clients { until: Time },
 }

@@ -5,15 +5,21 @@ use std::time::Duration;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{Isolated, Release, SystemKind};
+use crate::config::{IsolationPolicy, ReleaseMechanism, SystemKind};
 use crate::io::{HookAction, HookCall, Lifetime, Output};
-use crate::node::channel::ctx::Timer;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 
 impl Items {
     /// Starts the `alive` or `down` hook of an item, and changes its state accordingly.
-    pub(crate) fn start(&mut self, base: &mut Base, at: ItemRef, action: HookAction, reason: Reason) {
+    pub(crate) fn start_transition(
+        &mut self,
+        base: &mut LowerLayers,
+        at: ItemRef,
+        action: HookAction,
+        reason: Reason,
+    ) {
         let state = match action {
             HookAction::Alive => ItemState::Acquiring,
             HookAction::Down => ItemState::Releasing,
@@ -24,12 +30,18 @@ impl Items {
         if reason != Reason::HookFailed || item.state != state {
             item.reason = reason;
         }
-        self.change(base, at, state, reason);
-        self.call(base, at, action, reason);
+        self.set_state(base, at, state, reason);
+        self.call_hook(base, at, action, reason);
     }
 
     /// Calls a hook of an item, without a change of its state.
-    pub(crate) fn call(&mut self, base: &mut Base, at: ItemRef, action: HookAction, reason: Reason) {
+    pub(crate) fn call_hook(
+        &mut self,
+        base: &mut LowerLayers,
+        at: ItemRef,
+        action: HookAction,
+        reason: Reason,
+    ) {
         let lifetime = match action {
             HookAction::Alive => base
                 .leases
@@ -41,41 +53,41 @@ impl Items {
             base.leases.note_lifetime(&mut base.cx, at, lifetime);
         }
         let timeout = self.hook_timeout(base, at, action, base.cx.now);
-        let id = self.table.next_id();
+        let id = self.table.allocate_hook_id();
         self.table.hooks.insert(id, (at, action));
-        self.table.queue.began(at.system, action);
+        self.table.queue.hook_started(at.system, action);
         let item = self.table.at_mut(at);
         debug_assert!(item.hooks.running.is_none(), "hooks of one item must not overlap");
         item.hooks.running = Some(id);
         item.hooks.not_before = None;
         if action == HookAction::Alive {
-            item.hooks.began = Some(base.cx.now);
+            item.hooks.alive_started_at = Some(base.cx.now);
         }
-        item.announcing.not_before = None;
-        item.taking.asked = None;
+        item.announcement.not_before = None;
+        item.acquisition.wanted_since = None;
         if action == HookAction::Down {
-            item.taking.wire_check = None;
+            item.acquisition.holder_probe = None;
         }
-        item.announcing.stopped = false;
-        (item.announcing.confirmation, item.announcing.same_mac) = (None, None);
-        item.found.stray = false;
+        item.announcement.stopped = false;
+        (item.announcement.confirmation, item.announcement.same_mac) = (None, None);
+        item.drift.stray = false;
         base.cx.outputs.push_back(Output::Hook(HookCall { id, item: at, action, reason, timeout, lifetime }));
     }
 
     /// Takes in the result of a hook: changes the state of its item, or plans a retry.
-    pub(crate) fn on_hook_done(&mut self, base: &mut Base, hook: u64, result: Result<(), String>) {
+    pub(crate) fn on_hook_done(&mut self, base: &mut LowerLayers, hook: u64, result: Result<(), String>) {
         let Some((at, action)) = self.table.hooks.remove(&hook) else {
             return self.on_post_done(base, hook, result);
         };
-        self.table.queue.ended(at.system, action);
-        self.table.look_at(at);
+        self.table.queue.hook_finished(at.system, action);
+        self.table.schedule(at);
         let item = self.table.at_mut(at);
         item.hooks.running = None;
         let exhausted = std::mem::take(&mut item.hooks.exhausted);
         let error = match result {
             Ok(()) => {
                 let item = self.table.at_mut(at);
-                item.announcing.failures = 0;
+                item.announcement.failures = 0;
                 // The error explains why the item is `Failing`, so it stays until the item is here
                 // again.
                 if !exhausted {
@@ -83,16 +95,16 @@ impl Items {
                 }
                 if action != HookAction::Announce {
                     item.hooks.failures = 0;
-                    item.taking.wire_check = None;
+                    item.acquisition.holder_probe = None;
                 }
                 match action {
                     HookAction::Alive => {
-                        item.hooks.given_up = 0;
-                        self.is_here_again(base, at);
-                        self.change(base, at, ItemState::Active, Reason::HookDone);
+                        item.hooks.give_up_count = 0;
+                        self.clear_host_suspicion(base, at);
+                        self.set_state(base, at, ItemState::Active, Reason::HookDone);
                     }
-                    HookAction::Down => self.on_down(base, at, exhausted),
-                    HookAction::Announce => item.announcing.last = Some(base.cx.now),
+                    HookAction::Down => self.on_down_hook_succeeded(base, at, exhausted),
+                    HookAction::Announce => item.announcement.last_sent = Some(base.cx.now),
                 }
                 return;
             }
@@ -101,13 +113,13 @@ impl Items {
         let item = self.table.at_mut(at);
         // An item that cannot be announced is still here, so this is no reason to give it up.
         let count = if action == HookAction::Announce {
-            &mut item.announcing.failures
+            &mut item.announcement.failures
         } else {
             &mut item.hooks.failures
         };
         *count += 1;
         let failures = *count;
-        let retry_in = self.retry_in(base, failures);
+        let retry_in = self.retry_backoff(base, failures);
         let fall = base.cx.config.systems[at.system].hooks.fall;
         let item = self.table.at_mut(at);
         item.hooks.error = Some(error.clone());
@@ -115,25 +127,25 @@ impl Items {
         match action {
             HookAction::Announce => {
                 let item = self.table.at_mut(at);
-                item.announcing.due = true;
-                item.announcing.not_before = Some(base.cx.now + retry_in);
-                base.cx.timers.set_earlier(Timer::Item(at), base.cx.now + retry_in);
+                item.announcement.due = true;
+                item.announcement.not_before = Some(base.cx.now + retry_in);
+                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + retry_in);
             }
             HookAction::Down if self.is_unclean_now(base, at, failures, base.cx.now) => {
-                self.change(base, at, ItemState::Unclean, Reason::HookFailed);
+                self.set_state(base, at, ItemState::Unclean, Reason::HookFailed);
                 let id = base.cx.item_id(at);
                 if base.gossip.unclean_on(&base.cx, id).is_none() {
                     let me = base.cx.config.me;
                     base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
-                    self.take_news(base);
+                    self.apply_pending_changes(base);
                 }
                 self.table.at_mut(at).hooks.exhausted = exhausted;
-                self.wait(base, at, retry_in);
+                self.delay_next_hook(base, at, retry_in);
             }
             HookAction::Alive if failures >= fall && base.members.leaving.is_none() => {
                 // The `down` hook undoes what the `alive` hook left half done, before another
                 // server takes the item.
-                self.start(base, at, HookAction::Down, Reason::HookFailed);
+                self.start_transition(base, at, HookAction::Down, Reason::HookFailed);
                 self.table.at_mut(at).hooks.exhausted = true;
             }
             HookAction::Alive | HookAction::Down => {
@@ -141,29 +153,29 @@ impl Items {
                 item.hooks.exhausted = exhausted;
                 // It was here at the start, and the hook that makes it this generation's own
                 // failed.
-                item.found.adopted |= item.state == ItemState::Active;
-                self.wait(base, at, retry_in);
+                item.drift.adopted |= item.state == ItemState::Active;
+                self.delay_next_hook(base, at, retry_in);
             }
         }
     }
 
     /// Completes the release of an item whose `down` hook has succeeded.
-    pub(crate) fn on_down(&mut self, base: &mut Base, at: ItemRef, exhausted: bool) {
+    pub(crate) fn on_down_hook_succeeded(&mut self, base: &mut LowerLayers, at: ItemRef, exhausted: bool) {
         if exhausted {
-            self.fail(base, at);
+            self.enter_failing(base, at);
         } else {
-            self.change(base, at, ItemState::Standby, Reason::HookDone);
+            self.set_state(base, at, ItemState::Standby, Reason::HookDone);
         }
         let id = base.cx.item_id(at);
         if base.gossip.unclean_on(&base.cx, id) == Some(base.cx.config.me) {
             let me = base.cx.config.me;
             base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), false);
-            self.take_news(base);
+            self.apply_pending_changes(base);
         }
-        let here = &mut self.table.at_mut(at).here;
-        (here.missing, here.beside) = (false, false);
+        let here = &mut self.table.at_mut(at).holding;
+        (here.missing, here.had_host_copy) = (false, false);
         base.leases.release_lease(&mut base.cx, at);
-        if base.cx.isolated(at) != Isolated::Drop
+        if base.cx.isolation_policy(at) != IsolationPolicy::Drop
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
         {
             base.leases.queue_release(&mut base.cx, id, 0);
@@ -173,31 +185,39 @@ impl Items {
     /// Returns whether a failed `down` hook leaves an item behind that no server may take (rule
     /// R10): the lease promised that there is no other holder, and only the hook could release the
     /// item.
-    pub(crate) fn is_unclean_now(&self, base: &Base, at: ItemRef, failures: u32, now: Time) -> bool {
-        base.cx.isolated(at) == Isolated::Drop
-            && base.cx.needs_its_hook(at)
+    pub(crate) fn is_unclean_now(&self, base: &LowerLayers, at: ItemRef, failures: u32, now: Time) -> bool {
+        base.cx.isolation_policy(at) == IsolationPolicy::Drop
+            && base.cx.needs_down_hook(at)
             && (failures >= base.cx.config.systems[at.system].hooks.fall
                 || !base.leases.may_hold(&base.cx, &base.members, &base.gossip, at, now))
     }
 
     /// Returns the timeout of a hook. A `down` hook of an item that needs a lease has to end before
     /// the lease does.
-    pub(crate) fn hook_timeout(&self, base: &Base, at: ItemRef, action: HookAction, now: Time) -> Duration {
+    pub(crate) fn hook_timeout(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        action: HookAction,
+        now: Time,
+    ) -> Duration {
         let own = base.cx.config.systems[at.system].hooks.timeout;
         let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
-        let leased = base.cx.isolated(at) == Isolated::Drop
-            && base.cx.config.systems[at.system].release == Release::Hook
+        let leased = base.cx.isolation_policy(at) == IsolationPolicy::Drop
+            && base.cx.config.systems[at.system].release == ReleaseMechanism::Hook
             && action == HookAction::Down;
-        if leased { timeout.min(base.leases.stop_time(now)) } else { timeout }
+        if leased { timeout.min(base.leases.down_hook_timeout(now)) } else { timeout }
     }
 
     /// Takes an item down at once, whatever else was planned.
-    pub(crate) fn drop_now(&mut self, base: &mut Base, at: ItemRef, reason: Reason) {
+    pub(crate) fn release_now(&mut self, base: &mut LowerLayers, at: ItemRef, reason: Reason) {
         let item = self.table.at(at);
         match item.hooks.running {
-            None if item.state == ItemState::Active => self.start(base, at, HookAction::Down, reason),
+            None if item.state == ItemState::Active => {
+                self.start_transition(base, at, HookAction::Down, reason)
+            }
             // Its next step takes it down, after the hook that runs.
-            _ => self.table.look_at(at),
+            _ => self.table.schedule(at),
         }
     }
 }

@@ -23,38 +23,38 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
-use crate::config::translation::Translation;
-use crate::config::{Config, Isolated, Item, SystemKind, mac_text};
+use crate::config::index_map::IndexMap;
+use crate::config::{Config, IsolationPolicy, Item, SystemKind, format_mac};
 use crate::io::HookAction;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
-use crate::node::items::next::Demand;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::next::ItemDemand;
 use crate::report::hint::OperatorHint;
-use crate::rules::view::Life;
+use crate::rules::view::Liveness;
 
 /// What is known of items outside of flip.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct HostItems {
     /// The items that this host has, each as it was found, for the operator: `10.0.0.9/24 on eth0`.
-    here: BTreeMap<ItemId, String>,
+    present: BTreeMap<ItemId, String>,
     /// Items that this host had at some time.
-    had: BTreeSet<ItemId>,
+    ever_present: BTreeSet<ItemId>,
     /// Items that another host may have by now. This node asks the network before it takes them.
-    doubtful: BTreeSet<ItemId>,
+    maybe_elsewhere: BTreeSet<ItemId>,
     /// Some host has an item outside of flip, or this one had. Otherwise no step depends on that.
-    pub(crate) matter: bool,
+    pub(crate) relevant: bool,
 }
 
 impl HostItems {
     /// Returns the ids of these items, for the facts of this node.
     pub(crate) fn ids(&self) -> BTreeSet<ItemId> {
-        self.here.keys().copied().collect()
+        self.present.keys().copied().collect()
     }
 
     /// Continues with another config, and forgets the items that are not in it with the same
     /// addresses. The driver does not report addresses that are no items, and looks again for new
     /// or changed items. Returns whether it forgot any.
-    pub(crate) fn translate(&mut self, to: &Translation, old: &Config, new: &Config) -> bool {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let systems = old.systems.iter().enumerate();
         let items = systems.flat_map(|(system, spec)| {
             spec.items.iter().enumerate().map(move |(item, spec)| (ItemRef { system, item }, spec))
@@ -63,7 +63,7 @@ impl HostItems {
             let after = to.item(*at).map(|at| &new.systems[at.system].items[at.item]);
             after.is_some_and(|after| after.addresses() == before.addresses())
         };
-        let Self { here, had, doubtful, matter: _ } = self;
+        let Self { present: here, ever_present: had, maybe_elsewhere: doubtful, relevant: _ } = self;
         if had.is_empty() && doubtful.is_empty() {
             return false;
         }
@@ -78,9 +78,9 @@ impl HostItems {
 
 /// The items that hosts have outside of flip, each with its server. Collected once for each
 /// placement.
-pub(crate) struct OfHosts(BTreeSet<(ItemId, usize)>);
+pub(crate) struct HostItemOwners(BTreeSet<(ItemId, usize)>);
 
-impl OfHosts {
+impl HostItemOwners {
     /// Returns whether any host has an item outside of flip.
     pub(crate) fn has(&self, id: ItemId) -> bool {
         self.0.range((id, 0)..=(id, usize::MAX)).next().is_some()
@@ -88,7 +88,7 @@ impl OfHosts {
 
     /// Returns whether a server must not get an item, because its host has the item outside of
     /// flip, or any host has it and only one may.
-    pub(crate) fn keep_away(&self, kind: SystemKind, server: usize, id: ItemId) -> bool {
+    pub(crate) fn excludes(&self, kind: SystemKind, server: usize, id: ItemId) -> bool {
         match kind {
             SystemKind::Shard => self.has(id),
             SystemKind::Replicate => self.0.contains(&(id, server)),
@@ -98,18 +98,18 @@ impl OfHosts {
 
 impl Items {
     /// Collects the items that hosts have outside of flip.
-    pub(crate) fn items_of_hosts(&self, base: &Base) -> OfHosts {
+    pub(crate) fn host_item_owners(&self, base: &LowerLayers) -> HostItemOwners {
         let servers = (0..base.cx.config.servers.len()).filter(|server| *server != base.cx.config.me);
         let others = servers.flat_map(|server| {
             let stated = base.gossip.facts.of(server).host_has.iter();
             stated.filter(move |id| self.host_has(base, server, **id)).map(move |id| (*id, server))
         });
-        let own = self.host_items.here.keys().map(|id| (*id, base.cx.config.me));
-        OfHosts(others.chain(own).collect())
+        let own = self.host_items.present.keys().map(|id| (*id, base.cx.config.me));
+        HostItemOwners(others.chain(own).collect())
     }
 
     /// Takes in that an item was set up on this host outside of flip, or is gone from it.
-    pub(crate) fn on_host_item(&mut self, base: &mut Base, at: ItemRef, found: Option<String>) {
+    pub(crate) fn on_host_item(&mut self, base: &mut LowerLayers, at: ItemRef, found: Option<String>) {
         let known = base.cx.config.has_item(at);
         if !known {
             return;
@@ -117,10 +117,10 @@ impl Items {
         let id = base.cx.item_id(at);
         let before = match found.clone() {
             Some(found) => {
-                self.host_items.had.insert(id);
-                self.host_items.here.insert(id, found)
+                self.host_items.ever_present.insert(id);
+                self.host_items.present.insert(id, found)
             }
-            None => self.host_items.here.remove(&id),
+            None => self.host_items.present.remove(&id),
         };
         if before != found {
             // The other servers have to know, so that none takes the item beside this host.
@@ -130,9 +130,9 @@ impl Items {
     }
 
     /// Returns whether the host of a server has an item outside of flip.
-    pub(crate) fn host_has(&self, base: &Base, server: usize, id: ItemId) -> bool {
+    pub(crate) fn host_has(&self, base: &LowerLayers, server: usize, id: ItemId) -> bool {
         if server == base.cx.config.me {
-            return self.host_items.here.contains_key(&id);
+            return self.host_items.present.contains_key(&id);
         }
         let stated = base.gossip.facts.of(server);
         stated.host_has.contains(&id)
@@ -141,13 +141,13 @@ impl Items {
     }
 
     /// Finds out whether any step depends on items outside of flip. There may be very many steps.
-    pub(crate) fn look_at_hosts(&mut self, base: &Base) {
+    pub(crate) fn update_host_item_relevance(&mut self, base: &LowerLayers) {
         let stated = || base.cx.others().any(|server| !base.gossip.facts.of(server).host_has.is_empty());
-        self.host_items.matter = !self.host_items.had.is_empty() || stated();
+        self.host_items.relevant = !self.host_items.ever_present.is_empty() || stated();
     }
 
     /// Returns the server whose host has an item outside of flip, if only one server may have it.
-    pub(crate) fn host_owner(&self, base: &Base, at: ItemRef) -> Option<usize> {
+    pub(crate) fn host_owner(&self, base: &LowerLayers, at: ItemRef) -> Option<usize> {
         let (id, kind) = (base.cx.item_id(at), base.cx.config.systems[at.system].kind);
         let mut servers = 0..base.cx.config.servers.len();
         // In a trial, the other tool has all items, and no rule depends on that.
@@ -157,7 +157,7 @@ impl Items {
 
     /// Returns whether a host that says nothing now may have an item outside of flip. It had it when
     /// its daemon was last heard, and what set it up does not end with that daemon.
-    pub(crate) fn may_be_left_to_a_host(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn may_be_host_owned(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let id = base.cx.item_id(at);
         let had = |server: usize| {
             base.gossip.facts.of(server).host_has.contains(&id) && !self.host_has(base, server, id)
@@ -165,130 +165,134 @@ impl Items {
         let system = &base.cx.config.systems[at.system];
         system.kind == SystemKind::Shard
             && !system.trial
-            && (self.host_items.doubtful.contains(&id) || base.cx.others().any(had))
+            && (self.host_items.maybe_elsewhere.contains(&id) || base.cx.others().any(had))
     }
 
     /// Returns whether this host has an item twice: from flip, and by other means.
-    pub(crate) fn is_beside(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn coexists_with_host(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let item = self.table.at(at);
         !base.cx.config.systems[at.system].trial
             && item.state == ItemState::Active
-            && !item.here.missing
+            && !item.holding.missing
             && self.host_has(base, base.cx.config.me, base.cx.item_id(at))
             && !self.has_lost_lease(base, at)
     }
 
     /// Returns whether flip's own copy of an item stays here when this node ends, because the host
     /// has the item by other means too. The kernel removes it later. Nothing outlives a lease.
-    pub(crate) fn outlives_node(&self, base: &Base, at: ItemRef) -> bool {
-        self.is_beside(base, at) && base.cx.isolated(at) != Isolated::Drop
+    pub(crate) fn outlives_node(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.coexists_with_host(base, at) && base.cx.isolation_policy(at) != IsolationPolicy::Drop
     }
 
     /// Returns whether flip adds its own copy of an item that this host has by other means, so that
     /// clients notice nothing when the other tool takes its own away (`"trial": "both"`). A copy
     /// that needs a lease would end with it, and could take the other one along. One with a
     /// hardware address of its own would give clients two.
-    fn joins_host(&self, base: &Base, at: ItemRef) -> bool {
+    fn adds_copy_to_host(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let system = &base.cx.config.systems[at.system];
         let item = &system.items[at.item];
-        system.both && !item.retired && !item.has_own_mac() && base.cx.isolated(at) != Isolated::Drop
+        system.both
+            && !item.retired
+            && !item.has_own_mac()
+            && base.cx.isolation_policy(at) != IsolationPolicy::Drop
     }
 
-    fn has_lost_lease(&self, base: &Base, at: ItemRef) -> bool {
+    fn has_lost_lease(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let may = || base.leases.may_hold(&base.cx, &base.members, &base.gossip, at, base.cx.now);
-        base.cx.isolated(at) == Isolated::Drop && !may()
+        base.cx.isolation_policy(at) == IsolationPolicy::Drop && !may()
     }
 
     /// Returns what the copies of an item that hosts have outside of flip demand here.
-    pub(crate) fn host_demand(&self, base: &Base, at: ItemRef) -> Option<Demand> {
+    pub(crate) fn host_demand(&self, base: &LowerLayers, at: ItemRef) -> Option<ItemDemand> {
         let here = self.host_has(base, base.cx.config.me, base.cx.item_id(at));
         let comes = matches!(self.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
-        if here && (self.is_beside(base, at) || comes && self.joins_host(base, at)) {
-            return Some(Demand::Beside);
+        if here && (self.coexists_with_host(base, at) || comes && self.adds_copy_to_host(base, at)) {
+            return Some(ItemDemand::CoexistsWithHost);
         }
         if base.cx.config.systems[at.system].trial {
             return None;
         }
         if here || self.host_owner(base, at).is_some() {
-            return Some(Demand::LeftToHost);
+            return Some(ItemDemand::HostOwned);
         }
         let item = self.table.at(at);
-        let is_doubtful = item.here.beside
+        let is_doubtful = item.holding.had_host_copy
             && item.state == ItemState::Active
-            && !item.here.missing
+            && !item.holding.missing
             && !self.has_lost_lease(base, at);
-        is_doubtful.then_some(Demand::Doubtful)
+        is_doubtful.then_some(ItemDemand::MaybeHostOwned)
     }
 
     /// Keeps flip's own copy of an item beside that of the host, without announcing it.
-    pub(crate) fn keep_silent(&mut self, base: &mut Base, at: ItemRef) {
+    pub(crate) fn keep_unannounced(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.at_mut(at);
-        item.here.beside = true;
-        if std::mem::take(&mut item.found.adopted) {
+        item.holding.had_host_copy = true;
+        if std::mem::take(&mut item.drift.adopted) {
             // Its lifetime comes from an earlier generation.
-            self.call(base, at, HookAction::Alive, Reason::Adopted);
+            self.call_hook(base, at, HookAction::Alive, Reason::Adopted);
         }
         self.stop_announcing(base, at);
     }
 
     /// Notes that another host may have an item outside of flip.
-    pub(crate) fn doubt_host_item(&mut self, base: &Base, at: ItemRef) {
-        self.host_items.doubtful.insert(base.cx.item_id(at));
+    pub(crate) fn suspect_host_owned(&mut self, base: &LowerLayers, at: ItemRef) {
+        self.host_items.maybe_elsewhere.insert(base.cx.item_id(at));
     }
 
     /// Takes in that this node sees a quorum again. The other tool may have moved the items of this
     /// host meanwhile, and the others have yet to say so.
-    pub(crate) fn doubt_host_items(&mut self) {
-        let HostItems { had, doubtful, .. } = &mut self.host_items;
+    pub(crate) fn suspect_former_host_items(&mut self) {
+        let HostItems { ever_present: had, maybe_elsewhere: doubtful, .. } = &mut self.host_items;
         doubtful.extend(had.iter());
     }
 
     /// Forgets that another host may have an item, because it is here now.
-    pub(crate) fn is_here_again(&mut self, base: &Base, at: ItemRef) {
-        self.host_items.doubtful.remove(&base.cx.item_id(at));
+    pub(crate) fn clear_host_suspicion(&mut self, base: &LowerLayers, at: ItemRef) {
+        self.host_items.maybe_elsewhere.remove(&base.cx.item_id(at));
     }
 
     /// Returns the servers whose hosts have an item outside of flip.
-    pub(crate) fn hosts(&self, base: &Base, at: ItemRef) -> impl Iterator<Item = usize> {
+    pub(crate) fn hosts_with_item(&self, base: &LowerLayers, at: ItemRef) -> impl Iterator<Item = usize> {
         let id = base.cx.item_id(at);
         (0..base.cx.config.servers.len()).filter(move |server| self.host_has(base, *server, id))
     }
 
     /// Returns the host that has an item outside of flip, as far as this node knows: the id of the
     /// server, or the hardware address of an unknown host.
-    pub(crate) fn outside(&self, base: &Base, at: ItemRef) -> Option<String> {
+    pub(crate) fn external_owner(&self, base: &LowerLayers, at: ItemRef) -> Option<String> {
         let name = |server: usize| base.cx.config.servers[server].id.clone();
         if base.cx.config.systems[at.system].trial {
-            return self.hosts(base, at).next().map(name);
+            return self.hosts_with_item(base, at).next().map(name);
         }
         if let Some(owner) = self.host_owner(base, at) {
             return Some(name(owner));
         }
-        if !self.may_be_left_to_a_host(base, at) {
+        if !self.may_be_host_owned(base, at) {
             return None;
         }
         // This node wants it, and hears that host answer.
-        if let Some(on_wire) = self.table.progress(at).on_wire {
+        if let Some(on_wire) = self.table.progress(at).responder {
             let server = on_wire.server.and_then(|server| base.cx.config.server_index(server));
-            return Some(server.map_or_else(|| mac_text(on_wire.mac), name));
+            return Some(server.map_or_else(|| format_mac(on_wire.mac), name));
         }
         // Another node may hear it. It would take the item otherwise.
         let id = base.cx.item_id(at);
         let has_left = |server: &usize| {
-            base.members.view.get(*server).life == Life::Left
+            base.members.view.get(*server).life == Liveness::Left
                 && base.gossip.facts.of(*server).host_has.contains(&id)
         };
         let takes = |server: usize| {
             server == base.cx.config.me && self.item_state(at).0 != ItemState::Standby
-                || base.members.view.is_up(server) && base.gossip.stated(&base.members, server, id).is_some()
+                || base.members.view.is_up(server)
+                    && base.gossip.published_state(&base.members, server, id).is_some()
         };
-        let wants_it = self.holders_now(base, at).contains(&base.cx.config.me);
+        let wants_it = self.assigned_holders(base, at).contains(&base.cx.config.me);
         let nobody_takes = !wants_it && !(0..base.cx.config.servers.len()).any(takes);
         base.cx.others().find(has_left).filter(|_| nobody_takes).map(name)
     }
 
     /// Returns a hint for the operator about the items that are left to their hosts.
-    pub(crate) fn host_item_hint(&self, base: &Base) -> Option<OperatorHint> {
+    pub(crate) fn host_item_hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
         if base.cx.config.systems.iter().any(|system| system.both) {
             let trouble = "another tool and flip take over from each other, and that is not finished";
             let act = "run `flip trial end` to give the addresses to flip, or `flip trial begin` to give them to \
@@ -299,13 +303,13 @@ impl Items {
             if base.cx.config.systems[at.system].trial {
                 return None;
             }
-            let host = self.outside(base, at)?;
-            let found = self.host_items.here.get(&base.cx.item_id(at));
+            let host = self.external_owner(base, at)?;
+            let found = self.host_items.present.get(&base.cx.item_id(at));
             let what = found.map_or_else(String::new, |found| format!(" ({found})"));
             Some(format!("{} on {host}{what}", base.cx.config.systems[at.system].items[at.item].name))
         };
         let left: Vec<_> = base.cx.item_refs().filter_map(left).collect();
-        let trouble = format!("set up outside of flip, which leaves it alone: {}", some_of(&left));
+        let trouble = format!("set up outside of flip, which leaves it alone: {}", abbreviated_list(&left));
         let act = "flip takes an address when the tool that set it up has removed it, for instance because \
                    you stopped that tool. If you added it by hand, run `ip address del` there";
         (!left.is_empty()).then(|| OperatorHint::new(trouble).act(act))
@@ -313,12 +317,12 @@ impl Items {
 }
 
 /// How many names a text for the operator lists.
-const NAMED: usize = 5;
+const MAX_LISTED_NAMES: usize = 5;
 
 /// Returns the first of these names, and how many more there are.
-pub(crate) fn some_of(names: &[impl AsRef<str>]) -> String {
-    let first: Vec<_> = names.iter().take(NAMED).map(AsRef::as_ref).collect();
-    match names.len().saturating_sub(NAMED) {
+pub(crate) fn abbreviated_list(names: &[impl AsRef<str>]) -> String {
+    let first: Vec<_> = names.iter().take(MAX_LISTED_NAMES).map(AsRef::as_ref).collect();
+    match names.len().saturating_sub(MAX_LISTED_NAMES) {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
     }
@@ -331,7 +335,7 @@ mod tests {
     use crate::base::event::{Event, ItemState};
     use crate::base::id::ItemRef;
     use crate::base::time::Time;
-    use crate::config::{Interface, IpItem, Isolated};
+    use crate::config::{Interface, IpItem, IsolationPolicy};
     use crate::io::Input;
     use crate::node::{Node, Start};
     use crate::testing;
@@ -345,7 +349,7 @@ mod tests {
     }
 
     /// Three servers with an item that has this setting for `isolated`. It is at home on the first.
-    fn cluster(isolated: Isolated) -> TestCluster {
+    fn cluster(isolated: IsolationPolicy) -> TestCluster {
         let mut cluster = TestCluster::new("abc", |config| {
             config.systems[0].items[0].checks.clear();
             config.systems[0].items[0].policy.isolated = isolated;
@@ -356,7 +360,7 @@ mod tests {
     }
 
     /// The same, but the host of the second server has the item by other means.
-    fn beside_another_tool(isolated: Isolated) -> TestCluster {
+    fn beside_another_tool(isolated: IsolationPolicy) -> TestCluster {
         let mut cluster = cluster(isolated);
         host_has(&mut cluster, 1, true);
         cluster.answers_on_wire = Some(1);
@@ -368,9 +372,12 @@ mod tests {
     /// keepalived has the address, and flip's daemon on its host is stopped or killed.
     #[test]
     fn what_a_host_has_outlives_its_daemon() {
-        for (isolated, stopped) in
-            [(Isolated::Keep, true), (Isolated::Keep, false), (Isolated::Take, true), (Isolated::Drop, true)]
-        {
+        for (isolated, stopped) in [
+            (IsolationPolicy::Keep, true),
+            (IsolationPolicy::Keep, false),
+            (IsolationPolicy::Take, true),
+            (IsolationPolicy::Drop, true),
+        ] {
             let mut cluster = beside_another_tool(isolated);
             if stopped {
                 cluster.feed(1, Input::Leave);
@@ -390,7 +397,7 @@ mod tests {
     #[test]
     fn a_host_that_does_not_answer_is_no_reason_to_wait() {
         let takes = |outside: bool| {
-            let keep = Isolated::Keep;
+            let keep = IsolationPolicy::Keep;
             let mut cluster = if outside { beside_another_tool(keep) } else { cluster(keep) };
             cluster.answers_on_wire = None;
             let dead = usize::from(outside);
@@ -409,7 +416,7 @@ mod tests {
     /// keepalived takes the removal of flip's own copy for the loss of its address.
     #[test]
     fn a_copy_beside_that_of_the_host_stays_and_is_silent() {
-        for isolated in [Isolated::Keep, Isolated::Take, Isolated::Drop] {
+        for isolated in [IsolationPolicy::Keep, IsolationPolicy::Take, IsolationPolicy::Drop] {
             let mut cluster = cluster(isolated);
             cluster.events.clear();
             host_has(&mut cluster, 0, true);
@@ -429,7 +436,7 @@ mod tests {
     /// `flip trial end`: clients notice nothing when the other tool is stopped.
     #[test]
     fn a_host_gets_a_copy_while_both_tools_have_the_item() {
-        for isolated in [Isolated::Keep, Isolated::Take, Isolated::Drop] {
+        for isolated in [IsolationPolicy::Keep, IsolationPolicy::Take, IsolationPolicy::Drop] {
             let mut cluster = TestCluster::new("abc", |config| {
                 config.systems[0].items[0].checks.clear();
                 config.systems[0].items[0].policy.isolated = isolated;
@@ -439,7 +446,7 @@ mod tests {
             host_has(&mut cluster, 1, true);
             cluster.answers_on_wire = Some(1);
             cluster.run(MS(30_000));
-            if isolated == Isolated::Drop {
+            if isolated == IsolationPolicy::Drop {
                 assert_eq!(cluster.holders(), [] as [usize; 0], "a copy would end with its lease");
                 continue;
             }
@@ -461,7 +468,7 @@ mod tests {
     /// The end of the daemon does not take the other tool's address away.
     #[test]
     fn a_copy_beside_that_of_the_host_stays_when_the_daemon_ends() {
-        let mut cluster = cluster(Isolated::Keep);
+        let mut cluster = cluster(IsolationPolicy::Keep);
         host_has(&mut cluster, 0, true);
         cluster.answers_on_wire = Some(0);
         cluster.feed(0, Input::Leave);
@@ -472,7 +479,7 @@ mod tests {
     /// keepalived moves the address to a host whose flip does not run.
     #[test]
     fn a_copy_that_is_left_alone_goes_if_another_host_answers() {
-        let mut cluster = cluster(Isolated::Keep);
+        let mut cluster = cluster(IsolationPolicy::Keep);
         cluster.cut[1] = true;
         host_has(&mut cluster, 0, true);
         cluster.run(MS(10_000));
@@ -489,7 +496,7 @@ mod tests {
     /// nobody has told this node yet.
     #[test]
     fn a_host_that_was_cut_off_does_not_take_what_it_had() {
-        let mut cluster = beside_another_tool(Isolated::Keep);
+        let mut cluster = beside_another_tool(IsolationPolicy::Keep);
         cluster.cut[1] = true;
         host_has(&mut cluster, 1, false);
         cluster.answers_on_wire = Some(2);
@@ -542,7 +549,7 @@ mod tests {
             node.handle(Input::Timeout, at(seconds + 50));
             while node.poll_output().is_some() {}
         }
-        assert!(node.parts.items.host_items.here.is_empty());
+        assert!(node.parts.items.host_items.present.is_empty());
         assert_eq!(node.wanted(item), [0]);
     }
 

@@ -7,87 +7,87 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
-use crate::config::{Config, Isolated};
+use crate::config::index_map::IndexMap;
+use crate::config::{Config, IsolationPolicy};
 use crate::io::{HookAction, Lifetime, Output};
-use crate::node::channel::ctx::Timer;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
-use crate::node::leases::{KernelLifetime, MANY, RELEASES};
-use crate::rules::lease::{KERNEL_LATENESS, longest_wish, quarantine};
+use crate::node::items::base::LowerLayers;
+use crate::node::leases::{KernelLifetime, RELEASE_TRANSMISSIONS, SLOW_REFRESH_THRESHOLD};
+use crate::rules::lease::{MAX_KERNEL_EXPIRY_DELAY, max_requested_lease, quarantine_duration};
 
 impl Items {
     /// Sends the releases that this input has caused, together with its other messages.
-    pub(crate) fn send_new_releases(&mut self, base: &mut Base) {
-        if base.leases.releases.last().is_some_and(|(_, left)| *left == RELEASES) {
+    pub(crate) fn send_new_releases(&mut self, base: &mut LowerLayers) {
+        if base.leases.pending_releases.last().is_some_and(|(_, left)| *left == RELEASE_TRANSMISSIONS) {
             self.send_releases(base);
         }
     }
 
     /// Tells the voters, and the servers to which the items belong, that items are gone from here.
-    pub(crate) fn send_releases(&mut self, base: &mut Base) {
+    pub(crate) fn send_releases(&mut self, base: &mut LowerLayers) {
         let holders = |(items, _): &(Vec<(u64, u32)>, u32)| -> BTreeSet<usize> {
-            let known = items.iter().filter_map(|(id, _)| base.cx.find(ItemId(*id)));
-            known.flat_map(|at| self.holders_now(base, at).iter().copied()).collect()
+            let known = items.iter().filter_map(|(id, _)| base.cx.find_item(ItemId(*id)));
+            known.flat_map(|at| self.assigned_holders(base, at).iter().copied()).collect()
         };
-        let holders: Vec<_> = base.leases.releases.iter().map(holders).collect();
+        let holders: Vec<_> = base.leases.pending_releases.iter().map(holders).collect();
         base.leases.send_releases(&mut base.cx, &holders);
     }
 
     /// Gives up claims for which this node got some grants, but no quorum. If two nodes share the
     /// votes, both try again at different times.
-    pub(crate) fn end_split_votes(&mut self, base: &mut Base) {
+    pub(crate) fn end_split_votes(&mut self, base: &mut LowerLayers) {
         for position in base.leases.split_votes(base.cx.now) {
-            let at = base.cx.row.item(position);
+            let at = base.cx.item_index.item(position);
             if self.item_state(at).0 == ItemState::Standby {
-                base.leases.claim_later(&mut base.cx, at);
+                base.leases.back_off_claim(&mut base.cx, at);
             }
         }
     }
 
     /// Takes down what the kernel would keep for too long, because its timers stood still while the
     /// machine slept (rule R7).
-    pub(crate) fn on_suspended(&mut self, base: &mut Base, by: Duration) {
+    pub(crate) fn on_suspended(&mut self, base: &mut LowerLayers, by: Duration) {
         base.cx.event(Event::Suspended { by });
-        self.void_checks();
-        for position in 0..base.leases.kernel.len() {
-            let Some(KernelLifetime::Until(until)) = base.leases.kernel[position] else { continue };
+        self.invalidate_running_checks();
+        for position in 0..base.leases.kernel_lifetimes.len() {
+            let Some(KernelLifetime::Until(until)) = base.leases.kernel_lifetimes[position] else { continue };
             let until = until + by;
-            base.leases.kernel[position] = Some(KernelLifetime::Until(until));
-            let at = base.cx.row.item(position);
-            if base.cx.isolated(at) == Isolated::Drop
+            base.leases.kernel_lifetimes[position] = Some(KernelLifetime::Until(until));
+            let at = base.cx.item_index.item(position);
+            if base.cx.isolation_policy(at) == IsolationPolicy::Drop
                 && base
                     .leases
                     .lease_deadline(&base.cx, at)
-                    .is_none_or(|deadline| until + KERNEL_LATENESS > deadline)
+                    .is_none_or(|deadline| until + MAX_KERNEL_EXPIRY_DELAY > deadline)
             {
-                self.drop_now(base, at, Reason::LeaseLost);
+                self.release_now(base, at, Reason::LeaseLost);
             }
         }
         self.check_leases(base);
-        base.cx.timers.set_earlier(Timer::Lease, base.cx.now + base.leases.step());
+        base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + base.leases.tick_interval());
     }
 
     /// Gives the addresses that are here new lifetimes: as their lease allows, or so that they end
     /// by themselves if this daemon dies. Returns when the next one may be due; none if time alone
     /// makes none due.
-    fn refresh_addresses(&mut self, base: &mut Base) -> Option<Time> {
+    fn refresh_addresses(&mut self, base: &mut LowerLayers) -> Option<Time> {
         let mut next: Option<Time> = None;
         let mut again = |at: Time| next = Some(next.map_or(at, |next| next.min(at)));
         let mut due: Vec<(Option<Time>, ItemRef, Lifetime)> = Vec::new();
         let mut here = 0;
-        let many = base.leases.holder.count() > MANY;
-        let least = if many { Duration::from_millis(900) } else { base.leases.step() };
-        for position in 0..base.leases.kernel.len() {
-            let Some(kept) = base.leases.kernel[position] else { continue };
-            let at = base.cx.row.item(position);
+        let many = base.leases.holder.count() > SLOW_REFRESH_THRESHOLD;
+        let least = if many { Duration::from_millis(900) } else { base.leases.tick_interval() };
+        for position in 0..base.leases.kernel_lifetimes.len() {
+            let Some(kept) = base.leases.kernel_lifetimes[position] else { continue };
+            let at = base.cx.item_index.item(position);
             if self.item_state(at).0 != ItemState::Active {
                 again(base.cx.now);
                 continue;
             }
             if let KernelLifetime::Until(until) = kept
-                && until + KERNEL_LATENESS <= base.cx.now
-                && base.cx.isolated(at) != Isolated::Drop
+                && until + MAX_KERNEL_EXPIRY_DELAY <= base.cx.now
+                && base.cx.isolation_policy(at) != IsolationPolicy::Drop
             {
                 // This node was stopped for longer than the old lifetime. A new one would bring
                 // back an address that may be elsewhere.
@@ -138,9 +138,9 @@ impl Items {
         // Many system calls at once would delay everything else. The addresses that end first come
         // first, and none has to wait that might end before its turn.
         due.sort_by_key(|(until, at, _)| (until.is_none(), *until, *at));
-        let soon = base.cx.now + 4 * base.leases.step();
+        let soon = base.cx.now + 4 * base.leases.tick_interval();
         let pressing = due.partition_point(|(until, ..)| until.is_some_and(|until| until < soon));
-        let most = (here / 6).max(2 * limits::REFRESHED_AT_ONCE).max(pressing);
+        let most = (here / 6).max(2 * limits::REFRESH_BATCH_SIZE).max(pressing);
         if due.len() > most {
             due.truncate(most);
             again(base.cx.now);
@@ -150,7 +150,7 @@ impl Items {
             calls.entry((at.system, wanted.seconds, wanted.latest)).or_default().push(at.item);
         }
         for ((system, seconds, latest), items) in calls {
-            for part in items.chunks(limits::REFRESHED_AT_ONCE) {
+            for part in items.chunks(limits::REFRESH_BATCH_SIZE) {
                 base.leases.refresh(&mut base.cx, system, part, Lifetime { seconds, latest });
             }
         }
@@ -159,10 +159,10 @@ impl Items {
 
     /// Takes in which of the refreshed addresses are gone. Either the kernel's timer was faster, or
     /// the new lifetime came too late (rule R6). If the lease allows it, they are brought back.
-    pub(crate) fn on_refreshed(&mut self, base: &mut Base, id: u64, gone: &[usize]) {
+    pub(crate) fn on_refreshed(&mut self, base: &mut LowerLayers, id: u64, gone: &[usize]) {
         let Some(called) = base.leases.refreshes.remove(&id) else { return };
         for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {
-            base.leases.kernel[base.cx.row.at(at)] = None;
+            base.leases.kernel_lifetimes[base.cx.item_index.at(at)] = None;
             self.on_observed(base, at, false);
         }
     }
@@ -170,17 +170,18 @@ impl Items {
     /// Sends the releases, claims and renewals that are due, and refreshes the lifetimes of
     /// addresses. The next turn comes when the next of these is due, and at the earliest a step
     /// later.
-    pub(crate) fn lease_turn(&mut self, base: &mut Base) {
+    pub(crate) fn on_lease_timer(&mut self, base: &mut LowerLayers) {
         // Without leases, addresses that still have a lifetime need a new one without an end.
-        let lives = || base.leases.kernel.iter().any(|kept| matches!(kept, Some(KernelLifetime::Until(_))));
-        if !base.leases.used && base.leases.releases.is_empty() && !lives() {
+        let lives =
+            || base.leases.kernel_lifetimes.iter().any(|kept| matches!(kept, Some(KernelLifetime::Until(_))));
+        if !base.leases.in_use && base.leases.pending_releases.is_empty() && !lives() {
             return;
         }
         self.send_releases(base);
         self.end_split_votes(base);
-        let (me, granters) = (base.cx.config.me, base.cx.granters());
+        let (me, granters) = (base.cx.config.me, base.cx.lease_granters());
         for granter in &granters {
-            base.leases.ask_new(&base.members, *granter, me, base.cx.now);
+            base.leases.resync_new_voter(&base.members, *granter, me, base.cx.now);
         }
         base.leases.send_claims(&mut base.cx);
         base.leases.renew_own(&mut base.cx);
@@ -192,39 +193,40 @@ impl Items {
         }
         let is_settled = self.check_leases(base);
         let refresh = self.refresh_addresses(base);
-        let Base { cx, members, leases, .. } = base;
+        let LowerLayers { cx, members, leases, .. } = base;
         let (claims, interval) = (leases.holder.count() > 0, leases.renewal_interval());
         let renewals = others().filter_map(|voter| leases.next_renewal(members, voter, interval));
         // A stall is noticed by a timer that is late. If all servers probe each other, a turn is
         // due with each probe of a peer. Otherwise a holder needs a timer of its own for that.
-        let needs_watchdog = !members.everybody_probed(cx) && (claims || refresh.is_some());
+        let needs_watchdog = !members.is_full_mesh(cx) && (claims || refresh.is_some());
         let other_work = [
             refresh,
-            (!is_settled || !leases.releases.is_empty()).then_some(cx.now),
+            (!is_settled || !leases.pending_releases.is_empty()).then_some(cx.now),
             claims.then(|| cx.now + interval),
             needs_watchdog.then(|| cx.now + cx.config.timing.ping_timeout / 2),
         ];
-        let paced =
-            renewals.chain(other_work.into_iter().flatten()).map(|due| due.max(cx.now + leases.step()));
-        let pending = leases.wishes.values().map(|wish| wish.next).filter(|next| *next > cx.now);
+        let paced = renewals
+            .chain(other_work.into_iter().flatten())
+            .map(|due| due.max(cx.now + leases.tick_interval()));
+        let pending = leases.pending_claims.values().map(|wish| wish.retry_at).filter(|next| *next > cx.now);
         if let Some(next) = paced.chain(pending).min() {
-            cx.timers.set_earlier(Timer::Lease, next);
+            cx.timers.set_earlier(NodeTimer::Lease, next);
         }
     }
 
     /// Compares the time with every deadline. This comes before anything else that an input causes
     /// (rule R8): a node that was stopped must not act on outdated knowledge. Returns whether all
     /// claimed items are up and leased.
-    pub(crate) fn check_leases(&mut self, base: &mut Base) -> bool {
+    pub(crate) fn check_leases(&mut self, base: &mut LowerLayers) -> bool {
         let mut is_settled = true;
         let mut ends: Option<Time> = None;
         let claimed: Vec<_> = base.leases.holder.claimed().collect();
         for position in claimed {
-            let at = base.cx.row.item(position);
+            let at = base.cx.item_index.item(position);
             let leased = base.leases.is_leased(&base.cx, at, base.cx.now);
             if leased {
                 // From its first lease on, the item goes when the lease ends.
-                base.leases.awaited.remove(&position);
+                base.leases.first_lease_deadlines.remove(&position);
             }
             base.leases.note_held(&mut base.cx, position, leased);
             let may = leased
@@ -233,7 +235,7 @@ impl Items {
             is_settled &= leased && state == ItemState::Active;
             if state == ItemState::Standby && may {
                 // It may have waited for other hooks, and meanwhile for a renewal of its lease.
-                self.table.look_at(at);
+                self.table.schedule(at);
             }
             if !matches!(state, ItemState::Active | ItemState::Acquiring) {
                 continue;
@@ -242,29 +244,29 @@ impl Items {
                 let end = base
                     .leases
                     .lease_deadline(&base.cx, at)
-                    .map(|deadline| deadline - base.leases.stop_budget(&base.cx, at, base.cx.now));
+                    .map(|deadline| deadline - base.leases.release_margin(&base.cx, at, base.cx.now));
                 ends = [ends, end].into_iter().flatten().min();
             } else {
-                self.table.look_at_all();
+                self.table.schedule_all();
                 // It does not wait for the steps of all other items.
-                self.table.look_at(at);
+                self.table.schedule(at);
                 // A hook that runs on the item would delay its `down` hook.
-                if let Some((hook, HookAction::Alive | HookAction::Announce)) = self.table.running(at) {
+                if let Some((hook, HookAction::Alive | HookAction::Announce)) = self.table.running_hook(at) {
                     base.cx.outputs.push_back(Output::Cancel { hook });
                 }
             }
         }
-        base.leases.ends = ends;
+        base.leases.next_expiry = ends;
         if let Some(ends) = ends {
-            base.cx.timers.set_earlier(Timer::Lease, ends);
+            base.cx.timers.set_earlier(NodeTimer::Lease, ends);
         }
         is_settled
     }
 
     /// Checks the leases if one may have ended. This comes first with every input. True if one may
     /// have.
-    pub(crate) fn check_leases_in_time(&mut self, base: &mut Base) -> bool {
-        let ended = base.leases.ends.is_some_and(|ends| ends <= base.cx.now);
+    pub(crate) fn check_leases_if_due(&mut self, base: &mut LowerLayers) -> bool {
+        let ended = base.leases.next_expiry.is_some_and(|ends| ends <= base.cx.now);
         if ended {
             self.check_leases(base);
         }
@@ -273,19 +275,28 @@ impl Items {
 
     /// Adapts the leases to items that have become "drop" here, or have ceased to be. `old` is the
     /// config before, and `to` leads from it to the present one.
-    pub(crate) fn isolated_changed(&mut self, base: &mut Base, old: &Config, to: &Translation) {
+    pub(crate) fn on_isolation_policy_changed(
+        &mut self,
+        base: &mut LowerLayers,
+        old: &Config,
+        to: &IndexMap,
+    ) {
         for (system, spec) in old.systems.iter().enumerate() {
             for (item, before) in spec.items.iter().enumerate() {
                 let Some(at) = to.item(ItemRef { system, item }) else { continue };
-                let position = base.cx.row.at(at);
-                match (before.policy.isolated == Isolated::Drop, base.cx.isolated(at) == Isolated::Drop) {
+                let position = base.cx.item_index.at(at);
+                match (
+                    before.policy.isolated == IsolationPolicy::Drop,
+                    base.cx.isolation_policy(at) == IsolationPolicy::Drop,
+                ) {
                     (false, true) if self.item_state(at).0 == ItemState::Active => {
-                        base.leases
-                            .awaited
-                            .insert(position, base.cx.now + quarantine(longest_wish(&base.cx.config)));
+                        base.leases.first_lease_deadlines.insert(
+                            position,
+                            base.cx.now + quarantine_duration(max_requested_lease(&base.cx.config)),
+                        );
                         // The lease will give the address a lifetime, however long the kernel was
                         // to keep it before.
-                        if let Some(kept) = &mut base.leases.kernel[position] {
+                        if let Some(kept) = &mut base.leases.kernel_lifetimes[position] {
                             *kept = KernelLifetime::Forever;
                         }
                     }
@@ -300,15 +311,15 @@ impl Items {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Release;
+    use crate::config::ReleaseMechanism;
     use crate::testing;
     use crate::testing::cluster::{MS, TestCluster};
 
     /// Returns a cluster at rest, with addresses that outlive their daemon for a minute.
-    fn at_rest(ids: &str, items: usize, isolated: Isolated) -> TestCluster {
+    fn at_rest(ids: &str, items: usize, isolated: IsolationPolicy) -> TestCluster {
         let mut cluster = TestCluster::new(ids, |config| {
             config.lease = config.timing.lease();
-            config.systems[0].release = Release::Kernel;
+            config.systems[0].release = ReleaseMechanism::Kernel;
             config.systems[0].orphan = Some(Duration::from_secs(60));
             config.systems[0].items = testing::items(items);
             config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = isolated);
@@ -335,7 +346,7 @@ mod tests {
     #[test]
     fn a_holder_at_rest_wakes_only_to_ping_and_to_renew() {
         for (items, isolated, most) in
-            [(1, Isolated::Keep, 7), (1000, Isolated::Keep, 7), (1, Isolated::Drop, 30)]
+            [(1, IsolationPolicy::Keep, 7), (1000, IsolationPolicy::Keep, 7), (1, IsolationPolicy::Drop, 30)]
         {
             let mut cluster = at_rest("abc", items, isolated);
             let holder = cluster.holders()[0];
@@ -343,8 +354,8 @@ mod tests {
             let count = wake_ups(&mut cluster, holder);
             assert!(count <= most, "{count} a second with {items} of {isolated:?}");
             assert_eq!(cluster.events, []);
-            let soon = cluster.now + if isolated == Isolated::Keep { MS(39_000) } else { MS(200) };
-            for kept in cluster.nodes[holder].parts.base.leases.kernel.iter().flatten() {
+            let soon = cluster.now + if isolated == IsolationPolicy::Keep { MS(39_000) } else { MS(200) };
+            for kept in cluster.nodes[holder].parts.base.leases.kernel_lifetimes.iter().flatten() {
                 assert!(matches!(kept, KernelLifetime::Until(until) if *until > soon), "{kept:?}");
             }
         }
@@ -352,12 +363,12 @@ mod tests {
 
     #[test]
     fn a_lifetime_follows_the_quorum_long_before_it_is_due() {
-        let mut cluster = at_rest("abc", 1, Isolated::Keep);
+        let mut cluster = at_rest("abc", 1, IsolationPolicy::Keep);
         let holder = cluster.holders()[0];
         for alone in [true, false] {
             (0..3).for_each(|node| cluster.cut[node] = alone);
             cluster.run(MS(2000));
-            let kept = cluster.nodes[holder].parts.base.leases.kernel[0];
+            let kept = cluster.nodes[holder].parts.base.leases.kernel_lifetimes[0];
             assert_eq!(kept.map(|kept| kept == KernelLifetime::Forever), Some(alone));
         }
     }
@@ -367,7 +378,7 @@ mod tests {
         for ids in ["abc", "abcdefghijkl"] {
             let mut verdicts = 0;
             for phase in (0..200).step_by(41) {
-                let mut cluster = at_rest(ids, 1, Isolated::Keep);
+                let mut cluster = at_rest(ids, 1, IsolationPolicy::Keep);
                 let holder = cluster.holders()[0];
                 cluster.run(MS(phase));
                 cluster.events.clear();
@@ -394,17 +405,17 @@ mod tests {
     fn none_of_many_addresses_ends_before_its_turn() {
         let mut cluster = TestCluster::new("abc", |config| {
             config.lease = Duration::from_secs(3);
-            config.systems[0].release = Release::Kernel;
+            config.systems[0].release = ReleaseMechanism::Kernel;
             config.systems[0].items = testing::items(3_000);
             for item in &mut config.systems[0].items {
-                item.policy.isolated = Isolated::Drop;
+                item.policy.isolated = IsolationPolicy::Drop;
             }
         });
         cluster.run(Duration::from_secs(10));
         for _ in 0..500 {
             cluster.run(MS(10));
             for node in &cluster.nodes {
-                let kept = node.parts.base.leases.kernel.iter().flatten();
+                let kept = node.parts.base.leases.kernel_lifetimes.iter().flatten();
                 let ends = kept.map(|kept| match kept {
                     KernelLifetime::Until(until) => *until,
                     KernelLifetime::Forever => panic!("an address without an end"),

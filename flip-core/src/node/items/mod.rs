@@ -14,63 +14,63 @@
 //! many hooks at once as the config says. Items that may come up have their step before those that
 //! may go down, so that a takeover loses no time.
 
+pub(crate) mod acquisition;
 pub(crate) mod announce;
+pub(crate) mod assignment;
 pub(crate) mod base;
 pub(crate) mod changes;
 pub(crate) mod config_skew;
 pub(crate) mod demand;
+pub(crate) mod failback;
 pub(crate) mod handover;
 pub(crate) mod health;
 pub(crate) mod history;
+pub(crate) mod holder_probe;
 pub(crate) mod hooks;
 pub(crate) mod host_items;
 pub(crate) mod leased;
 pub(crate) mod link_state;
-pub(crate) mod news;
 pub(crate) mod next;
 pub(crate) mod observed;
 pub(crate) mod outdated;
 pub(crate) mod own_address;
-pub(crate) mod places;
+pub(crate) mod pending_changes;
 pub(crate) mod post;
 pub(crate) mod queue;
 pub(crate) mod retry;
-pub(crate) mod stays;
 pub(crate) mod steps;
 pub(crate) mod table;
-pub(crate) mod taking;
 #[cfg(test)]
 mod tests;
-pub(crate) mod wire_check;
 
 use std::collections::BTreeMap;
 
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::config::translation::Translation;
-use crate::node::items::base::Base;
-use crate::node::items::health::Health;
+use crate::config::index_map::IndexMap;
+use crate::node::items::assignment::ReachablePlacement;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::failback::FailbackTimers;
+use crate::node::items::health::HealthChecks;
 use crate::node::items::health::passes::PassHistory;
 use crate::node::items::host_items::HostItems;
-use crate::node::items::link_state::LinkTroubles;
-use crate::node::items::places::InReach;
-use crate::node::items::stays::Stays;
+use crate::node::items::link_state::LinkFaults;
 use crate::node::items::table::ItemTable;
 
 /// Everything that this node knows about its items, and about how fit it is for them.
 pub(crate) struct Items {
     pub(crate) table: ItemTable,
-    pub(crate) health: Health,
+    pub(crate) health: HealthChecks,
     pub(crate) passes: PassHistory,
-    pub(crate) links: LinkTroubles,
+    pub(crate) links: LinkFaults,
     pub(crate) host_items: HostItems,
     /// Since when the host has lacked the address that this node uses to talk to its peers.
-    pub(crate) own_address_gone: Option<Time>,
-    pub(crate) in_reach: InReach,
+    pub(crate) own_address_lost_at: Option<Time>,
+    pub(crate) reachable: ReachablePlacement,
     /// By system, the placement without the servers that work with another config. Computed when
     /// needed.
-    pub(crate) without_skewed: BTreeMap<usize, Vec<crate::placement::Holders>>,
-    pub(crate) stays: Stays,
+    pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::Holders>>,
+    pub(crate) failback: FailbackTimers,
 }
 
 impl Items {
@@ -78,22 +78,22 @@ impl Items {
     pub(crate) fn new(config: &Config, now: Time) -> Self {
         Self {
             table: ItemTable::new(config, now),
-            health: Health::new(config, now),
+            health: HealthChecks::new(config, now),
             passes: PassHistory::default(),
-            links: LinkTroubles::default(),
+            links: LinkFaults::default(),
             host_items: HostItems::default(),
-            own_address_gone: None,
-            in_reach: InReach::default(),
-            without_skewed: BTreeMap::new(),
-            stays: Stays::default(),
+            own_address_lost_at: None,
+            reachable: ReachablePlacement::default(),
+            same_config_placement: BTreeMap::new(),
+            failback: FailbackTimers::default(),
         }
     }
 
     /// Continues with another config. Returns the new position of each health check, and the checks
     /// that are new.
-    pub(crate) fn translate(
+    pub(crate) fn reindex(
         &mut self,
-        to: &Translation,
+        to: &IndexMap,
         (old, new): (&Config, &Config),
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
@@ -103,30 +103,30 @@ impl Items {
             passes,
             links,
             host_items,
-            own_address_gone: _,
-            in_reach,
-            without_skewed,
-            stays: _,
+            own_address_lost_at: _,
+            reachable: in_reach,
+            same_config_placement: without_skewed,
+            failback: _,
         } = self;
-        table.translate(to, new, now);
-        let forgot = [links.translate(to, old, new), host_items.translate(to, old, new)];
+        table.reindex(to, new, now);
+        let forgot = [links.reindex(to, old, new), host_items.reindex(to, old, new)];
         if forgot.contains(&true) {
             // The other servers still keep these items away from this host, or leave them to it.
             table.fitness_changed();
         }
-        passes.translate(to, old, new);
-        in_reach.forget();
+        passes.reindex(to, old, new);
+        in_reach.invalidate();
         without_skewed.clear();
-        health.translate(to, new, now)
+        health.reindex(to, new, now)
     }
 
     /// Starts the health checks, and makes this node state that they have not ended yet. Other
     /// servers need that to place the items.
-    pub(crate) fn begin(&mut self, base: &mut Base) {
-        self.look_for_scripts(base);
-        if self.health.any() {
+    pub(crate) fn initialize(&mut self, base: &mut LowerLayers) {
+        self.check_missing_scripts(base);
+        if self.health.has_checks() {
             self.table.fitness_changed();
-            self.begin_checks(base);
+            self.start_checks(base);
         }
     }
 }

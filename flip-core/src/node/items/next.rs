@@ -12,17 +12,17 @@ use crate::io::HookAction;
 /// The demand on an item on this server. The first one that applies counts:
 /// [`Items::demand`](crate::node::items::Items::demand) has them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Demand {
+pub(crate) enum ItemDemand {
     /// The config has no such server or item any more, or defines the item in a new way.
     Gone(Reason),
     /// This server shuts down. True if the item stays on the host.
     Shutdown { stays: bool },
     /// The host has it by other means too. Flip's own copy is there as well, and silent.
-    Beside,
+    CoexistsWithHost,
     /// The host had it too until a moment ago. Another host may have it by now.
-    Doubtful,
+    MaybeHostOwned,
     /// A host has the item outside of flip.
-    LeftToHost,
+    HostOwned,
     /// Other servers take the item, because they cannot hear this one.
     TakenByOthers,
     /// Clients cannot reach the item here. True if no other server would be better.
@@ -32,7 +32,7 @@ pub(crate) enum Demand {
     /// Its checks fail here, and the config does not let it stay.
     Unhealthy,
     /// It needs a lease, and has none that is long enough.
-    LeaseOver,
+    LeaseExpired,
     /// It belongs here.
     Here,
     /// It belongs only to servers with another config, and nobody has it.
@@ -43,18 +43,18 @@ pub(crate) enum Demand {
 
 /// An item on this server, as far as its next step depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Situation {
+pub(crate) struct ItemSituation {
     pub(crate) state: ItemState,
     /// It is on the host although it should not be.
     pub(crate) stray: bool,
     /// It needs a lease (`"isolated": "drop"`).
-    pub(crate) leased: bool,
+    pub(crate) needs_lease: bool,
     /// It needs a lease since a moment ago, and still waits for the first one.
     pub(crate) awaits_lease: bool,
     /// A quorum is in sight, or the item may be taken without one.
     pub(crate) may_be_taken: bool,
     /// Its `down` hook has failed as often as the config allows.
-    pub(crate) exhausted: bool,
+    pub(crate) retries_exhausted: bool,
     /// Nothing speaks against it if it comes back while it is being released.
     pub(crate) may_return: bool,
 }
@@ -93,12 +93,12 @@ pub(crate) enum NextStep {
 }
 
 /// Returns the next step of an item.
-pub(crate) const fn next(item: Situation, demand: Demand) -> NextStep {
-    use Demand::{
-        Beside, Doubtful, Gone, Here, LeaseOver, LeftToHost, NoLink, Shutdown, TakenByOthers, Unclaimed,
-        Unhealthy,
-    };
+pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
     use HookAction::{Alive, Down};
+    use ItemDemand::{
+        CoexistsWithHost, Gone, Here, HostOwned, LeaseExpired, MaybeHostOwned, NoLink, Shutdown,
+        TakenByOthers, Unclaimed, Unhealthy,
+    };
     use ItemState::{Acquiring, Active, Failing, Releasing, Standby, Unclean};
     use NextStep::{
         Become, Claim, FindOut, Forget, HandOver, Inherit, Keep, KeepSilent, Place, Run, RunAgain, ShutDown,
@@ -109,8 +109,8 @@ pub(crate) const fn next(item: Situation, demand: Demand) -> NextStep {
 
         (Standby, Gone(reason)) if item.stray => Run(Down, reason),
         (Standby, Gone(_) | Shutdown { .. }) => Forget,
-        (Standby | Acquiring, Beside) => Run(Alive, Reason::Home),
-        (Standby, _) if item.stray && item.leased => Run(Down, Reason::Drift),
+        (Standby | Acquiring, CoexistsWithHost) => Run(Alive, Reason::Home),
+        (Standby, _) if item.stray && item.needs_lease => Run(Down, Reason::Drift),
         (Standby, Here) if item.may_be_taken => Take,
         (Standby, Unclaimed) => Inherit,
         (Standby, _) if item.stray => Run(Down, Reason::Drift),
@@ -120,17 +120,17 @@ pub(crate) const fn next(item: Situation, demand: Demand) -> NextStep {
 
         (Acquiring | Active, Gone(reason)) => Run(Down, reason),
         (Acquiring | Active, Shutdown { .. }) => ShutDown,
-        (Active, Beside) => KeepSilent,
-        (Active, Doubtful) => FindOut,
-        (Acquiring | Active, LeftToHost) => Run(Down, Reason::Conflict),
+        (Active, CoexistsWithHost) => KeepSilent,
+        (Active, MaybeHostOwned) => FindOut,
+        (Acquiring | Active, HostOwned) => Run(Down, Reason::Conflict),
         (Acquiring | Active, NoLink { stays: true }) => Stay,
         (Acquiring | Active, TakenByOthers | NoLink { .. }) => Run(Down, Reason::Unusable),
         (Acquiring | Active, Unhealthy) => Run(Down, Reason::HealthCheck),
-        (Acquiring | Active, LeaseOver) => Run(Down, Reason::LeaseLost),
+        (Acquiring | Active, LeaseExpired) => Run(Down, Reason::LeaseLost),
 
         // After a failed hook, the item waits for the end of the partition: nothing moves
         // meanwhile.
-        (Acquiring, _) if !item.leased && !item.may_be_taken => Stay,
+        (Acquiring, _) if !item.needs_lease && !item.may_be_taken => Stay,
         (Acquiring, Here) => Take,
         (Acquiring, _) => Place(Down),
 
@@ -139,9 +139,9 @@ pub(crate) const fn next(item: Situation, demand: Demand) -> NextStep {
         (Active, Here) => Keep,
         (Active, _) => HandOver,
 
-        (Releasing, Shutdown { .. }) if item.exhausted => Stay,
+        (Releasing, Shutdown { .. }) if item.retries_exhausted => Stay,
         (Releasing, Shutdown { .. }) => Run(Down, Reason::Shutdown),
-        (Releasing, Here) if item.may_be_taken && item.may_return && !item.leased => Place(Alive),
+        (Releasing, Here) if item.may_be_taken && item.may_return && !item.needs_lease => Place(Alive),
         (Releasing, _) => Run(Down, Reason::HookFailed),
 
         (Failing, Gone(reason)) => Become(Standby, Some(reason)),
@@ -149,7 +149,7 @@ pub(crate) const fn next(item: Situation, demand: Demand) -> NextStep {
         (Failing, NoLink { .. } | Unhealthy) => Forget,
         (Failing, _) => Become(Standby, None),
 
-        (Unclean, Shutdown { .. }) if item.exhausted => Stay,
+        (Unclean, Shutdown { .. }) if item.retries_exhausted => Stay,
         (Unclean, _) => RunAgain,
     }
 }
@@ -184,21 +184,21 @@ mod tests {
     #[test]
     fn the_table_is_as_it_was_reviewed() {
         let demands = [
-            ("gone", Demand::Gone(Reason::Removed)),
-            ("shutdown", Demand::Shutdown { stays: false }),
-            ("shutdown, stays", Demand::Shutdown { stays: true }),
-            ("beside", Demand::Beside),
-            ("doubtful", Demand::Doubtful),
-            ("left to host", Demand::LeftToHost),
-            ("taken by others", Demand::TakenByOthers),
-            ("no link", Demand::NoLink { stays: false }),
-            ("no link anywhere", Demand::NoLink { stays: true }),
-            ("unproven", Demand::Unproven),
-            ("unhealthy", Demand::Unhealthy),
-            ("lease over", Demand::LeaseOver),
-            ("here", Demand::Here),
-            ("unclaimed", Demand::Unclaimed),
-            ("elsewhere", Demand::Elsewhere),
+            ("gone", ItemDemand::Gone(Reason::Removed)),
+            ("shutdown", ItemDemand::Shutdown { stays: false }),
+            ("shutdown, stays", ItemDemand::Shutdown { stays: true }),
+            ("beside", ItemDemand::CoexistsWithHost),
+            ("doubtful", ItemDemand::MaybeHostOwned),
+            ("left to host", ItemDemand::HostOwned),
+            ("taken by others", ItemDemand::TakenByOthers),
+            ("no link", ItemDemand::NoLink { stays: false }),
+            ("no link anywhere", ItemDemand::NoLink { stays: true }),
+            ("unproven", ItemDemand::Unproven),
+            ("unhealthy", ItemDemand::Unhealthy),
+            ("lease over", ItemDemand::LeaseExpired),
+            ("here", ItemDemand::Here),
+            ("unclaimed", ItemDemand::Unclaimed),
+            ("elsewhere", ItemDemand::Elsewhere),
         ];
         let states = [
             ItemState::Standby,
@@ -208,30 +208,30 @@ mod tests {
             ItemState::Failing,
             ItemState::Unclean,
         ];
-        let plain = Situation {
+        let plain = ItemSituation {
             state: ItemState::Standby,
             stray: false,
-            leased: false,
+            needs_lease: false,
             awaits_lease: false,
             may_be_taken: true,
-            exhausted: false,
+            retries_exhausted: false,
             may_return: true,
         };
         let variants = [
             ("plain", plain),
-            ("no quorum", Situation { may_be_taken: false, ..plain }),
-            ("stray", Situation { stray: true, ..plain }),
-            ("leased", Situation { leased: true, ..plain }),
-            ("leased, stray", Situation { leased: true, stray: true, ..plain }),
-            ("awaits lease", Situation { leased: true, awaits_lease: true, ..plain }),
-            ("exhausted", Situation { exhausted: true, may_return: false, ..plain }),
+            ("no quorum", ItemSituation { may_be_taken: false, ..plain }),
+            ("stray", ItemSituation { stray: true, ..plain }),
+            ("leased", ItemSituation { needs_lease: true, ..plain }),
+            ("leased, stray", ItemSituation { needs_lease: true, stray: true, ..plain }),
+            ("awaits lease", ItemSituation { needs_lease: true, awaits_lease: true, ..plain }),
+            ("exhausted", ItemSituation { retries_exhausted: true, may_return: false, ..plain }),
         ];
         let mut table = String::new();
         let mut first: Vec<[String; 6]> = Vec::new();
         for (name, item) in variants {
             writeln!(table, "{}", row(name, states.map(|state| format!("{state:?}")))).expect("text");
             for (at, (name, demand)) in demands.into_iter().enumerate() {
-                let mut cells = states.map(|state| cell(next(Situation { state, ..item }, demand)));
+                let mut cells = states.map(|state| cell(next(ItemSituation { state, ..item }, demand)));
                 let Some(plain) = first.get(at) else {
                     writeln!(table, "{}", row(name, cells.clone())).expect("text");
                     first.push(cells);

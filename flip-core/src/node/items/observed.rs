@@ -4,49 +4,52 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::Isolated;
+use crate::config::IsolationPolicy;
 use crate::io::HookAction;
-use crate::node::channel::ctx::Timer;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 
 impl Items {
     /// Repairs an item that should be here, if necessary. If it is missing while another server
     /// states that it holds it, that server took it while this node was away: then it is released
     /// instead, even if that server is about to fall silent.
-    pub(crate) fn repair(&mut self, base: &mut Base, at: ItemRef) {
+    pub(crate) fn repair(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let leased = || base.leases.may_take(&base.cx, &base.members, at, base.cx.now);
-        if self.table.at(at).here.missing && base.cx.isolated(at) == Isolated::Drop && !leased() {
-            return self.start(base, at, HookAction::Down, Reason::LeaseLost);
+        if self.table.at(at).holding.missing
+            && base.cx.isolation_policy(at) == IsolationPolicy::Drop
+            && !leased()
+        {
+            return self.start_transition(base, at, HookAction::Down, Reason::LeaseLost);
         }
-        if self.table.at(at).here.missing
-            && let Some(until) = base.members.silent_until(&base.cx, base.cx.now)
+        if self.table.at(at).holding.missing
+            && let Some(until) = base.members.announcements_suppressed_until(&base.cx, base.cx.now)
         {
             // It may have expired while this node was stopped, and be on another server.
-            base.cx.timers.set_earlier(Timer::Item(at), until);
+            base.cx.timers.set_earlier(NodeTimer::Item(at), until);
             return;
         }
         let item = self.table.at_mut(at);
-        if std::mem::take(&mut item.here.missing) {
-            item.here.beside = false;
-            let times = self.drifted(at, base.cx.now);
+        if std::mem::take(&mut item.holding.missing) {
+            item.holding.had_host_copy = false;
+            let times = self.count_drift(at, base.cx.now);
             base.cx.event(Event::Drift { item: at, present: false, times });
             let elsewhere = base.gossip.other_holder(&base.cx, &base.members, at).is_some();
             let action = if elsewhere { HookAction::Down } else { HookAction::Alive };
-            self.start(base, at, action, Reason::Drift);
-        } else if std::mem::take(&mut item.found.adopted) {
+            self.start_transition(base, at, action, Reason::Drift);
+        } else if std::mem::take(&mut item.drift.adopted) {
             // Its lifetime and its announcements come from an earlier generation, and its holder is
             // not known yet.
-            item.announcing.due = true;
-            self.call(base, at, HookAction::Alive, Reason::Adopted);
+            item.announcement.due = true;
+            self.call_hook(base, at, HookAction::Alive, Reason::Adopted);
         }
     }
 
     /// Counts a change of an item by something other than flip. Returns the number of such changes
     /// in a row.
-    pub(crate) fn drifted(&mut self, at: ItemRef, now: Time) -> u32 {
-        let (times, last) = &mut self.table.at_mut(at).found.drifts;
-        *times = if now.since(*last) < limits::DRIFT_MEMORY { times.saturating_add(1) } else { 1 };
+    pub(crate) fn count_drift(&mut self, at: ItemRef, now: Time) -> u32 {
+        let (times, last) = &mut self.table.at_mut(at).drift.drifts;
+        *times = if now.since(*last) < limits::DRIFT_WINDOW { times.saturating_add(1) } else { 1 };
         *last = now;
         *times
     }
@@ -54,7 +57,7 @@ impl Items {
     /// Takes in a conflict: a host outside of the cluster uses an item that is here. If the config
     /// says to give it up, the item becomes `Failing` here, as after repeated failures of a hook.
     /// The server that takes it looks for that host first.
-    pub(crate) fn on_conflict(&mut self, base: &mut Base, at: ItemRef, with: String, give_up: bool) {
+    pub(crate) fn on_conflict(&mut self, base: &mut LowerLayers, at: ItemRef, with: String, give_up: bool) {
         let known = base.cx.config.has_item(at);
         if !known || self.table.at(at).state != ItemState::Active {
             return;
@@ -62,7 +65,7 @@ impl Items {
         base.cx.event(Event::Conflict { item: at, with: with.clone(), give_up });
         let item = self.table.at_mut(at);
         if !give_up {
-            item.announcing.doubt();
+            item.announcement.invalidate_confirmation();
             return;
         }
         if item.hooks.running.is_some() {
@@ -71,48 +74,48 @@ impl Items {
         }
         item.hooks.error = Some(format!("{with}, which is not in the cluster, uses it too"));
         item.hooks.exhausted = true;
-        self.start(base, at, HookAction::Down, Reason::Conflict);
+        self.start_transition(base, at, HookAction::Down, Reason::Conflict);
     }
 
     /// Repairs or announces an item that stays here, if necessary.
-    pub(crate) fn stay(&mut self, base: &mut Base, at: ItemRef) {
+    pub(crate) fn maintain(&mut self, base: &mut LowerLayers, at: ItemRef) {
         self.repair(base, at);
         // An earlier generation left it here, and another server may have taken it since.
         let left_here = !self.table.at(at).decided;
         let silent_until = base
             .members
-            .silent_until(&base.cx, base.cx.now)
+            .announcements_suppressed_until(&base.cx, base.cx.now)
             .or_else(|| base.members.startup_until(&base.cx, base.cx.now).filter(|_| left_here));
-        let is_heard = self.quiet_link(base, at).is_none();
+        let is_heard = self.no_arp_link(base, at).is_none();
         let item = self.table.at_mut(at);
         let may_announce = silent_until.is_none()
             && item.hooks.running.is_none()
-            && item.announcing.not_before.is_none_or(|at| at <= base.cx.now);
-        item.announcing.due |= std::mem::take(&mut item.announcing.stopped);
-        item.announcing.due &= is_heard;
-        let waits_until = silent_until.max(item.announcing.not_before);
-        if let Some(until) = waits_until.filter(|until| item.announcing.due && *until > base.cx.now) {
-            base.cx.timers.set_earlier(Timer::Item(at), until);
+            && item.announcement.not_before.is_none_or(|at| at <= base.cx.now);
+        item.announcement.due |= std::mem::take(&mut item.announcement.stopped);
+        item.announcement.due &= is_heard;
+        let waits_until = silent_until.max(item.announcement.not_before);
+        if let Some(until) = waits_until.filter(|until| item.announcement.due && *until > base.cx.now) {
+            base.cx.timers.set_earlier(NodeTimer::Item(at), until);
         }
-        if may_announce && self.table.at(at).announcing.due && self.table.queue.may_announce(at) {
-            self.table.at_mut(at).announcing.due = false;
+        if may_announce && self.table.at(at).announcement.due && self.table.queue.may_announce(at) {
+            self.table.at_mut(at).announcement.due = false;
             base.cx.event(Event::Reannounced { item: at });
-            self.call(base, at, HookAction::Announce, Reason::HookDone);
+            self.call_hook(base, at, HookAction::Announce, Reason::HookDone);
         }
     }
 
     /// Takes in whether an item is on this host, as the kernel reports it.
-    pub(crate) fn on_observed(&mut self, base: &mut Base, at: ItemRef, present: bool) {
+    pub(crate) fn on_observed(&mut self, base: &mut LowerLayers, at: ItemRef, present: bool) {
         let known = base.cx.config.has_item(at);
         if !known {
             return;
         }
-        self.table.look_at(at);
+        self.table.schedule(at);
         let state = self.table.at(at).state;
         if self.table.at(at).hooks.running.is_some() {
             // An announcement does not change whether the item is here; other hooks do.
             if state == ItemState::Active {
-                self.table.at_mut(at).here.missing = !present;
+                self.table.at_mut(at).holding.missing = !present;
             }
             return;
         }
@@ -121,20 +124,20 @@ impl Items {
                 if !base.members.ever_had_quorum
                     && !base.cx.config.systems[at.system].hooks.remove_on_start => {}
             (ItemState::Standby, true)
-                if !base.members.ever_had_quorum && base.cx.isolated(at) != Isolated::Drop =>
+                if !base.members.ever_had_quorum && base.cx.isolation_policy(at) != IsolationPolicy::Drop =>
             {
                 // An earlier generation of this daemon left it. It stays until its holder is known.
-                self.change(base, at, ItemState::Active, Reason::Adopted);
-                self.table.at_mut(at).found.adopted = true;
+                self.set_state(base, at, ItemState::Active, Reason::Adopted);
+                self.table.at_mut(at).drift.adopted = true;
             }
             (ItemState::Standby, true) => {
-                let times = self.drifted(at, base.cx.now);
+                let times = self.count_drift(at, base.cx.now);
                 base.cx.event(Event::Drift { item: at, present, times });
-                self.table.at_mut(at).found.stray = true;
+                self.table.at_mut(at).drift.stray = true;
             }
-            (ItemState::Standby, false) => self.table.at_mut(at).found.stray = false,
+            (ItemState::Standby, false) => self.table.at_mut(at).drift.stray = false,
             (ItemState::Active, _) => {
-                self.table.at_mut(at).here.missing = !present;
+                self.table.at_mut(at).holding.missing = !present;
             }
             _ => {}
         }
@@ -145,27 +148,27 @@ impl Items {
     ///
     /// # Panics
     /// After the first input.
-    pub(crate) fn leftovers(&mut self, base: &mut Base, items: &[ItemRef]) {
-        assert!(!self.table.placed && self.table.next_hook == 1, "leftovers are told first");
+    pub(crate) fn adopt_leftovers(&mut self, base: &mut LowerLayers, items: &[ItemRef]) {
+        assert!(!self.table.placed && self.table.next_hook_id == 1, "leftovers are told first");
         for at in items {
             self.on_observed(base, *at, true);
         }
     }
 
     /// Announces an item again if it is here.
-    pub(crate) fn reannounce(&mut self, base: &Base, id: ItemId) {
-        if let Some(at) = base.cx.find(id)
+    pub(crate) fn reannounce(&mut self, base: &LowerLayers, id: ItemId) {
+        if let Some(at) = base.cx.find_item(id)
             && self.table.at(at).state == ItemState::Active
         {
-            self.table.at_mut(at).announcing.due = true;
-            self.table.look_at(at);
+            self.table.at_mut(at).announcement.due = true;
+            self.table.schedule(at);
         }
     }
 
     /// Announces all items that are here again.
-    pub(crate) fn reannounce_all(&mut self, base: &Base) {
-        for at in 0..base.cx.row.len() {
-            self.reannounce(base, base.cx.row.id(at));
+    pub(crate) fn reannounce_all(&mut self, base: &LowerLayers) {
+        for at in 0..base.cx.item_index.len() {
+            self.reannounce(base, base.cx.item_index.id(at));
         }
     }
 }

@@ -4,40 +4,42 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 
 impl Items {
     /// Returns the items of the present config that have to go from here.
-    pub(crate) fn doomed(&self, base: &Base) -> Vec<ItemRef> {
+    pub(crate) fn obsolete_items(&self, base: &LowerLayers) -> Vec<ItemRef> {
         let retired = base.cx.config.systems.iter().enumerate().flat_map(|(system, spec)| {
             let retired = spec.items.iter().rev().take_while(|item| item.retired).count();
             (spec.items.len() - retired..spec.items.len()).map(move |item| ItemRef { system, item })
         });
-        let outdated = self.table.outdated.iter().filter_map(|id| base.cx.find(*id));
+        let outdated = self.table.outdated.iter().filter_map(|id| base.cx.find_item(*id));
         retired.chain(outdated).collect()
     }
 
     /// Returns whether an item is here, on its way, or claimed.
-    pub(crate) fn is_here(&self, base: &Base, at: ItemRef) -> bool {
-        self.table.is_engaged(at) || base.leases.is_claimed(base.cx.row.at(at))
+    pub(crate) fn is_engaged_or_claimed(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.table.is_engaged(at) || base.leases.is_claimed(base.cx.item_index.at(at))
     }
 
     /// Returns whether another server may have an item, this voter is bound to a promise of it, or
     /// a `post` hook still has to report it.
-    pub(crate) fn is_somewhere(&self, base: &Base, at: ItemRef, now: Time) -> bool {
+    pub(crate) fn is_still_referenced(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
         let id = base.cx.item_id(at);
         let holds = |server: usize| {
             base.members.view.is_up(server)
                 && base
                     .gossip
-                    .stated(&base.members, server, id)
+                    .published_state(&base.members, server, id)
                     .is_some_and(|(state, _)| !matches!(state, ItemState::Standby | ItemState::Failing))
         };
-        self.table.is_told_of(at) || base.leases.binds(base.cx.row.at(at), now) || base.cx.others().any(holds)
+        self.table.has_pending_post(at)
+            || base.leases.is_promised(base.cx.item_index.at(at), now)
+            || base.cx.others().any(holds)
     }
 
     /// Returns why an item has to go from here whatever placement says; none if it does not.
-    pub(crate) fn has_to_go(&self, base: &Base, at: ItemRef) -> Option<Reason> {
+    pub(crate) fn forced_release_reason(&self, base: &LowerLayers, at: ItemRef) -> Option<Reason> {
         if base.members.is_removed() {
             return Some(Reason::Removed);
         }

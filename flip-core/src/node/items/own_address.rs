@@ -15,45 +15,45 @@
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::Isolated;
-use crate::node::channel::ctx::Timer;
+use crate::config::IsolationPolicy;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 use crate::report::hint::OperatorHint;
 
 impl Items {
     /// Takes in whether the host has the address that this server uses to talk to its peers.
-    pub(crate) fn on_own_address(&mut self, base: &mut Base, present: bool) {
+    pub(crate) fn on_own_address(&mut self, base: &mut LowerLayers, present: bool) {
         if present {
-            self.own_address_gone = None;
-            base.cx.timers.cancel(Timer::OwnAddress);
-        } else if self.own_address_gone.is_none() {
-            self.own_address_gone = Some(base.cx.now);
-            base.cx.timers.set(Timer::OwnAddress, base.cx.now + base.cx.config.timing.ping_timeout);
+            self.own_address_lost_at = None;
+            base.cx.timers.cancel(NodeTimer::OwnAddress);
+        } else if self.own_address_lost_at.is_none() {
+            self.own_address_lost_at = Some(base.cx.now);
+            base.cx.timers.set(NodeTimer::OwnAddress, base.cx.now + base.cx.config.timing.ping_timeout);
         }
-        self.table.look_at_all();
+        self.table.schedule_all();
     }
 
     /// Returns whether that address has been gone for so long that the peers miss this server.
-    pub(crate) fn is_own_address_gone(&self, base: &Base, now: Time) -> bool {
+    pub(crate) fn is_own_address_gone(&self, base: &LowerLayers, now: Time) -> bool {
         let timeout = base.cx.config.timing.ping_timeout;
-        self.own_address_gone.is_some_and(|since| now.since(since) >= timeout) && !has_other_network(base)
+        self.own_address_lost_at.is_some_and(|since| now.since(since) >= timeout) && !has_other_network(base)
     }
 
     /// Returns whether other servers take an item when they miss this one. They are assumed to hear
     /// each other.
-    pub(crate) fn is_taken_by_others(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn is_taken_by_others(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let is_up = |server: &usize| *server != base.cx.config.me && base.members.view.is_up(*server);
         let voters = base.cx.config.voters.iter().filter(|voter| is_up(voter)).count();
         let takes = |server: usize| is_up(&server) && base.cx.config.takes_part(server, at.system);
-        (voters >= base.cx.config.quorum || base.cx.isolated(at) == Isolated::Take)
+        (voters >= base.cx.config.quorum || base.cx.isolation_policy(at) == IsolationPolicy::Take)
             && (0..base.cx.config.servers.len()).any(takes)
     }
 
     /// Returns a hint for the operator while the address is gone.
-    pub(crate) fn own_address_hint(&self, base: &Base) -> Option<OperatorHint> {
-        self.own_address_gone?;
-        let addr = base.cx.here().ip();
+    pub(crate) fn own_address_hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
+        self.own_address_lost_at?;
+        let addr = base.cx.local_addr().ip();
         let id = &base.cx.config.my().id;
         if has_other_network(base) {
             let trouble =
@@ -74,12 +74,12 @@ impl Items {
 }
 
 /// Returns whether this server still reaches another one by a further address of its own.
-fn has_other_network(base: &Base) -> bool {
+fn has_other_network(base: &LowerLayers) -> bool {
     let config = &base.cx.config;
     let is_reached = |server: usize| {
         !config.servers[server].more.is_empty()
             && base.members.view.is_up(server)
-            && !base.members.is_out_of_reach(server)
+            && !base.members.is_unreachable(server)
     };
     !config.my().more.is_empty() && base.cx.others().any(is_reached)
 }

@@ -6,20 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::io::{Change, Output, PostCall};
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 use crate::node::items::table::ItemTable;
 
 /// The changes that `post` hooks have to report, by system.
 #[derive(Debug)]
-pub(crate) struct Posts {
-    systems: Vec<SystemPosts>,
+pub(crate) struct PendingPostHooks {
+    systems: Vec<SystemPostState>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct SystemPosts {
+struct SystemPostState {
     /// Number of items that are coming or going.
     moving: usize,
     /// Items that are here.
@@ -30,15 +30,15 @@ struct SystemPosts {
     running: Option<u64>,
 }
 
-impl Posts {
+impl PendingPostHooks {
     /// Continues with another config. If a system is gone, the result of its hook is ignored.
-    pub(crate) fn translate(&mut self, to: &Translation, systems: usize) {
-        let mut plans = vec![SystemPosts::default(); systems];
+    pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
+        let mut plans = vec![SystemPostState::default(); systems];
         let Self { systems: before } = self;
         for (system, plan) in std::mem::take(before).into_iter().enumerate() {
             let Some(after) = to.system(system) else { continue };
             let place = |item| to.item(ItemRef { system, item }).map(|at| at.item);
-            plans[after] = SystemPosts {
+            plans[after] = SystemPostState {
                 moving: plan.moving,
                 here: plan.here.into_iter().filter_map(place).collect(),
                 changed: (plan.changed.into_iter())
@@ -51,45 +51,45 @@ impl Posts {
     }
 
     /// Returns whether a change of an item still has to be reported.
-    pub(crate) fn names(&self, at: ItemRef) -> bool {
+    pub(crate) fn has_pending_change(&self, at: ItemRef) -> bool {
         self.systems[at.system].changed.contains_key(&at.item)
     }
 
     pub(crate) fn new(systems: usize) -> Self {
-        Self { systems: vec![SystemPosts::default(); systems] }
+        Self { systems: vec![SystemPostState::default(); systems] }
     }
 
     /// Returns whether no `post` hook runs. Changes that still have to be reported then wait for
     /// items that are coming or going.
-    pub(crate) fn is_silent(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.systems.iter().all(|plan| plan.running.is_none())
     }
 }
 
-const fn moves(state: ItemState) -> bool {
+const fn is_in_transition(state: ItemState) -> bool {
     matches!(state, ItemState::Acquiring | ItemState::Releasing)
 }
 
 impl ItemTable {
-    pub(crate) const fn next_id(&mut self) -> u64 {
-        let id = self.next_hook;
-        self.next_hook += 1;
+    pub(crate) const fn allocate_hook_id(&mut self) -> u64 {
+        let id = self.next_hook_id;
+        self.next_hook_id += 1;
         id
     }
 }
 
 impl Items {
     /// Notes a change of an item's state for the `post` hook of its system.
-    pub(crate) fn note_change(
+    pub(crate) fn note_change_for_post(
         &mut self,
-        base: &Base,
+        base: &LowerLayers,
         at: ItemRef,
         from: ItemState,
         to: ItemState,
         why: Reason,
     ) {
-        let plan = &mut self.table.posts.systems[at.system];
-        plan.moving = plan.moving + usize::from(moves(to)) - usize::from(moves(from));
+        let plan = &mut self.table.post_hooks.systems[at.system];
+        plan.moving = plan.moving + usize::from(is_in_transition(to)) - usize::from(is_in_transition(from));
         if base.cx.config.systems[at.system].hooks.post.is_none() {
             return;
         }
@@ -112,11 +112,11 @@ impl Items {
     }
 
     /// Calls the `post` hooks of systems in which no item is coming or going.
-    pub(crate) fn call_post_hooks(&mut self, base: &mut Base) {
-        for system in 0..self.table.posts.systems.len() {
-            let id = self.table.next_hook;
+    pub(crate) fn call_post_hooks(&mut self, base: &mut LowerLayers) {
+        for system in 0..self.table.post_hooks.systems.len() {
+            let id = self.table.next_hook_id;
             let waits = self.table.queue.is_busy(system);
-            let plan = &mut self.table.posts.systems[system];
+            let plan = &mut self.table.post_hooks.systems[system];
             if plan.changed.is_empty() || plan.moving > 0 || plan.running.is_some() || waits {
                 continue;
             }
@@ -124,7 +124,7 @@ impl Items {
             let changes =
                 changed.into_iter().map(|(item, (here, reason))| Change { item, here, reason }).collect();
             plan.running = Some(id);
-            self.table.next_id();
+            self.table.allocate_hook_id();
             let own = base.cx.config.systems[system].hooks.timeout;
             let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
             base.cx.outputs.push_back(Output::Post(PostCall { id, system, changes, timeout }));
@@ -132,8 +132,8 @@ impl Items {
     }
 
     /// Takes in the result of a `post` hook.
-    pub(crate) fn on_post_done(&mut self, base: &mut Base, hook: u64, result: Result<(), String>) {
-        let plans = &mut self.table.posts.systems;
+    pub(crate) fn on_post_done(&mut self, base: &mut LowerLayers, hook: u64, result: Result<(), String>) {
+        let plans = &mut self.table.post_hooks.systems;
         let Some(system) = plans.iter().position(|plan| plan.running == Some(hook)) else { return };
         plans[system].running = None;
         if let Err(error) = result {

@@ -6,31 +6,31 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::Isolated;
-use crate::config::translation::{Translation, arrange};
+use crate::config::IsolationPolicy;
+use crate::config::index_map::{IndexMap, vec_from_positions};
 use crate::io::HookAction;
-use crate::node::channel::ctx::Timer;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
-use crate::node::items::steps::lets_go;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::steps::is_release_likely;
 
 /// The items that need a step. If there are many, each turn takes only some of them.
 #[derive(Debug)]
 pub(crate) struct StepQueue {
     /// All items need a step, for a reason that is not the change of a single one.
-    all: bool,
+    all_due: bool,
     /// Single items that need a step.
     due: BTreeSet<ItemRef>,
     /// The rest of a round over all items.
-    rest: VecDeque<ItemRef>,
+    sweep_remaining: VecDeque<ItemRef>,
     /// It is time for the next part of many items.
-    goes_on: bool,
-    systems: Vec<Lane>,
+    next_batch_due: bool,
+    systems: Vec<SystemHookQueue>,
 }
 
 /// The hooks of one system.
 #[derive(Clone, Debug, Default)]
-struct Lane {
+struct SystemHookQueue {
     /// Number of running hooks, without announcements.
     running: usize,
     /// Items that have a step when one of these has ended: first those that may come, then those
@@ -44,75 +44,82 @@ struct Lane {
 
 impl StepQueue {
     pub(crate) fn new(systems: usize) -> Self {
-        let systems = vec![Lane::default(); systems];
-        Self { all: true, due: BTreeSet::new(), rest: VecDeque::new(), goes_on: false, systems }
+        let systems = vec![SystemHookQueue::default(); systems];
+        Self {
+            all_due: true,
+            due: BTreeSet::new(),
+            sweep_remaining: VecDeque::new(),
+            next_batch_due: false,
+            systems,
+        }
     }
 
     /// Continues with another config. All items have a step again, so none has to wait.
-    pub(crate) fn translate(&mut self, to: &Translation, systems: usize) {
-        let Self { all, due, rest, goes_on: _, systems: lanes } = self;
+    pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
+        let Self { all_due: all, due, sweep_remaining: rest, next_batch_due: _, systems: lanes } = self;
         let before = std::mem::take(lanes).into_iter().enumerate();
         let before = before.filter_map(|(before, lane)| Some((to.system(before)?, lane)));
-        let hooks = |Lane { running, waiting: _, announcing, unannounced: _ }| Lane {
+        let hooks = |SystemHookQueue { running, waiting: _, announcing, unannounced: _ }| SystemHookQueue {
             running,
             announcing,
-            ..Lane::default()
+            ..SystemHookQueue::default()
         };
-        *lanes = arrange(systems, before.map(|(at, lane)| (at, hooks(lane))), Lane::default);
+        *lanes =
+            vec_from_positions(systems, before.map(|(at, lane)| (at, hooks(lane))), SystemHookQueue::default);
         due.clear();
         rest.clear();
         *all = true;
     }
 
-    pub(crate) const fn look_at_all(&mut self) {
-        self.all = true;
+    pub(crate) const fn schedule_all(&mut self) {
+        self.all_due = true;
     }
 
-    pub(crate) fn look_at(&mut self, at: ItemRef) {
+    pub(crate) fn schedule(&mut self, at: ItemRef) {
         self.due.insert(at);
     }
 
     /// Lets the next part of many items have their step.
-    pub(crate) const fn go_on(&mut self) {
-        self.goes_on = true;
+    pub(crate) const fn allow_next_batch(&mut self) {
+        self.next_batch_due = true;
     }
 
     /// Returns the number of steps that are needed if there are this many items.
-    fn looks(&self, items: usize) -> usize {
-        self.due.len() + self.rest.len() + if self.all { items } else { 0 }
+    fn pending_steps(&self, items: usize) -> usize {
+        self.due.len() + self.sweep_remaining.len() + if self.all_due { items } else { 0 }
     }
 
     /// Returns whether steps are needed, and in this turn.
     pub(crate) fn is_due(&self, items: usize) -> bool {
-        let looks = self.looks(items);
-        (self.all || looks > 0) && (looks <= limits::LOOKED_AT_ONCE || self.goes_on)
+        let looks = self.pending_steps(items);
+        (self.all_due || looks > 0) && (looks <= limits::MAX_ITEMS_PER_TURN || self.next_batch_due)
     }
 
     /// Returns whether the last round over all items has ended.
-    pub(crate) fn has_looked(&self) -> bool {
-        self.rest.is_empty()
+    pub(crate) fn is_sweep_done(&self) -> bool {
+        self.sweep_remaining.is_empty()
     }
 
     /// Returns the items that have their step in this turn. `all` are the items of the config.
-    fn next(&mut self, all: impl Iterator<Item = ItemRef>) -> Vec<ItemRef> {
-        self.goes_on = false;
-        if self.all && self.rest.is_empty() {
-            self.all = false;
-            self.rest = all.collect();
+    fn next_batch(&mut self, all: impl Iterator<Item = ItemRef>) -> Vec<ItemRef> {
+        self.next_batch_due = false;
+        if self.all_due && self.sweep_remaining.is_empty() {
+            self.all_due = false;
+            self.sweep_remaining = all.collect();
             // A short round includes the items that are due by themselves. In a long one they come
             // first.
-            if self.rest.len() <= limits::LOOKED_AT_ONCE {
+            if self.sweep_remaining.len() <= limits::MAX_ITEMS_PER_TURN {
                 self.due.clear();
                 self.systems.iter_mut().for_each(|lane| lane.waiting.clear());
             }
         }
         let due = std::iter::from_fn(|| self.due.pop_first());
-        let mut next: Vec<_> = due.take(limits::LOOKED_AT_ONCE).collect();
-        next.extend(self.rest.drain(..self.rest.len().min(limits::LOOKED_AT_ONCE)));
+        let mut next: Vec<_> = due.take(limits::MAX_ITEMS_PER_TURN).collect();
+        next.extend(self.sweep_remaining.drain(..self.sweep_remaining.len().min(limits::MAX_ITEMS_PER_TURN)));
         next
     }
 
-    pub(crate) fn wait(&mut self, at: ItemRef, lets_go: bool) {
+    pub(crate) fn wait_for_slot(&mut self, at: ItemRef, lets_go: bool) {
         self.systems[at.system].waiting.insert((lets_go, at));
     }
 
@@ -124,26 +131,26 @@ impl StepQueue {
 
     /// Returns the number of running hooks of an item's system, if the item waits for one of them
     /// to end.
-    pub(crate) fn waits(&self, at: ItemRef) -> Option<usize> {
+    pub(crate) fn blocking_hooks(&self, at: ItemRef) -> Option<usize> {
         let lane = &self.systems[at.system];
         lane.waiting.iter().any(|(_, waiting)| *waiting == at).then_some(lane.running)
     }
 
     /// Returns the number of items that wait for a hook to end.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn waiting_count(&self) -> usize {
         self.systems.iter().map(|lane| lane.waiting.len() + lane.unannounced.len()).sum()
     }
 
-    pub(crate) fn began(&mut self, system: usize, action: HookAction) {
-        *self.count(system, action) += 1;
+    pub(crate) fn hook_started(&mut self, system: usize, action: HookAction) {
+        *self.running_count_mut(system, action) += 1;
     }
 
-    pub(crate) fn ended(&mut self, system: usize, action: HookAction) {
-        let count = self.count(system, action);
+    pub(crate) fn hook_finished(&mut self, system: usize, action: HookAction) {
+        let count = self.running_count_mut(system, action);
         *count = count.saturating_sub(1);
     }
 
-    fn count(&mut self, system: usize, action: HookAction) -> &mut usize {
+    fn running_count_mut(&mut self, system: usize, action: HookAction) -> &mut usize {
         let lane = &mut self.systems[system];
         if action == HookAction::Announce { &mut lane.announcing } else { &mut lane.running }
     }
@@ -159,29 +166,29 @@ impl StepQueue {
     }
 }
 
-impl Lane {
+impl SystemHookQueue {
     const fn may_announce(&self) -> bool {
-        self.announcing < limits::ANNOUNCED_AT_ONCE
+        self.announcing < limits::REANNOUNCE_BATCH_SIZE
     }
 }
 
 impl Items {
     /// Returns whether another hook of a system may start.
-    pub(crate) fn has_slot(&self, base: &Base, system: usize) -> bool {
+    pub(crate) fn has_slot(&self, base: &LowerLayers, system: usize) -> bool {
         let most = base.cx.config.systems[system].hooks.parallel;
         self.table.queue.systems[system].running < most
     }
 
     /// Returns whether an item has to go at once because its lease has ended. It does not wait for
     /// other hooks: its lease does not either.
-    pub(crate) fn is_urgent(&self, base: &Base, at: ItemRef, now: Time) -> bool {
+    pub(crate) fn is_urgent(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
         let here = !matches!(self.table.at(at).state, ItemState::Standby | ItemState::Failing);
-        here && base.cx.isolated(at) == Isolated::Drop
+        here && base.cx.isolation_policy(at) == IsolationPolicy::Drop
             && !base.leases.may_hold(&base.cx, &base.members, &base.gossip, at, now)
     }
 
     /// Returns whether any item can have a step in this turn.
-    pub(crate) fn has_due_items(&self, base: &Base) -> bool {
+    pub(crate) fn has_due_items(&self, base: &LowerLayers) -> bool {
         let queue = &self.table.queue;
         let lanes = || queue.systems.iter().enumerate();
         queue.is_due(base.cx.config.item_count())
@@ -192,18 +199,18 @@ impl Items {
     }
 
     /// Leaves the steps that are still needed to a later turn, so that other inputs come first.
-    pub(crate) fn plan_next_steps(&mut self, base: &mut Base) {
-        if self.table.queue.looks(base.cx.config.item_count()) > 0 {
-            base.cx.timers.set_earlier(Timer::Look, base.cx.now);
+    pub(crate) fn schedule_next_batch(&mut self, base: &mut LowerLayers) {
+        if self.table.queue.pending_steps(base.cx.config.item_count()) > 0 {
+            base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
         }
     }
 
     /// Takes one step of each item that needs one. Many items are spread over several turns: this
     /// node hears no other server meanwhile, and they would miss each other.
-    pub(crate) fn step_due_items(&mut self, base: &mut Base) {
+    pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
         if self.table.queue.is_due(base.cx.config.item_count()) {
             let all = self.table.refs();
-            let next = self.table.queue.next(all);
+            let next = self.table.queue.next_batch(all);
             self.step_each(base, &next);
         }
         for system in 0..base.cx.config.systems.len() {
@@ -221,10 +228,10 @@ impl Items {
     }
 
     /// Takes a step of each of these items: first of those that may come, then of the others.
-    pub(crate) fn step_each(&mut self, base: &mut Base, items: &[ItemRef]) {
+    pub(crate) fn step_each(&mut self, base: &mut LowerLayers, items: &[ItemRef]) {
         for wave in [false, true] {
             for at in items {
-                if lets_go(self.table.at(*at).state) == wave {
+                if is_release_likely(self.table.at(*at).state) == wave {
                     self.step(base, *at);
                 }
             }
@@ -242,7 +249,7 @@ mod tests {
 
     #[test]
     fn none_of_many_items_is_passed_over() {
-        let many = limits::LOOKED_AT_ONCE + 1;
+        let many = limits::MAX_ITEMS_PER_TURN + 1;
         let mut cluster = TestCluster::new("abc", |config| {
             config.systems[0].kind = SystemKind::Replicate;
             config.systems[0].items = testing::items(many);
@@ -268,37 +275,37 @@ mod tests {
 
     #[test]
     fn many_items_are_looked_at_in_turns() {
-        let many = 2 * limits::LOOKED_AT_ONCE + 1;
+        let many = 2 * limits::MAX_ITEMS_PER_TURN + 1;
         let all = || (0..many).map(|item| ItemRef { system: 0, item });
         let mut queue = StepQueue::new(1);
         assert!(!queue.is_due(many), "others have their turn first");
-        queue.go_on();
+        queue.allow_next_batch();
         assert!(queue.is_due(many));
-        let mut looked = queue.next(all());
-        assert!(looked.len() == limits::LOOKED_AT_ONCE && !queue.has_looked() && !queue.is_due(many));
+        let mut looked = queue.next_batch(all());
+        assert!(looked.len() == limits::MAX_ITEMS_PER_TURN && !queue.is_sweep_done() && !queue.is_due(many));
         // An item that changes meanwhile does not wait for the others. A new round over all items
         // begins after this one.
-        queue.look_at(looked[0]);
-        queue.look_at_all();
-        queue.go_on();
-        let next = queue.next(all());
+        queue.schedule(looked[0]);
+        queue.schedule_all();
+        queue.allow_next_batch();
+        let next = queue.next_batch(all());
         assert_eq!(next[0], looked[0]);
         looked.extend(&next[1..]);
-        queue.go_on();
-        looked.extend(queue.next(all()));
-        assert!(queue.has_looked() && looked.into_iter().eq(all()));
+        queue.allow_next_batch();
+        looked.extend(queue.next_batch(all()));
+        assert!(queue.is_sweep_done() && looked.into_iter().eq(all()));
         let last = ItemRef { system: 0, item: many - 1 };
-        queue.look_at(last);
-        queue.go_on();
-        let next = queue.next(all());
-        assert!(next[0] == last && next.len() == 1 + limits::LOOKED_AT_ONCE);
+        queue.schedule(last);
+        queue.allow_next_batch();
+        let next = queue.next_batch(all());
+        assert!(next[0] == last && next.len() == 1 + limits::MAX_ITEMS_PER_TURN);
     }
 
     #[test]
     fn few_items_are_looked_at_at_once() {
         let mut queue = StepQueue::new(1);
         assert!(queue.is_due(0), "even if there are none");
-        assert_eq!(queue.next(std::iter::empty()), []);
-        assert!(queue.has_looked() && !queue.is_due(0));
+        assert_eq!(queue.next_batch(std::iter::empty()), []);
+        assert!(queue.is_sweep_done() && !queue.is_due(0));
     }
 }

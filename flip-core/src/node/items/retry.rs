@@ -8,19 +8,19 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::{Time, millis};
-use crate::node::channel::ctx::Timer;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 use crate::report::status::FailureStatus;
 
 impl super::ItemTable {
     /// Returns what failed on an item here, for the operator.
     pub(crate) fn failure(&self, at: ItemRef, now: Time) -> Option<FailureStatus> {
         let item = self.at(at);
-        let retry = [item.hooks.not_before, item.announcing.not_before].into_iter().flatten().max();
+        let retry = [item.hooks.not_before, item.announcement.not_before].into_iter().flatten().max();
         Some(FailureStatus {
             error: item.hooks.error.clone()?,
-            failures: item.hooks.failures.max(item.announcing.failures),
+            failures: item.hooks.failures.max(item.announcement.failures),
             retry_ms: retry.map(|at| millis(at.since(now))),
         })
     }
@@ -30,55 +30,56 @@ impl Items {
     /// Returns the pause after this many failures in a row. It doubles with each one, up to a
     /// limit, and varies by a quarter, so that servers that failed together do not try again
     /// together.
-    pub(crate) fn retry_in(&mut self, base: &mut Base, failures: u32) -> Duration {
-        let pause = limits::HOOK_RETRY * 2u32.pow(failures.saturating_sub(1).min(12));
-        pause.min(limits::HOOK_RETRY_MAX).mul_f64(base.cx.rng.random_range(0.75..1.25))
+    pub(crate) fn retry_backoff(&mut self, base: &mut LowerLayers, failures: u32) -> Duration {
+        let pause = limits::INITIAL_HOOK_BACKOFF * 2u32.pow(failures.saturating_sub(1).min(12));
+        pause.min(limits::MAX_HOOK_BACKOFF).mul_f64(base.cx.rng.random_range(0.75..1.25))
     }
 
     /// Makes an item `Failing` that was given up here, once its `down` hook has succeeded. The item
     /// goes elsewhere for a while.
-    pub(crate) fn fail(&mut self, base: &mut Base, at: ItemRef) {
-        self.change(base, at, ItemState::Failing, Reason::HookFailed);
+    pub(crate) fn enter_failing(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        self.set_state(base, at, ItemState::Failing, Reason::HookFailed);
         let item = self.table.at_mut(at);
-        item.hooks.given_up = item.hooks.given_up.saturating_add(1);
-        self.wait(base, at, base.cx.config.systems[at.system].hooks.cool_down);
+        item.hooks.give_up_count = item.hooks.give_up_count.saturating_add(1);
+        self.delay_next_hook(base, at, base.cx.config.systems[at.system].hooks.cool_down);
     }
 
     /// Shortens the pause of a `Failing` item if no other server may have it. The pause is there
     /// because another server has the item. Without one, this server tries again soon, and each
     /// time a little later.
-    pub(crate) fn shorten_pause(&mut self, base: &mut Base, at: ItemRef) {
+    pub(crate) fn shorten_cool_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.at(at);
         // After a conflict, the foreign host may still have the address.
         let spared = item.state == ItemState::Failing && item.reason != Reason::Conflict;
         let Some(not_before) = item.hooks.not_before.filter(|_| spared) else { return };
-        let pause = limits::NOBODY_ELSE * 2u32.pow(item.hooks.given_up.saturating_sub(1).min(12));
+        let pause =
+            limits::SOLE_CANDIDATE_BACKOFF * 2u32.pow(item.hooks.give_up_count.saturating_sub(1).min(12));
         let until = item.since + pause;
-        let may_take = base.members.has_quorum || self.may_take_alone(base, at, base.cx.now);
-        if until >= not_before || !may_take || !self.holders_now(base, at).is_empty() {
+        let may_take = base.members.has_quorum || self.may_take_without_quorum(base, at, base.cx.now);
+        if until >= not_before || !may_take || !self.assigned_holders(base, at).is_empty() {
             return;
         }
         self.table.at_mut(at).hooks.not_before = Some(until);
-        base.cx.timers.set_earlier(Timer::Item(at), until);
+        base.cx.timers.set_earlier(NodeTimer::Item(at), until);
     }
 
     /// Lets an item wait before its next hook.
-    pub(crate) fn wait(&mut self, base: &mut Base, at: ItemRef, pause: Duration) {
+    pub(crate) fn delay_next_hook(&mut self, base: &mut LowerLayers, at: ItemRef, pause: Duration) {
         self.table.at_mut(at).hooks.not_before = Some(base.cx.now + pause);
-        base.cx.timers.set_earlier(Timer::Item(at), base.cx.now + pause);
+        base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + pause);
     }
 
     /// Ends the pauses of an item that are over, and schedules a step of it.
-    pub(crate) fn item_turn(&mut self, at: ItemRef, now: Time) {
+    pub(crate) fn on_item_timer(&mut self, at: ItemRef, now: Time) {
         let item = self.table.at_mut(at);
-        for pause in [&mut item.hooks.not_before, &mut item.announcing.not_before] {
+        for pause in [&mut item.hooks.not_before, &mut item.announcement.not_before] {
             pause.take_if(|end| *end <= now);
         }
-        self.table.look_at(at);
+        self.table.schedule(at);
     }
 
     /// Runs the failed hooks of an item again at once, because an operator has fixed the cause.
-    pub(crate) fn retry(&mut self, base: &mut Base, name: &str) -> Result<String, String> {
+    pub(crate) fn retry(&mut self, base: &mut LowerLayers, name: &str) -> Result<String, String> {
         let named = |at: &ItemRef| base.cx.config.systems[at.system].items[at.item].is_called(name);
         let found: Vec<_> = self.table.refs().filter(named).collect();
         if found.is_empty() {
@@ -87,28 +88,28 @@ impl Items {
         let waits = |at: &ItemRef| {
             let item = self.table.at(*at);
             item.hooks.running.is_none()
-                && (item.hooks.not_before.is_some() || item.announcing.not_before.is_some())
+                && (item.hooks.not_before.is_some() || item.announcement.not_before.is_some())
         };
         let waiting: Vec<_> = found.iter().copied().filter(waits).collect();
         if waiting.is_empty() {
-            return Err(self.not_waiting(base, name, &found));
+            return Err(self.nothing_to_retry_error(base, name, &found));
         }
         for at in waiting {
             let item = self.table.at_mut(at);
             item.hooks.failures = 0;
-            (item.hooks.not_before, item.announcing.not_before) = (None, None);
-            self.table.look_at(at);
+            (item.hooks.not_before, item.announcement.not_before) = (None, None);
+            self.table.schedule(at);
         }
         Ok(format!("{name} is tried again on {} now", base.cx.config.my().id))
     }
 
     /// Returns the error for an item that waits for no retry here, with the servers where it does.
-    pub(crate) fn not_waiting(&self, base: &Base, name: &str, found: &[ItemRef]) -> String {
+    pub(crate) fn nothing_to_retry_error(&self, base: &LowerLayers, name: &str, found: &[ItemRef]) -> String {
         let failing = |server: &usize| {
             *server != base.cx.config.me
                 && found.iter().any(|at| {
                     let id = base.cx.item_id(*at);
-                    base.gossip.states(&base.members, *server, id, ItemState::Failing)
+                    base.gossip.has_published_state(&base.members, *server, id, ItemState::Failing)
                 })
         };
         let elsewhere: Vec<_> = (0..base.cx.config.servers.len())

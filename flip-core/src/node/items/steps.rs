@@ -4,25 +4,25 @@ use crate::base::coverage::reached;
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::limits;
-use crate::config::{Isolated, OnExit, SystemKind};
+use crate::config::{IsolationPolicy, OnExit, SystemKind};
 use crate::io::HookAction;
-use crate::node::channel::ctx::Timer;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
-use crate::node::items::base::Base;
-use crate::node::items::next::{Demand, NextStep, next};
-use crate::node::items::taking::TakeWait;
+use crate::node::items::acquisition::TakeWait;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::next::{ItemDemand, NextStep, next};
 
 impl Items {
     /// Returns whether changed facts may be stated now. Facts that fit into a datagram are stated
     /// at once. Longer ones are fetched over TCP, so they wait until they can contain many changes.
-    pub(crate) fn may_state(&mut self, base: &mut Base) -> bool {
-        let items = base.cx.row.len();
+    pub(crate) fn may_publish_facts(&mut self, base: &mut LowerLayers) -> bool {
+        let items = base.cx.item_index.len();
         // Every server that hears them takes a step of each item.
-        let pause = limits::FACTS_PAUSE * u32::try_from(items).unwrap_or(u32::MAX);
-        let next = self.table.stated.map(|at| at + limits::LONG_FACTS_PAUSE.max(pause));
+        let pause = limits::PER_ITEM_FACTS_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX);
+        let next = self.table.facts_published_at.map(|at| at + limits::MIN_LONG_FACTS_INTERVAL.max(pause));
         match next {
             Some(next) if next > base.cx.now && !crate::wire::message::facts_fit(items) => {
-                base.cx.timers.set_earlier(Timer::State, next);
+                base.cx.timers.set_earlier(NodeTimer::PublishFacts, next);
                 false
             }
             _ => true,
@@ -31,28 +31,28 @@ impl Items {
 
     /// Takes all steps that are due, states the facts that they change, and calls `post` hooks. A
     /// leaving node says goodbye when it has released its items.
-    pub(crate) fn step_all(&mut self, base: &mut Base) {
+    pub(crate) fn step_all(&mut self, base: &mut LowerLayers) {
         if self.table.stale && !self.table.placed {
             self.compute_placement(base);
         }
-        self.look_at_hosts(base);
+        self.update_host_item_relevance(base);
         while self.has_due_items(base) {
-            self.place_in_reach(base);
+            self.place_over_reachable(base);
             self.step_due_items(base);
-            self.table.placed |= base.members.has_quorum && self.table.queue.has_looked();
-            if self.table.unstated && self.may_state(base) {
-                self.table.unstated = false;
-                self.table.stated = Some(base.cx.now);
-                self.state_facts(base);
+            self.table.placed |= base.members.has_quorum && self.table.queue.is_sweep_done();
+            if self.table.facts_dirty && self.may_publish_facts(base) {
+                self.table.facts_dirty = false;
+                self.table.facts_published_at = Some(base.cx.now);
+                self.publish_facts(base);
                 // This node places `Failing` items elsewhere, as do all that hear its facts.
-                if std::mem::take(&mut self.table.misplaced) && !self.table.stale {
+                if std::mem::take(&mut self.table.placement_dirty) && !self.table.stale {
                     self.compute_placement(base);
                 }
             }
         }
-        self.plan_next_steps(base);
+        self.schedule_next_batch(base);
         self.call_post_hooks(base);
-        if base.members.leaving.is_some() && self.table.hooks.is_empty() && self.table.posts.is_silent() {
+        if base.members.leaving.is_some() && self.table.hooks.is_empty() && self.table.post_hooks.is_idle() {
             let released = self.table.refs().all(|at| {
                 let item = self.table.at(at);
                 let hooks = &base.cx.config.systems[at.system].hooks;
@@ -62,14 +62,14 @@ impl Items {
                     || item.hooks.failures >= hooks.fall
             });
             if released {
-                base.members.begin_goodbye(&mut base.cx);
+                base.members.start_leave(&mut base.cx);
             }
         }
     }
 
     /// Takes the next step of an item: starts a hook, changes its state, or lets it wait.
-    pub(crate) fn step(&mut self, base: &mut Base, at: ItemRef) {
-        self.shorten_pause(base, at);
+    pub(crate) fn step(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        self.shorten_cool_down(base, at);
         let item = self.table.at(at);
         if item.hooks.running.is_some() {
             return;
@@ -81,55 +81,55 @@ impl Items {
             matches!(state, ItemState::Active | ItemState::Acquiring) && self.is_urgent(base, at, base.cx.now)
         };
         if let Some(end) = item.hooks.not_before.filter(|end| *end > base.cx.now && !unheld()) {
-            return base.cx.timers.set_earlier(Timer::Item(at), end);
+            return base.cx.timers.set_earlier(NodeTimer::Item(at), end);
         }
         if !self.has_slot(base, at.system) && !self.is_urgent(base, at, base.cx.now) {
-            self.table.queue.wait(at, lets_go(state));
+            self.table.queue.wait_for_slot(at, is_release_likely(state));
             return;
         }
-        if self.health.any() {
-            self.end_damping(base, at);
-            self.go_without_waiting(base, at);
+        if self.health.has_checks() {
+            self.end_hold_down(base, at);
+            self.waive_inconclusive_checks(base, at);
         }
         let demand = self.demand(base, at);
-        if demand != Demand::Unclaimed {
-            *self.table.left_out(at) = None;
+        if demand != ItemDemand::Unclaimed {
+            *self.table.stranded_since_mut(at) = None;
         }
         match next(self.situation(base, at), demand) {
             NextStep::Stay => {}
-            NextStep::Forget => self.forget_wish(base, at),
+            NextStep::Forget => self.cancel_acquisition(base, at),
             NextStep::Run(action, reason) => {
-                if matches!(demand, Demand::Gone(_)) {
+                if matches!(demand, ItemDemand::Gone(_)) {
                     reached!("adopt: an item goes");
                 }
-                self.start(base, at, action, reason);
+                self.start_transition(base, at, action, reason);
             }
             NextStep::Place(action) => {
-                let reason = if failures > 0 { Reason::HookFailed } else { self.why(base, at) };
-                self.start(base, at, action, reason);
+                let reason = if failures > 0 { Reason::HookFailed } else { self.placement_reason(base, at) };
+                self.start_transition(base, at, action, reason);
             }
-            NextStep::RunAgain => self.call(base, at, HookAction::Down, Reason::HookFailed),
+            NextStep::RunAgain => self.call_hook(base, at, HookAction::Down, Reason::HookFailed),
             NextStep::Become(to, reason) => {
                 if to == ItemState::Failing {
-                    self.forget_wish(base, at);
+                    self.cancel_acquisition(base, at);
                 }
-                self.change(base, at, to, reason.unwrap_or_else(|| self.recovery(base, at)));
+                self.set_state(base, at, to, reason.unwrap_or_else(|| self.recovery_reason(base, at)));
             }
             NextStep::Take => self.take(base, at),
-            NextStep::Inherit if self.inherits(base, at) => self.take(base, at),
-            NextStep::Inherit if self.table.at(at).found.stray => {
-                self.start(base, at, HookAction::Down, Reason::Drift);
+            NextStep::Inherit if self.try_inherit(base, at) => self.take(base, at),
+            NextStep::Inherit if self.table.at(at).drift.stray => {
+                self.start_transition(base, at, HookAction::Down, Reason::Drift);
             }
-            NextStep::Inherit => self.forget_wish(base, at),
-            NextStep::Claim => base.leases.want_lease(&mut base.cx, at),
+            NextStep::Inherit => self.cancel_acquisition(base, at),
+            NextStep::Claim => base.leases.request_lease(&mut base.cx, at),
             NextStep::Keep => {
-                self.table.at_mut(at).here.unwanted = None;
+                self.table.at_mut(at).holding.unwanted_since = None;
                 self.keep(base, at);
             }
-            NextStep::KeepSilent => self.keep_silent(base, at),
-            NextStep::FindOut => self.find_out(base, at),
+            NextStep::KeepSilent => self.keep_unannounced(base, at),
+            NextStep::FindOut => self.verify_sole_holder(base, at),
             NextStep::HandOver => match self.release_wait(base, at, base.cx.now) {
-                None => self.start(base, at, HookAction::Down, self.why(base, at)),
+                None => self.start_transition(base, at, HookAction::Down, self.placement_reason(base, at)),
                 Some(wait) => {
                     self.wait_to_release(base, at, wait);
                     self.keep(base, at);
@@ -140,61 +140,61 @@ impl Items {
     }
 
     /// Brings an item here that belongs here, or waits for what speaks against that.
-    fn take(&mut self, base: &mut Base, at: ItemRef) {
+    fn take(&mut self, base: &mut LowerLayers, at: ItemRef) {
         if let Some(wait) = self.take_wait(base, at, base.cx.now) {
             let is_kept = matches!(wait, TakeWait::Holder(_) | TakeWait::OtherConfig(_));
-            if is_kept && self.table.at(at).found.stray {
-                return self.start(base, at, HookAction::Down, Reason::Drift);
+            if is_kept && self.table.at(at).drift.stray {
+                return self.start_transition(base, at, HookAction::Down, Reason::Drift);
             }
             return self.wait_to_take(base, at, wait);
         }
         self.report_taken_anyway(base, at);
         let retried = self.item_state(at).0 == ItemState::Acquiring;
-        let reason = if retried { Reason::HookFailed } else { self.why(base, at) };
-        self.start(base, at, HookAction::Alive, reason);
+        let reason = if retried { Reason::HookFailed } else { self.placement_reason(base, at) };
+        self.start_transition(base, at, HookAction::Alive, reason);
     }
 
     /// Keeps an item here, unless another server has it too and this one has to let go.
-    fn keep(&mut self, base: &mut Base, at: ItemRef) {
-        let wanted = self.holders_now(base, at).contains(&base.cx.config.me);
-        if base.cx.isolated(at) == Isolated::Drop {
-            return self.stay(base, at);
+    fn keep(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
+        if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
+            return self.maintain(base, at);
         }
-        if self.settle_rivalry(base, at) {
-            let by_config = wanted || self.is_left_out(base, at);
-            let reason = if by_config { Reason::OtherConfig } else { self.why(base, at) };
-            self.start(base, at, HookAction::Down, reason);
+        if self.resolve_duplicate_holders(base, at) {
+            let by_config = wanted || self.is_stranded_by_skew(base, at);
+            let reason = if by_config { Reason::OtherConfig } else { self.placement_reason(base, at) };
+            self.start_transition(base, at, HookAction::Down, reason);
         } else if !wanted && self.is_successor_announced(base, at) {
             self.stop_announcing(base, at);
             self.repair(base, at);
         } else {
-            self.stay(base, at);
+            self.maintain(base, at);
         }
     }
 
     /// Releases an item because this node leaves. If a server is about to take the item, it stays
     /// until that one has it, but not for long.
-    fn shut_down(&mut self, base: &mut Base, at: ItemRef) {
+    fn shut_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let since = base.members.leaving.as_ref().map_or(base.cx.now, |leaving| leaving.since);
         let may_wait = self.item_state(at).0 == ItemState::Active
-            && base.cx.now.since(since) < limits::HANDOVER
-            && base.cx.isolated(at) != Isolated::Drop
+            && base.cx.now.since(since) < limits::HANDOVER_TIMEOUT
+            && base.cx.isolation_policy(at) != IsolationPolicy::Drop
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
             && base.members.has_quorum
             && self.may_have_successor(base, at);
         if may_wait && let Some(wait) = self.release_wait(base, at, base.cx.now) {
             self.wait_to_release(base, at, wait);
-            if !self.settle_rivalry(base, at) {
+            if !self.resolve_duplicate_holders(base, at) {
                 return self.stop_announcing(base, at);
             }
         }
         self.table.at_mut(at).hooks.failures = 0;
-        self.start(base, at, HookAction::Down, Reason::Shutdown);
+        self.start_transition(base, at, HookAction::Down, Reason::Shutdown);
     }
 }
 
 /// Returns whether the next step of an item in this state is more likely to take it down.
-pub(crate) const fn lets_go(state: ItemState) -> bool {
+pub(crate) const fn is_release_likely(state: ItemState) -> bool {
     match state {
         ItemState::Standby | ItemState::Acquiring | ItemState::Failing => false,
         ItemState::Active | ItemState::Releasing | ItemState::Unclean => true,

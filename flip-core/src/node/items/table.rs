@@ -6,12 +6,12 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
-use crate::node::items::announce::Confirmation;
-use crate::node::items::post::Posts;
+use crate::node::items::announce::AnnouncementReport;
+use crate::node::items::holder_probe::{HolderProbe, ObservedHolder};
+use crate::node::items::post::PendingPostHooks;
 use crate::node::items::queue::StepQueue;
-use crate::node::items::wire_check::{OnWire, WireCheck};
 use crate::placement::{self, Holders};
 
 /// All items of the config as this node knows them.
@@ -24,20 +24,20 @@ pub(crate) struct ItemTable {
     /// The homes of each system's items ([`placement::homes`]).
     homes: Vec<Vec<usize>>,
     pub(crate) hooks: BTreeMap<u64, (ItemRef, HookAction)>,
-    pub(crate) next_hook: u64,
+    pub(crate) next_hook_id: u64,
     /// The changes that `post` hooks have to report.
-    pub(crate) posts: Posts,
+    pub(crate) post_hooks: PendingPostHooks,
     /// The view has changed, and placement waits for it to settle.
     pub(crate) stale: bool,
     /// The items that need a step, and the number of running hooks.
     pub(crate) queue: StepQueue,
     /// Something has changed since the facts were stated.
-    pub(crate) unstated: bool,
+    pub(crate) facts_dirty: bool,
     /// When the facts were last stated because of such a change.
-    pub(crate) stated: Option<Time>,
+    pub(crate) facts_published_at: Option<Time>,
     /// Since placement was computed, an item has become `Failing` here or ceased to be so, or the
     /// fitness of this node has changed.
-    pub(crate) misplaced: bool,
+    pub(crate) placement_dirty: bool,
     /// With a quorum in sight, placement was computed and every item had a step, at least once.
     pub(crate) placed: bool,
     /// Items that the config defines in a new way. Their old form has to go from here first.
@@ -46,7 +46,7 @@ pub(crate) struct ItemTable {
     pub(crate) adopting: bool,
     /// Some while a list of members is being taken in: whether placement has to be computed at its
     /// end.
-    pub(crate) learning: Option<bool>,
+    pub(crate) member_batch: Option<bool>,
 }
 
 /// An item of the config, as it is on this node.
@@ -57,16 +57,16 @@ pub(crate) struct LocalItem {
     /// Why its last `alive` or `down` hook was started.
     pub(crate) reason: Reason,
     pub(crate) hooks: HookRuns,
-    pub(crate) taking: Taking,
-    pub(crate) here: Here,
-    pub(crate) announcing: Announcing,
-    pub(crate) found: Found,
+    pub(crate) acquisition: AcquisitionState,
+    pub(crate) holding: HoldingState,
+    pub(crate) announcement: AnnouncementState,
+    pub(crate) drift: DriftState,
     /// The server to which it belonged before it belonged here, since this node started.
-    pub(crate) before: Option<ShortId>,
+    pub(crate) previous_owner: Option<ShortId>,
     /// Its state has changed since this node started, other than by being found here.
     pub(crate) decided: bool,
     /// It came into the config while this node ran, and has not been here since.
-    pub(crate) fresh: bool,
+    pub(crate) newly_added: bool,
     /// Some server has had it, as far as this node has learned since it started.
     pub(crate) was_held: bool,
 }
@@ -76,11 +76,11 @@ pub(crate) struct LocalItem {
 pub(crate) struct HookRuns {
     pub(crate) running: Option<u64>,
     /// When its last `alive` hook began.
-    pub(crate) began: Option<Time>,
+    pub(crate) alive_started_at: Option<Time>,
     /// Number of failed `alive` or `down` hooks in a row.
     pub(crate) failures: u32,
     /// How many times in a row the item became `Failing` here after failures of hooks.
-    pub(crate) given_up: u32,
+    pub(crate) give_up_count: u32,
     /// The error of the last hook that failed, until one succeeds.
     pub(crate) error: Option<String>,
     /// No hook starts before this time.
@@ -92,45 +92,45 @@ pub(crate) struct HookRuns {
 
 /// The way of an item from standby to this server.
 #[derive(Debug, Default, Hash)]
-pub(crate) struct Taking {
+pub(crate) struct AcquisitionState {
     /// Since when this node has wanted to take the item from a live holder.
-    pub(crate) asked: Option<Time>,
+    pub(crate) wanted_since: Option<Time>,
     /// The check whether another host still answers for the item.
-    pub(crate) wire_check: Option<WireCheck>,
+    pub(crate) holder_probe: Option<HolderProbe>,
     /// Since when no server has had the item, because it belongs only to servers with another
     /// config.
-    left_out: Option<Time>,
+    stranded_since: Option<Time>,
 }
 
 /// Reasons for which an active item may have to leave this server.
 #[derive(Debug, Default, Hash)]
-pub(crate) struct Here {
+pub(crate) struct HoldingState {
     /// The kernel reports that the item is gone.
     pub(crate) missing: bool,
     /// The host had the item by other means too, and since then nobody has found out which host has
     /// it now.
-    pub(crate) beside: bool,
+    pub(crate) had_host_copy: bool,
     /// Since when the item has belonged elsewhere.
-    pub(crate) unwanted: Option<Time>,
+    pub(crate) unwanted_since: Option<Time>,
     /// Some if another server has the item too, with the time since which such a server has been
     /// heard.
-    pub(crate) rival: Option<Option<Time>>,
+    pub(crate) duplicate_holder: Option<Option<Time>>,
     /// The hook of such a server may have taken the item away from this host, as where a cloud
     /// routes an address to one host.
-    pub(crate) taken: bool,
+    pub(crate) maybe_displaced: bool,
 }
 
 /// The announcements of an active item to its neighbours.
 #[derive(Debug, Default, Hash)]
-pub(crate) struct Announcing {
+pub(crate) struct AnnouncementState {
     /// The item has to be announced as soon as no hook runs.
     pub(crate) due: bool,
     /// The item is not announced, because another server is about to take it.
     pub(crate) stopped: bool,
     /// When it was last announced again. Clients that heard that send to this host.
-    pub(crate) last: Option<Time>,
+    pub(crate) last_sent: Option<Time>,
     /// The newest report of another server about who answers for the item, since `last`.
-    pub(crate) confirmation: Option<Confirmation>,
+    pub(crate) confirmation: Option<AnnouncementReport>,
     /// Another host that has the item's hardware address, in one line for the operator.
     pub(crate) same_mac: Option<String>,
     /// Number of failed announcements in a row.
@@ -141,7 +141,7 @@ pub(crate) struct Announcing {
 
 /// Differences between an item and the host that flip did not make.
 #[derive(Debug, Hash)]
-pub(crate) struct Found {
+pub(crate) struct DriftState {
     /// The item was here at the start, or another server had it too for a while, and its `alive`
     /// hook has to run again.
     pub(crate) adopted: bool,
@@ -159,46 +159,46 @@ impl LocalItem {
             since: now,
             reason: Reason::Home,
             hooks: HookRuns::default(),
-            taking: Taking::default(),
-            here: Here::default(),
-            announcing: Announcing::default(),
-            found: Found { adopted: false, stray: false, drifts: (0, now) },
-            before: None,
+            acquisition: AcquisitionState::default(),
+            holding: HoldingState::default(),
+            announcement: AnnouncementState::default(),
+            drift: DriftState { adopted: false, stray: false, drifts: (0, now) },
+            previous_owner: None,
             decided: false,
-            fresh: false,
+            newly_added: false,
             was_held: false,
         }
     }
 
-    fn translate(self, to: &Translation) -> Self {
+    fn reindex(self, to: &IndexMap) -> Self {
         let Self {
             state,
             since,
             reason,
             hooks,
-            taking,
-            here,
-            announcing,
-            found,
-            before,
+            acquisition: taking,
+            holding: here,
+            announcement: announcing,
+            drift: found,
+            previous_owner: before,
             decided,
-            fresh,
+            newly_added: fresh,
             was_held,
         } = self;
-        let confirmation = announcing.confirmation.and_then(|confirmation| confirmation.translate(to));
-        let announcing = Announcing { confirmation, ..announcing };
+        let confirmation = announcing.confirmation.and_then(|confirmation| confirmation.reindex(to));
+        let announcing = AnnouncementState { confirmation, ..announcing };
         Self {
             state,
             since,
             reason,
             hooks,
-            taking,
-            here,
-            announcing,
-            found,
-            before,
+            acquisition: taking,
+            holding: here,
+            announcement: announcing,
+            drift: found,
+            previous_owner: before,
             decided,
-            fresh,
+            newly_added: fresh,
             was_held,
         }
     }
@@ -207,10 +207,18 @@ impl LocalItem {
 impl ItemTable {
     /// Adds the table to a digest of what a node knows, except for what follows from the config.
     #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn trace(&self, trace: &mut crate::sim::trace::Trace) {
+    pub(crate) fn trace(&self, trace: &mut crate::sim::trace::TraceDigest) {
         use std::hash::Hash;
-        (&self.items, &self.placement, self.next_hook, self.hooks.len()).hash(trace);
-        (self.stale, self.unstated, self.stated, self.misplaced, self.placed, self.learning).hash(trace);
+        (&self.items, &self.placement, self.next_hook_id, self.hooks.len()).hash(trace);
+        (
+            self.stale,
+            self.facts_dirty,
+            self.facts_published_at,
+            self.placement_dirty,
+            self.placed,
+            self.member_batch,
+        )
+            .hash(trace);
     }
 
     /// Returns the table for a config, with no item here.
@@ -225,54 +233,54 @@ impl ItemTable {
             placement: config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect(),
             homes: (0..config.systems.len()).map(|system| placement::homes(config, system)).collect(),
             hooks: BTreeMap::new(),
-            next_hook: 1,
-            posts: Posts::new(config.systems.len()),
+            next_hook_id: 1,
+            post_hooks: PendingPostHooks::new(config.systems.len()),
             stale: true,
             queue: StepQueue::new(config.systems.len()),
-            unstated: false,
-            stated: None,
-            misplaced: false,
+            facts_dirty: false,
+            facts_published_at: None,
+            placement_dirty: false,
             placed: false,
-            learning: None,
+            member_batch: None,
             outdated: BTreeSet::new(),
             adopting: false,
         }
     }
 
     /// Continues with another config. Placement has to be computed again; running hooks go on.
-    pub(crate) fn translate(&mut self, to: &Translation, config: &Config, now: Time) {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, now: Time) {
         let Self {
             items,
             placement,
             homes,
             hooks,
-            next_hook: _,
-            posts,
+            next_hook_id: _,
+            post_hooks: posts,
             stale: _,
             queue,
-            unstated: _,
-            stated: _,
-            misplaced: _,
+            facts_dirty: _,
+            facts_published_at: _,
+            placement_dirty: _,
             placed: _,
             outdated: _,
             adopting: _,
-            learning: _,
+            member_batch: _,
         } = self;
-        let fresh = || LocalItem { fresh: true, ..LocalItem::new(now) };
+        let fresh = || LocalItem { newly_added: true, ..LocalItem::new(now) };
         let rows = config.systems.iter().map(|system| system.items.iter().map(|_| fresh()).collect());
         let before = std::mem::replace(items, rows.collect());
         for (system, row) in before.into_iter().enumerate() {
             for (item, known) in row.into_iter().enumerate() {
                 let Some(at) = to.item(ItemRef { system, item }) else { continue };
-                items[at.system][at.item] = known.translate(to);
+                items[at.system][at.item] = known.reindex(to);
             }
         }
         *placement = config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect();
         *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
         let running = std::mem::take(hooks).into_iter();
         *hooks = running.filter_map(|(id, (at, action))| Some((id, (to.item(at)?, action)))).collect();
-        posts.translate(to, config.systems.len());
-        queue.translate(to, config.systems.len());
+        posts.reindex(to, config.systems.len());
+        queue.reindex(to, config.systems.len());
     }
 
     /// Returns whether an item is here or on its way, or a hook runs on it.
@@ -282,17 +290,17 @@ impl ItemTable {
     }
 
     /// Returns whether a `post` hook still has to report an item.
-    pub(crate) fn is_told_of(&self, at: ItemRef) -> bool {
-        self.posts.names(at)
+    pub(crate) fn has_pending_post(&self, at: ItemRef) -> bool {
+        self.post_hooks.has_pending_change(at)
     }
 
     /// Ends every wait of an item that has to go from here for good. What failed was its old form.
-    pub(crate) fn dismiss(&mut self, at: ItemRef) {
+    pub(crate) fn cancel_waits(&mut self, at: ItemRef) {
         let item = self.at_mut(at);
         if matches!(item.state, ItemState::Failing | ItemState::Acquiring) {
             item.hooks.not_before = None;
         }
-        item.taking.asked = None;
+        item.acquisition.wanted_since = None;
     }
 
     pub(crate) const fn is_stale(&self) -> bool {
@@ -306,24 +314,24 @@ impl ItemTable {
 
     /// Notes that the fitness of this node has changed, so that its facts are stated again.
     pub(crate) fn fitness_changed(&mut self) {
-        self.queue.look_at_all();
-        self.unstated = true;
-        self.misplaced = true;
+        self.queue.schedule_all();
+        self.facts_dirty = true;
+        self.placement_dirty = true;
     }
 
     /// Schedules a step of every item.
-    pub(crate) const fn look_at_all(&mut self) {
-        self.queue.look_at_all();
+    pub(crate) const fn schedule_all(&mut self) {
+        self.queue.schedule_all();
     }
 
     /// Continues with the next part of many items that need a step.
-    pub(crate) const fn continue_look(&mut self) {
-        self.queue.go_on();
+    pub(crate) const fn allow_next_batch(&mut self) {
+        self.queue.allow_next_batch();
     }
 
     /// Schedules a step of an item.
-    pub(crate) fn look_at(&mut self, at: ItemRef) {
-        self.queue.look_at(at);
+    pub(crate) fn schedule(&mut self, at: ItemRef) {
+        self.queue.schedule(at);
     }
 
     /// Returns the items that are not in standby here, with their states and when these began.
@@ -335,7 +343,7 @@ impl ItemTable {
     }
 
     /// Returns the same items without the times, in listed order.
-    pub(crate) fn states_held(&self, config: &Config) -> impl Iterator<Item = (ItemId, ItemState)> {
+    pub(crate) fn held_states(&self, config: &Config) -> impl Iterator<Item = (ItemId, ItemState)> {
         let rows = self.items.iter().zip(&config.systems);
         let states = rows.flat_map(|(row, system)| row.iter().zip(&system.items));
         let held = states.filter(|(item, _)| item.state != ItemState::Standby);
@@ -349,7 +357,7 @@ impl ItemTable {
 
     /// Returns whether everything that is wanted here was placed and tried, and no hook runs. Only
     /// the items for which `counts` is true matter.
-    pub(crate) fn at_rest(&self, counts: impl Fn(ItemRef) -> bool) -> bool {
+    pub(crate) fn is_settled(&self, counts: impl Fn(ItemRef) -> bool) -> bool {
         let untried = |item: &LocalItem| item.state == ItemState::Acquiring && item.hooks.failures == 0;
         let at = |system| move |(item, local)| (ItemRef { system, item }, local);
         let mut items = self
@@ -364,22 +372,22 @@ impl ItemTable {
     }
 
     /// Returns whether another server has an item too, and since when such a server has been heard.
-    pub(crate) fn rival(&mut self, at: ItemRef) -> &mut Option<Option<Time>> {
-        &mut self.at_mut(at).here.rival
+    pub(crate) fn duplicate_holder_mut(&mut self, at: ItemRef) -> &mut Option<Option<Time>> {
+        &mut self.at_mut(at).holding.duplicate_holder
     }
 
     /// Returns since when an item has been here although it belongs elsewhere.
-    pub(crate) fn unwanted(&self, at: ItemRef) -> Option<Time> {
-        self.at(at).here.unwanted
+    pub(crate) fn unwanted_since(&self, at: ItemRef) -> Option<Time> {
+        self.at(at).holding.unwanted_since
     }
 
     /// Returns since when no server has had an item that belongs only to those with another config.
-    pub(crate) fn left_out(&mut self, at: ItemRef) -> &mut Option<Time> {
-        &mut self.at_mut(at).taking.left_out
+    pub(crate) fn stranded_since_mut(&mut self, at: ItemRef) -> &mut Option<Time> {
+        &mut self.at_mut(at).acquisition.stranded_since
     }
 
     /// Returns the hook that runs on an item.
-    pub(crate) fn running(&self, at: ItemRef) -> Option<(u64, HookAction)> {
+    pub(crate) fn running_hook(&self, at: ItemRef) -> Option<(u64, HookAction)> {
         let hook = self.at(at).hooks.running?;
         self.hooks.get(&hook).map(|(_, action)| (hook, *action))
     }
@@ -416,30 +424,30 @@ impl ItemTable {
     }
 
     /// Returns the progress of an item here.
-    pub(crate) fn progress(&self, at: ItemRef) -> Progress {
-        Progress {
-            hook: self.running(at).map(|(_, action)| action),
-            waits_for: self.queue.waits(at),
-            asked: self.at(at).taking.asked,
-            on_wire: self.at(at).taking.wire_check.and_then(|look| look.holder()),
+    pub(crate) fn progress(&self, at: ItemRef) -> ItemProgress {
+        ItemProgress {
+            hook: self.running_hook(at).map(|(_, action)| action),
+            blocking_hooks: self.queue.blocking_hooks(at),
+            wanted_since: self.at(at).acquisition.wanted_since,
+            responder: self.at(at).acquisition.holder_probe.and_then(|look| look.responder()),
         }
     }
 
     /// Returns the number of running hooks, and of items that wait for one to end.
-    pub(crate) fn depths(&self) -> (usize, usize) {
-        (self.hooks.len(), self.queue.waiting())
+    pub(crate) fn queue_depths(&self) -> (usize, usize) {
+        (self.hooks.len(), self.queue.waiting_count())
     }
 }
 
 /// The progress of an item here, for the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct ItemProgress {
     /// The hook that runs.
     pub(crate) hook: Option<HookAction>,
     /// The number of running hooks of its system, if it waits for one of them to end.
-    pub(crate) waits_for: Option<usize>,
+    pub(crate) blocking_hooks: Option<usize>,
     /// Since when this node has wanted to take it from its present holder.
-    pub(crate) asked: Option<Time>,
+    pub(crate) wanted_since: Option<Time>,
     /// The host that answers for it on the network.
-    pub(crate) on_wire: Option<OnWire>,
+    pub(crate) responder: Option<ObservedHolder>,
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{Config, Hooks, Isolated, OnExit, Release, SystemKind};
+use crate::config::{Config, HookSettings, IsolationPolicy, OnExit, ReleaseMechanism, SystemKind};
 use crate::io::{Change, Command, HookAction, HookCall, Input, Output, PostCall};
 use crate::node::{Node, Start};
 use crate::testing;
@@ -25,12 +25,12 @@ struct Alone {
 }
 
 impl Alone {
-    fn new(items: usize, hooks: Hooks) -> Self {
+    fn new(items: usize, hooks: HookSettings) -> Self {
         Self::with(items, hooks, |_| {})
     }
 
     /// Returns a node with this many replicated items and these hooks.
-    fn with(items: usize, hooks: Hooks, change: fn(&mut Config)) -> Self {
+    fn with(items: usize, hooks: HookSettings, change: fn(&mut Config)) -> Self {
         let mut config = testing::config("a", "a");
         config.systems[0].items = testing::items(items);
         config.systems[0].kind = SystemKind::Replicate;
@@ -108,8 +108,8 @@ impl Alone {
     }
 }
 
-fn limited(parallel: usize) -> Hooks {
-    Hooks { parallel, ..Hooks::default() }
+fn limited(parallel: usize) -> HookSettings {
+    HookSettings { parallel, ..HookSettings::default() }
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn what_comes_is_before_what_goes() {
 #[test]
 fn an_item_fails_after_so_many_failures_and_comes_back_after_the_cool_down() {
     let cool_down = Duration::from_secs(7);
-    let mut alone = Alone::new(1, Hooks { fall: 2, cool_down, ..Hooks::default() });
+    let mut alone = Alone::new(1, HookSettings { fall: 2, cool_down, ..HookSettings::default() });
     alone.feed(Input::Timeout);
     alone.end(Err("exit code 1"));
     let pause = alone.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
@@ -202,7 +202,7 @@ fn an_item_fails_after_so_many_failures_and_comes_back_after_the_cool_down() {
 
 #[test]
 fn pauses_grow_up_to_a_limit_and_differ() {
-    let mut alone = Alone::new(1, Hooks { fall: 1000, ..Hooks::default() });
+    let mut alone = Alone::new(1, HookSettings { fall: 1000, ..HookSettings::default() });
     alone.feed(Input::Timeout);
     let mut pauses = Vec::new();
     for _ in 0..14 {
@@ -218,7 +218,7 @@ fn pauses_grow_up_to_a_limit_and_differ() {
 
 #[test]
 fn an_operator_has_it_tried_again_at_once() {
-    let mut alone = Alone::new(2, Hooks { fall: 1, ..Hooks::default() });
+    let mut alone = Alone::new(2, HookSettings { fall: 1, ..HookSettings::default() });
     alone.feed(Input::Timeout);
     let retry = |item: &str| Command::Retry { item: item.into() };
     assert!(alone.command(retry("7")).unwrap_err().contains("no item 7"));
@@ -228,7 +228,7 @@ fn an_operator_has_it_tried_again_at_once() {
     assert_eq!(alone.end(Ok(())).action, HookAction::Down);
     assert_eq!(alone.state(0), ItemState::Failing);
     let status = alone.node.status(alone.now);
-    assert_eq!(status.troubles().next().as_deref(), Some("0 is active nowhere: hooks fail on a"));
+    assert_eq!(status.problems().next().as_deref(), Some("0 is active nowhere: hooks fail on a"));
     alone.command(retry("0")).expect("it waits");
     assert_eq!(alone.running.len(), 1);
     alone.end(Ok(()));
@@ -237,14 +237,14 @@ fn an_operator_has_it_tried_again_at_once() {
 
 #[test]
 fn on_exit_down_or_keep() {
-    let mut alone = Alone::new(3, Hooks::default());
+    let mut alone = Alone::new(3, HookSettings::default());
     alone.feed(Input::Timeout);
     alone.end_all();
     alone.feed(Input::Leave);
     assert_eq!(alone.end_all(), [(HookAction::Down, 0), (HookAction::Down, 1), (HookAction::Down, 2)]);
     alone.run_to_a_hook(Duration::from_secs(5));
     assert!(alone.left);
-    let mut alone = Alone::new(3, Hooks { on_exit: OnExit::Keep, ..Hooks::default() });
+    let mut alone = Alone::new(3, HookSettings { on_exit: OnExit::Keep, ..HookSettings::default() });
     alone.feed(Input::Timeout);
     alone.end_all();
     alone.feed(Input::Leave);
@@ -258,7 +258,7 @@ fn on_exit_down_or_keep() {
 #[test]
 fn leftovers() {
     for remove_on_start in [true, false] {
-        let hooks = Hooks { remove_on_start, ..Hooks::default() };
+        let hooks = HookSettings { remove_on_start, ..HookSettings::default() };
         // The server takes no part in the system.
         let mut alone = Alone::with(1, hooks, |config| config.servers[0].systems.clear());
         alone.node.leftovers(&[ItemRef { system: 0, item: 0 }], alone.now);
@@ -272,7 +272,7 @@ fn leftovers() {
 /// Each failure is reported with its error.
 #[test]
 fn a_failure_is_an_event_with_its_text() {
-    let mut alone = Alone::new(1, Hooks::default());
+    let mut alone = Alone::new(1, HookSettings::default());
     alone.feed(Input::Timeout);
     alone.end(Err("no route to the cloud"));
     let told = alone.events.iter().any(|event| {
@@ -285,7 +285,7 @@ fn a_failure_is_an_event_with_its_text() {
 /// meanwhile is not reported.
 #[test]
 fn a_post_hook_is_called_once_after_each_plan() {
-    let hooks = Hooks { post: Some("tell".into()), ..limited(2) };
+    let hooks = HookSettings { post: Some("tell".into()), ..limited(2) };
     let mut alone = Alone::new(5, hooks);
     alone.feed(Input::Timeout);
     for _ in 0..4 {
@@ -328,7 +328,7 @@ fn leftovers_that_are_wanted_do_not_blink() {
 /// Without its hook, an item that was here at the start would keep the lifetime that it has.
 #[test]
 fn the_hook_of_a_leftover_is_tried_again() {
-    let mut alone = Alone::new(1, Hooks::default());
+    let mut alone = Alone::new(1, HookSettings::default());
     alone.node.leftovers(&[ItemRef { system: 0, item: 0 }], alone.now);
     alone.feed(Input::Timeout);
     assert_eq!(alone.end(Err("busy")).action, HookAction::Alive);
@@ -350,7 +350,7 @@ fn a_stray_goes_while_its_holder_keeps_the_item() {
     cluster.feed(0, Input::Command { asker: 1, command: drain(true) });
     cluster.run(MS(5_000));
     let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.holders()) };
-    cluster.nodes[0].parts.base.members.believe_other_config(holder);
+    cluster.nodes[0].parts.base.members.assume_other_config(holder);
     cluster.feed(0, Input::Command { asker: 1, command: drain(false) });
     cluster.events.clear();
     cluster.feed(0, Input::Observed { item: ITEM, present: true });
@@ -375,7 +375,7 @@ fn strays_are_removed() {
 
 #[test]
 fn all_hear_what_came_of_reading_scripts_again() {
-    let mut alone = Alone::new(1, Hooks::default());
+    let mut alone = Alone::new(1, HookSettings::default());
     for result in [Ok("1 of 2 scripts changed: job".to_owned()), Err("job.lua:2: no".to_owned())] {
         assert_eq!(alone.command(Command::Reloaded { result: result.clone() }), result);
         assert!(alone.events.contains(&Event::Reloaded { result }));
@@ -386,7 +386,7 @@ fn all_hear_what_came_of_reading_scripts_again() {
 /// again.
 #[test]
 fn an_item_is_given_up_to_a_foreign_host_where_the_config_says_so() {
-    let mut alone = Alone::new(2, Hooks::default());
+    let mut alone = Alone::new(2, HookSettings::default());
     alone.feed(Input::Timeout);
     alone.end_all();
     let item = ItemRef { system: 0, item: 0 };
@@ -407,7 +407,7 @@ fn an_item_is_given_up_to_a_foreign_host_where_the_config_says_so() {
     alone.feed(Input::Conflict { item: ItemRef { system: 7, item: 0 }, with: with(), give_up: true });
     assert!(alone.running.is_empty());
     let waited = alone.run_to_a_hook(Duration::from_secs(600)).expect("it is tried again");
-    assert!(waited >= Hooks::default().cool_down, "{waited:?}");
+    assert!(waited >= HookSettings::default().cool_down, "{waited:?}");
     assert_eq!(alone.end_all(), [(HookAction::Alive, 0)]);
     assert_eq!(alone.node.status(alone.now).items[0].failure, None);
 }
@@ -415,7 +415,7 @@ fn an_item_is_given_up_to_a_foreign_host_where_the_config_says_so() {
 /// The first try to take the item down fails. It still waits as long as the config says.
 #[test]
 fn a_hook_that_is_tried_again_keeps_its_reason() {
-    let mut alone = Alone::new(1, Hooks::default());
+    let mut alone = Alone::new(1, HookSettings::default());
     alone.feed(Input::Timeout);
     alone.end_all();
     let item = ItemRef { system: 0, item: 0 };
@@ -425,13 +425,13 @@ fn a_hook_that_is_tried_again_keeps_its_reason() {
     assert_eq!(alone.end(Ok(())).action, HookAction::Down);
     assert_eq!(alone.state(0), ItemState::Failing);
     let waited = alone.run_to_a_hook(Duration::from_secs(600)).expect("it comes back");
-    assert!(waited >= Hooks::default().cool_down, "{waited:?}");
+    assert!(waited >= HookSettings::default().cool_down, "{waited:?}");
 }
 
 /// Only a hook that works can take the items down.
 #[test]
 fn a_trial_begins_when_the_items_are_released() {
-    let mut alone = Alone::new(1, Hooks::default());
+    let mut alone = Alone::new(1, HookSettings::default());
     alone.feed(Input::Timeout);
     alone.end_all();
     let mut trial = Config::clone(alone.node.config());
@@ -449,10 +449,10 @@ fn a_trial_begins_when_the_items_are_released() {
 /// Nobody had to confirm that the item is gone, so the log must not say so.
 #[test]
 fn an_unclean_item_that_is_released_after_all_says_so() {
-    let mut alone = Alone::with(1, Hooks { fall: 1, ..Hooks::default() }, |config| {
+    let mut alone = Alone::with(1, HookSettings { fall: 1, ..HookSettings::default() }, |config| {
         config.systems[0].kind = SystemKind::Shard;
-        config.systems[0].release = Release::Hook;
-        config.systems[0].items[0].policy.isolated = Isolated::Drop;
+        config.systems[0].release = ReleaseMechanism::Hook;
+        config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
     });
     alone.run_to_a_hook(Duration::from_secs(60)).expect("a lease");
     alone.end_all();
@@ -473,7 +473,7 @@ fn an_unclean_item_that_is_released_after_all_says_so() {
 
 #[test]
 fn repairs_are_counted_until_there_is_peace_for_a_while() {
-    let mut alone = Alone::new(1, Hooks::default());
+    let mut alone = Alone::new(1, HookSettings::default());
     alone.feed(Input::Timeout);
     alone.end_all();
     let item = ItemRef { system: 0, item: 0 };

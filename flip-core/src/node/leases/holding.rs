@@ -5,31 +5,31 @@ use std::time::Duration;
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::Isolated;
+use crate::config::IsolationPolicy;
 use crate::io::Output;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
 use crate::report::hint::OperatorHint;
-use crate::rules::lease::{Tenure, Term};
+use crate::rules::lease::{Deadline, LeaseStatus};
 
 impl NodeLeases {
     /// Returns until when this node may hold an item under its lease; none without a lease.
     pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
-        self.holder.deadline(cx.row.at(at))
+        self.holder.deadline(cx.item_index.at(at))
     }
 
     /// Returns how long before its deadline an item is given up. To remove an address takes one
     /// call to the kernel, but a down hook needs time to end (rule R10).
-    pub(crate) fn stop_budget(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
+    pub(crate) fn release_margin(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
         let length = self.holder.length(now);
         if cx.released_by_kernel(at) { length / 16 } else { length / 3 }
     }
 
     /// Returns how long the down hook of a leased item may run: less than the time left when it
     /// starts.
-    pub(crate) fn stop_time(&self, now: Time) -> Duration {
+    pub(crate) fn down_hook_timeout(&self, now: Time) -> Duration {
         self.holder.length(now) / 4
     }
 
@@ -48,10 +48,10 @@ impl NodeLeases {
 
     /// Returns whether an item has the lease that it needs. True if it needs none.
     pub(crate) fn is_leased(&self, cx: &Ctx, at: ItemRef, now: Time) -> bool {
-        cx.isolated(at) != Isolated::Drop
+        cx.isolation_policy(at) != IsolationPolicy::Drop
             || self
                 .lease_deadline(cx, at)
-                .is_some_and(|deadline| now + self.stop_budget(cx, at, now) < deadline)
+                .is_some_and(|deadline| now + self.release_margin(cx, at, now) < deadline)
     }
 
     /// Returns whether an item may be brought up now. Its lease must last long enough to use it.
@@ -60,35 +60,35 @@ impl NodeLeases {
     }
 
     /// Claims an item, unless it is claimed or has to wait.
-    pub(crate) fn want_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
-        let position = cx.row.at(at);
+    pub(crate) fn request_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
+        let position = cx.item_index.at(at);
         if self.holder.epoch(position).is_some() {
             return;
         }
-        if let Some(wish) = self.wishes.get(&position).filter(|wish| wish.next > cx.now) {
-            return cx.timers.set_earlier(Timer::Item(at), wish.next);
+        if let Some(wish) = self.pending_claims.get(&position).filter(|wish| wish.retry_at > cx.now) {
+            return cx.timers.set_earlier(NodeTimer::Item(at), wish.retry_at);
         }
         self.holder.claim(position);
-        self.wishes.insert(position, PendingClaim::new(cx.now));
-        cx.timers.set(Timer::Lease, cx.now);
+        self.pending_claims.insert(position, PendingClaim::new(cx.now));
+        cx.timers.set(NodeTimer::Lease, cx.now);
     }
 
     /// Returns whether this node may run commands that belong to an item, whose state here is
     /// `state`.
-    pub(crate) fn tenure(&self, cx: &Ctx, at: ItemRef, state: ItemState) -> Tenure {
-        let until = match cx.isolated(at) {
-            Isolated::Keep | Isolated::Take => None,
-            Isolated::Drop => self.lease_deadline(cx, at),
+    pub(crate) fn lease_status(&self, cx: &Ctx, at: ItemRef, state: ItemState) -> LeaseStatus {
+        let until = match cx.isolation_policy(at) {
+            IsolationPolicy::Keep | IsolationPolicy::Take => None,
+            IsolationPolicy::Drop => self.lease_deadline(cx, at),
         };
-        let term = Term { until, lease: self.lease };
+        let term = Deadline { until, lease: self.lease };
         match state {
-            _ if cx.config.systems[at.system].trial => Tenure::Away,
+            _ if cx.config.systems[at.system].trial => LeaseStatus::Away,
             // It has only just become "drop".
-            _ if until.is_none() && cx.isolated(at) == Isolated::Drop => Tenure::Away,
-            ItemState::Acquiring => Tenure::Coming(term),
-            ItemState::Active => Tenure::Here(term),
-            ItemState::Releasing => Tenure::Leaving(term),
-            _ => Tenure::Away,
+            _ if until.is_none() && cx.isolation_policy(at) == IsolationPolicy::Drop => LeaseStatus::Away,
+            ItemState::Acquiring => LeaseStatus::Coming(term),
+            ItemState::Active => LeaseStatus::Here(term),
+            ItemState::Releasing => LeaseStatus::Leaving(term),
+            _ => LeaseStatus::Away,
         }
     }
 
@@ -96,19 +96,19 @@ impl NodeLeases {
     /// commands of an earlier generation may run, the claim stays, because its release would free
     /// the item for other servers; the item's step tries again.
     pub(crate) fn release_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
-        let position = cx.row.at(at);
-        self.kernel[position] = None;
+        let position = cx.item_index.at(at);
+        self.kernel_lifetimes[position] = None;
         if cx.now < self.commands_until && self.holder.epoch(position).is_some() {
-            return cx.timers.set_earlier(Timer::Item(at), self.commands_until);
+            return cx.timers.set_earlier(NodeTimer::Item(at), self.commands_until);
         }
         self.end_claim(cx, position);
     }
 
     /// Ends the claim on an item, and queues its release.
     pub(crate) fn end_claim(&mut self, cx: &mut Ctx, position: usize) {
-        let id = cx.row.id(position);
-        self.wishes.remove(&position);
-        self.awaited.remove(&position);
+        let id = cx.item_index.id(position);
+        self.pending_claims.remove(&position);
+        self.first_lease_deadlines.remove(&position);
         self.note_held(cx, position, false);
         let Some(epoch) = self.holder.give_up(position, id) else { return };
         self.voter.release((position, id), cx.config.me, epoch);
@@ -117,11 +117,11 @@ impl NodeLeases {
 
     /// Returns a hint for each server whose clock differs by more than leases allow.
     pub(crate) fn clock_hints(&self, cx: &Ctx, now: Time) -> impl Iterator<Item = OperatorHint> {
-        self.clocks.out(now).map(|(server, ppm)| {
+        self.clock_drift.out(now).map(|(server, ppm)| {
             OperatorHint::new(format!(
                 "the clock of {} runs {}: leases allow 1 %, so two servers may hold a \"drop\" item",
                 cx.config.servers[server].id,
-                crate::report::record::speed(ppm),
+                crate::report::record::describe_clock_drift(ppm),
             ))
             .act("correct the clock that is wrong")
         })
@@ -130,7 +130,7 @@ impl NodeLeases {
     /// Compares a holder's clock, which read `sent` when it sent a renewal, with the clock of this
     /// node.
     pub(crate) fn compare_clocks(&mut self, cx: &mut Ctx, server: usize, session: u64, sent: u64) {
-        if let Some(ppm) = self.clocks.hear(server, session, sent, cx.now) {
+        if let Some(ppm) = self.clock_drift.record_sample(server, session, sent, cx.now) {
             cx.event(Event::ClockDiffers { server, ppm });
         }
     }
@@ -138,7 +138,7 @@ impl NodeLeases {
     /// Stores the longest lease that promises of this node may stand for. Comes before a promise
     /// for `lease`, because the next generation must know how long to outwait it.
     pub(crate) fn store_lease(&mut self, cx: &mut Ctx, lease: Duration) {
-        if let Some(longest) = self.longest.promise(lease, cx.now) {
+        if let Some(longest) = self.longest_promise.promise(lease, cx.now) {
             cx.outputs.push_back(Output::StoreLease(longest));
         }
     }
@@ -147,7 +147,7 @@ impl NodeLeases {
     pub(crate) fn note_held(&mut self, cx: &mut Ctx, position: usize, held: bool) {
         let changed = if held { self.held.insert(position) } else { self.held.remove(&position) };
         if changed {
-            let item = cx.row.item(position);
+            let item = cx.item_index.item(position);
             cx.event(Event::Lease { item, held });
         }
     }
@@ -156,7 +156,7 @@ impl NodeLeases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Release;
+    use crate::config::ReleaseMechanism;
     use crate::io::{Command, Input};
     use crate::testing;
     use crate::testing::cluster::{MS, TestCluster};
@@ -169,8 +169,8 @@ mod tests {
             let mut cluster = TestCluster::new("abc", |config| {
                 config.lease = Duration::from_secs(4);
                 config.systems[0].items = testing::items(1);
-                config.systems[0].items[0].policy.isolated = Isolated::Drop;
-                config.systems[0].release = Release::Kernel;
+                config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
+                config.systems[0].release = ReleaseMechanism::Kernel;
             });
             cluster.run(Duration::from_secs(15));
             assert_eq!(cluster.holders(), [0]);

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::Isolated;
+use crate::config::IsolationPolicy;
 use crate::io::{Lifetime, Output, RefreshCall};
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{KernelLifetime, NodeLeases};
 use crate::node::membership::Membership;
-use crate::rules::lease::{SHORTEST_UNFENCED, fenced_lifetime, lifetime};
+use crate::rules::lease::{MIN_UNFENCED_LEASE_TTL, fenced_lifetime, lifetime};
 
 impl NodeLeases {
     /// Returns the lifetime for an alive hook; none if the lease is missing or ends too soon for
@@ -24,15 +24,15 @@ impl NodeLeases {
         if !cx.released_by_kernel(at) {
             return Some(Lifetime::ENDLESS);
         }
-        if cx.isolated(at) == Isolated::Drop {
+        if cx.isolation_policy(at) == IsolationPolicy::Drop {
             let deadline = self.lease_deadline(cx, at)?;
             // Only a node with a fence asks for such short leases.
-            if self.lease < SHORTEST_UNFENCED {
+            if self.lease < MIN_UNFENCED_LEASE_TTL {
                 return fenced_lifetime(deadline, now);
             }
             return lifetime(deadline, now);
         }
-        Some(match self.orphan(cx, members, at) {
+        Some(match self.orphan_seconds(cx, members, at) {
             Some(seconds) => Lifetime { seconds, latest: None },
             None => Lifetime::ENDLESS,
         })
@@ -63,7 +63,7 @@ impl NodeLeases {
 
     /// Returns how many seconds an address outlives this daemon; none if it stays. It ends only
     /// while another server could take it over (rules K1 and K5).
-    pub(crate) fn orphan(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<u32> {
+    pub(crate) fn orphan_seconds(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<u32> {
         let orphan = cx.config.systems[at.system].orphan?;
         let other =
             cx.others().any(|server| cx.config.takes_part(server, at.system) && members.view.is_up(server));
@@ -71,22 +71,22 @@ impl NodeLeases {
             .then(|| u32::try_from(orphan.as_secs()).unwrap_or(Lifetime::FOREVER - 1))
     }
 
-    /// Plans a turn if the quorum or the view has changed, on which [`Self::orphan`] and the pace
+    /// Plans a turn if the quorum or the view has changed, on which [`Self::orphan_seconds`] and the pace
     /// of renewals depend.
     pub(crate) fn follow_membership(&mut self, cx: &mut Ctx, members: &Membership) {
-        if !self.used {
+        if !self.in_use {
             return;
         }
         let membership = (members.has_quorum, members.view.digest());
         if std::mem::replace(&mut self.membership, membership) != membership {
-            cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
+            cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
         }
     }
 
     /// Notes the lifetime that a hook gives an address, and plans its first refresh.
     pub(crate) fn note_lifetime(&mut self, cx: &mut Ctx, at: ItemRef, given: Lifetime) {
         self.set_lifetime(cx, at, given);
-        cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
+        cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
 
     fn set_lifetime(&mut self, cx: &Ctx, at: ItemRef, given: Lifetime) {
@@ -95,8 +95,8 @@ impl NodeLeases {
             0 => KernelLifetime::Until(given.latest.unwrap_or(cx.now)),
             seconds => KernelLifetime::Until(cx.now + Duration::from_secs(u64::from(seconds))),
         };
-        let at = cx.row.at(at);
-        self.kernel[at] = Some(kept);
+        let at = cx.item_index.at(at);
+        self.kernel_lifetimes[at] = Some(kept);
     }
 
     /// Gives items of one system a new lifetime.
@@ -104,8 +104,8 @@ impl NodeLeases {
         for item in items {
             self.set_lifetime(cx, ItemRef { system, item: *item }, lifetime);
         }
-        let id = self.next_refresh;
-        self.next_refresh += 1;
+        let id = self.next_refresh_id;
+        self.next_refresh_id += 1;
         let call = RefreshCall { id, system, items: items.to_vec(), lifetime };
         let called = items.iter().map(|item| (*item, ItemRef { system, item: *item }));
         self.refreshes.insert(id, called.collect());

@@ -12,53 +12,56 @@ use std::time::Duration;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
-use crate::config::translation::{Translation, rekey, row_of_items};
-use crate::config::{Config, Release, System};
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::config::index_map::{IndexMap, reindex_item_vec, rekey};
+use crate::config::{Config, ReleaseMechanism, System};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
-use crate::rules::lease::{Clocks, Holder, Longest, Row, SHORTEST_UNFENCED, UNFENCED, Voter, longest_wish};
+use crate::rules::lease::{
+    ClockDriftMonitor, ItemIndex, LeaseHolder, LeaseVoter, LongestPromise, MIN_UNFENCED_LEASE_TTL,
+    UNFENCED_LEASE_TTL, max_requested_lease,
+};
 
 /// Number of times that a release is sent. If all are lost, the item stays reserved until its lease
 /// has ended.
-pub(crate) const RELEASES: u32 = 3;
+pub(crate) const RELEASE_TRANSMISSIONS: u32 = 3;
 
 /// Pause between claims on an item that was just released.
-const EAGER: Duration = Duration::from_millis(5);
+const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Number of claimed items above which addresses are refreshed as rarely as their lifetime allows.
 /// For each one, the kernel goes through all IPv6 addresses of the interface.
-pub(crate) const MANY: usize = 200;
+pub(crate) const SLOW_REFRESH_THRESHOLD: usize = 200;
 
 /// The leases of a node, as a holder and as a voter. Most tables are by an item's position in the
-/// [`Row`].
+/// [`ItemIndex`].
 pub(crate) struct NodeLeases {
-    voter: Voter,
-    longest: Longest,
-    clocks: Clocks,
-    pub(crate) holder: Holder,
+    voter: LeaseVoter,
+    longest_promise: LongestPromise,
+    clock_drift: ClockDriftMonitor,
+    pub(crate) holder: LeaseHolder,
     /// Claims that not all voters have granted.
-    pub(crate) wishes: BTreeMap<usize, PendingClaim>,
+    pub(crate) pending_claims: BTreeMap<usize, PendingClaim>,
     /// By voter.
-    renewals: BTreeMap<usize, Renewal>,
+    renewals: BTreeMap<usize, RenewalState>,
     /// Voters that get all claims again.
-    disagree: BTreeSet<usize>,
+    voters_to_resync: BTreeSet<usize>,
     /// Releases to be sent: items with the counters of their claims, and how many more times.
-    pub(crate) releases: Vec<(Vec<(u64, u32)>, u32)>,
+    pub(crate) pending_releases: Vec<(Vec<(u64, u32)>, u32)>,
     /// How long the kernel keeps each address without a refresh; none if it is not here.
-    pub(crate) kernel: Vec<Option<KernelLifetime>>,
+    pub(crate) kernel_lifetimes: Vec<Option<KernelLifetime>>,
     /// Items whose lease was reported as held.
     held: BTreeSet<usize>,
     /// Items that were here when the config changed them to `"isolated": "drop"`, and until when
     /// they may wait for their first lease.
-    pub(crate) awaited: BTreeMap<usize, Time>,
+    pub(crate) first_lease_deadlines: BTreeMap<usize, Time>,
     /// The time at which the first item must be given up, as of the last check of all leases.
-    pub(crate) ends: Option<Time>,
+    pub(crate) next_expiry: Option<Time>,
     /// Refreshes that are not done: the position of each item in the call, and the item in the
     /// present config.
     pub(crate) refreshes: BTreeMap<u64, Vec<(usize, ItemRef)>>,
-    next_refresh: u64,
-    /// The length of the leases that this node asks for; see [`length`].
+    next_refresh_id: u64,
+    /// The length of the leases that this node asks for; see [`requested_lease`].
     pub(crate) lease: Duration,
     /// How many commands of each item run here (`flip run`), for the operator.
     pub(crate) commands: BTreeMap<ItemId, usize>,
@@ -67,14 +70,14 @@ pub(crate) struct NodeLeases {
     /// True if a fence ends addresses in time.
     fenced: bool,
     /// True if some item needs a lease or has an address with a lifetime.
-    pub(crate) used: bool,
+    pub(crate) in_use: bool,
     /// Whether this node saw a quorum after the last input, and the digest of its view.
     membership: (bool, u64),
 }
 
 /// The state of an item's lease, for the operator.
 #[derive(Clone, Debug)]
-pub(crate) struct LeaseState {
+pub(crate) struct LeaseSnapshot {
     /// True if this node claims it.
     pub(crate) claimed: bool,
     /// Until when this node may hold the item.
@@ -86,47 +89,47 @@ pub(crate) struct LeaseState {
     /// The server to which this node, as a voter, has granted it.
     pub(crate) promised_to: Option<usize>,
     /// For how much longer this node, as a voter, grants nothing.
-    pub(crate) silent: Duration,
+    pub(crate) quarantine_remaining: Duration,
 }
 
 /// A claim that not all voters have granted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingClaim {
     /// When the first voter granted it.
-    granted: Option<Time>,
+    first_granted_at: Option<Time>,
     /// When it is sent again.
-    pub(crate) next: Time,
+    pub(crate) retry_at: Time,
     /// How many more times it is sent at a quick pace. The former holder has released the item, but
     /// its release may reach a voter after the claim.
-    eager: u32,
+    fast_retries: u32,
 }
 
 impl PendingClaim {
     const fn new(next: Time) -> Self {
-        Self { granted: None, next, eager: 0 }
+        Self { first_granted_at: None, retry_at: next, fast_retries: 0 }
     }
 }
 
 /// The renewals that were sent to one voter.
 #[derive(Clone, Copy, Debug, Default)]
-struct Renewal {
+struct RenewalState {
     /// When the newest one was sent.
     sent: Option<Time>,
     /// When the newest answered one was sent.
-    done: Option<Time>,
+    acknowledged: Option<Time>,
     /// Number of renewals in a row that were sent without an answer to the one before.
     unanswered: u32,
     /// When claims were sent that this voter has not answered. Before the answer, a renewal would
     /// name fewer items than the voter may have granted.
-    claimed: Option<Time>,
+    claims_sent_at: Option<Time>,
     /// When it last got all claims because it had granted none.
-    offered: Option<Time>,
+    resynced_at: Option<Time>,
 }
 
-impl Renewal {
+impl RenewalState {
     /// Returns whether the newest renewal was answered.
-    fn answered(&self) -> bool {
-        self.sent.is_none_or(|sent| self.done.is_some_and(|done| done >= sent))
+    fn is_acknowledged(&self) -> bool {
+        self.sent.is_none_or(|sent| self.acknowledged.is_some_and(|done| done >= sent))
     }
 }
 
@@ -138,25 +141,25 @@ pub(crate) enum KernelLifetime {
 }
 
 /// Returns how many grants a lease needs.
-fn needed(config: &Config) -> usize {
+fn lease_quorum(config: &Config) -> usize {
     config.quorum.max(quorum::majority(config.voters.len()))
 }
 
 /// Returns the length of the leases that this node asks for. It is that of the config, unless the
 /// kernel alone would have to end an address and cannot do it in so short a time.
-fn length(config: &Config, fenced: bool) -> Duration {
-    let address = |system: &System| system.release == Release::Kernel && system.has_leases();
-    if fenced || config.lease >= SHORTEST_UNFENCED || !config.systems.iter().any(address) {
+fn requested_lease(config: &Config, fenced: bool) -> Duration {
+    let address = |system: &System| system.release == ReleaseMechanism::Kernel && system.has_leases();
+    if fenced || config.lease >= MIN_UNFENCED_LEASE_TTL || !config.systems.iter().any(address) {
         config.lease
     } else {
-        UNFENCED
+        UNFENCED_LEASE_TTL
     }
 }
 
 /// Returns whether some item needs a lease or has an address with a lifetime.
 fn is_used(config: &Config) -> bool {
     config.systems.iter().any(|system| {
-        system.release == Release::Kernel && system.orphan.is_some() && !system.items.is_empty()
+        system.release == ReleaseMechanism::Kernel && system.orphan.is_some() && !system.items.is_empty()
             || system.has_leases()
     })
 }
@@ -164,94 +167,94 @@ fn is_used(config: &Config) -> bool {
 impl NodeLeases {
     /// Returns the leases of a node that has just started. `session` is a new random number.
     pub(crate) fn new(config: &Config, session: u64, now: Time) -> Self {
-        let (items, lease) = (config.item_count(), length(config, false));
+        let (items, lease) = (config.item_count(), requested_lease(config, false));
         Self {
-            voter: Voter::new(items, longest_wish(config), now),
-            longest: Longest::new(Duration::ZERO, now),
-            clocks: Clocks::default(),
-            holder: Holder::new(items, &config.voters, needed(config), lease, session),
-            wishes: BTreeMap::new(),
+            voter: LeaseVoter::new(items, max_requested_lease(config), now),
+            longest_promise: LongestPromise::new(Duration::ZERO, now),
+            clock_drift: ClockDriftMonitor::default(),
+            holder: LeaseHolder::new(items, &config.voters, lease_quorum(config), lease, session),
+            pending_claims: BTreeMap::new(),
             renewals: BTreeMap::new(),
-            disagree: BTreeSet::new(),
-            releases: Vec::new(),
-            kernel: vec![None; items],
+            voters_to_resync: BTreeSet::new(),
+            pending_releases: Vec::new(),
+            kernel_lifetimes: vec![None; items],
             held: BTreeSet::new(),
-            awaited: BTreeMap::new(),
-            ends: None,
+            first_lease_deadlines: BTreeMap::new(),
+            next_expiry: None,
             refreshes: BTreeMap::new(),
-            next_refresh: 1,
+            next_refresh_id: 1,
             lease,
             commands: BTreeMap::new(),
             commands_until: Time::ZERO,
             fenced: false,
-            used: is_used(config),
+            in_use: is_used(config),
             membership: (false, 0),
         }
     }
 
     /// Returns how many items this node may hold by a lease.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn held_count(&self) -> usize {
         self.held.len()
     }
 
     /// Returns for how much longer this voter grants nothing after its start.
-    pub(crate) fn silent_for(&self, now: Time) -> Duration {
+    pub(crate) fn quarantine_remaining(&self, now: Time) -> Duration {
         self.voter.silent_for(now)
     }
 
     /// Returns the state of an item's lease.
-    pub(crate) fn look(&self, position: usize, now: Time) -> LeaseState {
-        LeaseState {
+    pub(crate) fn snapshot(&self, position: usize, now: Time) -> LeaseSnapshot {
+        LeaseSnapshot {
             claimed: self.holder.epoch(position).is_some(),
             deadline: self.holder.deadline(position),
             needed: self.holder.needed(),
             granted: self.holder.granted_by(position).collect(),
             promised_to: self.voter.promised_to(position, now),
-            silent: self.voter.silent_for(now),
+            quarantine_remaining: self.voter.silent_for(now),
         }
     }
 
     /// Continues with another config. Items that are claimed here or promised to a server are still
     /// in it.
-    pub(crate) fn translate(
+    pub(crate) fn reindex(
         &mut self,
-        to: &Translation,
-        (old, row): (&Row, &Row),
+        to: &IndexMap,
+        (old, row): (&ItemIndex, &ItemIndex),
         (config, granters): (&Config, &[usize]),
         now: Time,
     ) {
         let items = row.len();
         let place = |before: usize| row.find(old.id(before));
-        let lease = length(config, self.fenced);
+        let lease = requested_lease(config, self.fenced);
         let Self {
             voter,
-            longest: _,
-            clocks,
+            longest_promise: _,
+            clock_drift: clocks,
             holder,
-            wishes,
+            pending_claims: wishes,
             renewals,
-            disagree,
-            releases: _,
-            kernel,
+            voters_to_resync: disagree,
+            pending_releases: _,
+            kernel_lifetimes: kernel,
             held,
-            awaited,
-            ends: _,
+            first_lease_deadlines: awaited,
+            next_expiry: _,
             refreshes,
-            next_refresh: _,
+            next_refresh_id: _,
             lease: _,
             commands: _,
             commands_until: _,
             fenced: _,
-            used,
+            in_use: used,
             membership: _,
         } = self;
-        voter.translate(to, (items, &place), |before| old.id(before));
-        clocks.translate(to);
-        holder.translate(to, (items, &place), ((&config.voters, granters), needed(config)), lease, now);
+        voter.reindex(to, (items, &place), |before| old.id(before));
+        clocks.reindex(to);
+        holder.reindex(to, (items, &place), ((&config.voters, granters), lease_quorum(config)), lease, now);
         rekey(wishes, place);
         to.by_server(renewals);
         to.set_of_servers(disagree);
-        row_of_items(kernel, items, place);
+        reindex_item_vec(kernel, items, place);
         *held = std::mem::take(held).into_iter().filter_map(place).collect();
         rekey(awaited, place);
         for called in refreshes.values_mut() {
@@ -271,21 +274,21 @@ impl NodeLeases {
         self.lease = lease;
     }
 
-    /// Notes that the list of voters has changed (R9). Comes before [`Self::translate`].
-    pub(crate) fn electorate_changed(&mut self, config: &Config, now: Time) {
-        let longest = self.longest.lease().max(self.lease).max(longest_wish(config));
-        self.voter.electorate_changed(longest, now);
+    /// Notes that the list of voters has changed (R9). Comes before [`Self::reindex`].
+    pub(crate) fn voter_set_changed(&mut self, config: &Config, now: Time) {
+        let longest = self.longest_promise.lease().max(self.lease).max(max_requested_lease(config));
+        self.voter.voter_set_changed(longest, now);
     }
 
     /// Returns until when a quorum may grant nothing new, because the list of voters has changed
     /// (R9). A quorum has changed at most one lease later than this node, which would have lost its
     /// own leases otherwise.
-    pub(crate) fn nothing_new_until(&self) -> Time {
+    pub(crate) fn no_new_grants_until(&self) -> Time {
         self.voter.nothing_new_until() + self.lease
     }
 
     /// Returns whether this node, as a voter, has promised an item to a server.
-    pub(crate) fn binds(&self, position: usize, now: Time) -> bool {
+    pub(crate) fn is_promised(&self, position: usize, now: Time) -> bool {
         self.voter.promised_to(position, now).is_some()
     }
 
@@ -295,7 +298,7 @@ impl NodeLeases {
     }
 
     /// Returns whether this node, as a voter, has promised anything to a server.
-    pub(crate) fn owes(&self, server: usize, now: Time) -> bool {
+    pub(crate) fn has_promised_to(&self, server: usize, now: Time) -> bool {
         self.voter.owes(server, now)
     }
 
@@ -305,7 +308,7 @@ impl NodeLeases {
     }
 
     /// Returns the shortest pause between two turns of claims, renewals and releases.
-    pub(crate) fn step(&self) -> Duration {
+    pub(crate) fn tick_interval(&self) -> Duration {
         self.lease / 32
     }
 
@@ -313,15 +316,15 @@ impl NodeLeases {
     /// of `Output::StoreLease`. Without it, the lease of the config counts, or 4 s if that is
     /// longer.
     pub(crate) fn set_longest_lease(&mut self, cx: &Ctx, lease: Duration) {
-        let (lease, now) = (lease.min(limits::LEASE_MAX), cx.now);
-        self.longest = Longest::new(lease, now);
+        let (lease, now) = (lease.min(limits::MAX_LEASE_TTL), cx.now);
+        self.longest_promise = LongestPromise::new(lease, now);
         self.voter.forgot(lease, now);
     }
 
     /// Notes that commands of an earlier generation may still run here. That one renewed their
     /// leases until it ended, at the latest just now.
     pub(crate) fn set_commands_left(&mut self, cx: &Ctx) {
-        self.commands_until = cx.now + self.longest.lease().max(longest_wish(&cx.config));
+        self.commands_until = cx.now + self.longest_promise.lease().max(max_requested_lease(&cx.config));
     }
 
     /// Sets whether something ends the addresses of this host exactly when their lease ends, even
@@ -331,16 +334,16 @@ impl NodeLeases {
         if std::mem::replace(&mut self.fenced, fenced) == fenced {
             return;
         }
-        let lease = length(&cx.config, fenced);
+        let lease = requested_lease(&cx.config, fenced);
         self.holder.set_lease(lease, cx.now);
         self.set_length(lease);
-        cx.timers.set_earlier(Timer::Lease, cx.now);
+        cx.timers.set_earlier(NodeTimer::Lease, cx.now);
     }
 
     /// Sets whether the next generation of this node can know how long to outwait the promises of
     /// this one (rule R4). If it cannot, because the disk takes nothing, this node promises
     /// nothing, and leases depend on the other voters.
-    pub(crate) const fn set_remembered(&mut self, remembered: bool) {
+    pub(crate) const fn set_persistent(&mut self, remembered: bool) {
         self.voter.set_remembered(remembered);
     }
 
@@ -354,7 +357,7 @@ impl NodeLeases {
         at: ItemRef,
         now: Time,
     ) -> bool {
-        self.awaited.get(&cx.row.at(at)).is_some_and(|until| now < *until)
+        self.first_lease_deadlines.get(&cx.item_index.at(at)).is_some_and(|until| now < *until)
             && members.has_quorum
             && gossip.other_holder(cx, members, at).is_none()
     }

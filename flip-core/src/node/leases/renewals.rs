@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::node::channel::ctx::{Ctx, Timer};
-use crate::node::leases::{MANY, NodeLeases};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::leases::{NodeLeases, SLOW_REFRESH_THRESHOLD};
 use crate::node::membership::Membership;
-use crate::wire::message::{Message, Renew, Renewed};
+use crate::wire::message::{Message, RenewRequest, RenewResponse};
 
 /// Shortest pause between two renewals, unless the lease is too short for it.
-const UNHURRIED: Duration = Duration::from_millis(200);
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl NodeLeases {
     /// Renews the grants that this node, as a voter, gave to itself. If they differ from its
@@ -19,19 +19,19 @@ impl NodeLeases {
         let me = cx.config.me;
         let Some(digest) = self.holder.digest(me) else { return };
         self.store_lease(cx, self.lease);
-        let row = &cx.row;
+        let row = &cx.item_index;
         if self.voter.renew(me, digest, self.lease, |at| row.id(at), cx.now) {
             self.holder.renewed(me, cx.now, cx.now);
         } else {
             let claimed: Vec<_> = self.holder.claimed().collect();
-            self.claim_own(cx, &claimed);
+            self.claim_from_self(cx, &claimed);
         }
     }
 
     /// Returns the time between two renewals. A voter gets several within a lease, but only a few
     /// per second, unless the lease is very short.
     pub(crate) fn renewal_interval(&self) -> Duration {
-        (self.lease / 8).max(UNHURRIED.min(self.lease / 4))
+        (self.lease / 8).max(MIN_RENEWAL_INTERVAL.min(self.lease / 4))
     }
 
     /// Returns whether a voter has to get a renewal now, even if nothing else is sent to it.
@@ -41,20 +41,20 @@ impl NodeLeases {
 
     /// Notes that a server has to get all claims if it grants leases and has granted none of this
     /// node, as when it is new.
-    pub(crate) fn ask_new(&mut self, members: &Membership, voter: usize, me: usize, now: Time) {
-        let pause = UNHURRIED.min(self.lease / 4);
+    pub(crate) fn resync_new_voter(&mut self, members: &Membership, voter: usize, me: usize, now: Time) {
+        let pause = MIN_RENEWAL_INTERVAL.min(self.lease / 4);
         // Claims that some voter has not granted go to all of them anyway.
         if self.holder.count() == 0
-            || !self.wishes.is_empty()
+            || !self.pending_claims.is_empty()
             || self.holder.digest(voter).is_some()
             || voter != me && !members.view.is_up(voter)
         {
             return;
         }
         let renewal = self.renewals.entry(voter).or_default();
-        if renewal.offered.is_none_or(|at| now.since(at) >= pause) {
-            renewal.offered = Some(now);
-            self.disagree.insert(voter);
+        if renewal.resynced_at.is_none_or(|at| now.since(at) >= pause) {
+            renewal.resynced_at = Some(now);
+            self.voters_to_resync.insert(voter);
         }
     }
 
@@ -64,15 +64,15 @@ impl NodeLeases {
     pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
         self.holder.digest(voter)?;
         let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
-        let eager = !renewal.answered() && renewal.unanswered < 16 && members.view.is_up(voter);
-        let due = renewal.sent.map(|sent| sent + if eager { self.step() } else { pause });
-        Some(due.max(renewal.claimed.map(|at| at + 2 * self.step())).unwrap_or(Time::ZERO))
+        let eager = !renewal.is_acknowledged() && renewal.unanswered < 16 && members.view.is_up(voter);
+        let due = renewal.sent.map(|sent| sent + if eager { self.tick_interval() } else { pause });
+        Some(due.max(renewal.claims_sent_at.map(|at| at + 2 * self.tick_interval())).unwrap_or(Time::ZERO))
     }
 
     /// Sends a renewal that is nearly due along with something else for the same server.
-    pub(crate) fn renew_along(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
+    pub(crate) fn piggyback_renewal(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
         if self.holder.count() > 0
-            && cx.grants(to)
+            && cx.grants_leases(to)
             && self.next_renewal(members, to, self.lease / 16).is_some_and(|due| due <= cx.now)
         {
             self.renew(cx, to);
@@ -84,56 +84,66 @@ impl NodeLeases {
         let Some(digest) = self.holder.digest(voter) else { return };
         let lease_ms = self.lease_ms();
         let renewal = self.renewals.entry(voter).or_default();
-        renewal.unanswered = if renewal.answered() { 0 } else { renewal.unanswered.saturating_add(1) };
+        renewal.unanswered = if renewal.is_acknowledged() { 0 } else { renewal.unanswered.saturating_add(1) };
         renewal.sent = Some(cx.now);
-        let renew = Renew {
-            electorate: cx.electorate,
+        let renew = RenewRequest {
+            electorate: cx.voters_hash,
             session: self.holder.session(),
             sent: cx.now.as_nanos(),
             lease_ms,
             digest,
         };
         cx.send(voter, &Message::Renew(renew));
-        cx.timers.set_earlier(Timer::Lease, cx.now + self.step());
+        cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
 
     /// Handles a holder's renewal, as a voter.
-    pub(crate) fn on_renew(&mut self, cx: &mut Ctx, members: &mut Membership, from: usize, renew: &Renew) {
-        if renew.electorate != cx.electorate {
-            members.note_difference(cx, from);
+    pub(crate) fn on_renew(
+        &mut self,
+        cx: &mut Ctx,
+        members: &mut Membership,
+        from: usize,
+        renew: &RenewRequest,
+    ) {
+        if renew.electorate != cx.voters_hash {
+            members.report_config_skew(cx, from);
             return;
         }
-        if !cx.grants(cx.config.me) {
+        if !cx.grants_leases(cx.config.me) {
             return;
         }
-        let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::LEASE_MAX);
+        let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::MAX_LEASE_TTL);
         self.store_lease(cx, lease);
         self.compare_clocks(cx, from, renew.session, renew.sent);
-        let row = &cx.row;
+        let row = &cx.item_index;
         let done = self.voter.renew(from, renew.digest, lease, |at| row.id(at), cx.now);
-        cx.send(from, &Message::Renewed(Renewed { session: renew.session, sent: renew.sent, done }));
+        cx.send(from, &Message::Renewed(RenewResponse { session: renew.session, sent: renew.sent, done }));
     }
 
     /// Handles a voter's answer to a renewal. If it disagrees about its grants, it gets all claims
     /// again.
-    pub(crate) fn on_renewed(&mut self, cx: &mut Ctx, voter: usize, renewed: Renewed) {
+    pub(crate) fn on_renewed(&mut self, cx: &mut Ctx, voter: usize, renewed: RenewResponse) {
         if renewed.session != self.holder.session() {
             return;
         }
         let sent = Time::from_nanos(renewed.sent);
         let renewal = self.renewals.entry(voter).or_default();
         if sent <= cx.now {
-            renewal.done = renewal.done.max(Some(sent));
+            renewal.acknowledged = renewal.acknowledged.max(Some(sent));
         }
         if renewed.done {
             self.holder.renewed(voter, sent, cx.now);
             // The next turn passes the new deadline on to the fence. A short one runs while the
             // process is awake anyway.
-            let pause = if self.holder.count() > MANY { self.step() } else { Duration::ZERO };
-            cx.timers.set_earlier(Timer::Lease, cx.now + pause);
-        } else if self.disagree.insert(voter) {
-            let pause = self.step();
-            cx.timers.set_earlier(Timer::Lease, cx.now + pause);
+            let pause = if self.holder.count() > SLOW_REFRESH_THRESHOLD {
+                self.tick_interval()
+            } else {
+                Duration::ZERO
+            };
+            cx.timers.set_earlier(NodeTimer::Lease, cx.now + pause);
+        } else if self.voters_to_resync.insert(voter) {
+            let pause = self.tick_interval();
+            cx.timers.set_earlier(NodeTimer::Lease, cx.now + pause);
         }
     }
 }

@@ -17,22 +17,22 @@ use crate::base::event::{AbstainReason, CaseCause, Event};
 use crate::base::id::ShortId;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
-use crate::config::translation::Translation;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
-use crate::node::membership::electorates::Electorate;
+use crate::node::membership::voter_sets::VoterSet;
 use crate::rules::ballot::evidence;
-use crate::rules::loss::{OUTAGE, Purpose, pings_needed};
-use crate::rules::view::Life;
-use crate::wire::message::{About, Ballot, Message, Verdict};
+use crate::rules::loss::{MAX_CONSECUTIVE_LOSSES, PingPurpose, pings_needed};
+use crate::rules::view::Liveness;
+use crate::wire::message::{Ballot, MemberId, Message, Verdict};
 
 /// Number of pings to the subject after which other voters are asked to examine it too, if all
 /// servers probe each other. Otherwise they are asked after a quarter of the window.
-pub(crate) const HINT_AFTER: u32 = 1;
+pub(crate) const PINGS_BEFORE_SUSPICION: u32 = 1;
 
 /// Number of cases about servers that were never seen that are opened at once. The others wait
 /// until these have had a window.
-const UNSEEN_AT_ONCE: usize = 64;
+const MAX_NEVER_SEEN_CASES: usize = 64;
 
 /// An open case about one server.
 #[derive(Debug, Hash)]
@@ -40,9 +40,9 @@ pub(crate) struct Case {
     cause: CaseCause,
     opened: Time,
     /// Start of the current window.
-    window: Time,
+    window_start: Time,
     /// Pings to the subject in this window.
-    sent: u32,
+    pings_sent: u32,
     /// Contact pings that were sent in this window, and the number of their answers.
     contact_sent: u32,
     contact_answers: u32,
@@ -53,11 +53,11 @@ pub(crate) struct Case {
     next_contact: usize,
     /// Windows that ended without an answer.
     silent_windows: u32,
-    hinted: bool,
+    suspicion_sent: bool,
     /// When this node last sent its standing Down ballot; none if it has none.
-    ballot: Option<Time>,
+    ballot_sent_at: Option<Time>,
     /// The generation that the ballot is about.
-    about: u64,
+    ballot_generation: u64,
     abstained: bool,
 }
 
@@ -67,51 +67,51 @@ impl Case {
         Self {
             cause,
             opened: now,
-            window: now,
-            sent: 0,
+            window_start: now,
+            pings_sent: 0,
             contact_sent: 0,
             contact_answers: 0,
             contacts: BTreeMap::new(),
             next_contact: 0,
             silent_windows: 0,
             // Another voter has sent its hint or ballot to all voters.
-            hinted: cause == CaseCause::Ballot,
-            ballot: None,
-            about: 0,
+            suspicion_sent: cause == CaseCause::Ballot,
+            ballot_sent_at: None,
+            ballot_generation: 0,
             abstained: false,
         }
     }
 
     /// Starts the next window.
     fn new_window(&mut self, now: Time) {
-        self.window = now;
-        self.sent = 0;
+        self.window_start = now;
+        self.pings_sent = 0;
         self.contact_sent = 0;
         self.contact_answers = 0;
         self.contacts.clear();
     }
 
-    pub(crate) fn translate(&mut self, to: &Translation) {
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self {
             cause: _,
             opened: _,
-            window: _,
-            sent: _,
+            window_start: _,
+            pings_sent: _,
             contact_sent: _,
             contact_answers: _,
             contacts,
             next_contact: _,
             silent_windows: _,
-            hinted: _,
-            ballot: _,
-            about: _,
+            suspicion_sent: _,
+            ballot_sent_at: _,
+            ballot_generation: _,
             abstained: _,
         } = self;
         to.by_server(contacts);
     }
 
     /// Returns true if the subject did not answer for a whole window.
-    pub(crate) const fn silent(&self) -> bool {
+    pub(crate) const fn is_silent(&self) -> bool {
         self.silent_windows > 0
     }
 
@@ -130,7 +130,7 @@ impl Case {
 
     /// Notes that a contact ping sent at `sent` was answered, if it belongs to this window.
     pub(crate) fn contact_answered(&mut self, from: usize, sent: Time) {
-        if sent >= self.window {
+        if sent >= self.window_start {
             let newest = self.contacts.entry(from).or_insert(sent);
             *newest = (*newest).max(sent);
             self.contact_answers += 1;
@@ -139,8 +139,8 @@ impl Case {
 
     /// Returns the number of other servers that answered recently. The window grows if this node
     /// loses contact to all of them, so answers from its beginning say nothing about its end.
-    fn contacts(&self, window: Duration, now: Time) -> usize {
-        let since = now - (now.since(self.window) / 2).max(window * 3);
+    fn recent_contacts(&self, window: Duration, now: Time) -> usize {
+        let since = now - (now.since(self.window_start) / 2).max(window * 3);
         self.contacts.values().filter(|sent| **sent >= since).count()
     }
 
@@ -149,7 +149,7 @@ impl Case {
     /// loss: a node that is cut off would otherwise need ten times as long to notice.
     fn contact_loss(&self, each: u32, quorum: usize) -> f64 {
         let settled = self.contact_sent.saturating_sub(each);
-        let outage = self.contact_answers == 0 && self.sent + settled > OUTAGE;
+        let outage = self.contact_answers == 0 && self.pings_sent + settled > MAX_CONSECUTIVE_LOSSES;
         if settled == 0 || outage && !quorum::has_contact(0, quorum) {
             return 0.0;
         }
@@ -164,24 +164,24 @@ impl Membership {
         if server == cx.config.me
             || self.cases.contains_key(&server)
             || self.leaving.is_some()
-            || !matches!(life, Life::Up | Life::Unknown)
+            || !matches!(life, Liveness::Up | Liveness::Unknown)
         {
             return;
         }
         self.cases.insert(server, Case::new(cause, cx.now));
         cx.event(Event::CaseOpened { server, cause });
         self.suspect_removal(cx);
-        self.case_turn(cx, server);
+        self.advance_case(cx, server);
     }
 
     /// Opens cases about servers that were never seen since this node started.
-    pub(crate) fn open_never_seen(&mut self, cx: &mut Ctx) {
+    pub(crate) fn open_never_seen_cases(&mut self, cx: &mut Ctx) {
         // A server that takes items without a quorum has waited for this moment.
-        cx.news.items = true;
+        cx.changes.step_all_items = true;
         // Alone, this node cannot judge a server whose address it does not know.
         let is_lost = |server: usize| !self.has_quorum && cx.addr_of(server).ip().is_unspecified();
         let unseen = |server: &usize| {
-            self.view.get(*server).life == Life::Unknown
+            self.view.get(*server).life == Liveness::Unknown
                 && !self.cases.contains_key(server)
                 && !is_lost(*server)
         };
@@ -189,37 +189,38 @@ impl Membership {
         // In a large cluster that starts, only voters examine the missing servers, a few at a time.
         // The other servers receive the verdicts. They examine missing servers only while they see
         // no quorum.
-        let voters_look = cx.config.servers.len() > limits::ALL_VOTE && !cx.is_voter() && self.has_quorum;
-        let loud = self.cases.values().filter(|case| !case.silent()).count();
-        let room = if voters_look { 0 } else { UNSEEN_AT_ONCE.saturating_sub(loud) };
-        let more = unseen.len() > room || !cx.knows_all_places();
+        let voters_look =
+            cx.config.servers.len() > limits::MAX_ALL_VOTING_SERVERS && !cx.is_voter() && self.has_quorum;
+        let loud = self.cases.values().filter(|case| !case.is_silent()).count();
+        let room = if voters_look { 0 } else { MAX_NEVER_SEEN_CASES.saturating_sub(loud) };
+        let more = unseen.len() > room || !cx.knows_all_addresses();
         unseen.truncate(room);
         for server in unseen {
             self.open_case(cx, server, CaseCause::NeverSeen);
         }
         if more {
-            cx.timers.set(Timer::NeverSeen, cx.now + cx.config.timing.window());
+            cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.config.timing.window());
         }
     }
 
     /// Closes a case because its subject has answered, and withdraws this node's ballot.
     pub(crate) fn close_case(&mut self, cx: &mut Ctx, server: usize) {
         let Some(case) = self.cases.remove(&server) else { return };
-        cx.news.reach = true;
-        cx.timers.cancel(Timer::Case(server));
-        if case.ballot.is_some() {
-            self.cast(cx, server, false);
+        cx.changes.reachability_changed = true;
+        cx.timers.cancel(NodeTimer::Case(server));
+        if case.ballot_sent_at.is_some() {
+            self.cast_ballot(cx, server, false);
         } else if cx.is_voter() {
             // A server that gets no answer learns that only its own path is broken.
-            let accusers = self.standing(cx, server, cx.now).into_iter().map(|(voter, _)| voter);
+            let accusers = self.down_ballots(cx, server, cx.now).into_iter().map(|(voter, _)| voter);
             let ballot = self.next_ballot(cx, server, false);
             accusers.for_each(|voter| cx.send(voter, &Message::Ballot(ballot)));
         }
         self.ballots.forget(server);
         let after = cx.now.since(case.opened);
         cx.event(Event::CaseClosed { server, after });
-        if case.silent() {
-            self.heard_again(cx, server);
+        if case.is_silent() {
+            self.on_contact_restored(cx, server);
         }
         self.settle_after_case(cx);
     }
@@ -227,13 +228,13 @@ impl Membership {
     /// Drops all cases after a stall, because this node's own absence may have caused them. A
     /// member that is really gone will miss its next probe too. A server that was never seen gets
     /// the full time to start once more.
-    pub(crate) fn void_cases(&mut self, cx: &mut Ctx) {
+    pub(crate) fn discard_cases(&mut self, cx: &mut Ctx) {
         let open: Vec<_> = self.cases.keys().copied().collect();
         for server in open {
             self.drop_case(cx, server);
             cx.event(Event::Abstained { server, reason: AbstainReason::Stalled });
             // A server that was never seen is not probed, whatever the cause of its case was.
-            if self.view.get(server).life == Life::Unknown {
+            if self.view.get(server).life == Liveness::Unknown {
                 self.wait_for_unseen(cx);
             }
         }
@@ -241,43 +242,44 @@ impl Membership {
 
     /// Gives servers that were never seen some time before cases about them are opened.
     pub(crate) fn wait_for_unseen(&mut self, cx: &mut Ctx) {
-        cx.timers.set(Timer::NeverSeen, cx.now + cx.grace());
+        cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.startup_grace());
     }
 
     /// Voids all ballots, because the voters have changed. A voter that stands by its ballot
     /// repeats it.
-    pub(crate) fn void_ballots(&mut self, cx: &Ctx) {
+    pub(crate) fn discard_ballots(&mut self, cx: &Ctx) {
         self.ballots.clear();
         for case in self.cases.values_mut() {
-            case.ballot = None;
+            case.ballot_sent_at = None;
             // Only voters show whether this node has contact.
             case.contacts.retain(|server, _| cx.config.voters.contains(server));
         }
     }
 
     /// Takes the next step of a case: judges the window if it is over, and pings the subject.
-    pub(crate) fn case_turn(&mut self, cx: &mut Ctx, server: usize) {
+    pub(crate) fn advance_case(&mut self, cx: &mut Ctx, server: usize) {
         let timing = &cx.config.timing;
         let (interval, window) = (timing.case_ping_interval(), timing.window());
-        let each = self.contacts_per_turn(cx);
+        let each = self.contact_pings_per_round(cx);
         let Some(case) = self.cases.get(&server) else { return };
         let loss = self
             .pings
             .losses()
             .filter(|(other, _)| self.view.is_up(*other))
             .fold(case.contact_loss(each, cx.config.quorum), |most, (_, loss)| most.max(loss));
-        if case.sent >= pings_needed(loss, cx.config.timing.case_pings) {
-            self.judge(cx, server);
+        if case.pings_sent >= pings_needed(loss, cx.config.timing.case_pings) {
+            self.conclude_window(cx, server);
         }
-        let hint_after = if self.everybody_probed(cx) { HINT_AFTER } else { cx.config.timing.case_pings / 4 };
+        let hint_after =
+            if self.is_full_mesh(cx) { PINGS_BEFORE_SUSPICION } else { cx.config.timing.case_pings / 4 };
         let voter = cx.is_voter();
         let others = if voter { self.contact_candidates(cx, server) } else { Vec::new() };
         let Some(case) = self.cases.get_mut(&server) else { return };
         // The pauses grow while the subject stays silent without a verdict.
         let pause = (interval * 2u32.pow(case.silent_windows.min(6))).min(window);
-        case.sent += 1;
-        let hint = !case.hinted && case.sent >= hint_after.max(1);
-        case.hinted |= hint;
+        case.pings_sent += 1;
+        let hint = !case.suspicion_sent && case.pings_sent >= hint_after.max(1);
+        case.suspicion_sent |= hint;
         let mut contacts = Vec::new();
         if !others.is_empty() {
             for _ in 0..each.min(u32::try_from(others.len()).unwrap_or(u32::MAX)) {
@@ -286,52 +288,52 @@ impl Membership {
                 case.contact_sent += 1;
             }
         }
-        let repeat = case.ballot.is_some_and(|cast| cx.now.since(cast) >= window / 2);
+        let repeat = case.ballot_sent_at.is_some_and(|cast| cx.now.since(cast) >= window / 2);
         cx.timers.set(
-            Timer::Case(server),
-            cx.now + pause.min(if case.ballot.is_some() { window / 2 } else { pause }),
+            NodeTimer::Case(server),
+            cx.now + pause.min(if case.ballot_sent_at.is_some() { window / 2 } else { pause }),
         );
-        self.ping(cx, server, Purpose::Case);
-        self.ask_witness(cx);
+        self.ping(cx, server, PingPurpose::Case);
+        self.ping_witness(cx);
         for contact in contacts {
-            self.ping(cx, contact, Purpose::Contact(server));
+            self.ping(cx, contact, PingPurpose::Contact(server));
         }
         if hint {
-            self.send_hint(cx, server);
+            self.send_suspicion(cx, server);
         }
         if repeat {
-            self.cast(cx, server, true);
+            self.cast_ballot(cx, server, true);
         }
-        self.look_for_verdict(cx, server);
+        self.check_for_verdict(cx, server);
     }
 
     /// Ends a window without an answer: this node casts a ballot, or abstains if it may be cut off
     /// itself.
-    pub(crate) fn judge(&mut self, cx: &mut Ctx, server: usize) {
+    pub(crate) fn conclude_window(&mut self, cx: &mut Ctx, server: usize) {
         let (voter, quorum) = (cx.is_voter(), cx.config.quorum);
         let usual = cx.config.timing.window();
         let Some(case) = self.cases.get_mut(&server) else { return };
         case.silent_windows += 1;
-        let contact = quorum::has_contact(case.contacts(usual, cx.now), quorum);
-        let window = case.window;
+        let contact = quorum::has_contact(case.recent_contacts(usual, cx.now), quorum);
+        let window = case.window_start;
         let first_complaint = !case.abstained;
         case.new_window(cx.now);
-        cx.news.reach = true;
+        cx.changes.reachability_changed = true;
         let witnessed = self.witness_answered(cx, window);
         let Some(case) = self.cases.get_mut(&server) else { return };
         if !voter {
             // A node without a vote asks the voters again.
-            case.hinted = false;
+            case.suspicion_sent = false;
             return;
         }
         if contact && witnessed {
             case.abstained = false;
-            if case.ballot.is_none() {
-                self.cast(cx, server, true);
+            if case.ballot_sent_at.is_none() {
+                self.cast_ballot(cx, server, true);
             }
         } else {
             // This node stops repeating its earlier ballot, which then expires at the other voters.
-            case.ballot = None;
+            case.ballot_sent_at = None;
             case.abstained = true;
             if first_complaint {
                 let reason = if contact { AbstainReason::WitnessSilent } else { AbstainReason::NoContact };
@@ -342,18 +344,18 @@ impl Membership {
 
     /// Casts a ballot about a server and sends it to all voters. `down` is false to withdraw an
     /// earlier one.
-    pub(crate) fn cast(&mut self, cx: &mut Ctx, server: usize, down: bool) {
+    pub(crate) fn cast_ballot(&mut self, cx: &mut Ctx, server: usize, down: bool) {
         let ballot = self.next_ballot(cx, server, down);
         self.ballots.record(server, cx.config.me, &ballot, cx.now);
         for voter in self.up_voters(cx, server) {
             cx.send(voter, &Message::Ballot(ballot));
         }
         if down && let Some(case) = self.cases.get_mut(&server) {
-            let said = case.ballot.is_some() && case.about == ballot.about.generation;
-            case.ballot = Some(cx.now);
-            case.about = ballot.about.generation;
+            let said = case.ballot_sent_at.is_some() && case.ballot_generation == ballot.about.generation;
+            case.ballot_sent_at = Some(cx.now);
+            case.ballot_generation = ballot.about.generation;
             if !said {
-                let ballots = self.standing(cx, server, cx.now).len();
+                let ballots = self.down_ballots(cx, server, cx.now).len();
                 cx.event(Event::BallotCast { server, ballots, quorum: cx.config.quorum });
             }
         }
@@ -362,17 +364,17 @@ impl Membership {
     fn next_ballot(&mut self, cx: &Ctx, server: usize, down: bool) -> Ballot {
         self.ballot_seq = self.ballot_seq.wrapping_add(1);
         Ballot {
-            electorate: cx.electorate,
+            electorate: cx.voters_hash,
             voter_generation: cx.generation,
-            about: self.about(cx, server),
+            about: self.member_id(cx, server),
             seq: self.ballot_seq,
             down,
         }
     }
 
     /// Asks the other voters to examine a server.
-    pub(crate) fn send_hint(&mut self, cx: &mut Ctx, server: usize) {
-        let about = self.about(cx, server);
+    pub(crate) fn send_suspicion(&mut self, cx: &mut Ctx, server: usize) {
+        let about = self.member_id(cx, server);
         for voter in self.up_voters(cx, server) {
             cx.send(voter, &Message::Hint(about));
         }
@@ -381,8 +383,8 @@ impl Membership {
     /// Takes in the ballot of another voter, and opens a case about the same server.
     pub(crate) fn on_ballot(&mut self, cx: &mut Ctx, voter: usize, ballot: Ballot) {
         let Some(server) = cx.server_of(ballot.about) else { return };
-        if ballot.electorate != cx.electorate {
-            self.note_difference(cx, voter);
+        if ballot.electorate != cx.voters_hash {
+            self.report_config_skew(cx, voter);
             return;
         }
         if cx.config.voters.binary_search(&voter).is_err() || server == cx.config.me {
@@ -409,21 +411,21 @@ impl Membership {
         }
         self.open_case(cx, server, CaseCause::Ballot);
         if ballot.about.generation > before
-            && self.cases.get(&server).is_some_and(|case| case.ballot.is_some())
+            && self.cases.get(&server).is_some_and(|case| case.ballot_sent_at.is_some())
         {
-            self.cast(cx, server, true);
+            self.cast_ballot(cx, server, true);
         }
-        self.look_for_verdict(cx, server);
+        self.check_for_verdict(cx, server);
     }
 
     /// Takes in a hint: another server needs to be examined, or a later generation of this one is
     /// known.
-    pub(crate) fn on_hint(&mut self, cx: &mut Ctx, about: About) {
+    pub(crate) fn on_suspicion(&mut self, cx: &mut Ctx, about: MemberId) {
         if about.id == cx.config.my().short.0 {
             // This node needs a later generation than the known one to be heard, unless it has just
             // said goodbye.
             if about.generation > cx.generation && self.leaving.is_none() {
-                cx.news.declared_down = Some(about.generation);
+                cx.changes.declared_down = Some(about.generation);
             }
         } else if let Some(server) = cx.server_of(about)
             && about.generation >= self.view.get(server).generation
@@ -444,7 +446,7 @@ impl Membership {
 
     /// Returns the voters with a standing Down ballot about the newest generation of `server`, and
     /// their generations.
-    pub(crate) fn standing(&self, cx: &Ctx, server: usize, now: Time) -> Vec<(usize, u64)> {
+    pub(crate) fn down_ballots(&self, cx: &Ctx, server: usize, now: Time) -> Vec<(usize, u64)> {
         let generation = self.view.get(server).generation;
         let validity = cx.config.timing.window() * 3;
         self.ballots
@@ -455,7 +457,7 @@ impl Membership {
 
     /// Returns the voters that say that a server answers them, although it does not answer here.
     pub(crate) fn heard_by(&self, cx: &Ctx, server: usize, now: Time) -> Vec<usize> {
-        if !self.cases.get(&server).is_some_and(Case::silent) {
+        if !self.cases.get(&server).is_some_and(Case::is_silent) {
             return Vec::new();
         }
         let generation = self.view.get(server).generation;
@@ -463,19 +465,19 @@ impl Membership {
     }
 
     /// Declares a server down if a quorum of Down ballots stands.
-    pub(crate) fn look_for_verdict(&mut self, cx: &mut Ctx, server: usize) {
-        if !matches!(self.view.get(server).life, Life::Up | Life::Unknown) {
+    pub(crate) fn check_for_verdict(&mut self, cx: &mut Ctx, server: usize) {
+        if !matches!(self.view.get(server).life, Liveness::Up | Liveness::Unknown) {
             return;
         }
-        let standing = self.standing(cx, server, cx.now);
+        let standing = self.down_ballots(cx, server, cx.now);
         if !quorum::is_verdict(standing.len(), cx.config.quorum) {
             return;
         }
         let ids =
             standing.into_iter().map(|(voter, generation)| (cx.config.servers[voter].short.0, generation));
         let verdict = Verdict {
-            electorate: cx.electorate,
-            about: self.about(cx, server),
+            electorate: cx.voters_hash,
+            about: self.member_id(cx, server),
             ballots: evidence(ids),
             ack: true,
         };
@@ -485,13 +487,13 @@ impl Membership {
     /// Returns true if a verdict has ballots of a quorum of distinct voters, in the current
     /// electorate or in a former one. A verdict is never undone for its generation, not even by a
     /// change of the voters: servers that were away meanwhile still have to learn about it.
-    pub(crate) fn is_valid(&self, cx: &Ctx, verdict: &Verdict) -> bool {
-        let electorate = if verdict.electorate == cx.electorate {
-            Some(Electorate::of(&cx.config))
+    pub(crate) fn is_valid_verdict(&self, cx: &Ctx, verdict: &Verdict) -> bool {
+        let electorate = if verdict.electorate == cx.voters_hash {
+            Some(VoterSet::of(&cx.config))
         } else {
-            self.formers.get(verdict.electorate).cloned()
+            self.former_voter_sets.get(verdict.electorate).cloned()
         };
-        let Some(Electorate { voters, quorum }) = electorate else { return false };
+        let Some(VoterSet { voters, quorum }) = electorate else { return false };
         let ballots = verdict.ballots.iter().map(|ballot| ShortId(ballot.id));
         let cast: BTreeSet<_> = ballots.filter(|voter| voters.contains(voter)).collect();
         quorum::is_verdict(cast.len(), quorum)
@@ -500,23 +502,23 @@ impl Membership {
     }
 
     /// Returns true if a hash belongs to the current electorate or to a former one of this process.
-    pub(crate) fn knows_electorate(&self, cx: &Ctx, electorate: u32) -> bool {
-        electorate == cx.electorate || self.formers.get(electorate).is_some()
+    pub(crate) fn knows_voter_set(&self, cx: &Ctx, electorate: u32) -> bool {
+        electorate == cx.voters_hash || self.former_voter_sets.get(electorate).is_some()
     }
 
     /// Drops a case without a result, because its subject is down, has left or was replaced.
     pub(crate) fn drop_case(&mut self, cx: &mut Ctx, server: usize) {
         if self.cases.remove(&server).is_some() {
-            cx.news.reach = true;
+            cx.changes.reachability_changed = true;
         }
-        cx.timers.cancel(Timer::Case(server));
+        cx.timers.cancel(NodeTimer::Case(server));
         self.ballots.forget(server);
     }
 
     /// Returns the number of contact pings that accompany each ping to the subject. Within one
     /// window, they make two for each other voter that a quorum needs, and show the loss in that
     /// window.
-    pub(crate) fn contacts_per_turn(&self, cx: &Ctx) -> u32 {
+    pub(crate) fn contact_pings_per_round(&self, cx: &Ctx) -> u32 {
         let wanted = u32::try_from(2 * cx.config.quorum.saturating_sub(1)).unwrap_or(u32::MAX);
         wanted.div_ceil(cx.config.timing.case_pings).max(1)
     }
@@ -530,7 +532,7 @@ impl Membership {
         if quorum::has_contact(calm.len(), cx.config.quorum) {
             return calm;
         }
-        up.into_iter().filter(|voter| self.is_heard(*voter)).collect()
+        up.into_iter().filter(|voter| self.is_responsive(*voter)).collect()
     }
 
     /// Returns the other voters that are up, without `but`.
@@ -542,7 +544,7 @@ impl Membership {
 
     /// Returns true while a case may soon become a verdict. The placement waits for it.
     pub(crate) fn others_near_verdict(&self, cx: &Ctx, now: Time) -> bool {
-        self.cases.keys().any(|server| !self.standing(cx, *server, now).is_empty())
+        self.cases.keys().any(|server| !self.down_ballots(cx, *server, now).is_empty())
     }
 
     /// Returns the longest time for which the placement waits for other cases.

@@ -11,24 +11,24 @@ use crate::catalog::Edit;
 use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
-use crate::report::hint::{OperatorHint, StepPremise, by_number};
-use crate::rules::view::Life;
+use crate::report::hint::{OperatorHint, StepPrecondition, pluralize};
+use crate::rules::view::Liveness;
 
 impl Membership {
     /// Notes that a server was heard.
-    pub(crate) fn note_voice(&mut self, server: usize, now: Time) {
-        self.records.at(server).heard = Some(now);
+    pub(crate) fn note_heard(&mut self, server: usize, now: Time) {
+        self.records.get_mut(server).last_heard = Some(now);
     }
 
     /// Returns when a server was heard last.
     pub(crate) fn last_heard(&self, server: usize) -> Option<Time> {
-        self.records.of(server).heard
+        self.records.get(server).last_heard
     }
 
     /// Forgets that a server was heard earlier, because others say that a new generation of it is
     /// up.
-    pub(crate) fn forget_voice(&mut self, server: usize, now: Time) {
-        self.records.at(server).heard.take_if(|at| *at < now);
+    pub(crate) fn clear_last_heard(&mut self, server: usize, now: Time) {
+        self.records.get_mut(server).last_heard.take_if(|at| *at < now);
     }
 
     /// Returns none if no daemon can be up at the known address of a server. Otherwise, returns
@@ -40,11 +40,11 @@ impl Membership {
         if self.view.is_up(server) {
             let silence = self.last_heard(server).map(|heard| cx.now.since(heard));
             // Without a quorum, nobody can declare the server down, and no other member hears it.
-            let is_gone = !self.has_quorum && silence.is_some_and(|silence| silence > cx.grace());
+            let is_gone = !self.has_quorum && silence.is_some_and(|silence| silence > cx.startup_grace());
             return (!is_gone).then(|| silence.is_none_or(|silence| silence > cx.config.timing.window()));
         }
-        let unknown = self.view.get(server).life == Life::Unknown;
-        (unknown && self.is_young(cx)).then_some(true)
+        let unknown = self.view.get(server).life == Liveness::Unknown;
+        (unknown && self.is_in_startup_grace(cx)).then_some(true)
     }
 
     /// Returns whether a daemon with the id of a server that proves itself `at` another address is
@@ -60,8 +60,8 @@ impl Membership {
         }
         let is_vacant = self.may_be_up(cx, server).is_none();
         if cx.may_be_at(server, at) {
-            let only_others_hear_it = self.view.is_up(server) && !self.is_heard(server);
-            return is_vacant || only_others_hear_it && !self.is_young(cx);
+            let only_others_hear_it = self.view.is_up(server) && !self.is_responsive(server);
+            return is_vacant || only_others_hear_it && !self.is_in_startup_grace(cx);
         }
         is_vacant && (self.has_quorum || self.unheard_voters(cx, server) + 1 < cx.config.quorum)
     }
@@ -71,25 +71,25 @@ impl Membership {
     fn unheard_voters(&self, cx: &Ctx, server: usize) -> usize {
         let heard = |voter: usize| {
             [cx.config.me, server].contains(&voter)
-                || self.is_in_touch(voter)
-                || cx.channel.refused.is_heard_lately(voter, cx.now)
+                || self.is_up_and_responsive(voter)
+                || cx.channel.refused.has_recent_from(voter, cx.now)
         };
         cx.config.voters.iter().filter(|voter| !heard(**voter)).count()
     }
 
     /// Returns whether servers that are up may not have been heard yet.
-    fn is_young(&self, cx: &Ctx) -> bool {
-        cx.now.since(cx.started) < cx.grace()
+    fn is_in_startup_grace(&self, cx: &Ctx) -> bool {
+        cx.now.since(cx.started) < cx.startup_grace()
     }
 
     /// Returns the other voters that do not answer. Those that were never seen may still start, so
     /// they count only when this node has looked around.
-    pub(crate) fn gone_voters(&self, cx: &Ctx) -> Vec<usize> {
+    pub(crate) fn unreachable_voters(&self, cx: &Ctx) -> Vec<usize> {
         let others = cx.config.voters.iter().copied().filter(|voter| *voter != cx.config.me);
-        let looked_around = self.has_looked_around(cx, cx.now);
+        let looked_around = self.is_discovery_done(cx, cx.now);
         let gone = |voter: &usize| match self.view.get(*voter).life {
-            Life::Unknown => looked_around,
-            _ => self.is_out_of_reach(*voter) || !self.view.is_up(*voter),
+            Liveness::Unknown => looked_around,
+            _ => self.is_unreachable(*voter) || !self.view.is_up(*voter),
         };
         others.filter(gone).collect()
     }
@@ -97,16 +97,16 @@ impl Membership {
     /// Returns what to do if too few voters are up for a quorum, or to agree to a change of the
     /// voters; none if enough are, or if all others run and only their messages are refused.
     pub(crate) fn no_quorum_hint(&self, cx: &Ctx) -> Option<OperatorHint> {
-        let (mut gone, of) = (self.gone_voters(cx), cx.config.voters.len());
+        let (mut gone, of) = (self.unreachable_voters(cx), cx.config.voters.len());
         let (up, needed) = (of - gone.len(), cx.config.quorum.max(quorum::majority(of)));
-        gone.retain(|voter| !cx.channel.refused.is_heard_lately(*voter, cx.now));
+        gone.retain(|voter| !cx.channel.refused.has_recent_from(*voter, cx.now));
         if gone.is_empty() || up >= needed {
             return None;
         }
         let ids: Vec<String> = cx.ids(&gone).into_iter().map(str::to_owned).collect();
-        let verb = by_number(up, "is", "are");
+        let verb = pluralize(up, "is", "are");
         let trouble = format!("no quorum: {up} of {of} voters {verb} up, and {needed} are needed; ");
-        let hint = OperatorHint::silent(&trouble, &ids);
+        let hint = OperatorHint::unreachable_servers(&trouble, &ids);
         // Without a voter, the others are no cluster, so this server becomes one.
         let new = usize::from(up == 0);
         if up + new < quorum::majority(of + new - gone.len()) {
@@ -117,16 +117,16 @@ impl Membership {
         } else {
             let change = Map::from_iter([("votes".to_owned(), true.into())]);
             let vote = Edit::ChangeServer { id: cx.config.my().id.clone(), change };
-            hint.run(StepPremise::Gone(ids.clone()), Command::of_edits(vec![vote], true))
+            hint.run(StepPrecondition::Gone(ids.clone()), Command::from_edits(vec![vote], true))
         };
-        let hint = hint.remove_gone(&ids, true);
+        let hint = hint.with_removal_step(&ids, true);
         Some(OperatorHint { cost: Some("Changes that only they had saved are lost then".into()), ..hint })
     }
 
     /// Returns why the voters cannot agree to a change of the voters at the moment; none if they
     /// can.
-    pub(crate) fn no_majority_to_agree(&self, cx: &Ctx) -> Option<String> {
-        let hint = OperatorHint { global: cx.global, ..self.no_quorum_hint(cx)? };
+    pub(crate) fn voter_change_refusal(&self, cx: &Ctx) -> Option<String> {
+        let hint = OperatorHint { global: cx.is_federation, ..self.no_quorum_hint(cx)? };
         Some(format!("nothing was changed, because a majority has to agree to a change of voters; {hint}"))
     }
 
@@ -134,8 +134,8 @@ impl Membership {
     /// from an old snapshot also continues with old counters, and the others refuse its datagrams
     /// as replays.
     pub(crate) fn renew_session(&mut self, cx: &mut Ctx) {
-        if self.alone_since.is_some_and(|since| cx.now.since(since) >= limits::CHALLENGE_LIFE) {
-            self.alone_since = Some(cx.now);
+        if self.isolated_since.is_some_and(|since| cx.now.since(since) >= limits::CHALLENGE_TTL) {
+            self.isolated_since = Some(cx.now);
             let session = cx.random_number();
             cx.channel.seals.begin(session);
         }
@@ -143,13 +143,13 @@ impl Membership {
 
     /// Updates whether this node sees a quorum, and reports a change.
     pub(crate) fn update_quorum(&mut self, cx: &mut Ctx) {
-        let contacts = self.contacts(cx);
+        let contacts = self.reachable_voter_count(cx);
         // With `quorum: 1`, this node needs no other voter. But after a start it asks the other one
         // first, which may hold the item, know that this server is drained, or know another daemon
         // with its id.
-        self.weigh_accusers(cx);
-        let way_out = self.has_way_out(cx, contacts);
-        let looked_around = contacts > 0 || cx.config.voters.len() < 2 || self.has_looked_around(cx, cx.now);
+        self.evaluate_duplicate_reports(cx);
+        let way_out = self.check_connectivity(cx, contacts);
+        let looked_around = contacts > 0 || cx.config.voters.len() < 2 || self.is_discovery_done(cx, cx.now);
         let has_contact = match cx.is_voter() {
             true => quorum::has_contact(contacts, cx.config.quorum),
             false => contacts >= cx.config.quorum,
@@ -161,38 +161,40 @@ impl Membership {
             return;
         }
         self.has_quorum = has;
-        cx.news.reach = true;
+        cx.changes.reachability_changed = true;
         if has {
             // Members that did not hear this node may have taken its items over, and neighbours may
             // have learned their addresses.
             if self.ever_had_quorum {
-                cx.news.announce = true;
+                cx.changes.reannounce_all = true;
             }
             self.ever_had_quorum = true;
-            self.first_quorum.get_or_insert(cx.now);
-            cx.news.quorum = true;
+            self.first_quorum_at.get_or_insert(cx.now);
+            cx.changes.quorum_gained = true;
             cx.event(Event::QuorumSeen);
-            self.alone_since = None;
+            self.isolated_since = None;
         } else {
             cx.event(Event::Isolated);
-            self.alone_since = Some(cx.now);
+            self.isolated_since = Some(cx.now);
         }
     }
 
     /// Returns the number of other voters that are up and answer. It stops counting at a quorum.
-    pub(crate) fn contacts(&self, cx: &Ctx) -> usize {
+    pub(crate) fn reachable_voter_count(&self, cx: &Ctx) -> usize {
         cx.config
             .voters
             .iter()
-            .filter(|voter| **voter != cx.config.me && self.view.is_up(**voter) && self.is_heard(**voter))
+            .filter(|voter| {
+                **voter != cx.config.me && self.view.is_up(**voter) && self.is_responsive(**voter)
+            })
             // If all servers probe each other, this node must have heard the voter itself.
-            .filter(|voter| !self.everybody_probed(cx) || self.last_heard(**voter).is_some())
+            .filter(|voter| !self.is_full_mesh(cx) || self.last_heard(**voter).is_some())
             .take(cx.config.quorum)
             .count()
     }
 
     /// Returns whether all servers probe each other. In larger clusters the SWIM layer probes them.
-    pub(crate) fn everybody_probed(&self, cx: &Ctx) -> bool {
+    pub(crate) fn is_full_mesh(&self, cx: &Ctx) -> bool {
         cx.config.timing.probes_everybody(self.view.named())
     }
 }

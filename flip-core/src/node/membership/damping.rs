@@ -17,14 +17,14 @@ impl ServerRecord {
     /// Notes a verdict, and forgets the oldest ones if there are too many.
     fn note_flap(&mut self, generation: u64, at: Time) {
         self.flaps.entry(generation).or_insert(at);
-        while self.flaps.len() > limits::FLAPS {
+        while self.flaps.len() > limits::FLAP_HISTORY_LEN {
             self.flaps.pop_first();
         }
     }
 
     /// Returns how many verdicts still count.
     fn flap_count(&self, now: Time) -> u32 {
-        let recent = self.flaps.values().filter(|at| now.since(**at) < limits::FLAP_MEMORY);
+        let recent = self.flaps.values().filter(|at| now.since(**at) < limits::FLAP_WINDOW);
         u32::try_from(recent.count()).unwrap_or(u32::MAX)
     }
 }
@@ -34,28 +34,28 @@ impl Membership {
     pub(crate) fn note_flap(&mut self, server: usize, generation: u64, now: Time) {
         // A server that was never seen did not flap.
         if generation > 0 {
-            self.records.at(server).note_flap(generation, now);
+            self.records.get_mut(server).note_flap(generation, now);
         }
     }
 
     /// Returns the recent verdicts on a server: generations, and ages in seconds.
     pub(crate) fn flaps_of(&self, server: usize, now: Time) -> Vec<(u64, u32)> {
         let age = |at: Time| u32::try_from(now.since(at).as_secs()).unwrap_or(u32::MAX);
-        self.records.of(server).flaps.iter().map(|(generation, at)| (*generation, age(*at))).collect()
+        self.records.get(server).flaps.iter().map(|(generation, at)| (*generation, age(*at))).collect()
     }
 
     /// Takes in the verdicts on a server that another server remembers.
     pub(crate) fn merge_flaps(&mut self, cx: &mut Ctx, server: usize, flaps: &[(u64, u32)]) {
-        let record = self.records.at(server);
+        let record = self.records.get_mut(server);
         let before = record.flap_count(cx.now);
-        for (generation, age) in flaps.iter().take(limits::FLAPS) {
+        for (generation, age) in flaps.iter().take(limits::FLAP_HISTORY_LEN) {
             let age = Duration::from_secs(u64::from(*age));
-            if age < limits::FLAP_MEMORY && *generation > 0 {
+            if age < limits::FLAP_WINDOW && *generation > 0 {
                 record.note_flap(*generation, cx.now - age);
             }
         }
         if record.flap_count(cx.now) != before {
-            cx.news.place = true;
+            cx.changes.needs_placement = true;
         }
     }
 
@@ -65,31 +65,31 @@ impl Membership {
     pub(crate) fn merge_up_since(&mut self, cx: &mut Ctx, about: (usize, u64), since: Time) {
         let (server, generation) = about;
         let counts =
-            self.records.of(server).flap_count(cx.now) > 0 || !cx.config.timing.start_delay.is_zero();
+            self.records.get(server).flap_count(cx.now) > 0 || !cx.config.timing.start_delay.is_zero();
         if self.view.seen_before(server, generation, since) && counts {
-            cx.news.up = true;
+            cx.changes.server_came_up = true;
         }
     }
 
     /// Returns since when the others count this generation of this node as up, as far as it can
     /// know. If it counted from its start, it would take items back too early, while the others
     /// still hold them.
-    pub(crate) fn counted_since(&self, cx: &Ctx, now: Time) -> Time {
-        self.view.get(cx.config.me).since.max(self.first_quorum.unwrap_or(now))
+    pub(crate) fn own_up_since(&self, cx: &Ctx, now: Time) -> Time {
+        self.view.get(cx.config.me).since.max(self.first_quorum_at.unwrap_or(now))
     }
 
     /// Returns the time from which a server may get items.
-    pub(crate) fn mature_at(&self, cx: &Ctx, server: usize, now: Time) -> Time {
-        let since = if server == cx.config.me && self.first_quorum.is_some() {
-            self.counted_since(cx, now)
+    pub(crate) fn hold_down_end(&self, cx: &Ctx, server: usize, now: Time) -> Time {
+        let since = if server == cx.config.me && self.first_quorum_at.is_some() {
+            self.own_up_since(cx, now)
         } else {
             self.view.get(server).since
         };
-        match self.records.of(server).flap_count(now) {
+        match self.records.get(server).flap_count(now) {
             0 => since + cx.config.timing.start_delay,
             flaps => {
                 let wait = cx.config.timing.mature * 2u32.pow((flaps - 1).min(16));
-                since + wait.min(limits::MATURE_MAX).max(cx.config.timing.start_delay)
+                since + wait.min(limits::MAX_HOLD_DOWN_PERIOD).max(cx.config.timing.start_delay)
             }
         }
     }
@@ -114,7 +114,7 @@ mod tests {
             node.parts
                 .base
                 .members
-                .mature_at(&node.parts.base.cx, 2, now)
+                .hold_down_end(&node.parts.base.cx, 2, now)
                 .since(node.parts.base.members.view.get(2).since)
         };
         assert_eq!(wait(seen, now), Duration::ZERO);
@@ -124,7 +124,7 @@ mod tests {
             seen.parts.base.members.note_flap(2, fall, now);
             seen.parts.base.members.note_flap(2, fall, now);
             let factor = 2u32.pow(u32::try_from(fall).expect("few").min(8) - 1);
-            assert_eq!(wait(seen, now), (first * factor).min(limits::MATURE_MAX), "after {fall}");
+            assert_eq!(wait(seen, now), (first * factor).min(limits::MAX_HOLD_DOWN_PERIOD), "after {fall}");
             told.parts.base.cx.now = now;
             told.parts.base.members.merge_flaps(
                 &mut told.parts.base.cx,
@@ -133,7 +133,7 @@ mod tests {
             );
             assert_eq!(wait(told, now), wait(seen, now));
         }
-        assert_eq!(wait(seen, now), limits::MATURE_MAX);
-        assert_eq!(wait(seen, now + limits::FLAP_MEMORY), Duration::ZERO);
+        assert_eq!(wait(seen, now), limits::MAX_HOLD_DOWN_PERIOD);
+        assert_eq!(wait(seen, now + limits::FLAP_WINDOW), Duration::ZERO);
     }
 }

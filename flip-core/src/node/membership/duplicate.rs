@@ -9,19 +9,19 @@ use std::time::Duration;
 
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
-use crate::node::membership::leaving::Leaving;
-use crate::wire::message::Duplicate;
+use crate::node::membership::leaving::LeaveState;
+use crate::wire::message::DuplicateNotice;
 
 /// Members that have known another daemon with this id for longer, the address of that daemon, and
 /// when they reported it.
 #[derive(Debug, Default)]
-pub(crate) struct Accusers(BTreeMap<usize, (SocketAddr, Time)>);
+pub(crate) struct DuplicateReports(BTreeMap<usize, (SocketAddr, Time)>);
 
-impl Accusers {
-    pub(crate) fn translate(&mut self, to: &Translation) {
+impl DuplicateReports {
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self(accusers) = self;
         to.by_server(accusers);
     }
@@ -31,39 +31,40 @@ impl Membership {
     /// Takes in a report about another daemon with this id. The younger one gives way: this one if
     /// the other has been known for longer than this one runs, or if this one has never seen a
     /// quorum.
-    pub(crate) fn on_duplicate(&mut self, cx: &mut Ctx, by: usize, word: Duplicate) {
+    pub(crate) fn on_duplicate(&mut self, cx: &mut Ctx, by: usize, word: DuplicateNotice) {
         let known = Duration::from_millis(word.known_ms.into());
         cx.report_duplicate(cx.config.me, word.other);
         if known.is_zero() {
-            cx.channel.refused.elsewhere.insert(cx.config.me, (word.other, cx.now, true));
+            cx.channel.refused.seen_at_other_address.insert(cx.config.me, (word.other, cx.now, true));
             return;
         }
         if self.ever_had_quorum && cx.now.since(cx.started) >= known {
             return;
         }
-        self.accusers.0.insert(by, (word.other, cx.now));
-        self.weigh_accusers(cx);
+        self.duplicate_reports.0.insert(by, (word.other, cx.now));
+        self.evaluate_duplicate_reports(cx);
     }
 
     /// Gives way to another daemon with this id, unless a member that does not report it has
     /// accepted this one. During startup, this takes reports by a quorum of voters. Until it is
     /// decided, this node takes nothing.
-    pub(crate) fn weigh_accusers(&mut self, cx: &mut Ctx) {
-        self.accusers.0.retain(|_, (_, at)| cx.now.since(*at) <= limits::DUPLICATE_MEMORY);
-        let Some((other, _)) = self.accusers.0.values().next().copied() else { return };
-        let voters = self.accusers.0.keys().filter(|server| cx.config.voters.contains(server)).count();
-        let young = cx.now.since(cx.started) < cx.grace();
+    pub(crate) fn evaluate_duplicate_reports(&mut self, cx: &mut Ctx) {
+        self.duplicate_reports.0.retain(|_, (_, at)| cx.now.since(*at) <= limits::DUPLICATE_ID_WINDOW);
+        let Some((other, _)) = self.duplicate_reports.0.values().next().copied() else { return };
+        let voters =
+            self.duplicate_reports.0.keys().filter(|server| cx.config.voters.contains(server)).count();
+        let young = cx.now.since(cx.started) < cx.startup_grace();
         if self.is_accepted(cx.now) || young && voters < cx.config.quorum {
             return;
         }
-        self.accusers.0.clear();
+        self.duplicate_reports.0.clear();
         match &mut self.leaving {
-            Some(leaving) => leaving.refused = leaving.refused.or(Some(other)),
+            Some(leaving) => leaving.duplicate_at = leaving.duplicate_at.or(Some(other)),
             // This node releases its items, but must not say goodbye in the name of the other
             // daemon.
-            None => self.leaving = Some(Leaving { refused: Some(other), ..Leaving::default() }),
+            None => self.leaving = Some(LeaveState { duplicate_at: Some(other), ..LeaveState::default() }),
         }
-        cx.news.items = true;
+        cx.changes.step_all_items = true;
         for server in cx.others() {
             self.drop_case(cx, server);
         }
@@ -71,9 +72,9 @@ impl Membership {
 
     /// Returns whether a member that reports no other daemon has recently answered this one.
     pub(crate) fn is_accepted(&self, now: Time) -> bool {
-        let lately = |at: Time| now.since(at) <= limits::DUPLICATE_MEMORY;
-        self.records.all().any(|(server, record)| {
-            !self.accusers.0.contains_key(&server) && record.proven.is_some_and(lately)
+        let lately = |at: Time| now.since(at) <= limits::DUPLICATE_ID_WINDOW;
+        self.records.iter().any(|(server, record)| {
+            !self.duplicate_reports.0.contains_key(&server) && record.last_proven_alive.is_some_and(lately)
         })
     }
 }

@@ -2,36 +2,36 @@
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
-use crate::rules::loss::Purpose;
+use crate::rules::loss::PingPurpose;
 
 impl Membership {
     /// Pings the holder of an item, unless that was done a moment ago and not before `since`. The
     /// next step of the item follows after a pause.
-    pub(crate) fn ask_holder(&mut self, cx: &mut Ctx, at: ItemRef, holder: usize, since: Time) {
-        let (last, pause) = (self.records.of(holder).asked, cx.item_pause());
+    pub(crate) fn ping_holder(&mut self, cx: &mut Ctx, at: ItemRef, holder: usize, since: Time) {
+        let (last, pause) = (self.records.get(holder).holder_pinged_at, cx.item_retry_interval());
         if last.is_none_or(|last| last < since || cx.now.since(last) >= pause) {
-            self.records.at(holder).asked = Some(cx.now);
-            self.ping(cx, holder, Purpose::Probe);
+            self.records.get_mut(holder).holder_pinged_at = Some(cx.now);
+            self.ping(cx, holder, PingPurpose::Probe);
         }
-        cx.timers.set_earlier(Timer::Item(at), cx.now + pause);
+        cx.timers.set_earlier(NodeTimer::Item(at), cx.now + pause);
     }
 
     /// Returns when the newest ping that a server answered was sent.
-    pub(crate) fn proven(&self, server: usize) -> Option<Time> {
-        self.records.of(server).proven
+    pub(crate) fn last_proven_alive(&self, server: usize) -> Option<Time> {
+        self.records.get(server).last_proven_alive
     }
 
     /// Returns whether a server has answered since the last stall of this node. Its messages that
     /// waited in the socket during the stall may be outdated by newer ones behind them.
     pub(crate) fn answers_since_stall(&self, server: usize) -> bool {
-        let Some(stall) = self.distrust_before else { return true };
-        self.proven(server).is_some_and(|proven| proven >= stall)
+        let Some(stall) = self.last_stall else { return true };
+        self.last_proven_alive(server).is_some_and(|proven| proven >= stall)
     }
 
     /// Pings a successor that has not answered since the last stall.
-    pub(crate) fn ask_successor(&mut self, cx: &mut Ctx, at: ItemRef, successor: usize) {
-        self.ask_holder(cx, at, successor, self.distrust_before.unwrap_or(Time::ZERO));
+    pub(crate) fn ping_successor(&mut self, cx: &mut Ctx, at: ItemRef, successor: usize) {
+        self.ping_holder(cx, at, successor, self.last_stall.unwrap_or(Time::ZERO));
     }
 }

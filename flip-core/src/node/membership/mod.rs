@@ -5,18 +5,18 @@ pub(crate) mod config_skew;
 pub(crate) mod contact;
 pub(crate) mod damping;
 pub(crate) mod duplicate;
-pub(crate) mod electorates;
+pub(crate) mod feature_versions;
 pub(crate) mod holders;
 pub(crate) mod leaving;
-pub(crate) mod levels;
-pub(crate) mod paths;
+pub(crate) mod liveness;
+pub(crate) mod probe_schedule;
 pub(crate) mod probing;
 pub(crate) mod records;
 pub(crate) mod removed;
-pub(crate) mod signs;
 pub(crate) mod stall;
-pub(crate) mod turns;
+pub(crate) mod transports;
 pub(crate) mod verdicts;
+pub(crate) mod voter_sets;
 pub(crate) mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,53 +29,53 @@ use crate::base::coverage::reached;
 use crate::base::id::{Peer, ShortId};
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::config::translation::Translation;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::cases::Case;
-use crate::node::membership::duplicate::Accusers;
-use crate::node::membership::electorates::FormerElectorates;
-use crate::node::membership::leaving::Leaving;
+use crate::node::membership::duplicate::DuplicateReports;
+use crate::node::membership::leaving::LeaveState;
+use crate::node::membership::probe_schedule::ProbeSchedule;
 use crate::node::membership::records::ServerRecords;
-use crate::node::membership::removed::Outside;
-use crate::node::membership::stall::StallQuestions;
-use crate::node::membership::turns::Turns;
-use crate::node::membership::witness::Witness;
-use crate::rules::ballot::Ballots;
-use crate::rules::loss::Pings;
+use crate::node::membership::removed::RemovalDetector;
+use crate::node::membership::stall::StallBackoff;
+use crate::node::membership::voter_sets::FormerVoterSets;
+use crate::node::membership::witness::WitnessPings;
+use crate::rules::ballot::BallotBox;
+use crate::rules::loss::PingTracker;
 use crate::rules::swim::Swim;
-use crate::rules::view::{Life, View};
-use crate::wire::message::About;
+use crate::rules::view::{Liveness, MembershipView};
+use crate::wire::message::MemberId;
 
 impl Membership {
     /// Creates the membership of a node that has seen no other server yet.
     pub(crate) fn new(swim: Swim, config: &Config, seed: &[u8; 32], now: Time) -> Self {
         Self {
             swim,
-            view: View::new(config.servers.len(), now),
-            ballots: Ballots::default(),
-            pings: Pings::default(),
+            view: MembershipView::new(config.servers.len(), now),
+            ballots: BallotBox::default(),
+            pings: PingTracker::default(),
             cases: BTreeMap::new(),
             ballot_seq: 0,
             records: ServerRecords::default(),
-            apart: BTreeSet::new(),
-            witness: Witness::default(),
-            turns: Turns::default(),
-            greeting_pause: Duration::from_millis(50),
-            distrust_before: None,
-            alone_since: None,
-            asking: StallQuestions::default(),
+            skewed_servers: BTreeSet::new(),
+            witness: WitnessPings::default(),
+            probe_schedule: ProbeSchedule::default(),
+            discovery_interval: Duration::from_millis(50),
+            last_stall: None,
+            isolated_since: None,
+            stall_backoff: StallBackoff::default(),
             has_quorum: false,
             ever_had_quorum: false,
-            first_quorum: None,
+            first_quorum_at: None,
             leaving: None,
-            removal: Outside::new(seed),
-            accusers: Accusers::default(),
-            formers: FormerElectorates::default(),
+            removal: RemovalDetector::new(seed),
+            duplicate_reports: DuplicateReports::default(),
+            former_voter_sets: FormerVoterSets::default(),
         }
     }
 
     /// Continues with another config.
-    pub(crate) fn translate(&mut self, cx: &Ctx, to: &Translation) {
+    pub(crate) fn reindex(&mut self, cx: &Ctx, to: &IndexMap) {
         let Self {
             swim: _,
             view,
@@ -84,47 +84,47 @@ impl Membership {
             cases,
             ballot_seq: _,
             records,
-            apart,
+            skewed_servers: apart,
             witness: _,
-            turns,
-            greeting_pause: _,
-            distrust_before: _,
-            alone_since: _,
-            asking: _,
+            probe_schedule: turns,
+            discovery_interval: _,
+            last_stall: _,
+            isolated_since: _,
+            stall_backoff: _,
             has_quorum: _,
             ever_had_quorum: _,
-            first_quorum: _,
+            first_quorum_at: _,
             leaving,
             removal: _,
-            accusers,
-            formers: _,
+            duplicate_reports: accusers,
+            former_voter_sets: _,
         } = self;
-        view.translate(to, cx.now);
-        ballots.translate(to);
-        pings.translate(to);
+        view.reindex(to, cx.now);
+        ballots.reindex(to);
+        pings.reindex(to);
         to.by_server(cases);
-        cases.values_mut().for_each(|case| case.translate(to));
-        records.translate(to);
+        cases.values_mut().for_each(|case| case.reindex(to));
+        records.reindex(to);
         *apart = records.with_other_config(cx);
-        turns.translate(to);
-        if let Some(waiting) = leaving.as_mut().and_then(|leaving| leaving.waiting.as_mut()) {
+        turns.reindex(to);
+        if let Some(waiting) = leaving.as_mut().and_then(|leaving| leaving.unacknowledged.as_mut()) {
             to.set_of_servers(waiting);
         }
-        accusers.translate(to);
+        accusers.reindex(to);
     }
 
     /// Starts to look for the other servers. `everybody` is true if all servers probe each other.
-    pub(crate) fn begin(&mut self, cx: &mut Ctx, everybody: bool) {
+    pub(crate) fn start(&mut self, cx: &mut Ctx, everybody: bool) {
         self.view.alive(cx.config.me, cx.generation, cx.now);
-        cx.timers.set(Timer::Greet, cx.now);
+        cx.timers.set(NodeTimer::Greet, cx.now);
         if cx.config.servers.len() < 2 {
             return;
         }
         if everybody {
-            self.begin_turns(cx);
+            self.start_mesh_probes(cx);
         }
-        cx.timers.set(Timer::Digest, cx.now + cx.config.timing.digest_interval);
-        cx.timers.set(Timer::Paths, cx.now + cx.grace());
+        cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval);
+        cx.timers.set(NodeTimer::TransportProbe, cx.now + cx.startup_grace());
         self.wait_for_unseen(cx);
     }
 
@@ -140,35 +140,35 @@ impl Membership {
         }
         let named: Vec<_> = cx.others().filter(|server| !cx.config.servers[*server].retired).collect();
         let is = |server: &&usize, up: bool| match self.view.get(**server).life {
-            Life::Up => up,
-            Life::Down | Life::Left => !up,
-            Life::Unknown => false,
+            Liveness::Up => up,
+            Liveness::Down | Liveness::Left => !up,
+            Liveness::Unknown => false,
         };
         let peers = |up: bool| -> Vec<Peer> {
             named.iter().filter(|server| is(server, up)).map(|server| self.peer(cx, *server)).collect()
         };
         let (up, over) = (peers(true), peers(false));
         let over = over.into_iter().filter(|peer| peer.generation > 0);
-        let everybody = self.everybody_probed(cx);
+        let everybody = self.is_full_mesh(cx);
         let rng = StdRng::from_seed(cx.rng.random());
-        self.swim.begin_anew((&cx.config.timing, everybody), up.into_iter(), over, rng, cx.now);
+        self.swim.restart((&cx.config.timing, everybody), up.into_iter(), over, rng, cx.now);
         if everybody && cx.config.servers.len() > 1 {
-            self.begin_turns(cx);
+            self.start_mesh_probes(cx);
         } else {
-            self.end_turns(cx);
+            self.stop_mesh_probes(cx);
         }
-        if cx.config.servers.len() > 1 && !cx.timers.has(&Timer::Digest) {
-            cx.timers.set(Timer::Digest, cx.now + cx.config.timing.digest_interval);
+        if cx.config.servers.len() > 1 && !cx.timers.has(&NodeTimer::Digest) {
+            cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval);
         }
         if self.leaving.is_none() && after.iter().any(|server| !before.contains(server)) {
             reached!("adopt: a server is new");
             self.wait_for_unseen(cx);
-            self.greet_soon(cx);
+            self.schedule_discovery(cx);
         }
     }
 
-    pub(crate) fn about(&self, cx: &Ctx, server: usize) -> About {
-        About { id: cx.config.servers[server].short.0, generation: self.view.get(server).generation }
+    pub(crate) fn member_id(&self, cx: &Ctx, server: usize) -> MemberId {
+        MemberId { id: cx.config.servers[server].short.0, generation: self.view.get(server).generation }
     }
 
     pub(crate) fn peer(&self, cx: &Ctx, server: usize) -> Peer {
@@ -183,28 +183,28 @@ impl Membership {
 /// The knowledge of a node about the other servers, and about its own place among them.
 pub(crate) struct Membership {
     pub(crate) swim: Swim,
-    pub(crate) view: View,
-    ballots: Ballots,
-    pub(crate) pings: Pings,
+    pub(crate) view: MembershipView,
+    ballots: BallotBox,
+    pub(crate) pings: PingTracker,
     pub(crate) cases: BTreeMap<usize, Case>,
     ballot_seq: u32,
     records: ServerRecords,
     /// The servers that work with another config. This is asked for each item.
-    apart: BTreeSet<usize>,
-    pub(crate) witness: Witness,
-    turns: Turns,
-    greeting_pause: Duration,
+    skewed_servers: BTreeSet<usize>,
+    pub(crate) witness: WitnessPings,
+    probe_schedule: ProbeSchedule,
+    discovery_interval: Duration,
     /// When the last stall of this node was noticed. Pongs from before do not prove contact.
-    distrust_before: Option<Time>,
+    last_stall: Option<Time>,
     /// Since when this node has seen no quorum in its current session.
-    alone_since: Option<Time>,
-    asking: StallQuestions,
+    isolated_since: Option<Time>,
+    stall_backoff: StallBackoff,
     pub(crate) has_quorum: bool,
     pub(crate) ever_had_quorum: bool,
     /// When this node first saw a quorum.
-    pub(crate) first_quorum: Option<Time>,
-    pub(crate) leaving: Option<Leaving>,
-    pub(crate) removal: Outside,
-    accusers: Accusers,
-    pub(crate) formers: FormerElectorates,
+    pub(crate) first_quorum_at: Option<Time>,
+    pub(crate) leaving: Option<LeaveState>,
+    pub(crate) removal: RemovalDetector,
+    duplicate_reports: DuplicateReports,
+    pub(crate) former_voter_sets: FormerVoterSets,
 }

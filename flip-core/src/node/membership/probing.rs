@@ -8,78 +8,79 @@ use rand::seq::SliceRandom;
 use crate::base::event::CaseCause;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
-use crate::node::membership::turns::Pace;
-use crate::rules::loss::{InFlight, Purpose};
+use crate::node::membership::probe_schedule::ProbeTiming;
+use crate::rules::loss::{PendingPing, PingPurpose};
 use crate::wire::message::{Message, Ping};
 
 /// Largest number of servers that are greeted in one turn. A greeting makes two servers known to
 /// each other. So if a large cluster starts all at once, a few turns cost half as much as greeting
 /// everybody at once.
-const GREETED: usize = 32;
+const MAX_DISCOVERY_PINGS: usize = 32;
 
 impl Membership {
     /// Sends a ping to a server.
-    pub(crate) fn ping(&mut self, cx: &mut Ctx, to: usize, purpose: Purpose) {
-        if self.cases.contains_key(&to) && !cx.channel.ways.is_empty() {
+    pub(crate) fn ping(&mut self, cx: &mut Ctx, to: usize, purpose: PingPurpose) {
+        if self.cases.contains_key(&to) && !cx.channel.paths.is_empty() {
             let addr = cx.addr_of(to);
-            cx.channel.ways.doubt(addr, cx.now);
-            cx.report_ways_to(addr);
+            cx.channel.paths.suspect(addr, cx.now);
+            cx.send_path_report(addr);
         }
         let nonce = cx.rng.random();
-        self.pings.sent(nonce, InFlight { to, sent: cx.now, purpose });
-        let message = Message::Ping(self.ping_of(cx, to, nonce));
+        self.pings.sent(nonce, PendingPing { to, sent: cx.now, purpose });
+        let message = Message::Ping(self.build_ping(cx, to, nonce));
         cx.send(to, &message);
-        self.ask_level(cx, to);
-        cx.channel.outbox.pinged(to);
+        self.request_feature_version(cx, to);
+        cx.channel.outbox.record_ping(to);
     }
 
     /// Starts to take turns with each other server, because all servers probe each other.
-    pub(crate) fn begin_turns(&mut self, cx: &mut Ctx) {
+    pub(crate) fn start_mesh_probes(&mut self, cx: &mut Ctx) {
         let interval = cx.config.timing.probe_interval;
         for server in cx.others() {
             let part = cx.rng.random_range(0.5..1.0);
-            cx.timers.set_earlier(Timer::Turn(server), cx.now + interval.mul_f64(part));
+            cx.timers.set_earlier(NodeTimer::ProbeTurn(server), cx.now + interval.mul_f64(part));
         }
     }
 
     /// Ends all turns, because the SWIM layer probes the servers.
-    pub(crate) fn end_turns(&mut self, cx: &mut Ctx) {
-        self.turns.forget();
+    pub(crate) fn stop_mesh_probes(&mut self, cx: &mut Ctx) {
+        self.probe_schedule.clear();
         for server in cx.others() {
-            cx.timers.cancel(Timer::Turn(server));
-            cx.timers.cancel(Timer::Answer(server));
+            cx.timers.cancel(NodeTimer::ProbeTurn(server));
+            cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }
     }
 
     /// Returns the pace of the turns with a server.
-    pub(crate) fn pace(&self, cx: &Ctx, server: usize) -> Pace {
-        Pace {
+    pub(crate) fn probe_timing(&self, cx: &Ctx, server: usize) -> ProbeTiming {
+        ProbeTiming {
             interval: cx.config.timing.probe_interval,
             round_trip: self.pings.round_trip(server).unwrap_or_default(),
-            first: cx.config.me < server,
+            goes_first: cx.config.me < server,
         }
     }
 
     /// Pings a server, because it is this node's turn or the server has missed its own.
-    pub(crate) fn take_turn(&mut self, cx: &mut Ctx, server: usize) {
+    pub(crate) fn on_probe_timer(&mut self, cx: &mut Ctx, server: usize) {
         if !self.view.is_up(server) {
             // Until it is up, it gets greetings.
-            cx.timers.set(Timer::Turn(server), cx.now + cx.config.timing.probe_interval);
+            cx.timers.set(NodeTimer::ProbeTurn(server), cx.now + cx.config.timing.probe_interval);
             return;
         }
-        let (next, is_first) = self.turns.pings(server, self.pace(cx, server), cx.now);
-        cx.timers.set(Timer::Turn(server), next);
-        self.ping(cx, server, Purpose::Probe);
+        let (next, is_first) =
+            self.probe_schedule.on_ping_sent(server, self.probe_timing(cx, server), cx.now);
+        cx.timers.set(NodeTimer::ProbeTurn(server), next);
+        self.ping(cx, server, PingPurpose::Probe);
         if is_first {
-            cx.timers.set(Timer::Answer(server), cx.now + cx.config.timing.open_after());
+            cx.timers.set(NodeTimer::ProbeTimeout(server), cx.now + cx.config.timing.open_after());
         }
     }
 
     /// Opens a case about a server if it did not answer the ping of a turn.
-    pub(crate) fn look_for_answer(&mut self, cx: &mut Ctx, server: usize) {
-        if let Some(sent) = self.turns.look(server)
+    pub(crate) fn on_probe_timeout(&mut self, cx: &mut Ctx, server: usize) {
+        if let Some(sent) = self.probe_schedule.take_unchecked(server)
             && self.view.is_up(server)
             && self.pings.last_pong(server).is_none_or(|pong| pong < sent)
         {
@@ -89,10 +90,12 @@ impl Membership {
 
     /// Notes the ping of another server, which proves that it is alive, and plans the next turn.
     pub(crate) fn note_ping(&mut self, cx: &mut Ctx, server: usize) {
-        if cx.timers.has(&Timer::Turn(server)) {
-            let proven = self.proven(server);
-            if let Some(due) = self.turns.is_pinged(server, self.pace(cx, server), proven, cx.now) {
-                cx.timers.set(Timer::Turn(server), due);
+        if cx.timers.has(&NodeTimer::ProbeTurn(server)) {
+            let proven = self.last_proven_alive(server);
+            if let Some(due) =
+                self.probe_schedule.on_ping_received(server, self.probe_timing(cx, server), proven, cx.now)
+            {
+                cx.timers.set(NodeTimer::ProbeTurn(server), due);
             }
         }
     }
@@ -101,7 +104,7 @@ impl Membership {
     /// A probe from before a stall does not count, because it may have been answered during the
     /// stall.
     pub(crate) fn on_probe_failed(&mut self, cx: &mut Ctx, server: usize, sent: Time) {
-        if self.distrust_before.is_none_or(|stall| sent >= stall)
+        if self.last_stall.is_none_or(|stall| sent >= stall)
             && self.last_heard(server).is_none_or(|heard| heard < sent)
         {
             self.open_case(cx, server, CaseCause::ProbeFailed);
@@ -109,53 +112,53 @@ impl Membership {
     }
 
     /// Greets servers that are not up. This never ends, but the pauses grow.
-    pub(crate) fn greet(&mut self, cx: &mut Ctx) {
+    pub(crate) fn discover_peers(&mut self, cx: &mut Ctx) {
         if self.leaving.is_some() {
             return;
         }
-        if self.removal.is_cut_off() && cx.now > cx.started {
-            self.ask_if_removed(cx);
+        if self.removal.is_isolated() && cx.now > cx.started {
+            self.query_removal(cx);
         } else if self.startup_until(cx, cx.now).is_none() && (!self.view.all_up() || self.is_removed()) {
-            self.ask_the_silent(cx);
+            self.query_silent_voters(cx);
         }
         let mut missing: Vec<_> = match self.view.all_up() {
             true => Vec::new(),
             false => cx.others().filter(|server| !self.view.is_up(*server)).collect(),
         };
         missing.shuffle(&mut cx.rng);
-        missing.truncate(GREETED);
+        missing.truncate(MAX_DISCOVERY_PINGS);
         for server in &missing {
-            self.ping(cx, *server, Purpose::Probe);
+            self.ping(cx, *server, PingPurpose::Probe);
         }
         if !missing.is_empty() {
-            cx.greet_elsewhere(&missing);
+            cx.greet_other_addresses(&missing);
         }
         let jitter = cx.rng.random_range(0.8..1.2);
-        cx.timers.set(Timer::Greet, cx.now + self.greeting_pause.mul_f64(jitter));
-        self.greeting_pause = (self.greeting_pause * 2).min(limits::GREETING_PAUSE);
+        cx.timers.set(NodeTimer::Greet, cx.now + self.discovery_interval.mul_f64(jitter));
+        self.discovery_interval = (self.discovery_interval * 2).min(limits::MAX_GREETING_BACKOFF);
     }
 
     /// Plans a greeting at once, because something has changed.
-    pub(crate) fn greet_soon(&mut self, cx: &mut Ctx) {
-        self.greeting_pause = Duration::from_millis(50);
-        cx.timers.set(Timer::Greet, cx.now);
+    pub(crate) fn schedule_discovery(&mut self, cx: &mut Ctx) {
+        self.discovery_interval = Duration::from_millis(50);
+        cx.timers.set(NodeTimer::Greet, cx.now);
     }
 
     /// Takes in a pong, and closes the case about its sender.
     pub(crate) fn on_pong(&mut self, cx: &mut Ctx, server: usize, pong: Ping) {
         let Some(ping) = self.pings.answered(pong.nonce, server, cx.now) else { return };
-        cx.tally.round_trips.add(cx.now.since(ping.sent));
-        if self.turns.answered(server, ping.sent) {
-            cx.timers.cancel(Timer::Answer(server));
+        cx.counters.round_trips.add(cx.now.since(ping.sent));
+        if self.probe_schedule.on_pong(server, ping.sent) {
+            cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }
-        let record = self.records.at(server);
-        record.proven = record.proven.max(Some(ping.sent));
-        if record.asked.take().is_some() {
-            cx.news.items = true;
+        let record = self.records.get_mut(server);
+        record.last_proven_alive = record.last_proven_alive.max(Some(ping.sent));
+        if record.holder_pinged_at.take().is_some() {
+            cx.changes.step_all_items = true;
         }
         match ping.purpose {
-            Purpose::Probe | Purpose::Case => {}
-            Purpose::Contact(subject) => {
+            PingPurpose::Probe | PingPurpose::Case => {}
+            PingPurpose::Contact(subject) => {
                 // The server may have lost its vote since it was pinged.
                 let votes = cx.config.voters.contains(&server);
                 if let Some(case) = self.cases.get_mut(&subject).filter(|_| votes) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::time::Time;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 
 /// One record for each server of which there is something to remember.
 #[derive(Debug, Default)]
@@ -13,41 +13,41 @@ pub(crate) struct ServerRecords(BTreeMap<usize, ServerRecord>);
 #[derive(Debug)]
 pub(crate) struct ServerRecord {
     /// When it was last heard.
-    pub(super) heard: Option<Time>,
+    pub(super) last_heard: Option<Time>,
     /// When it was heard again after a silence.
-    pub(super) back: Option<Time>,
+    pub(super) contact_restored_at: Option<Time>,
     /// When the newest ping that it answered was sent.
-    pub(super) proven: Option<Time>,
+    pub(super) last_proven_alive: Option<Time>,
     /// When it was last pinged because of the items that it holds.
-    pub(super) asked: Option<Time>,
+    pub(super) holder_pinged_at: Option<Time>,
     /// How new it is, once it has stated that.
-    pub(super) level: Option<u16>,
+    pub(super) feature_version: Option<u16>,
     /// The recent verdicts on it, by generation.
     pub(super) flaps: BTreeMap<u64, Time>,
     /// The newest verdict on it, while voters have not acknowledged that.
-    pub(super) spreading: Option<SpreadingVerdict>,
-    pub(super) config: StatedConfig,
+    pub(super) verdict_broadcast: Option<VerdictBroadcast>,
+    pub(super) config: PeerConfigState,
 }
 
 /// How far a verdict has spread.
 #[derive(Clone, Debug, Default, Hash)]
-pub(crate) struct SpreadingVerdict {
+pub(crate) struct VerdictBroadcast {
     /// The voters that have not acknowledged it.
-    pub(super) waiting: BTreeSet<usize>,
+    pub(super) unacknowledged: BTreeSet<usize>,
     /// How often it was sent.
-    pub(super) tries: u32,
+    pub(super) attempts: u32,
 }
 
 /// The config that a server works with, as far as it is known.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct StatedConfig {
+pub(super) struct PeerConfigState {
     /// The digest that it stated last.
     pub(super) digest: Option<u32>,
     /// The `voters_hash` and the `content_hash` that it stated last.
-    pub(super) content: Option<(u32, u64)>,
+    pub(super) hashes: Option<(u32, u64)>,
     /// The same, if they differed from this node's since it last changed its config. The server is
     /// reported when it states the same difference again.
-    pub(super) doubted: Option<(u32, u64)>,
+    pub(super) suspected_skew: Option<(u32, u64)>,
     /// True if it was reported to the operator because of its config.
     pub(super) is_reported: bool,
 }
@@ -55,47 +55,47 @@ pub(super) struct StatedConfig {
 impl ServerRecord {
     const fn new() -> Self {
         Self {
-            heard: None,
-            back: None,
-            proven: None,
-            asked: None,
-            level: None,
+            last_heard: None,
+            contact_restored_at: None,
+            last_proven_alive: None,
+            holder_pinged_at: None,
+            feature_version: None,
             flaps: BTreeMap::new(),
-            spreading: None,
-            config: StatedConfig { digest: None, content: None, doubted: None, is_reported: false },
+            verdict_broadcast: None,
+            config: PeerConfigState { digest: None, hashes: None, suspected_skew: None, is_reported: false },
         }
     }
 }
 
 impl ServerRecords {
     /// Returns the record of a server, which is empty if there is nothing to remember.
-    pub(super) fn of(&self, server: usize) -> &ServerRecord {
+    pub(super) fn get(&self, server: usize) -> &ServerRecord {
         static EMPTY: ServerRecord = ServerRecord::new();
         self.0.get(&server).unwrap_or(&EMPTY)
     }
 
     /// Returns the record of a server to write into it.
-    pub(super) fn at(&mut self, server: usize) -> &mut ServerRecord {
+    pub(super) fn get_mut(&mut self, server: usize) -> &mut ServerRecord {
         self.0.entry(server).or_insert_with(ServerRecord::new)
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = (usize, &ServerRecord)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (usize, &ServerRecord)> {
         self.0.iter().map(|(server, record)| (*server, record))
     }
 
-    pub(super) fn all_mut(&mut self) -> impl Iterator<Item = &mut ServerRecord> {
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut ServerRecord> {
         self.0.values_mut()
     }
 
     /// Continues with another config. Whether that of a server still differs is to be found out
     /// anew.
-    pub(super) fn translate(&mut self, to: &Translation) {
+    pub(super) fn reindex(&mut self, to: &IndexMap) {
         to.by_server(&mut self.0);
         for record in self.0.values_mut() {
-            if let Some(verdict) = &mut record.spreading {
-                to.set_of_servers(&mut verdict.waiting);
+            if let Some(verdict) = &mut record.verdict_broadcast {
+                to.set_of_servers(&mut verdict.unacknowledged);
             }
-            record.config = StatedConfig { doubted: None, is_reported: false, ..record.config };
+            record.config = PeerConfigState { suspected_skew: None, is_reported: false, ..record.config };
         }
     }
 }
@@ -103,11 +103,14 @@ impl ServerRecords {
 #[cfg(any(test, feature = "sim"))]
 impl crate::node::membership::Membership {
     /// Returns what each datagram and verdict changes.
-    pub(crate) fn voices_and_verdicts(&self) -> Vec<(usize, Option<Time>, &Option<SpreadingVerdict>)> {
-        self.records.all().map(|(server, record)| (server, record.heard, &record.spreading)).collect()
+    pub(crate) fn last_heard_and_broadcasts(&self) -> Vec<(usize, Option<Time>, &Option<VerdictBroadcast>)> {
+        self.records
+            .iter()
+            .map(|(server, record)| (server, record.last_heard, &record.verdict_broadcast))
+            .collect()
     }
 
-    pub(crate) const fn ballots(&self) -> &crate::rules::ballot::Ballots {
+    pub(crate) const fn ballots(&self) -> &crate::rules::ballot::BallotBox {
         &self.ballots
     }
 }

@@ -32,90 +32,93 @@ use crate::base::event::Event;
 use crate::base::id::ShortId;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::catalog::{self, Key};
+use crate::catalog::{self, CatalogKey};
 use crate::config::VOTES;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
-use crate::wire::join::{Answer, Question, Said, Way, Wish, open, seal};
-use crate::wire::message::{Exchange, Leave};
+use crate::wire::join::{
+    JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
+};
+use crate::wire::message::{CatalogExchange, Leave};
 
 /// The answers to the question whether this server is in the cluster.
-pub(crate) struct Outside {
-    dice: StdRng,
+pub(crate) struct RemovalDetector {
+    rng: StdRng,
     /// True if this node sees no quorum, or no other server.
-    cut_off: bool,
-    asked: BTreeMap<ShortId, PlaceQuestion>,
+    isolated: bool,
+    queries: BTreeMap<ShortId, RemovalQuery>,
     /// When a voter with a quorum last said that it does not know this server.
-    unknown: Option<Time>,
+    reported_unknown_at: Option<Time>,
     /// When a server last said that it knows this one.
-    known: Option<Time>,
+    reported_known_at: Option<Time>,
     /// Servers that have not learned yet that this one released items.
-    untold: BTreeSet<ShortId>,
+    release_unreported: BTreeSet<ShortId>,
     /// True if this server had another address before it started.
-    pub(crate) moved: bool,
+    pub(crate) address_changed: bool,
     /// A server that has shown the edit that removed this one.
-    by: Option<ShortId>,
+    proven_by: Option<ShortId>,
 }
 
 /// The state of the questions to one server.
-struct PlaceQuestion {
+struct RemovalQuery {
     attempt: [u8; 16],
     challenge: [u8; 16],
     /// True if the last question stated that items were released.
-    told: bool,
+    release_reported: bool,
     /// True if the server knows this one. The next question asks for the new address.
-    knows: bool,
+    is_known: bool,
     /// True if the next question asks for the edit that removed this server.
-    proof: bool,
+    wants_proof: bool,
     /// When this node asked last while it saw a quorum.
-    last: Option<Time>,
+    last_sent: Option<Time>,
 }
 
-impl Outside {
+impl RemovalDetector {
     /// Creates the state of a node that has not asked yet. Its random numbers are derived from the
     /// node's `seed`, and leave those of the node as they are.
     pub(crate) fn new(seed: &[u8; 32]) -> Self {
         let seed = blake3::derive_key("flip questions of outsiders v1", seed);
         Self {
-            dice: StdRng::from_seed(seed),
-            cut_off: true,
-            asked: BTreeMap::new(),
-            unknown: None,
-            known: None,
-            untold: BTreeSet::new(),
-            moved: false,
-            by: None,
+            rng: StdRng::from_seed(seed),
+            isolated: true,
+            queries: BTreeMap::new(),
+            reported_unknown_at: None,
+            reported_known_at: None,
+            release_unreported: BTreeSet::new(),
+            address_changed: false,
+            proven_by: None,
         }
     }
 
-    pub(crate) const fn is_cut_off(&self) -> bool {
-        self.cut_off
+    pub(crate) const fn is_isolated(&self) -> bool {
+        self.isolated
     }
 }
 
 /// Returns the entry with which a server asks for a new address. The others ignore all other keys of
 /// a server that they know. If they have removed it meanwhile, the invalid key keeps it out.
-fn new_address(here: SocketAddr) -> String {
+fn address_change_entry(here: SocketAddr) -> String {
     json!({ "ip": here.ip(), "port": here.port(), VOTES: "as before" }).to_string()
 }
 
 impl Membership {
     /// Returns true while the cluster continues without this server, which then holds nothing.
     pub(crate) fn is_removed(&self) -> bool {
-        self.removal.by.is_some() || self.removal.cut_off && self.removal.unknown.is_some()
+        self.removal.proven_by.is_some()
+            || self.removal.isolated && self.removal.reported_unknown_at.is_some()
     }
 
     /// Asks the silent voters whether they have removed this server, though it sees a quorum.
-    pub(crate) fn ask_the_silent(&mut self, cx: &mut Ctx) {
+    pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {
         let silent = cx.config.voters.iter().filter(|voter| **voter != cx.config.me);
         let silent = silent.filter(|voter| !self.view.is_up(**voter));
         let shorts: BTreeSet<_> = silent.map(|voter| cx.config.servers[*voter].short).collect();
-        for short in shorts.into_iter().chain(self.removal.by) {
-            let last = self.removal.asked.get(&short).and_then(|asked| asked.last);
-            if last.is_none_or(|last| cx.now.since(last) >= limits::PLACE_MEMORY) {
-                self.ask_one_if_removed(cx, short);
-                if let Some(asked) = self.removal.asked.get_mut(&short) {
-                    asked.last = Some(cx.now);
+        for short in shorts.into_iter().chain(self.removal.proven_by) {
+            let last = self.removal.queries.get(&short).and_then(|asked| asked.last_sent);
+            if last.is_none_or(|last| cx.now.since(last) >= limits::MEMBERSHIP_RESPONSE_TTL) {
+                self.send_removal_query(cx, short);
+                if let Some(asked) = self.removal.queries.get_mut(&short) {
+                    asked.last_sent = Some(cx.now);
                 }
             }
         }
@@ -126,106 +129,124 @@ impl Membership {
         let is_heard = |voter: &&usize| **voter != cx.config.me && !self.cases.contains_key(*voter);
         let heard = cx.config.voters.iter().filter(is_heard).filter(|voter| self.view.is_up(**voter));
         if heard.count() + usize::from(cx.is_voter()) < cx.config.quorum {
-            self.ask_if_removed(cx);
+            self.query_removal(cx);
         }
     }
 
     /// Asks the voters whether they know this server. The question also states that items were
     /// released, if the receiver has not learned that yet.
-    pub(crate) fn ask_if_removed(&mut self, cx: &mut Ctx) {
+    pub(crate) fn query_removal(&mut self, cx: &mut Ctx) {
         let voters = cx.config.voters.iter().filter(|voter| **voter != cx.config.me);
         let mut asked: BTreeSet<_> = voters.map(|voter| cx.config.servers[*voter].short).collect();
-        asked.extend(&self.removal.untold);
+        asked.extend(&self.removal.release_unreported);
         for short in asked {
-            self.ask_one_if_removed(cx, short);
+            self.send_removal_query(cx, short);
         }
     }
 
     /// Asks one server whether it knows this one.
-    pub(crate) fn ask_one_if_removed(&mut self, cx: &mut Ctx, short: ShortId) {
+    pub(crate) fn send_removal_query(&mut self, cx: &mut Ctx, short: ShortId) {
         let Some(server) = cx.config.server_index(short) else {
-            self.removal.untold.remove(&short);
+            self.removal.release_unreported.remove(&short);
             return;
         };
-        let let_go = self.removal.untold.contains(&short);
-        let dice = &mut self.removal.dice;
-        let fresh = || PlaceQuestion {
+        let let_go = self.removal.release_unreported.contains(&short);
+        let dice = &mut self.removal.rng;
+        let fresh = || RemovalQuery {
             attempt: dice.random(),
             challenge: [0; 16],
-            told: false,
-            knows: false,
-            proof: false,
-            last: None,
+            release_reported: false,
+            is_known: false,
+            wants_proof: false,
+            last_sent: None,
         };
-        let asked = self.removal.asked.entry(short).or_insert_with(fresh);
-        asked.told = let_go;
+        let asked = self.removal.queries.entry(short).or_insert_with(fresh);
+        asked.release_reported = let_go;
         let id = cx.config.my().id.clone();
-        let wish = if asked.proof && !let_go {
-            Wish::Page(Some((catalog::bucket(Key::Server(id).hash()), None)))
-        } else if asked.knows && !let_go && self.removal.moved {
-            Wish::Enter { id, entry: new_address(cx.here()) }
+        let wish = if asked.wants_proof && !let_go {
+            JoinRequest::Page(Some((catalog::bucket(CatalogKey::Server(id).hash()), None)))
+        } else if asked.is_known && !let_go && self.removal.address_changed {
+            JoinRequest::Enter { id, entry: address_change_entry(cx.local_addr()) }
         } else {
-            Wish::Known { id, let_go }
+            JoinRequest::Known { id, let_go }
         };
-        let question = Question { attempt: asked.attempt, challenge: asked.challenge, wish };
+        let question = JoinRequestFrame { attempt: asked.attempt, challenge: asked.challenge, wish };
         let key = cx.channel.seals.ring().active_key();
-        let random = self.removal.dice.random();
-        let data = seal(key, &cx.config.cluster_id, Way::Question, &question, random);
+        let random = self.removal.rng.random();
+        let data = seal(key, &cx.config.cluster_id, JoinDirection::Question, &question, random);
         cx.open_stream(server, data);
     }
 
     /// Takes in the answer of a server to such a question. Returns the part of its catalog that
     /// shows whether this server was removed, if it was asked for.
-    pub(crate) fn on_removal_answer(&mut self, cx: &mut Ctx, frame: &[u8]) -> Option<(ShortId, Exchange)> {
-        let opened =
-            open::<Answer>(cx.channel.seals.ring().keys(), &cx.config.cluster_id, Way::Answer, frame);
-        let (_, Answer { attempt, said }) = opened?;
-        let mut all = self.removal.asked.iter_mut();
+    pub(crate) fn on_removal_response(
+        &mut self,
+        cx: &mut Ctx,
+        frame: &[u8],
+    ) -> Option<(ShortId, CatalogExchange)> {
+        let opened = open::<JoinResponseFrame>(
+            cx.channel.seals.ring().keys(),
+            &cx.config.cluster_id,
+            JoinDirection::Answer,
+            frame,
+        );
+        let (_, JoinResponseFrame { attempt, said }) = opened?;
+        let mut all = self.removal.queries.iter_mut();
         let (short, asked) = all.find(|(_, asked)| asked.attempt == attempt)?;
-        let (short, told) = (*short, asked.told);
+        let (short, told) = (*short, asked.release_reported);
         match said {
-            Said::Challenge(challenge) => {
+            JoinResponse::Challenge(challenge) => {
                 if std::mem::replace(&mut asked.challenge, challenge) != challenge {
-                    self.ask_one_if_removed(cx, short);
+                    self.send_removal_query(cx, short);
                 }
             }
-            Said::Entered => {
-                if self.removal.moved {
+            JoinResponse::Entered => {
+                if self.removal.address_changed {
                     // The next question is another one.
-                    (asked.attempt, asked.knows) = (self.removal.dice.random(), !asked.knows);
+                    (asked.attempt, asked.is_known) = (self.removal.rng.random(), !asked.is_known);
                 }
-                self.removal.untold.remove(&short);
-                self.removal.known = Some(cx.now);
+                self.removal.release_unreported.remove(&short);
+                self.removal.reported_known_at = Some(cx.now);
                 let was = self.is_removed();
-                self.removal.unknown = None;
-                self.removal.by.take_if(|by| *by == short);
-                cx.news.reach |= was;
+                self.removal.reported_unknown_at = None;
+                self.removal.proven_by.take_if(|by| *by == short);
+                cx.changes.reachability_changed |= was;
             }
-            Said::Unknown { quorum } => {
+            JoinResponse::Unknown { quorum } => {
                 if told {
-                    self.removal.untold.remove(&short);
+                    self.removal.release_unreported.remove(&short);
                     if let Some(server) = cx.config.server_index(short) {
                         self.on_leave_ack(cx, server, Leave { generation: cx.generation });
                     }
                 }
                 // A single voter may have a wrong config, so the recent answer of another one
                 // prevails.
-                let asked =
-                    self.removal.asked.get_mut(&short).filter(|_| quorum && self.removal.by.is_none());
+                let asked = self
+                    .removal
+                    .queries
+                    .get_mut(&short)
+                    .filter(|_| quorum && self.removal.proven_by.is_none());
                 if let Some(asked) = asked {
-                    asked.proof = true;
-                    self.ask_one_if_removed(cx, short);
+                    asked.wants_proof = true;
+                    self.send_removal_query(cx, short);
                 }
-                let lately = self.removal.known.is_some_and(|at| cx.now.since(at) < limits::PLACE_MEMORY);
+                let lately = self
+                    .removal
+                    .reported_known_at
+                    .is_some_and(|at| cx.now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL);
                 if quorum && !lately && self.leaving.is_none() {
                     let was = self.is_removed();
-                    self.removal.unknown = Some(cx.now);
+                    self.removal.reported_unknown_at = Some(cx.now);
                     self.report_removal(cx, was);
                 }
             }
-            Said::Refused { .. } => (asked.attempt, asked.knows) = (self.removal.dice.random(), false),
-            Said::Page(page) => return std::mem::take(&mut asked.proof).then_some((short, page)),
-            Said::Wait | Said::Answered(_) => {}
+            JoinResponse::Refused { .. } => {
+                (asked.attempt, asked.is_known) = (self.removal.rng.random(), false)
+            }
+            JoinResponse::Page(page) => {
+                return std::mem::take(&mut asked.wants_proof).then_some((short, page));
+            }
+            JoinResponse::Wait | JoinResponse::Answered(_) => {}
         }
         None
     }
@@ -233,7 +254,7 @@ impl Membership {
     /// Notes that a server has shown the edit that removed this one.
     pub(crate) fn note_removal(&mut self, cx: &mut Ctx, by: ShortId) {
         let was = self.is_removed();
-        self.removal.by = Some(by);
+        self.removal.proven_by = Some(by);
         self.report_removal(cx, was);
     }
 
@@ -242,31 +263,32 @@ impl Membership {
         if self.is_removed() && !was {
             reached!("outside: the cluster goes on without this server");
             cx.event(Event::Outside);
-            cx.news.reach = true;
+            cx.changes.reachability_changed = true;
         }
     }
 
     /// Notes whether this node is cut off: it sees no quorum, or no other server.
     pub(crate) fn note_isolation(&mut self, cx: &mut Ctx, cut_off: bool) {
-        if std::mem::replace(&mut self.removal.cut_off, cut_off) == cut_off {
+        if std::mem::replace(&mut self.removal.isolated, cut_off) == cut_off {
             return;
         }
         if !cut_off {
-            (self.removal.unknown, self.removal.known) = (None, None);
-            self.removal.untold.clear();
+            (self.removal.reported_unknown_at, self.removal.reported_known_at) = (None, None);
+            self.removal.release_unreported.clear();
             return;
         }
-        self.removal.unknown.take_if(|at| cx.now.since(*at) > limits::PLACE_MEMORY);
+        self.removal.reported_unknown_at.take_if(|at| cx.now.since(*at) > limits::MEMBERSHIP_RESPONSE_TTL);
         self.report_removal(cx, false);
-        self.greet_soon(cx);
+        self.schedule_discovery(cx);
     }
 
     /// Lets the other servers know that a removed server has released an item. They ignore its
     /// facts, and have to announce the item again, because neighbours still send to this host.
     pub(crate) fn note_release(&mut self, cx: &mut Ctx) {
         if self.is_removed() {
-            self.removal.untold = cx.others().map(|server| cx.config.servers[server].short).collect();
-            self.greet_soon(cx);
+            self.removal.release_unreported =
+                cx.others().map(|server| cx.config.servers[server].short).collect();
+            self.schedule_discovery(cx);
         }
     }
 
@@ -274,9 +296,9 @@ impl Membership {
     /// its goodbye may not know it.
     pub(crate) fn report_release(&mut self, cx: &mut Ctx, waiting: &BTreeSet<usize>) {
         let waiting = waiting.iter().map(|server| cx.config.servers[*server].short);
-        self.removal.untold = waiting.collect();
-        for short in self.removal.untold.clone() {
-            self.ask_one_if_removed(cx, short);
+        self.removal.release_unreported = waiting.collect();
+        for short in self.removal.release_unreported.clone() {
+            self.send_removal_query(cx, short);
         }
     }
 }

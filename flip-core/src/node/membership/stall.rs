@@ -10,37 +10,38 @@ use std::time::Duration;
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
-use crate::rules::loss::Purpose;
+use crate::rules::loss::PingPurpose;
 
 /// Shortest time between two rounds of questions.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const MIN_STALL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// When the others were last asked after a stall, and how soon they may be asked again.
 #[derive(Debug)]
-pub(crate) struct StallQuestions {
+pub(crate) struct StallBackoff {
     last: Option<Time>,
-    pause: Duration,
+    delay: Duration,
 }
 
-impl Default for StallQuestions {
+impl Default for StallBackoff {
     fn default() -> Self {
-        Self { last: None, pause: FIRST_PAUSE }
+        Self { last: None, delay: MIN_STALL_BACKOFF }
     }
 }
 
-impl StallQuestions {
+impl StallBackoff {
     /// Returns when to ask after a stall that was noticed at `now`.
     fn due(&self, now: Time) -> Time {
-        self.last.map_or(now, |last| (last + self.pause).max(now))
+        self.last.map_or(now, |last| (last + self.delay).max(now))
     }
 
     /// Notes that the others were asked. The next pause is longer, unless there was no stall for a
     /// while.
-    fn asked(&mut self, now: Time) {
-        let calm = self.last.is_none_or(|last| now.since(last) > 4 * limits::ASKING_PAUSE);
-        self.pause = if calm { FIRST_PAUSE } else { (2 * self.pause).min(limits::ASKING_PAUSE) };
+    fn note_probed(&mut self, now: Time) {
+        let calm = self.last.is_none_or(|last| now.since(last) > 4 * limits::MAX_STALL_PROBE_BACKOFF);
+        self.delay =
+            if calm { MIN_STALL_BACKOFF } else { (2 * self.delay).min(limits::MAX_STALL_PROBE_BACKOFF) };
         self.last = Some(now);
     }
 }
@@ -52,70 +53,70 @@ impl Membership {
     pub(crate) fn detect_stall(&mut self, cx: &mut Ctx) -> bool {
         let Some(due) = self.next_timeout(cx) else { return false };
         // Inputs that waited during the same stall do not count as another one.
-        let late = cx.now.since(self.distrust_before.map_or(due, |noticed| noticed.max(due)));
+        let late = cx.now.since(self.last_stall.map_or(due, |noticed| noticed.max(due)));
         if late <= cx.config.timing.window() / 2 {
             return false;
         }
         cx.event(Event::Stalled { late });
-        self.distrust_before = Some(cx.now);
+        self.last_stall = Some(cx.now);
         self.pings.forget();
         self.ballots.clear();
-        for server in self.turns.forget_asked() {
-            cx.timers.cancel(Timer::Answer(server));
+        for server in self.probe_schedule.clear_unchecked() {
+            cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }
-        self.void_cases(cx);
-        cx.timers.set_earlier(Timer::Ask, self.asking.due(cx.now));
+        self.discard_cases(cx);
+        cx.timers.set_earlier(NodeTimer::StallProbe, self.stall_backoff.due(cx.now));
         true
     }
 
     /// Returns true for half a window after a stall. By then, all ballots that still stand were
     /// repeated.
     pub(crate) fn has_just_stalled(&self, cx: &Ctx, now: Time) -> bool {
-        self.distrust_before.is_some_and(|stall| now.since(stall) <= cx.config.timing.window() / 2)
+        self.last_stall.is_some_and(|stall| now.since(stall) <= cx.config.timing.window() / 2)
     }
 
     /// Returns whether this node was stopped or starved so lately that it may take its own delay
     /// for a fault of the network.
-    pub(crate) fn was_late(&self, now: Time) -> bool {
-        self.distrust_before.is_some_and(|stall| now.since(stall) <= limits::STALL_MEMORY)
+    pub(crate) fn has_recent_stall(&self, now: Time) -> bool {
+        self.last_stall.is_some_and(|stall| now.since(stall) <= limits::STALL_RECOVERY_PERIOD)
     }
 
     /// Returns until when this node announces nothing after a stall. The others may have taken over
     /// its items meanwhile, and the messages that waited in its socket do not show that.
-    pub(crate) fn silent_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
-        let stall = self.distrust_before.filter(|_| self.has_just_stalled(cx, now))?;
+    pub(crate) fn announcements_suppressed_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
+        let stall = self.last_stall.filter(|_| self.has_just_stalled(cx, now))?;
         Some(stall + cx.config.timing.window() / 2 + Duration::from_millis(1))
     }
 
     /// Returns the end of this node's startup; none if it is over. Until then it waits for the
     /// statements of others before it announces items that it found on its host.
     pub(crate) fn startup_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
-        let until = match self.first_quorum {
+        let until = match self.first_quorum_at {
             Some(heard) => heard + cx.config.timing.window() / 2,
-            None => cx.started + cx.grace(),
+            None => cx.started + cx.startup_grace(),
         };
         (until > now).then_some(until)
     }
 
     /// Pings the voters that were not heard since the stall, because an old pong proves nothing,
     /// and greets the servers that are not up.
-    pub(crate) fn ask_voters(&mut self, cx: &mut Ctx) {
-        self.asking.asked(cx.now);
+    pub(crate) fn probe_voters_after_stall(&mut self, cx: &mut Ctx) {
+        self.stall_backoff.note_probed(cx.now);
         for voter in cx.config.voters.clone() {
             if voter != cx.config.me && self.view.is_up(voter) && !self.heard_since_stall(voter) {
-                self.ping(cx, voter, Purpose::Probe);
+                self.ping(cx, voter, PingPurpose::Probe);
             }
         }
-        self.greet_soon(cx);
+        self.schedule_discovery(cx);
     }
 
     pub(crate) fn heard_since_stall(&self, server: usize) -> bool {
-        self.distrust_before.is_none_or(|stall| self.last_heard(server).is_some_and(|at| at >= stall))
+        self.last_stall.is_none_or(|stall| self.last_heard(server).is_some_and(|at| at >= stall))
     }
 
     /// Returns true if a server answers, as far as this node can tell.
-    pub(crate) fn is_heard(&self, server: usize) -> bool {
-        self.heard_since_stall(server) && self.cases.get(&server).is_none_or(|case| !case.silent())
+    pub(crate) fn is_responsive(&self, server: usize) -> bool {
+        self.heard_since_stall(server) && self.cases.get(&server).is_none_or(|case| !case.is_silent())
     }
 
     /// Returns when the node has to be woken up if no input comes before.
@@ -169,7 +170,7 @@ mod tests {
             cluster.nodes[node] = TestCluster::node("abc", id, 2, cluster.now, &change);
             cluster.feed(node, Input::Timeout);
         }
-        cluster.run(cluster.nodes[0].parts.base.cx.grace() - MS(50));
+        cluster.run(cluster.nodes[0].parts.base.cx.startup_grace() - MS(50));
         let now = cluster.now;
         for node in 0..2 {
             let node = &mut cluster.nodes[node];
@@ -190,7 +191,7 @@ mod tests {
 
     #[test]
     fn who_stalls_again_and_again_asks_ever_less() {
-        let mut asking = StallQuestions::default();
+        let mut asking = StallBackoff::default();
         let mut asked = Vec::new();
         let mut waiting: Option<Time> = None;
         for millis in (0..60_000).step_by(10) {
@@ -200,7 +201,7 @@ mod tests {
             }
             if waiting.is_some_and(|at| at <= now) {
                 waiting = None;
-                asking.asked(now);
+                asking.note_probed(now);
                 asked.push(millis);
             }
         }
@@ -208,7 +209,7 @@ mod tests {
         assert!((30..40).contains(&asked.len()), "{asked:?}");
         let later = Time::from_millis(90_000);
         assert_eq!(asking.due(later), later, "after a calm time the first stall asks at once");
-        asking.asked(later);
-        assert_eq!(asking.due(later), later + FIRST_PAUSE);
+        asking.note_probed(later);
+        assert_eq!(asking.due(later), later + MIN_STALL_BACKOFF);
     }
 }

@@ -10,10 +10,10 @@ use crate::base::coverage::reached;
 use crate::base::event::Event;
 use crate::base::id::{Peer, ShortId};
 use crate::base::limits;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
-use crate::node::membership::records::SpreadingVerdict;
-use crate::wire::message::{About, Message, Verdict};
+use crate::node::membership::records::VerdictBroadcast;
+use crate::wire::message::{MemberId, Message, Verdict};
 
 impl Membership {
     /// Sends the newest verdict on `server` to another server, if there is one.
@@ -25,21 +25,21 @@ impl Membership {
 
     /// Takes in a verdict from another server.
     pub(crate) fn on_verdict(&mut self, cx: &mut Ctx, from: usize, verdict: Verdict) {
-        if !self.knows_electorate(cx, verdict.electorate) {
+        if !self.knows_voter_set(cx, verdict.electorate) {
             let own = cx.server_of(verdict.about) == Some(cx.config.me);
             if own && verdict.ballots.len() + 1 >= cx.config.quorum {
                 // This node was declared down because it was stopped, and the voters have changed
                 // meanwhile. If it believes the verdict, it only needs a new generation. If it does
                 // not, nobody listens to it.
                 self.accept_verdict(cx, cx.config.me, verdict);
-            } else if self.has_same_electorate(cx, from) != Some(true) {
+            } else if self.has_same_voter_set(cx, from) != Some(true) {
                 // If the sender has the same voters, there is no config skew: this node started
                 // after a change of the voters and does not know the earlier ones.
-                self.note_difference(cx, from);
+                self.report_config_skew(cx, from);
             }
             return;
         }
-        if !self.is_valid(cx, &verdict) {
+        if !self.is_valid_verdict(cx, &verdict) {
             return;
         }
         reached!("verdict: received from another");
@@ -59,7 +59,7 @@ impl Membership {
             if generation >= cx.generation {
                 reached!("verdict: at the node it is about");
                 self.note_flap(server, generation, cx.now);
-                cx.news.declared_down = Some(generation);
+                cx.changes.declared_down = Some(generation);
             }
             return;
         }
@@ -71,11 +71,11 @@ impl Membership {
         self.drop_case(cx, server);
         self.pings.gone(server);
         // That TCP passed while it lived does not mean that only UDP is blocked now.
-        self.forget_path(cx, server);
+        self.reset_transports(cx, server);
         let voters = verdict.ballots.iter().filter_map(|ballot| cx.server_of(*ballot)).collect();
-        cx.news.died.push(server);
+        cx.changes.servers_down.push(server);
         cx.event(Event::MemberDown { server, generation, voters });
-        self.spread_verdict(cx, server);
+        self.broadcast_verdict(cx, server);
         self.settle_after_verdict(cx);
     }
 
@@ -84,19 +84,19 @@ impl Membership {
     pub(crate) fn settle_after_verdict(&mut self, cx: &mut Ctx) {
         if self.others_near_verdict(cx, cx.now) {
             reached!("settle: placement waited for another case");
-            cx.news.settle = Some(cx.now + self.settle_time(cx));
+            cx.changes.placement_deadline = Some(cx.now + self.settle_time(cx));
         } else {
-            cx.news.place = true;
+            cx.changes.needs_placement = true;
         }
     }
 
     /// Lets the placement continue after a case has ended, unless another one is near a verdict.
     pub(crate) fn settle_after_case(&mut self, cx: &mut Ctx) {
-        cx.news.settled = !self.others_near_verdict(cx, cx.now);
+        cx.changes.cases_settled = !self.others_near_verdict(cx, cx.now);
     }
 
     /// Sends the newest verdict on `server` to every voter, and as a rumour to a few other servers.
-    pub(crate) fn spread_verdict(&mut self, cx: &mut Ctx, server: usize) {
+    pub(crate) fn broadcast_verdict(&mut self, cx: &mut Ctx, server: usize) {
         let voters: BTreeSet<_> = self
             .up_others(cx)
             .into_iter()
@@ -110,43 +110,47 @@ impl Membership {
             self.send_verdict(cx, other, server);
         }
         if cx.is_voter() && !voters.is_empty() {
-            self.records.at(server).spreading = Some(SpreadingVerdict { waiting: voters, tries: 0 });
-            self.repeat_verdict(cx, server);
+            self.records.get_mut(server).verdict_broadcast =
+                Some(VerdictBroadcast { unacknowledged: voters, attempts: 0 });
+            self.retransmit_verdict(cx, server);
         }
     }
 
-    /// Sends a verdict again to the voters that have not acknowledged it, at most `limits::REPEATS`
+    /// Sends a verdict again to the voters that have not acknowledged it, at most `limits::MAX_RETRANSMITS`
     /// times.
-    pub(crate) fn repeat_verdict(&mut self, cx: &mut Ctx, server: usize) {
+    pub(crate) fn retransmit_verdict(&mut self, cx: &mut Ctx, server: usize) {
         let Some(verdict) = self.view.get(server).verdict.clone() else { return };
         let up: BTreeSet<_> = self.up_others(cx).into_iter().collect();
-        let Some(SpreadingVerdict { mut waiting, tries }) = self.records.at(server).spreading.take() else {
+        let Some(VerdictBroadcast { unacknowledged: mut waiting, attempts: tries }) =
+            self.records.get_mut(server).verdict_broadcast.take()
+        else {
             return;
         };
         waiting.retain(|voter| up.contains(voter));
         let tries = tries + 1;
-        if waiting.is_empty() || tries > limits::REPEATS {
+        if waiting.is_empty() || tries > limits::MAX_RETRANSMITS {
             return;
         }
         let pause = (cx.config.timing.window() / 2).min(Duration::from_millis(100)) * tries;
         for voter in &waiting {
             cx.send(*voter, &Message::Verdict(Verdict { ack: true, ..(*verdict).clone() }));
         }
-        self.records.at(server).spreading = Some(SpreadingVerdict { waiting, tries });
-        cx.timers.set(Timer::Verdict(server), cx.now + pause);
+        self.records.get_mut(server).verdict_broadcast =
+            Some(VerdictBroadcast { unacknowledged: waiting, attempts: tries });
+        cx.timers.set(NodeTimer::Verdict(server), cx.now + pause);
     }
 
     /// Notes that a voter has acknowledged a verdict.
-    pub(crate) fn on_verdict_ack(&mut self, cx: &mut Ctx, from: usize, about: About) {
+    pub(crate) fn on_verdict_ack(&mut self, cx: &mut Ctx, from: usize, about: MemberId) {
         if let Some(server) = cx.server_of(about)
             && about.generation == self.view.get(server).generation
-            && let Some(verdict) = &mut self.records.at(server).spreading
+            && let Some(verdict) = &mut self.records.get_mut(server).verdict_broadcast
         {
-            verdict.waiting.remove(&from);
-            if verdict.waiting.is_empty() {
+            verdict.unacknowledged.remove(&from);
+            if verdict.unacknowledged.is_empty() {
                 reached!("verdict: acknowledged by all");
-                self.records.at(server).spreading = None;
-                cx.timers.cancel(Timer::Verdict(server));
+                self.records.get_mut(server).verdict_broadcast = None;
+                cx.timers.cancel(NodeTimer::Verdict(server));
             }
         }
     }

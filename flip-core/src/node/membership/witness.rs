@@ -4,47 +4,47 @@
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::io::Output;
-use crate::node::channel::ctx::{Ctx, Timer};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::cases::Case;
-use crate::rules::view::Life;
+use crate::rules::view::Liveness;
 
 /// The state of the pings to the witness.
 #[derive(Debug, Default)]
-pub(crate) struct Witness {
-    next: u16,
-    asked: std::collections::VecDeque<(u16, Time)>,
+pub(crate) struct WitnessPings {
+    last_nonce: u16,
+    in_flight: std::collections::VecDeque<(u16, Time)>,
     /// When the newest ping that it answered was sent.
-    answered: Option<Time>,
+    last_answered: Option<Time>,
     /// When another voter was last in contact.
-    contact: Option<Time>,
+    last_voter_contact: Option<Time>,
     /// True while the witness is pinged repeatedly, because no other voter is in contact.
-    asking: bool,
+    polling: bool,
 }
 
-impl Witness {
+impl WitnessPings {
     /// Number of pings whose answers are still accepted.
-    const OPEN: usize = 64;
+    const MAX_IN_FLIGHT: usize = 64;
 
     /// Takes in an answer of the witness.
-    pub(crate) fn answered(&mut self, nonce: u16) {
-        if let Some((_, sent)) = self.asked.iter().find(|(asked, _)| *asked == nonce) {
-            self.answered = self.answered.max(Some(*sent));
+    pub(crate) fn on_pong(&mut self, nonce: u16) {
+        if let Some((_, sent)) = self.in_flight.iter().find(|(asked, _)| *asked == nonce) {
+            self.last_answered = self.last_answered.max(Some(*sent));
         }
     }
 }
 
 impl Membership {
     /// Pings the witness, if there is one.
-    pub(crate) fn ask_witness(&mut self, cx: &mut Ctx) {
+    pub(crate) fn ping_witness(&mut self, cx: &mut Ctx) {
         if cx.config.witness.is_none() {
             return;
         }
-        self.witness.next = self.witness.next.wrapping_add(1);
-        let nonce = self.witness.next;
-        self.witness.asked.push_back((nonce, cx.now));
-        if self.witness.asked.len() > Witness::OPEN {
-            self.witness.asked.pop_front();
+        self.witness.last_nonce = self.witness.last_nonce.wrapping_add(1);
+        let nonce = self.witness.last_nonce;
+        self.witness.in_flight.push_back((nonce, cx.now));
+        if self.witness.in_flight.len() > WitnessPings::MAX_IN_FLIGHT {
+            self.witness.in_flight.pop_front();
         }
         cx.outputs.push_back(Output::PingWitness { nonce });
     }
@@ -52,26 +52,26 @@ impl Membership {
     /// Returns whether the witness answered a ping that was sent at `since` or later. Without a
     /// witness, this is always true.
     pub(crate) fn witness_answered(&self, cx: &Ctx, since: Time) -> bool {
-        cx.config.witness.is_none() || self.witness.answered.is_some_and(|sent| sent >= since)
+        cx.config.witness.is_none() || self.witness.last_answered.is_some_and(|sent| sent >= since)
     }
 
     /// Returns whether this node's own network works, as far as it can tell: another voter is in
     /// contact, or the witness answered recently. This matters with `quorum: 1`, which needs no
     /// other voter.
-    pub(crate) fn has_way_out(&mut self, cx: &mut Ctx, contacts: usize) -> bool {
+    pub(crate) fn check_connectivity(&mut self, cx: &mut Ctx, contacts: usize) -> bool {
         if contacts > 0 {
-            (self.witness.contact, self.witness.asking) = (Some(cx.now), false);
+            (self.witness.last_voter_contact, self.witness.polling) = (Some(cx.now), false);
             return true;
         }
         if !self.needs_witness(cx) {
             return true;
         }
-        if !self.witness.asking {
-            self.witness.asking = true;
-            self.repeat_witness(cx);
+        if !self.witness.polling {
+            self.witness.polling = true;
+            self.poll_witness(cx);
         }
-        let last = self.witness.contact.max(self.witness.answered);
-        last.is_some_and(|at| cx.now.since(at) <= cx.grace())
+        let last = self.witness.last_voter_contact.max(self.witness.last_answered);
+        last.is_some_and(|at| cx.now.since(at) <= cx.startup_grace())
     }
 
     /// Returns whether only the witness can show that this node is not cut off.
@@ -80,18 +80,18 @@ impl Membership {
     }
 
     /// Pings the witness repeatedly, as long as no other voter is in contact.
-    pub(crate) fn repeat_witness(&mut self, cx: &mut Ctx) {
-        if self.witness.asking {
-            self.ask_witness(cx);
-            let pause = cx.config.timing.probe_interval.max(limits::WITNESS_PAUSE);
-            cx.timers.set(Timer::Witness, cx.now + pause);
+    pub(crate) fn poll_witness(&mut self, cx: &mut Ctx) {
+        if self.witness.polling {
+            self.ping_witness(cx);
+            let pause = cx.config.timing.probe_interval.max(limits::MIN_WITNESS_PING_INTERVAL);
+            cx.timers.set(NodeTimer::Witness, cx.now + pause);
         }
     }
 
     /// Returns whether this node has seen a quorum since its start, or had enough time to find the
     /// others. It finds nobody whose address it does not know.
-    pub(crate) fn has_looked_around(&self, cx: &Ctx, now: Time) -> bool {
-        self.ever_had_quorum || now.since(cx.started) >= cx.grace() && cx.knows_all_places()
+    pub(crate) fn is_discovery_done(&self, cx: &Ctx, now: Time) -> bool {
+        self.ever_had_quorum || now.since(cx.started) >= cx.startup_grace() && cx.knows_all_addresses()
     }
 
     /// Returns for each server whether it may hold items: by the verdicts of a quorum or, without
@@ -99,15 +99,15 @@ impl Membership {
     pub(crate) fn usable_servers(&self, cx: &Ctx, by_quorum: bool) -> Vec<bool> {
         let is_usable = |server: usize| match by_quorum {
             true => self.view.is_live(server),
-            false => server == cx.config.me || !self.is_out_of_reach(server),
+            false => server == cx.config.me || !self.is_unreachable(server),
         };
         (0..cx.config.servers.len()).map(is_usable).collect()
     }
 
     /// Returns whether a server is gone, or did not answer for a whole window of a case.
-    pub(crate) fn is_out_of_reach(&self, server: usize) -> bool {
-        matches!(self.view.get(server).life, Life::Down | Life::Left)
-            || self.cases.get(&server).is_some_and(Case::silent)
+    pub(crate) fn is_unreachable(&self, server: usize) -> bool {
+        matches!(self.view.get(server).life, Liveness::Down | Liveness::Left)
+            || self.cases.get(&server).is_some_and(Case::is_silent)
     }
 }
 

@@ -91,7 +91,7 @@ fn who_was_away_learns_the_keys() {
             .members
             .view
             .iter()
-            .all(|record| record.life == Life::Up))
+            .all(|record| record.life == Liveness::Up))
     );
     assert_eq!(
         lan.nodes[4].1.parts.base.cx.channel.seals.ring(),
@@ -105,7 +105,7 @@ fn who_was_away_learns_the_keys() {
 fn a_key_that_is_not_in_use_yet_is_told() {
     let mut lan = RecordedLan::empty();
     let config = testing::config("a", "a");
-    let none = no_key(&config.cluster_id);
+    let none = default_key(&config.cluster_id);
     lan.add(Config { key: none.clone(), ..config.clone() }, None);
     lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
     let start = Start { generation: 9, seed: [9; 32], keys: lan.stored.get(&0).cloned() };

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::*;
-use crate::config::{HostAnswers, HostName, Isolated};
+use crate::config::{HostName, IsolationPolicy, ResolvedHosts};
 
 /// A resolver that all nodes ask. It has one address for each name, and none of a name that it does
 /// not know.
@@ -49,7 +49,7 @@ fn named(ids: &str, me: &str, own: u8, known: &str) -> Config {
         server.host = Some(HostName { name: name.into(), leads_to: Arc::from([]) });
         server.addr.set_port(2200);
     }
-    HostAnswers::read(known).at(ip(own)).apply(&mut config);
+    ResolvedHosts::read(known).at(ip(own)).apply(&mut config);
     config
 }
 
@@ -87,7 +87,7 @@ fn nobody_takes_items_alone_because_a_name_was_not_found() {
         let mut config = named("ab", "a", 1, "");
         config.quorum = quorum;
         config.systems[0].items = testing::items(2);
-        config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = Isolated::Take);
+        config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Take);
         lan.add(config, None);
         let mut dns = TestDns::default();
         dns.run(&mut lan, 90 * SECOND);
@@ -168,10 +168,10 @@ fn a_server_that_speaks_first_needs_no_name() {
     lan.add(named("ab", "a", 1, ""), None);
     lan.add(named("ab", "b", 2, "a.net 10.0.0.1"), None);
     TestDns::default().run(&mut lan, 5 * SECOND);
-    assert!(sees_all(&lan) && !lan.nodes[0].1.config().servers[1].is_found());
+    assert!(sees_all(&lan) && !lan.nodes[0].1.config().servers[1].is_resolved());
     let found = |name: &str, last| Input::LookedUp { name: name.to_owned(), result: Ok(vec![ip(last)]) };
     lan.feed(0, found("b.net", 2));
-    assert!(lan.nodes[0].1.config().servers[1].is_found());
+    assert!(lan.nodes[0].1.config().servers[1].is_resolved());
     lan.run(20 * SECOND);
     assert!(sees_all(&lan) && lan.verdicts() == 0, "{:?}", lan.events);
     assert!(lan.nodes.iter().all(|(_, node)| node.status(lan.now).hints.is_empty()));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{RecordedLan, SECOND};
 use crate::io::Input;
-use crate::rules::view::Life;
+use crate::rules::view::Liveness;
 use crate::testing;
 
 const IDS: &str = "abc";
@@ -31,8 +31,9 @@ fn lan(networks: u8) -> RecordedLan {
 
 impl RecordedLan {
     fn all_up(&self) -> bool {
-        let up =
-            |node: &crate::node::Node| node.parts.base.members.view.iter().all(|one| one.life == Life::Up);
+        let up = |node: &crate::node::Node| {
+            node.parts.base.members.view.iter().all(|one| one.life == Liveness::Up)
+        };
         self.nodes.iter().all(|(_, node)| up(node))
     }
 

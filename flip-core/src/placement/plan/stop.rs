@@ -1,19 +1,19 @@
 //! Whether a server may stop: what no server would have then.
 
-use super::{ClusterState, forget, place_all, quorum, without_quorum};
+use super::{ClusterState, clear_server_facts, holders_without_quorum, place_all, quorum_after};
 use crate::base::id::ItemRef;
 use crate::config::Config;
 use crate::placement::Holders;
 
 /// What would be missing if a server stopped after it has handed its items over.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LostByStop {
+pub(crate) struct StopImpact {
     /// The items that no server would have.
-    pub(crate) items: Vec<ItemRef>,
+    pub(crate) lost_items: Vec<ItemRef>,
     /// The servers that would be gone by then.
-    pub(crate) gone: Vec<usize>,
+    pub(crate) stopped_servers: Vec<usize>,
     /// True if those that are left are a quorum.
-    pub(crate) quorum: bool,
+    pub(crate) has_quorum: bool,
 }
 
 /// Returns what would be missing if a server stopped. Items that are on no server already do not
@@ -21,7 +21,7 @@ pub(crate) struct LostByStop {
 ///
 /// A drained server without items was told that it may stop, so it counts as gone. Otherwise all
 /// servers could ask at the same time, and all of them would stop.
-pub(crate) fn lost_by_stop(config: &Config, cluster: &ClusterState, server: usize) -> LostByStop {
+pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: usize) -> StopImpact {
     let present = &cluster.present;
     let has_items = |server: usize| present.items.values().any(|known| known.holds.contains(&server));
     let is_gone = |other: usize| {
@@ -30,17 +30,21 @@ pub(crate) fn lost_by_stop(config: &Config, cluster: &ClusterState, server: usiz
     };
     let gone: Vec<_> = (0..config.servers.len()).filter(|other| is_gone(*other)).collect();
     if !present.servers[server].live {
-        return LostByStop { items: Vec::new(), gone, quorum: quorum(config, present).seen };
+        return StopImpact {
+            lost_items: Vec::new(),
+            stopped_servers: gone,
+            has_quorum: quorum_after(config, present).seen,
+        };
     }
     let mut drained = cluster.clone();
     drained.present.servers[server].drained = true;
-    let handed_over = quorum(config, present).seen.then(|| place_all(config, &drained));
+    let handed_over = quorum_after(config, present).seen.then(|| place_all(config, &drained));
     let mut after = drained;
     for server in &gone {
         after.present.servers[*server].live = false;
-        forget(&mut after.present, *server);
+        clear_server_facts(&mut after.present, *server);
     }
-    let quorum = quorum(config, &after.present).seen;
+    let quorum = quorum_after(config, &after.present).seen;
     let placed = place_all(config, &after);
     let is_lost = |at: &ItemRef| {
         let item = &config.systems[at.system].items[at.item];
@@ -52,12 +56,12 @@ pub(crate) fn lost_by_stop(config: &Config, cluster: &ClusterState, server: usiz
         let placed = &placed[at.system][at.item];
         let is_nowhere = match quorum {
             true => placed.is_empty() && was.iter().all(|holder| gone.contains(holder)),
-            false => without_quorum(item, was, placed, &after.present).is_empty(),
+            false => holders_without_quorum(item, was, placed, &after.present).is_empty(),
         };
         is_nowhere && !item.retired && (!holders.is_empty() || !quorum)
     };
     let systems = config.systems.iter().enumerate().filter(|(_, spec)| !spec.trial);
     let items =
         systems.flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }));
-    LostByStop { items: items.filter(is_lost).collect(), gone, quorum }
+    StopImpact { lost_items: items.filter(is_lost).collect(), stopped_servers: gone, has_quorum: quorum }
 }

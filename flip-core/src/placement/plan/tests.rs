@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::{CheckKind, Placing};
+use crate::config::{CheckKind, PlacementConstraints};
 use crate::testing;
 use crate::testing::cluster::{MS, TestCluster};
 
@@ -9,8 +9,8 @@ fn five() -> Config {
     config
 }
 
-fn well(config: &Config) -> Present {
-    Present { servers: vec![Standing::WELL; config.servers.len()], items: BTreeMap::new() }
+fn well(config: &Config) -> ClusterSnapshot {
+    ClusterSnapshot { servers: vec![ServerCondition::WELL; config.servers.len()], items: BTreeMap::new() }
 }
 
 fn down(id: &str) -> WhatIf {
@@ -19,7 +19,7 @@ fn down(id: &str) -> WhatIf {
 
 /// Returns each move as `item: from > to`.
 fn moves(plan: &Plan) -> Vec<String> {
-    let line = |m: &Move| format!("{}: {} > {}", m.item.item, m.from.join(","), m.to.join(","));
+    let line = |m: &PlannedMove| format!("{}: {} > {}", m.item.item, m.from.join(","), m.to.join(","));
     plan.moves.iter().map(line).collect()
 }
 
@@ -40,7 +40,7 @@ fn one_server_dies_and_only_its_items_move() {
 fn a_table_of_what_ifs() {
     let all = "down a; down b|drain c|up a|undrain c|add x";
     let config = five();
-    let ask = |text: &str, present: &Present| {
+    let ask = |text: &str, present: &ClusterSnapshot| {
         let one = |word: &str| {
             let (what, id) = word.trim().split_once(' ').expect("what and whom");
             let id = id.to_owned();
@@ -86,8 +86,8 @@ fn a_table_of_what_ifs() {
 #[test]
 fn without_a_quorum_items_go_by_their_policy() {
     let mut config = five();
-    config.systems[0].items[0].policy.isolated = Isolated::Drop;
-    config.systems[0].items[1].policy.isolated = Isolated::Take;
+    config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
+    config.systems[0].items[1].policy.isolated = IsolationPolicy::Take;
     // Three of the five servers are gone, so d and e have no quorum.
     let answer = plan(&config, &well(&config), vec![down("a"), down("b"), down("c")]).unwrap();
     assert!(!answer.quorum.seen && answer.quorum.live_voters == 2 && answer.notes.len() == 1);
@@ -108,8 +108,8 @@ fn what_is_unclean_or_unfit_is_seen() {
     let id = |item: usize| config.systems[0].items[item].id;
     let mut present = well(&config);
     let unfit = (1..4).map(|server| (server, Fitness::Unhealthy)).collect();
-    present.items.insert(id(0), Known { unfit, ..Known::default() });
-    present.items.insert(id(5), Known { unclean: true, ..Known::default() });
+    present.items.insert(id(0), ItemCondition { unfit, ..ItemCondition::default() });
+    present.items.insert(id(5), ItemCondition { unclean: true, ..ItemCondition::default() });
     let answer = plan(&config, &present, vec![down("a")]).unwrap();
     let to = |name: &str| answer.moves.iter().find(|m| m.item.item == name).map(|m| m.to.clone());
     assert_eq!(to("0"), Some(vec!["e".to_owned()]), "the only other one that is well");
@@ -165,19 +165,19 @@ fn the_plan_of_a_death_is_what_then_happens() {
 /// Servers a, b and c. The item is on a, and all three may have it.
 #[test]
 fn who_could_take_an_item_if_its_holder_died() {
-    type Change = fn(&mut Config, &mut Present);
-    let table: Vec<(&str, Option<NoTakeover>, Change)> = vec![
+    type Change = fn(&mut Config, &mut ClusterSnapshot);
+    let table: Vec<(&str, Option<TakeoverBlocker>, Change)> = vec![
         ("nobody has it", None, |_, now| now.items.clear()),
-        ("it was on b, which is dead", Some(NoTakeover::Quorum), |config, now| {
+        ("it was on b, which is dead", Some(TakeoverBlocker::Quorum), |config, now| {
             now.servers[1].live = false;
             now.items.get_mut(&config.systems[0].items[0].id).expect("it is held").holds = [1, 2].into();
         }),
         ("all are well", None, |_, _| {}),
         ("b is drained", None, |_, now| now.servers[1].drained = true),
-        ("b is drained, and c says that it is not fit", Some(NoTakeover::Servers), |_, now| {
+        ("b is drained, and c says that it is not fit", Some(TakeoverBlocker::Servers), |_, now| {
             (now.servers[1].drained, now.servers[2].inactive) = (true, true);
         }),
-        ("no link on b and c", Some(NoTakeover::Servers), |config, now| {
+        ("no link on b and c", Some(TakeoverBlocker::Servers), |config, now| {
             let known = now.items.get_mut(&config.systems[0].items[0].id).expect("it is held");
             known.unfit = [(1, Fitness::Unhealthy), (2, Fitness::Unhealthy)].into();
         }),
@@ -187,25 +187,25 @@ fn who_could_take_an_item_if_its_holder_died() {
             let known = now.items.get_mut(&item.id).expect("it is held");
             known.unfit = [(1, Fitness::Unhealthy), (2, Fitness::Unhealthy)].into();
         }),
-        ("one voter is dead", Some(NoTakeover::Quorum), |_, now| now.servers[2].live = false),
+        ("one voter is dead", Some(TakeoverBlocker::Quorum), |_, now| now.servers[2].live = false),
         ("one voter is dead, and the item is `take`", None, |config, now| {
             now.servers[2].live = false;
-            config.systems[0].items[0].policy.isolated = Isolated::Take;
+            config.systems[0].items[0].policy.isolated = IsolationPolicy::Take;
         }),
-        ("the config gives it to a alone", Some(NoTakeover::Config), |config, _| {
-            let placing = Placing { servers: Some(vec![0]), ..Placing::default() };
+        ("the config gives it to a alone", Some(TakeoverBlocker::Config), |config, _| {
+            let placing = PlacementConstraints { servers: Some(vec![0]), ..PlacementConstraints::default() };
             config.systems[0].items[0].placing = Some(placing.into());
         }),
-        ("all voters are needed", Some(NoTakeover::Config), |config, _| config.quorum = 3),
+        ("all voters are needed", Some(TakeoverBlocker::Config), |config, _| config.quorum = 3),
     ];
     for (situation, expected, change) in table {
         let mut config = testing::config("abc", "a");
         config.systems[0].items = testing::items(1);
         let mut present = well(&config);
-        let known = Known { holds: [0].into(), ..Known::default() };
+        let known = ItemCondition { holds: [0].into(), ..ItemCondition::default() };
         present.items.insert(config.systems[0].items[0].id, known);
         change(&mut config, &mut present);
-        let found: Vec<_> = exposed(&config, &present).iter().map(|one| one.because).collect();
+        let found: Vec<_> = unprotected_items(&config, &present).iter().map(|one| one.because).collect();
         assert_eq!(found, Vec::from_iter(expected), "{situation}");
     }
 }
@@ -213,9 +213,9 @@ fn who_could_take_an_item_if_its_holder_died() {
 /// Servers a, b and c. The item is on a, which is asked whether it may stop.
 #[test]
 fn a_server_may_stop_if_others_have_its_items_then() {
-    type Change = fn(&mut Config, &mut Present);
+    type Change = fn(&mut Config, &mut ClusterSnapshot);
     fn drop(config: &mut Config) {
-        config.systems[0].items[0].policy.isolated = Isolated::Drop;
+        config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
     }
     let table: Vec<(&str, bool, Change)> = vec![
         ("all are well", true, |_, _| {}),
@@ -231,7 +231,7 @@ fn a_server_may_stop_if_others_have_its_items_then() {
         ("c is drained, but has an item, so it has to stay", true, |config, now| {
             drop(config);
             now.servers[2].drained = true;
-            now.items.insert(ItemId(7), Known { holds: [2].into(), ..Known::default() });
+            now.items.insert(ItemId(7), ItemCondition { holds: [2].into(), ..ItemCondition::default() });
         }),
         ("b and c are drained, and a has what they may not have", false, |_, now| {
             (now.servers[1].drained, now.servers[2].drained) = (true, true);
@@ -242,7 +242,8 @@ fn a_server_may_stop_if_others_have_its_items_then() {
         }),
         ("it is nowhere, whoever stops", true, |config, now| {
             let unfit = (0..3).map(|server| (server, Fitness::Unhealthy)).collect();
-            now.items.insert(config.systems[0].items[0].id, Known { unfit, ..Known::default() });
+            now.items
+                .insert(config.systems[0].items[0].id, ItemCondition { unfit, ..ItemCondition::default() });
         }),
         ("a has stopped already", true, |config, now| {
             drop(config);
@@ -253,10 +254,10 @@ fn a_server_may_stop_if_others_have_its_items_then() {
         let mut config = testing::config("abc", "a");
         config.systems[0].items = testing::items(1);
         let mut present = well(&config);
-        let known = Known { holds: [0].into(), ..Known::default() };
+        let known = ItemCondition { holds: [0].into(), ..ItemCondition::default() };
         present.items.insert(config.systems[0].items[0].id, known);
         change(&mut config, &mut present);
-        let lost = stop::lost_by_stop(&config, &(&present).into(), 0);
-        assert_eq!(lost.items.is_empty(), may_stop, "{situation}: {lost:?}");
+        let lost = stop::impact_of_stop(&config, &(&present).into(), 0);
+        assert_eq!(lost.lost_items.is_empty(), may_stop, "{situation}: {lost:?}");
     }
 }

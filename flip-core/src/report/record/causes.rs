@@ -10,9 +10,9 @@ use crate::config::Config;
 
 /// Remembers for each item whose hook runs why it was started.
 #[derive(Debug, Default)]
-pub struct Causes(BTreeMap<ItemId, Reason>);
+pub struct MoveCauses(BTreeMap<ItemId, Reason>);
 
-impl Causes {
+impl MoveCauses {
     /// Replaces the cause of an item whose hook runs, because more is known than its event says.
     pub fn correct(&mut self, item: ItemId, cause: Reason) {
         if let Some(started) = self.0.get_mut(&item) {

@@ -219,7 +219,7 @@ fn an_active_item_says_why_it_came() {
     use ItemState::{Acquiring, Active, Releasing, Standby, Unclean};
 
     let config = config();
-    let mut causes = Causes::default();
+    let mut causes = MoveCauses::default();
     let item = ItemRef { system: 0, item: 1 };
     let mut cause = |from, to, reason| {
         let event = Event::Item { item, from, to, reason };

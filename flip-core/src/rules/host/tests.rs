@@ -6,7 +6,7 @@ use crate::testing;
 
 fn nic(name: &str, addresses: &[&str]) -> Nic {
     let address =
-        |text: &&str| Address { net: text.parse().expect("an address"), duplicate: Duplicate::None };
+        |text: &&str| NicAddress { net: text.parse().expect("an address"), duplicate: DadState::None };
     Nic {
         name: name.to_owned(),
         has_neighbours: true,
@@ -23,7 +23,7 @@ fn said(nics: &[Nic], item: &str, interface: &str) -> Vec<String> {
     config.systems[0].alive = HANDLERS[0].0.into();
     let ip = IpItem::parse(item, &Interface::of(interface)).expect("an address");
     config.systems[0].items = vec![Item { ip: Some(ip), ..Item::plain("ip", item) }];
-    let all = findings(&Host { nics: nics.to_vec(), fixed: None }, &config);
+    let all = findings(&HostNetwork { nics: nics.to_vec(), fixed: None }, &config);
     all.into_iter().map(|found| format!("{}; {}", found.text, found.help)).collect()
 }
 
@@ -33,10 +33,10 @@ fn a_firewall_that_names_interfaces_has_to_name_those_of_flip() {
     let mut ip = IpItem::parse("10.0.0.9", &Interface::of("auto")).expect("an address");
     ip.parts[0].mac = Some([0, 0, 0x5e, 0, 1, 7]);
     config.systems[0].items = vec![Item { ip: Some(ip), ..Item::plain("ip", "10.0.0.9") }];
-    let host = Host { nics: vec![nic("eth0", &["10.0.0.1/24"])], fixed: None };
+    let host = HostNetwork { nics: vec![nic("eth0", &["10.0.0.1/24"])], fixed: None };
     let said = |config: &Config, names: &[&str]| {
         let named = names.iter().map(|name| (*name).to_owned()).collect();
-        shut_out(&host, config, || named).map(|found| found.text)
+        check_firewall(&host, config, || named).map(|found| found.text)
     };
     for fine in [&["lo"][..], &[], &["eth0", "flip*"], &["eth0", "*"], &["eth0", "flip0a0b0c0d-0"]] {
         assert_eq!(said(&config, fine), None, "{fine:?}");
@@ -54,11 +54,11 @@ fn what_flip_cannot_set_is_said_with_the_command_for_the_host() {
     config.systems[0].alive = HANDLERS[0].0.into();
     let said = |config: &Config, fixed, arp_ignore| {
         let nic = Nic { arp_ignore, ..nic("eth0", &["10.0.0.1/24", "fd00::1/64"]) };
-        let found = findings(&Host { nics: vec![nic], fixed }, config);
+        let found = findings(&HostNetwork { nics: vec![nic], fixed }, config);
         found.into_iter().map(|found| found.help.split_once(" -w ").unwrap().1.to_owned()).collect::<Vec<_>>()
     };
-    let poor = FixedSettings { ipv6_off: true, rp_filter: 1, ..FixedSettings::default() };
-    let rich = FixedSettings { arp_ignore: 1, arp_announce: 2, ..FixedSettings::default() };
+    let poor = ReadOnlySysctls { ipv6_off: true, rp_filter: 1, ..ReadOnlySysctls::default() };
+    let rich = ReadOnlySysctls { arp_ignore: 1, arp_announce: 2, ..ReadOnlySysctls::default() };
     let (ignore, filter) = ("net.ipv4.conf.all.arp_ignore=1", "net.ipv4.conf.all.rp_filter=2");
     let all = format!("{ignore} net.ipv4.conf.all.arp_announce=2 {filter}");
     let ipv6 = "net.ipv6.conf.default.disable_ipv6=0";
@@ -90,7 +90,7 @@ fn what_is_wrong_is_said_with_what_mends_it() {
     let proxy = Nic { proxy_arp: true, ..eth0() };
     let with = |duplicate| {
         let mut nic = eth0();
-        nic.addresses.push(Address { net: "fd00::9/64".parse().unwrap(), duplicate });
+        nic.addresses.push(NicAddress { net: "fd00::9/64".parse().unwrap(), duplicate });
         nic
     };
     // The host, the item, its interface; a part of each thing that is said.
@@ -116,9 +116,9 @@ fn what_is_wrong_is_said_with_what_mends_it() {
         (&[eth0(), twin(0)], "10.0.0.9", "eth0", &["eth1 also answers for the addresses of eth0"]),
         (&[eth0(), twin(0)], "fd00::9", "eth0", &[]),
         (&[proxy], "10.0.0.9", "eth0", &["net.ipv4.conf.eth0.proxy_arp=0"]),
-        (&[with(Duplicate::None)], "fd00::9", "eth0", &[]),
-        (&[with(Duplicate::Tentative)], "fd00::9", "eth0", &["fd00::9 on eth0 is tentative"]),
-        (&[with(Duplicate::Failed)], "fd00::9", "eth0", &["fd00::9 on eth0 failed its duplicate check"]),
+        (&[with(DadState::None)], "fd00::9", "eth0", &[]),
+        (&[with(DadState::Tentative)], "fd00::9", "eth0", &["fd00::9 on eth0 is tentative"]),
+        (&[with(DadState::Failed)], "fd00::9", "eth0", &["fd00::9 on eth0 failed its duplicate check"]),
         (&[eth0()], "10.0.0.9", "eth7", &[]),
     ];
     for (nics, item, interface, expected) in table {
@@ -145,7 +145,7 @@ fn a_public_address_that_the_host_lacks_may_be_translated() {
         let mut config = testing::config("ab", "a");
         let me = config.me;
         config.servers[me].addr.set_ip(own.parse().unwrap());
-        let host = Host { nics: vec![lo(), nic("eth0", here)], fixed: None };
+        let host = HostNetwork { nics: vec![lo(), nic("eth0", here)], fixed: None };
         let found = findings(&host, &config);
         let is_said = found.iter().any(|found| found.item.is_none() && found.help.contains("NAT"));
         assert_eq!(is_said, expected, "{own} {here:?}: {found:?}");

@@ -14,7 +14,7 @@ struct Lan {
     elsewhere: fn(&[IpAddr]) -> Option<IpAddr>,
     /// Another server sees the items.
     seen: bool,
-    asked: Vec<(Time, LanQuestion)>,
+    asked: Vec<(Time, LanProbe)>,
 }
 
 /// What keeps clients from item 9.
@@ -61,7 +61,7 @@ impl Lan {
     }
 
     fn trouble(&self) -> Option<Trouble> {
-        let LanTroubles { cut_off, dropped, new, .. } = self.watch.troubles();
+        let LanProblems { cut_off, dropped, new, .. } = self.watch.problems();
         let all =
             [(cut_off, Trouble::CutOff), (new, Trouble::New), (dropped.contains(&ip(9)), Trouble::Dropped)];
         all.into_iter().find(|(is_so, _)| *is_so).map(|(_, trouble)| trouble)
@@ -103,7 +103,7 @@ impl Lan {
 
     /// Returns the largest number of questions in any second.
     fn most(&self) -> usize {
-        let within = |(from, _): &(Time, LanQuestion)| {
+        let within = |(from, _): &(Time, LanProbe)| {
             let second = *from..*from + Duration::from_secs(1);
             self.asked.iter().filter(|(at, _)| second.contains(at)).count()
         };
@@ -141,7 +141,7 @@ fn nothing_moves_without_proof() {
     for (what, answers) in lans {
         let mut lan = Lan { elsewhere: |_| None, ..Lan::new(answers) };
         assert_eq!(lan.run(600), None, "{what}");
-        assert!(lan.watch.troubles().silent, "{what}");
+        assert!(lan.watch.problems().silent, "{what}");
     }
 }
 
@@ -170,7 +170,7 @@ fn an_address_that_the_network_drops_is_told_from_a_dead_network() {
     assert_eq!(trouble, Trouble::Dropped);
     assert!((15.0..20.0).contains(&found), "after {found} s");
     assert!(lan.most() <= 4, "{} questions in a second", lan.most());
-    assert_eq!(lan.watch.troubles().dropped, [ip(9)].into(), "of other items nothing is known");
+    assert_eq!(lan.watch.problems().dropped, [ip(9)].into(), "of other items nothing is known");
 
     // A cloud needs some seconds to move the address.
     assert_eq!(Lan::new(|(from, _, at)| from == 1 || at > 12_000).run(100), None);
@@ -259,11 +259,11 @@ fn a_server_that_is_late_itself_blames_no_network() {
     let mut lan = Lan::new(|_| false);
     for _ in 0..100 {
         lan.step();
-        lan.now += 2 * PATIENCE;
+        lan.now += 2 * PROBE_TIMEOUT;
         assert_eq!(lan.trouble(), None);
     }
     let began = lan.now;
-    while lan.trouble().is_none() && lan.now.since(began) < SILENT_PAUSE * 10 {
+    while lan.trouble().is_none() && lan.now.since(began) < SILENT_PROBE_INTERVAL * 10 {
         lan.step();
     }
     assert_eq!(lan.trouble(), Some(Trouble::CutOff), "it is in time again");

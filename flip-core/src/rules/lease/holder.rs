@@ -3,36 +3,36 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Epoch;
+use super::ClaimEpoch;
 use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::{Translation, row_of_items};
+use crate::config::index_map::{IndexMap, reindex_item_vec};
 
 /// All claims of one node. Items are positions in a [`super::Row`], voters are positions of
 /// servers.
 #[derive(Debug)]
-pub struct Holder {
+pub struct LeaseHolder {
     session: u64,
     counter: u32,
     lease: Duration,
     /// When the lease last became longer, and its length before. Requests sent until then were
     /// promised for less.
-    since: Time,
-    before: Duration,
+    lengthened_at: Time,
+    previous_lease: Duration,
     /// How many grants a lease needs.
     quorum: usize,
     claims: Vec<Option<u32>>,
     /// The voters that count, ascending.
     voters: Vec<usize>,
     /// What each of them granted, and what servers granted that will be voters.
-    granted: BTreeMap<usize, Granted>,
+    grants: BTreeMap<usize, VoterGrants>,
     count: usize,
 }
 
 /// The grants of one voter.
 #[derive(Clone, Debug)]
-struct Granted {
+struct VoterGrants {
     items: Vec<Option<HeldGrant>>,
     /// Sum of the digests of all current grants: a renewal names it.
     digest: u64,
@@ -54,29 +54,29 @@ struct HeldGrant {
 
 /// A voter's answer about one item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ClaimResponse {
     /// Promised.
     Granted,
     /// Not promised.
     Refused,
 }
 
-impl Holder {
+impl LeaseHolder {
     /// A node without claims. `session` is random and new; `quorum` is more than half of the
     /// voters.
     #[must_use]
     pub fn new(items: usize, voters: &[usize], quorum: usize, lease: Duration, session: u64) -> Self {
-        let none = Granted { items: vec![None; items], digest: 0, count: 0, renewed: None };
+        let none = VoterGrants { items: vec![None; items], digest: 0, count: 0, renewed: None };
         Self {
             session,
             counter: 0,
             lease,
-            since: Time::ZERO,
-            before: lease,
+            lengthened_at: Time::ZERO,
+            previous_lease: lease,
             quorum,
             claims: vec![None; items],
             voters: voters.to_vec(),
-            granted: voters.iter().map(|voter| (*voter, none.clone())).collect(),
+            grants: voters.iter().map(|voter| (*voter, none.clone())).collect(),
             count: 0,
         }
     }
@@ -84,9 +84,9 @@ impl Holder {
     /// Goes on under another config with `items` items; `at` maps an old position to the new one.
     /// An item that is gone must not be claimed. Grants of servers that still grant leases
     /// (`granters`) remain valid.
-    pub fn translate(
+    pub fn reindex(
         &mut self,
-        to: &Translation,
+        to: &IndexMap,
         (items, at): (usize, &impl Fn(usize) -> Option<usize>),
         ((voters, granters), quorum): ((&[usize], &[usize]), usize),
         lease: Duration,
@@ -96,25 +96,25 @@ impl Holder {
             session: _,
             counter: _,
             lease: _,
-            since: _,
-            before: _,
+            lengthened_at: _,
+            previous_lease: _,
             quorum: needed,
             claims,
             voters: counted,
-            granted,
+            grants: granted,
             count,
         } = self;
         *needed = quorum;
         *counted = voters.to_vec();
-        row_of_items(claims, items, at);
+        reindex_item_vec(claims, items, at);
         *count = claims.iter().flatten().count();
         to.by_server(granted);
         granted.retain(|voter, _| granters.contains(voter));
-        for Granted { items: row, digest: _, count: _, renewed: _ } in granted.values_mut() {
-            row_of_items(row, items, at);
+        for VoterGrants { items: row, digest: _, count: _, renewed: _ } in granted.values_mut() {
+            reindex_item_vec(row, items, at);
         }
         for voter in granters {
-            let none = Granted { items: vec![None; items], digest: 0, count: 0, renewed: None };
+            let none = VoterGrants { items: vec![None; items], digest: 0, count: 0, renewed: None };
             granted.entry(*voter).or_insert(none);
         }
         self.set_lease(lease, now);
@@ -125,7 +125,7 @@ impl Holder {
     pub fn set_lease(&mut self, lease: Duration, now: Time) {
         if lease > self.lease {
             // A message that leaves at this very moment may have been written before.
-            (self.since, self.before) = (now + Duration::from_nanos(1), self.length(now));
+            (self.lengthened_at, self.previous_lease) = (now + Duration::from_nanos(1), self.length(now));
         }
         self.lease = lease;
     }
@@ -134,7 +134,11 @@ impl Holder {
     /// before its lease ends gets only a part of that.
     #[must_use]
     pub fn length(&self, now: Time) -> Duration {
-        if now < self.since + self.before { self.before.min(self.lease) } else { self.lease }
+        if now < self.lengthened_at + self.previous_lease {
+            self.previous_lease.min(self.lease)
+        } else {
+            self.lease
+        }
     }
 
     /// The session of all claims.
@@ -160,8 +164,8 @@ impl Holder {
 
     /// The epoch under which an item is claimed.
     #[must_use]
-    pub fn epoch(&self, at: usize) -> Option<Epoch> {
-        self.claims[at].map(|counter| Epoch { session: self.session, counter })
+    pub fn epoch(&self, at: usize) -> Option<ClaimEpoch> {
+        self.claims[at].map(|counter| ClaimEpoch { session: self.session, counter })
     }
 
     /// Positions of all claimed items.
@@ -170,11 +174,11 @@ impl Holder {
     }
 
     /// Gives a claim up and returns its epoch, which is to be released. The item must be gone (R8).
-    pub fn give_up(&mut self, at: usize, id: ItemId) -> Option<Epoch> {
+    pub fn give_up(&mut self, at: usize, id: ItemId) -> Option<ClaimEpoch> {
         let epoch = self.epoch(at)?;
         self.claims[at] = None;
         self.count -= 1;
-        for granted in self.granted.values_mut() {
+        for granted in self.grants.values_mut() {
             granted.drop_item(at, id, self.session);
         }
         Some(epoch)
@@ -187,32 +191,32 @@ impl Holder {
         (at, id): (usize, ItemId),
         counter: u32,
         sent: Time,
-        answer: Answer,
+        answer: ClaimResponse,
         now: Time,
     ) {
         // After the lease became longer, claims are sent again: an answer to an earlier one does
         // not count.
-        if self.claims[at] != Some(counter) || sent > now || sent < self.since {
+        if self.claims[at] != Some(counter) || sent > now || sent < self.lengthened_at {
             return;
         }
         let session = self.session;
         let items = self.claims.len();
-        let none = || Granted { items: vec![None; items], digest: 0, count: 0, renewed: None };
-        let granted = self.granted.entry(voter).or_insert_with(none);
+        let none = || VoterGrants { items: vec![None; items], digest: 0, count: 0, renewed: None };
+        let granted = self.grants.entry(voter).or_insert_with(none);
         match answer {
             // A refusal may be overtaken by the grant of a later claim.
-            Answer::Refused if granted.sent(at).is_some_and(|newer| newer > sent) => {}
-            Answer::Refused => granted.drop_item(at, id, session),
+            ClaimResponse::Refused if granted.sent(at).is_some_and(|newer| newer > sent) => {}
+            ClaimResponse::Refused => granted.drop_item(at, id, session),
             // A grant that arrives after its end is worthless.
-            Answer::Granted if now.since(sent) >= self.lease => {}
-            Answer::Granted => {
+            ClaimResponse::Granted if now.since(sent) >= self.lease => {}
+            ClaimResponse::Granted => {
                 let (mut sent, mut received) = (sent, now);
                 if let Some(known) = granted.items[at].filter(|known| known.counter == counter) {
                     sent = sent.max(known.sent);
                     received = known.received;
                 } else {
                     granted.drop_item(at, id, session);
-                    granted.digest = granted.digest.wrapping_add(Epoch { session, counter }.digest(id));
+                    granted.digest = granted.digest.wrapping_add(ClaimEpoch { session, counter }.digest(id));
                     granted.count += 1;
                 }
                 granted.items[at] = Some(HeldGrant { counter, sent, received, lease: self.lease });
@@ -223,16 +227,16 @@ impl Holder {
     /// The digest that a renewal to `voter` names. None if there is nothing to renew.
     #[must_use]
     pub fn digest(&self, voter: usize) -> Option<u64> {
-        let granted = self.granted.get(&voter)?;
+        let granted = self.grants.get(&voter)?;
         (granted.count > 0).then_some(granted.digest)
     }
 
     /// A voter renewed everything that a renewal sent at `sent` named.
     pub fn renewed(&mut self, voter: usize, sent: Time, now: Time) {
-        if sent > now || sent < self.since {
+        if sent > now || sent < self.lengthened_at {
             return;
         }
-        if let Some(granted) = self.granted.get_mut(&voter)
+        if let Some(granted) = self.grants.get_mut(&voter)
             && granted.renewed.is_none_or(|(newer, _)| newer < sent)
         {
             granted.renewed = Some((sent, self.lease));
@@ -242,7 +246,7 @@ impl Holder {
     /// Returns whether a voter has granted the present claim on an item.
     #[must_use]
     pub fn has(&self, voter: usize, at: usize) -> bool {
-        self.granted.get(&voter).is_some_and(|granted| granted.items[at].is_some())
+        self.grants.get(&voter).is_some_and(|granted| granted.items[at].is_some())
     }
 
     /// How many grants a lease needs.
@@ -262,9 +266,9 @@ impl Holder {
     pub fn deadline(&self, at: usize) -> Option<Time> {
         self.claims[at]?;
         // Runs for every item several times a second, so it does not allocate.
-        let mut times = [Time::ZERO; limits::ALL_VOTE];
+        let mut times = [Time::ZERO; limits::MAX_ALL_VOTING_SERVERS];
         let mut count = 0;
-        for until in self.voters.iter().filter_map(|voter| self.granted.get(voter)?.until(at)) {
+        for until in self.voters.iter().filter_map(|voter| self.grants.get(voter)?.until(at)) {
             times[count] = until;
             count += 1;
         }
@@ -275,7 +279,7 @@ impl Holder {
     }
 }
 
-impl Granted {
+impl VoterGrants {
     /// When the newest claim or renewal that covers this item was sent.
     fn sent(&self, at: usize) -> Option<Time> {
         let grant = self.items[at]?;
@@ -296,7 +300,7 @@ impl Granted {
 
     fn drop_item(&mut self, at: usize, id: ItemId, session: u64) {
         if let Some(HeldGrant { counter, .. }) = self.items[at].take() {
-            self.digest = self.digest.wrapping_sub(Epoch { session, counter }.digest(id));
+            self.digest = self.digest.wrapping_sub(ClaimEpoch { session, counter }.digest(id));
             self.count -= 1;
         }
     }
@@ -314,15 +318,15 @@ mod tests {
         Time::from_millis(millis)
     }
 
-    fn holder() -> Holder {
-        let mut holder = Holder::new(2, &[0, 1, 2], 2, L, 9);
+    fn holder() -> LeaseHolder {
+        let mut holder = LeaseHolder::new(2, &[0, 1, 2], 2, L, 9);
         holder.claim(0);
         holder
     }
 
-    fn grant(holder: &mut Holder, voter: usize, sent: u64, now: u64) {
+    fn grant(holder: &mut LeaseHolder, voter: usize, sent: u64, now: u64) {
         let counter = holder.epoch(0).expect("claimed").counter;
-        holder.answered(voter, X, counter, at(sent), Answer::Granted, at(now));
+        holder.answered(voter, X, counter, at(sent), ClaimResponse::Granted, at(now));
     }
 
     #[test]
@@ -338,9 +342,9 @@ mod tests {
         assert_eq!(holder.deadline(0), Some(at(1200) + L), "the second largest");
         grant(&mut holder, 2, 1400, 1900);
         assert_eq!(holder.deadline(0), Some(at(1400) + L));
-        holder.answered(2, X, 1, at(1300), Answer::Refused, at(2000));
+        holder.answered(2, X, 1, at(1300), ClaimResponse::Refused, at(2000));
         assert_eq!(holder.deadline(0), Some(at(1400) + L), "an older refusal says nothing");
-        holder.answered(2, X, 1, at(1400), Answer::Refused, at(2000));
+        holder.answered(2, X, 1, at(1400), ClaimResponse::Refused, at(2000));
         assert_eq!(holder.deadline(0), Some(at(1200) + L));
     }
 
@@ -355,8 +359,8 @@ mod tests {
         assert_eq!(holder.deadline(0), None, "nobody answers what was not sent");
         assert_eq!(holder.give_up(0, X.1).map(|epoch| epoch.counter), Some(1));
         holder.claim(0);
-        holder.answered(0, X, 1, at(5000), Answer::Granted, at(5100));
-        holder.answered(1, X, 1, at(5000), Answer::Granted, at(5100));
+        holder.answered(0, X, 1, at(5000), ClaimResponse::Granted, at(5100));
+        holder.answered(1, X, 1, at(5000), ClaimResponse::Granted, at(5100));
         assert_eq!(holder.deadline(0), None, "an epoch is never reused");
     }
 
@@ -374,7 +378,7 @@ mod tests {
         // The second item was granted after a renewal had left, so that renewal does not cover it.
         holder.claim(1);
         for voter in [0, 1] {
-            holder.answered(voter, Y, 2, at(2400), Answer::Granted, at(2600));
+            holder.answered(voter, Y, 2, at(2400), ClaimResponse::Granted, at(2600));
             holder.renewed(voter, at(2500), at(2700));
         }
         assert_eq!(holder.deadline(1), Some(at(2400) + L));

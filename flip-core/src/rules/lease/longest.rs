@@ -4,12 +4,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::quarantine;
+use super::quarantine_duration;
 use crate::base::time::Time;
 
 /// The longest lease for which promises of this voter may stand, as its disk knows it.
 #[derive(Debug)]
-pub struct Longest {
+pub struct LongestPromise {
     /// Lengths that were promised, each shorter than the one before, and when each was promised
     /// last. Each of them may become the longest one day.
     lengths: VecDeque<(Duration, Time)>,
@@ -18,9 +18,9 @@ pub struct Longest {
 }
 
 /// Lengths are rounded up to a multiple of this, in milliseconds, which limits how many are kept.
-const STEP: u128 = 100;
+const ROUNDING_MS: u128 = 100;
 
-impl Longest {
+impl LongestPromise {
     /// Starts a voter whose earlier life had `before` on disk.
     #[must_use]
     pub fn new(before: Duration, now: Time) -> Self {
@@ -36,13 +36,17 @@ impl Longest {
     /// Notes that something is about to be promised for `lease`. Returns the length that must be on
     /// disk before that, if it changes.
     pub fn promise(&mut self, lease: Duration, now: Time) -> Option<Duration> {
-        let steps = lease.as_millis().div_ceil(STEP);
-        let lease = Duration::from_millis(u64::try_from(steps * STEP).unwrap_or(u64::MAX));
+        let steps = lease.as_millis().div_ceil(ROUNDING_MS);
+        let lease = Duration::from_millis(u64::try_from(steps * ROUNDING_MS).unwrap_or(u64::MAX));
         while self.lengths.back().is_some_and(|(shorter, _)| *shorter <= lease) {
             self.lengths.pop_back();
         }
         self.lengths.push_back((lease, now));
-        while self.lengths.front().is_some_and(|(length, last)| now.since(*last) >= quarantine(*length)) {
+        while self
+            .lengths
+            .front()
+            .is_some_and(|(length, last)| now.since(*last) >= quarantine_duration(*length))
+        {
             self.lengths.pop_front();
         }
         let longest = self.lengths.front().map_or(lease, |(length, _)| *length);
@@ -58,16 +62,16 @@ mod tests {
     fn a_shorter_lease_counts_when_the_last_longer_promise_is_over() {
         let (short, long) = (Duration::from_secs(3), Duration::from_secs(60));
         let start = Time::from_millis(5_000);
-        let mut longest = Longest::new(Duration::ZERO, start);
+        let mut longest = LongestPromise::new(Duration::ZERO, start);
         assert_eq!(longest.promise(short, start), Some(short), "nothing is promised before it is on disk");
         assert_eq!(longest.promise(short, start + short), None);
         let last = start + short * 2;
         assert_eq!(longest.promise(long, last), Some(long));
-        let over = last + quarantine(long);
+        let over = last + quarantine_duration(long);
         assert_eq!(longest.promise(short, over - Duration::from_nanos(1)), None);
         assert_eq!(longest.lease(), long);
         assert_eq!(longest.promise(short, over), Some(short));
-        let mut next = Longest::new(long, over);
+        let mut next = LongestPromise::new(long, over);
         assert_eq!(next.promise(short, over + short), None, "what the earlier life promised may stand");
     }
 
@@ -75,7 +79,7 @@ mod tests {
     fn no_length_in_between_is_forgotten() {
         let seconds = Duration::from_secs;
         let at = |second: u64| Time::from_millis(second * 1000);
-        let mut longest = Longest::new(Duration::ZERO, at(0));
+        let mut longest = LongestPromise::new(Duration::ZERO, at(0));
         assert_eq!(longest.promise(seconds(60), at(0)), Some(seconds(60)));
         assert_eq!(longest.promise(seconds(30), at(50)), None);
         assert_eq!(longest.promise(seconds(29), at(60)), None);

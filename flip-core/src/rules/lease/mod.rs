@@ -13,94 +13,94 @@
 //! After Gray and Cheriton, "Leases" (1989), granted by a quorum instead of one server. A verdict
 //! says who should hold an item, a lease who may hold it: nothing here knows which servers are up.
 
-mod clocks;
-mod fuse;
+mod clock_drift;
 mod holder;
+mod kill_timer;
 mod longest;
 mod voter;
 
 use std::time::Duration;
 
-pub use clocks::Clocks;
-pub use fuse::{Fuse, Tenure, Term};
-pub use holder::{Answer, Holder};
-pub use longest::Longest;
-pub use voter::{Decision, Voter};
+pub use clock_drift::ClockDriftMonitor;
+pub use holder::{ClaimResponse, LeaseHolder};
+pub use kill_timer::{Deadline, KillSchedule, LeaseStatus};
+pub use longest::LongestPromise;
+pub use voter::{ClaimDecision, LeaseVoter};
 
-use crate::base::hash::word;
+use crate::base::hash::finalize_u64;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::io::Lifetime;
 
 /// How far a clock may run from real time, in either direction (assumption A1).
-const DRIFT: f64 = 0.01;
+const MAX_CLOCK_DRIFT: f64 = 0.01;
 /// δ: how much longer a voter keeps its promise than the holder counts on it, so that both clocks
-/// may be off by [`DRIFT`].
-const MARGIN: f64 = 2.0 * DRIFT / (1.0 - DRIFT);
-pub use crate::base::limits::KERNEL_LATENESS;
+/// may be off by [`MAX_CLOCK_DRIFT`].
+const CLOCK_DRIFT_ALLOWANCE: f64 = 2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT);
+pub use crate::base::limits::MAX_KERNEL_EXPIRY_DELAY;
 /// Time that is left for the way from the decision to the system call.
-const SLACK: Duration = Duration::from_millis(100);
+const SYSCALL_MARGIN: Duration = Duration::from_millis(100);
 /// The same if a fence ends the address: a fence is as exact as a timer.
-const FENCED_SLACK: Duration = Duration::from_millis(20);
+const FENCED_SYSCALL_MARGIN: Duration = Duration::from_millis(20);
 /// The shortest lease under which the kernel can end an address by itself: it needs a whole second
 /// of lifetime, ends it up to 1.25 s late, and the refresh must come before (rule R5).
-pub const SHORTEST_UNFENCED: Duration = Duration::from_secs(3);
+pub const MIN_UNFENCED_LEASE_TTL: Duration = Duration::from_secs(3);
 /// The length that a node without a fence asks for, if the lease of its config is too short for
 /// that.
-pub const UNFENCED: Duration = crate::config::LEASE;
+pub const UNFENCED_LEASE_TTL: Duration = crate::config::DEFAULT_LEASE_TTL;
 
 /// Number of one claim on one item: the random session of a process and a counter. Never used
 /// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Epoch {
+pub struct ClaimEpoch {
     /// Random at the start of the process that claims.
     pub session: u64,
     /// Grows with each claim of that process.
     pub counter: u32,
 }
 
-impl Epoch {
+impl ClaimEpoch {
     /// Returns the share of this claim on `item` in the digest of a set of claims.
     fn digest(self, item: ItemId) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip lease v1");
         hasher.update(&item.0.to_be_bytes());
         hasher.update(&self.session.to_be_bytes());
         hasher.update(&self.counter.to_be_bytes());
-        word(&hasher)
+        finalize_u64(&hasher)
     }
 }
 
 /// The longest lease for which a server with this config may ask: nobody knows whether another host
 /// has a fence.
 #[must_use]
-pub fn longest_wish(config: &Config) -> Duration {
-    config.lease.max(UNFENCED)
+pub fn max_requested_lease(config: &Config) -> Duration {
+    config.lease.max(UNFENCED_LEASE_TTL)
 }
 
 /// How long a voter keeps a promise: L(1+δ) by its own clock.
 #[must_use]
-pub fn promise(lease: Duration) -> Duration {
-    lease.mul_f64(1.0 + MARGIN)
+pub fn promise_duration(lease: Duration) -> Duration {
+    lease.mul_f64(1.0 + CLOCK_DRIFT_ALLOWANCE)
 }
 
 /// How long a voter that has just started promises nothing, because it may have forgotten promises
 /// of its earlier life (R4).
 #[must_use]
-pub fn quarantine(lease: Duration) -> Duration {
-    promise(lease) + Duration::from_secs(1)
+pub fn quarantine_duration(lease: Duration) -> Duration {
+    promise_duration(lease) + Duration::from_secs(1)
 }
 
 /// The longest lifetime that a kernel may give an address now, so that the address is gone when the
 /// lease ends at `deadline`, however late the kernel is (R5). None if not even a second fits.
 #[must_use]
 pub fn lifetime(deadline: Time, now: Time) -> Option<Lifetime> {
-    let fits = deadline.since(now).checked_sub(KERNEL_LATENESS + SLACK)?;
+    let fits = deadline.since(now).checked_sub(MAX_KERNEL_EXPIRY_DELAY + SYSCALL_MARGIN)?;
     let seconds = u32::try_from(fits.as_secs()).unwrap_or(Lifetime::FOREVER - 1);
     if seconds == 0 {
         return None;
     }
-    let latest = deadline - Duration::from_secs(u64::from(seconds)) - KERNEL_LATENESS;
+    let latest = deadline - Duration::from_secs(u64::from(seconds)) - MAX_KERNEL_EXPIRY_DELAY;
     Some(Lifetime { seconds, latest: Some(latest) })
 }
 
@@ -108,17 +108,17 @@ pub fn lifetime(deadline: Time, now: Time) -> Option<Lifetime> {
 /// the deadline has passed.
 #[must_use]
 pub fn fenced_lifetime(deadline: Time, now: Time) -> Option<Lifetime> {
-    let latest = deadline - FENCED_SLACK;
-    (latest > now + FENCED_SLACK).then_some(Lifetime { seconds: 0, latest: Some(latest) })
+    let latest = deadline - FENCED_SYSCALL_MARGIN;
+    (latest > now + FENCED_SYSCALL_MARGIN).then_some(Lifetime { seconds: 0, latest: Some(latest) })
 }
 
 /// Adjusts a lifetime that is given later than planned, because the hook had to ask or to wait. It
 /// ends no later than before, and is shorter by as many whole seconds as necessary. At least one
 /// second remains, so the result may still be too late.
 #[must_use]
-pub fn later(given: Lifetime, now: Time) -> Lifetime {
+pub fn adjust_for_delay(given: Lifetime, now: Time) -> Lifetime {
     let Lifetime { seconds: seconds @ 1.., latest: Some(latest) } = given else { return given };
-    let missing = (now + SLACK).since(latest);
+    let missing = (now + SYSCALL_MARGIN).since(latest);
     let whole = u32::try_from(missing.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u32::MAX);
     let less = whole.min(seconds.saturating_sub(1));
     Lifetime { seconds: seconds - less, latest: Some(latest + Duration::from_secs(less.into())) }
@@ -126,13 +126,13 @@ pub fn later(given: Lifetime, now: Time) -> Lifetime {
 
 /// All items of a config in one row, so that tables about them are vectors.
 #[derive(Clone, Debug)]
-pub struct Row {
+pub struct ItemIndex {
     ids: Vec<ItemId>,
     starts: Vec<usize>,
     by_id: std::collections::BTreeMap<ItemId, usize>,
 }
 
-impl Row {
+impl ItemIndex {
     /// The items of `config`, in listed order.
     #[must_use]
     pub fn new(config: &Config) -> Self {
@@ -196,12 +196,12 @@ mod tests {
             let (now, left) = (Time::from_millis(5000), Duration::from_millis(millis));
             let deadline = now + left;
             let Some(given) = lifetime(deadline, now) else {
-                assert!(left < 2 * S + KERNEL_LATENESS, "{left:?} is enough for a second");
+                assert!(left < 2 * S + MAX_KERNEL_EXPIRY_DELAY, "{left:?} is enough for a second");
                 continue;
             };
             let latest = given.latest.expect("a lease has an end");
-            assert!(given.seconds >= 1 && latest >= now + SLACK, "{left:?}: {given:?}");
-            assert!(latest + S * given.seconds + KERNEL_LATENESS <= deadline, "{left:?}: {given:?}");
+            assert!(given.seconds >= 1 && latest >= now + SYSCALL_MARGIN, "{left:?}: {given:?}");
+            assert!(latest + S * given.seconds + MAX_KERNEL_EXPIRY_DELAY <= deadline, "{left:?}: {given:?}");
         }
         assert_eq!(lifetime(Time::ZERO + 4 * S, Time::ZERO).map(|given| given.seconds), Some(2));
         assert_eq!(lifetime(Time::ZERO + 3 * S, Time::ZERO).map(|given| given.seconds), Some(1));
@@ -216,22 +216,25 @@ mod tests {
         assert_eq!(given.seconds, 4);
         for millis in 0..8000 {
             let now = start + Duration::from_millis(millis);
-            let less = later(given, now);
+            let less = adjust_for_delay(given, now);
             assert_eq!(end(less), end(given), "after {millis} ms");
-            let in_time = less.latest.is_some_and(|latest| latest >= now + SLACK);
+            let in_time = less.latest.is_some_and(|latest| latest >= now + SYSCALL_MARGIN);
             assert!(in_time || less.seconds == 1, "after {millis} ms: {less:?}");
             // It is no shorter than necessary.
-            assert!(less == given || less.latest.is_some_and(|latest| latest < now + SLACK + S), "{millis}");
+            assert!(
+                less == given || less.latest.is_some_and(|latest| latest < now + SYSCALL_MARGIN + S),
+                "{millis}"
+            );
         }
-        assert_eq!(later(Lifetime::ENDLESS, start), Lifetime::ENDLESS);
+        assert_eq!(adjust_for_delay(Lifetime::ENDLESS, start), Lifetime::ENDLESS);
     }
 
     /// Lemma 1 and 2: the holder's clock is as slow, and the voter's clock as fast, as A1 allows.
     #[test]
     fn the_margin_covers_both_clocks() {
         let lease = 4.0;
-        let holder_counts = lease / (1.0 - DRIFT);
-        let voter_waits = promise(4 * S).as_secs_f64() / (1.0 + DRIFT);
+        let holder_counts = lease / (1.0 - MAX_CLOCK_DRIFT);
+        let voter_waits = promise_duration(4 * S).as_secs_f64() / (1.0 + MAX_CLOCK_DRIFT);
         assert!(voter_waits >= holder_counts - 1e-9, "{voter_waits} {holder_counts}");
     }
 
@@ -243,7 +246,7 @@ mod tests {
         config.systems.push(config.systems[0].clone());
         config.systems[2].items =
             vec![crate::config::Item { id: ItemId(77), ..crate::config::Item::plain("test", "z") }];
-        let row = Row::new(&config);
+        let row = ItemIndex::new(&config);
         assert_eq!(row.len(), 4);
         for at in 0..row.len() {
             assert_eq!(row.at(row.item(at)), at);

@@ -3,37 +3,37 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Epoch, promise, quarantine};
+use super::{ClaimEpoch, promise_duration, quarantine_duration};
 use crate::base::id::ItemId;
 use crate::base::time::Time;
-use crate::config::translation::{Translation, row_of_items};
+use crate::config::index_map::{IndexMap, reindex_item_vec};
 
 /// All promises of one voter. Items are positions in a [`super::Row`], nodes positions of servers.
 #[derive(Debug)]
-pub struct Voter {
+pub struct LeaseVoter {
     /// Until then, nothing is promised (R4).
-    silent_until: Time,
+    quarantined_until: Time,
     /// False if the next life would not know for how long this one promised. Then nothing is
     /// promised (R4).
-    remembered: bool,
+    persistent: bool,
     /// Until then, nothing new is promised, because the list of voters has changed (R9).
-    nothing_new_until: Time,
-    promises: Vec<Option<Promise>>,
+    no_new_grants_until: Time,
+    promises: Vec<Option<LeasePromise>>,
     /// The newest release of each item. A claim from before it that arrives late is not granted.
-    released: Vec<Option<(usize, Epoch)>>,
-    sets: BTreeMap<usize, Set>,
+    released: Vec<Option<(usize, ClaimEpoch)>>,
+    sets: BTreeMap<usize, PromiseSet>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Promise {
+struct LeasePromise {
     to: usize,
-    epoch: Epoch,
+    epoch: ClaimEpoch,
     until: Time,
 }
 
 /// The promises to one node as a whole.
 #[derive(Clone, Copy, Debug, Default)]
-struct Set {
+struct PromiseSet {
     /// Sum of the digests of its claims.
     digest: u64,
     /// The end that renewals gave all of them.
@@ -42,7 +42,7 @@ struct Set {
 
 /// A voter's answer to a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum ClaimDecision {
     /// The item is promised to the claimant.
     Granted,
     /// The item is promised to another node, or this voter promises nothing yet. Asking again
@@ -52,15 +52,15 @@ pub enum Decision {
     Stale,
 }
 
-impl Voter {
+impl LeaseVoter {
     /// Creates a voter that has just started and may have forgotten promises, for `items` items and
     /// leases of `lease`.
     #[must_use]
     pub fn new(items: usize, lease: Duration, now: Time) -> Self {
         Self {
-            silent_until: now + quarantine(lease),
-            remembered: true,
-            nothing_new_until: Time::ZERO,
+            quarantined_until: now + quarantine_duration(lease),
+            persistent: true,
+            no_new_grants_until: Time::ZERO,
             promises: vec![None; items],
             released: vec![None; items],
             sets: BTreeMap::new(),
@@ -69,21 +69,21 @@ impl Voter {
 
     /// Sets whether the next life will know for how long this one promised.
     pub const fn set_remembered(&mut self, remembered: bool) {
-        self.remembered = remembered;
+        self.persistent = remembered;
     }
 
     /// Notes that an earlier life of this voter may have made promises for leases of up to `lease`
     /// until it ended.
     pub fn forgot(&mut self, lease: Duration, now: Time) {
-        self.silent_until = now + quarantine(lease);
+        self.quarantined_until = now + quarantine_duration(lease);
     }
 
     /// Goes on under another config with `items` items; `at` maps an old position to the new one,
     /// and `id` to the item's id. Promises for items that are gone, or to servers that are gone,
     /// must be over.
-    pub fn translate(
+    pub fn reindex(
         &mut self,
-        to: &Translation,
+        to: &IndexMap,
         (items, at): (usize, &impl Fn(usize) -> Option<usize>),
         id: impl Fn(usize) -> ItemId,
     ) {
@@ -93,14 +93,15 @@ impl Voter {
                 self.forget(before, id(before));
             }
         }
-        let Self { silent_until: _, remembered: _, nothing_new_until: _, promises, released, sets } = self;
-        row_of_items(promises, items, at);
+        let Self { quarantined_until: _, persistent: _, no_new_grants_until: _, promises, released, sets } =
+            self;
+        reindex_item_vec(promises, items, at);
         for promised in promises {
-            *promised = promised.and_then(|Promise { to: server, epoch, until }| {
-                Some(Promise { to: to.server(server)?, epoch, until })
+            *promised = promised.and_then(|LeasePromise { to: server, epoch, until }| {
+                Some(LeasePromise { to: to.server(server)?, epoch, until })
             });
         }
-        row_of_items(released, items, at);
+        reindex_item_vec(released, items, at);
         for released in released {
             *released = released.and_then(|(by, epoch)| Some((to.server(by)?, epoch)));
         }
@@ -109,14 +110,14 @@ impl Voter {
 
     /// Notes that the list of voters has changed. A holder may keep its promises of the earlier
     /// quorum, and nothing new is promised before all those are over (R9).
-    pub fn electorate_changed(&mut self, lease: Duration, now: Time) {
-        self.nothing_new_until = self.nothing_new_until.max(now + quarantine(lease));
+    pub fn voter_set_changed(&mut self, lease: Duration, now: Time) {
+        self.no_new_grants_until = self.no_new_grants_until.max(now + quarantine_duration(lease));
     }
 
     /// Until when nothing new is promised, because the list of voters has changed (R9).
     #[must_use]
     pub const fn nothing_new_until(&self) -> Time {
-        self.nothing_new_until
+        self.no_new_grants_until
     }
 
     /// True if anything is promised to a node now.
@@ -128,7 +129,7 @@ impl Voter {
     /// For how much longer nothing is promised.
     #[must_use]
     pub fn silent_for(&self, now: Time) -> Duration {
-        self.silent_until.since(now)
+        self.quarantined_until.since(now)
     }
 
     /// Node `to` claims item `at` under `epoch` for leases of `lease` (R2).
@@ -136,44 +137,44 @@ impl Voter {
         &mut self,
         (at, id): (usize, ItemId),
         to: usize,
-        epoch: Epoch,
+        epoch: ClaimEpoch,
         lease: Duration,
         now: Time,
-    ) -> Decision {
-        if !self.remembered {
-            return Decision::Refused(lease);
+    ) -> ClaimDecision {
+        if !self.persistent {
+            return ClaimDecision::Refused(lease);
         }
-        if now < self.silent_until {
-            return Decision::Refused(self.silent_for(now));
+        if now < self.quarantined_until {
+            return ClaimDecision::Refused(self.silent_for(now));
         }
-        let mut until = now + promise(lease);
-        let older = |known: Epoch| known.session == epoch.session && known.counter >= epoch.counter;
+        let mut until = now + promise_duration(lease);
+        let older = |known: ClaimEpoch| known.session == epoch.session && known.counter >= epoch.counter;
         if self.released[at].is_some_and(|(by, released)| by == to && older(released)) {
-            return Decision::Stale;
+            return ClaimDecision::Stale;
         }
         if let Some(promised) = self.promises[at] {
             if promised.to == to && promised.epoch != epoch && older(promised.epoch) {
-                return Decision::Stale;
+                return ClaimDecision::Stale;
             }
             let before = self.until(&promised);
             if promised.to != to && now < before {
-                return Decision::Refused(before.since(now));
+                return ClaimDecision::Refused(before.since(now));
             }
             if promised.to == to {
                 // Its kernel may keep the address until the end of an earlier, longer promise.
                 until = until.max(before);
             }
-            if now < self.nothing_new_until && !(promised.to == to && now < before) {
-                return Decision::Refused(self.nothing_new_until.since(now));
+            if now < self.no_new_grants_until && !(promised.to == to && now < before) {
+                return ClaimDecision::Refused(self.no_new_grants_until.since(now));
             }
             self.forget(at, id);
-        } else if now < self.nothing_new_until {
-            return Decision::Refused(self.nothing_new_until.since(now));
+        } else if now < self.no_new_grants_until {
+            return ClaimDecision::Refused(self.no_new_grants_until.since(now));
         }
-        self.promises[at] = Some(Promise { to, epoch, until });
+        self.promises[at] = Some(LeasePromise { to, epoch, until });
         let set = self.sets.entry(to).or_default();
         set.digest = set.digest.wrapping_add(epoch.digest(id));
-        Decision::Granted
+        ClaimDecision::Granted
     }
 
     /// Node `to` renews everything that it believes to be promised to it. Returns true if this
@@ -187,12 +188,12 @@ impl Voter {
         ids: impl Fn(usize) -> ItemId,
         now: Time,
     ) -> bool {
-        if now < self.silent_until {
+        if now < self.quarantined_until {
             return false;
         }
         let Some(set) = self.sets.get_mut(&to) else { return digest == 0 };
         if set.digest == digest {
-            set.until = set.until.max(now + promise(lease));
+            set.until = set.until.max(now + promise_duration(lease));
             return true;
         }
         for at in 0..self.promises.len() {
@@ -205,8 +206,8 @@ impl Voter {
 
     /// Node `by` says that it has released the item. Only the claim that it names ends by this, or
     /// an older one of the same process (R8).
-    pub fn release(&mut self, (at, id): (usize, ItemId), by: usize, epoch: Epoch) {
-        let newer = |known: Epoch| known.session == epoch.session && known.counter > epoch.counter;
+    pub fn release(&mut self, (at, id): (usize, ItemId), by: usize, epoch: ClaimEpoch) {
+        let newer = |known: ClaimEpoch| known.session == epoch.session && known.counter > epoch.counter;
         if self.released[at].is_none_or(|(other, known)| other != by || !newer(known)) {
             self.released[at] = Some((by, epoch));
         }
@@ -224,7 +225,7 @@ impl Voter {
         (now < self.until(promised)).then_some(promised.to)
     }
 
-    fn until(&self, promised: &Promise) -> Time {
+    fn until(&self, promised: &LeasePromise) -> Time {
         promised.until.max(self.sets.get(&promised.to).map_or(Time::ZERO, |set| set.until))
     }
 
@@ -249,55 +250,64 @@ mod tests {
         [X.1, Y.1][at]
     }
 
-    fn epoch(session: u64, counter: u32) -> Epoch {
-        Epoch { session, counter }
+    fn epoch(session: u64, counter: u32) -> ClaimEpoch {
+        ClaimEpoch { session, counter }
     }
 
     /// A voter past its quarantine, and the time.
-    fn voter() -> (Voter, Time) {
-        let voter = Voter::new(2, L, Time::ZERO);
-        (voter, Time::ZERO + quarantine(L))
+    fn voter() -> (LeaseVoter, Time) {
+        let voter = LeaseVoter::new(2, L, Time::ZERO);
+        (voter, Time::ZERO + quarantine_duration(L))
     }
 
     #[test]
     fn a_restarted_voter_promises_nothing_for_as_long_as_a_forgotten_promise_lasts() {
-        let mut voter = Voter::new(2, L, Time::ZERO);
-        let before = Time::ZERO + quarantine(L) - Duration::from_nanos(1);
-        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, before), Decision::Refused(Duration::from_nanos(1)));
+        let mut voter = LeaseVoter::new(2, L, Time::ZERO);
+        let before = Time::ZERO + quarantine_duration(L) - Duration::from_nanos(1);
+        assert_eq!(
+            voter.claim(X, 1, epoch(5, 1), L, before),
+            ClaimDecision::Refused(Duration::from_nanos(1))
+        );
         assert!(!voter.renew(1, 0, L, ids, before));
-        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, before + Duration::from_nanos(1)), Decision::Granted);
+        assert_eq!(
+            voter.claim(X, 1, epoch(5, 1), L, before + Duration::from_nanos(1)),
+            ClaimDecision::Granted
+        );
     }
 
     #[test]
     fn a_voter_whose_next_life_would_not_know_promises_nothing() {
         let (mut voter, now) = voter();
         voter.set_remembered(false);
-        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), Decision::Refused(L));
+        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), ClaimDecision::Refused(L));
         voter.set_remembered(true);
-        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), Decision::Granted);
+        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), ClaimDecision::Granted);
     }
 
     #[test]
     fn a_promise_does_not_end_sooner_because_the_lease_was_made_shorter() {
         let (mut voter, now) = voter();
-        assert_eq!(voter.claim(X, 1, epoch(5, 1), L * 10, now), Decision::Granted);
-        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), Decision::Granted);
-        let over = now + promise(L * 10);
+        assert_eq!(voter.claim(X, 1, epoch(5, 1), L * 10, now), ClaimDecision::Granted);
+        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), ClaimDecision::Granted);
+        let over = now + promise_duration(L * 10);
         let before = over - Duration::from_nanos(1);
-        assert_eq!(voter.claim(X, 2, epoch(6, 1), L, before), Decision::Refused(Duration::from_nanos(1)));
-        assert_eq!(voter.claim(X, 2, epoch(6, 1), L, over), Decision::Granted);
+        assert_eq!(
+            voter.claim(X, 2, epoch(6, 1), L, before),
+            ClaimDecision::Refused(Duration::from_nanos(1))
+        );
+        assert_eq!(voter.claim(X, 2, epoch(6, 1), L, over), ClaimDecision::Granted);
     }
 
     #[test]
     fn one_promise_per_item_until_it_is_over_or_released() {
         let (mut voter, now) = voter();
-        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), Decision::Granted);
-        assert_eq!(voter.claim(X, 2, epoch(6, 1), L, now), Decision::Refused(promise(L)));
-        assert_eq!(voter.claim(Y, 2, epoch(6, 2), L, now), Decision::Granted, "another item");
-        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now + L), Decision::Granted, "its own, again");
-        let over = now + L + promise(L);
+        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), ClaimDecision::Granted);
+        assert_eq!(voter.claim(X, 2, epoch(6, 1), L, now), ClaimDecision::Refused(promise_duration(L)));
+        assert_eq!(voter.claim(Y, 2, epoch(6, 2), L, now), ClaimDecision::Granted, "another item");
+        assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now + L), ClaimDecision::Granted, "its own, again");
+        let over = now + L + promise_duration(L);
         assert_eq!(voter.promised_to(0, over - Duration::from_nanos(1)), Some(1));
-        assert_eq!(voter.claim(X, 2, epoch(6, 3), L, over), Decision::Granted);
+        assert_eq!(voter.claim(X, 2, epoch(6, 3), L, over), ClaimDecision::Granted);
         voter.release(X, 1, epoch(5, 1));
         assert_eq!(voter.promised_to(0, over), Some(2), "a release of who holds nothing changes nothing");
         voter.release(X, 2, epoch(6, 2));
@@ -310,13 +320,13 @@ mod tests {
     fn what_arrives_late_is_not_granted() {
         let (mut voter, now) = voter();
         voter.release(X, 1, epoch(5, 7));
-        assert_eq!(voter.claim(X, 1, epoch(5, 7), L, now), Decision::Stale);
-        assert_eq!(voter.claim(X, 1, epoch(5, 8), L, now), Decision::Granted);
-        assert_eq!(voter.claim(X, 1, epoch(5, 6), L, now), Decision::Stale);
+        assert_eq!(voter.claim(X, 1, epoch(5, 7), L, now), ClaimDecision::Stale);
+        assert_eq!(voter.claim(X, 1, epoch(5, 8), L, now), ClaimDecision::Granted);
+        assert_eq!(voter.claim(X, 1, epoch(5, 6), L, now), ClaimDecision::Stale);
         voter.release(X, 1, epoch(5, 7));
         assert_eq!(voter.promised_to(0, now), Some(1), "a release from before the claim");
         // Another life of the same server numbers its claims anew.
-        assert_eq!(voter.claim(X, 1, epoch(9, 1), L, now), Decision::Granted);
+        assert_eq!(voter.claim(X, 1, epoch(9, 1), L, now), ClaimDecision::Granted);
         voter.release(X, 1, epoch(5, 8));
         assert_eq!(voter.promised_to(0, now), Some(1), "a release by its earlier life");
     }
@@ -332,7 +342,7 @@ mod tests {
         assert!(!voter.renew(1, a.digest(X.1), L, ids, half));
         assert!(!voter.renew(1, 0, L, ids, half));
         assert!(voter.renew(1, both, L, ids, half));
-        let over = half + promise(L);
+        let over = half + promise_duration(L);
         for at in [0, 1] {
             assert_eq!(voter.promised_to(at, over - Duration::from_nanos(1)), Some(1));
             assert_eq!(voter.promised_to(at, over), None);
@@ -340,9 +350,9 @@ mod tests {
         // An expired promise may be renewed while nobody else got the item.
         assert!(voter.renew(1, both, L, ids, over));
         // The holder's release of Y was lost. When the promise is over, both agree again.
-        let later = over + promise(L);
+        let later = over + promise_duration(L);
         assert!(!voter.renew(1, a.digest(X.1), L, ids, later));
-        assert_eq!(voter.claim(X, 1, a, L, later), Decision::Granted);
+        assert_eq!(voter.claim(X, 1, a, L, later), ClaimDecision::Granted);
         assert!(voter.renew(1, a.digest(X.1), L, ids, later));
         assert!(voter.renew(2, 0, L, ids, later), "who claimed nothing agrees to nothing");
     }

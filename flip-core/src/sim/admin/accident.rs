@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde_json::{Map, Value, json};
 
-use super::machines::{IDS, Machines, NO_ANSWER, file};
+use super::machines::{AdminCluster, MACHINE_IDS, NO_ANSWER, file};
 use crate::catalog::Edit;
 use crate::io::Command;
 
@@ -43,7 +43,7 @@ fn settings(key: &str, value: Value) -> Map<String, Value> {
 }
 
 fn change_server(server: usize, key: &str, value: Value) -> Edit {
-    Edit::ChangeServer { id: IDS[server].to_owned(), change: settings(key, value) }
+    Edit::ChangeServer { id: MACHINE_IDS[server].to_owned(), change: settings(key, value) }
 }
 
 fn change_item(item: &str, key: &str, value: Value) -> Edit {
@@ -65,10 +65,10 @@ pub(super) fn draw(rng: &mut StdRng) -> (Accident, Duration) {
         6..8 => Accident::Snapshot(at),
         8 => Accident::Edited(at, Edit::SetItem { system: "job".into(), value: "z".into(), new: true }),
         9 => Accident::Edited(at, Edit::RemoveItem { system: "job".into(), item: item.into() }),
-        10 => Accident::Edited(at, change_item(item, "prefer", IDS[other].into())),
-        11 => Accident::Edited(at, change_item(item, "servers", json!([IDS[other]]))),
+        10 => Accident::Edited(at, change_item(item, "prefer", MACHINE_IDS[other].into())),
+        11 => Accident::Edited(at, change_item(item, "servers", json!([MACHINE_IDS[other]]))),
         12 => Accident::Edited(at, change_server(other, "votes", false.into())),
-        13 => Accident::Edited(at, Edit::RemoveServer { id: IDS[other].into() }),
+        13 => Accident::Edited(at, Edit::RemoveServer { id: MACHINE_IDS[other].into() }),
         14 => {
             let value = settings("ip", address(44).into());
             let add = Edit::SetServer { id: "d".into(), value, new: true };
@@ -88,17 +88,17 @@ pub(super) fn draw(rng: &mut StdRng) -> (Accident, Duration) {
 
 /// What the admin wants: the items that shall be up, and the machines that shall run.
 #[derive(Clone, Debug)]
-pub(super) struct Wanted {
+pub(super) struct AdminGoal {
     pub(super) items: Vec<String>,
     pub(super) members: Vec<usize>,
     /// Edits to which nobody answered. They may have been made.
     pub(super) unsure: Vec<Edit>,
 }
 
-impl Wanted {
+impl AdminGoal {
     /// Notes an edit that was made.
     pub(super) fn note(&mut self, edit: &Edit) {
-        let at = |id: &String| IDS.iter().position(|known| known == id).expect("one of them");
+        let at = |id: &String| MACHINE_IDS.iter().position(|known| known == id).expect("one of them");
         match edit {
             Edit::SetItem { value: Value::String(name), .. } => self.items.push(name.clone()),
             Edit::RemoveItem { item, .. } => self.items.retain(|name| name != item),
@@ -110,23 +110,27 @@ impl Wanted {
 
 impl Accident {
     /// Lets it happen. Returns a line about it.
-    pub(super) fn happen(&self, machines: &mut Machines, wanted: &mut Wanted) -> String {
+    pub(super) fn happen(&self, machines: &mut AdminCluster, wanted: &mut AdminGoal) -> String {
         let living: Vec<_> = wanted.members.iter().copied().filter(|at| !machines.all[*at].gone).collect();
         let is_there = |at: &usize| living.contains(at);
-        let edit = |machines: &mut Machines, wanted: &mut Wanted, at: usize, edit: &Edit| {
+        let edit = |machines: &mut AdminCluster, wanted: &mut AdminGoal, at: usize, edit: &Edit| {
             let said = machines.edit(at, vec![edit.clone()]);
             match &said {
                 Ok(_) => wanted.note(edit),
                 Err(why) if why == NO_ANSWER => wanted.unsure.push(edit.clone()),
                 Err(_) => {}
             }
-            format!("on {}: {edit}: {}", IDS[at], said.unwrap_or_else(|why| format!("refused: {why}")))
+            format!(
+                "on {}: {edit}: {}",
+                MACHINE_IDS[at],
+                said.unwrap_or_else(|why| format!("refused: {why}"))
+            )
         };
         match self {
             Self::Burns(at) if is_there(at) && living.len() > 1 => {
                 machines.cut(*at);
                 machines.all[*at].gone = true;
-                format!("{} burns down", IDS[*at])
+                format!("{} burns down", MACHINE_IDS[*at])
             }
             Self::PowerCut => {
                 living.iter().for_each(|at| machines.cut(*at));
@@ -136,18 +140,18 @@ impl Accident {
             Self::Restarts(at) if is_there(at) => {
                 machines.cut(*at);
                 machines.start(*at);
-                format!("{} restarts", IDS[*at])
+                format!("{} restarts", MACHINE_IDS[*at])
             }
             Self::Snapshot(at) if is_there(at) => {
                 let machine = &mut machines.all[*at];
                 let Some(old) = machine.snapshot.take() else {
                     machine.snapshot = Some(machine.disk.clone());
-                    return format!("snapshot of {}", IDS[*at]);
+                    return format!("snapshot of {}", MACHINE_IDS[*at]);
                 };
                 machines.cut(*at);
                 machines.all[*at].disk = old;
                 machines.start(*at);
-                format!("{} goes back to its snapshot", IDS[*at])
+                format!("{} goes back to its snapshot", MACHINE_IDS[*at])
             }
             Self::Edited(at, change) if is_there(at) => edit(machines, wanted, *at, change),
             Self::Slip(at, slip, right) if is_there(at) => {
@@ -175,7 +179,7 @@ impl Accident {
                     edit(machines, wanted, other, &change_server(*at, "ip", address((*last).into()).into()));
                 machines.run(Duration::from_secs(1));
                 machines.start(*at);
-                format!("{} moves to {last}; {said}", IDS[*at])
+                format!("{} moves to {last}; {said}", MACHINE_IDS[*at])
             }
             Self::Grows(at) if is_there(at) && !wanted.members.contains(&3) => {
                 let value = Map::from_iter([
@@ -193,7 +197,7 @@ impl Accident {
             }
             Self::Reloads(at, items) if is_there(at) => {
                 let version = machines.version(*at) + 1;
-                let text = file(IDS[*at], version, items);
+                let text = file(MACHINE_IDS[*at], version, items);
                 machines.all[*at].file = text.clone();
                 let said = machines.command(*at, Command::File { text, scripts: Vec::new() });
                 if said.is_ok() {
@@ -203,11 +207,11 @@ impl Accident {
                     wanted.items.extend(more);
                     wanted.members = machines.named(*at);
                 }
-                format!("{} reads version {version}: {said:?}", IDS[*at])
+                format!("{} reads version {version}: {said:?}", MACHINE_IDS[*at])
             }
             Self::Drained(at, server) if is_there(at) && is_there(server) => {
-                let said = machines.command(*at, Command::Drain { server: IDS[*server].into() });
-                format!("drain {}: {said:?}", IDS[*server])
+                let said = machines.command(*at, Command::Drain { server: MACHINE_IDS[*server].into() });
+                format!("drain {}: {said:?}", MACHINE_IDS[*server])
             }
             _ => "nothing".to_owned(),
         }

@@ -12,26 +12,26 @@ use rand::{RngExt, SeedableRng};
 
 use crate::base::time::Time;
 use crate::catalog::{self, Edit};
-use crate::config::{self, Overrides, Source};
+use crate::config::{self, ConfigOverrides, ConfigSource};
 use crate::io::{Command, HookAction, Input, Output};
 use crate::node::{Node, Start};
 use crate::sim::queue::WorldQueue;
-use crate::wire::stored::StoredMarks;
+use crate::wire::stored::StoredFlags;
 
 /// Ids of the machines.
-pub(super) const IDS: [&str; 4] = ["a", "b", "c", "d"];
+pub(super) const MACHINE_IDS: [&str; 4] = ["a", "b", "c", "d"];
 /// The machine that a cluster may get later.
-pub(super) const SPARE: usize = 3;
+pub(super) const SPARE_MACHINE: usize = 3;
 /// The items of the config file.
 pub(super) const ITEMS: [&str; 2] = ["x", "y"];
 /// The item of the config file that must never be on two servers.
-pub(super) const DROP: &str = "y";
+pub(super) const LEASED_ITEM: &str = "y";
 
 /// The error of a command that gets no answer.
 pub(super) const NO_ANSWER: &str = "no answer";
 
 /// Something that is under way.
-enum Parcel {
+enum InFlightDelivery {
     Datagram { from: SocketAddr, to: SocketAddr, data: Vec<u8> },
     Request { from: usize, to: SocketAddr, data: Vec<u8> },
     Reply { to: usize, data: Vec<u8> },
@@ -43,14 +43,14 @@ enum Parcel {
 #[derive(Clone, Default)]
 pub(super) struct MachineDisk {
     catalog: Vec<u8>,
-    marks: Option<StoredMarks>,
+    marks: Option<StoredFlags>,
     lease: Option<Duration>,
     /// Where the daemon listened, and where it heard the others.
     places: (Option<SocketAddr>, Vec<SocketAddr>),
 }
 
 /// One machine.
-pub(super) struct Machine {
+pub(super) struct AdminMachine {
     /// The address that the host has now.
     pub(super) ip: IpAddr,
     /// The text of its config file.
@@ -71,11 +71,11 @@ pub(super) struct Machine {
 }
 
 /// All machines, and the time.
-pub(super) struct Machines {
+pub(super) struct AdminCluster {
     pub(super) rng: StdRng,
     pub(super) now: Time,
-    pub(super) all: Vec<Machine>,
-    post: WorldQueue<Parcel>,
+    pub(super) all: Vec<AdminMachine>,
+    post: WorldQueue<InFlightDelivery>,
     /// The machine whose request is being answered.
     asks: Option<usize>,
     answers: BTreeMap<u64, Result<String, String>>,
@@ -86,7 +86,7 @@ pub(super) struct Machines {
 
 /// Returns the config file of a machine for a cluster of the first three, with this version.
 pub(super) fn file(id: &str, version: u64, items: &[&str]) -> String {
-    let item = |name: &&str| match *name == DROP {
+    let item = |name: &&str| match *name == LEASED_ITEM {
         true => format!(r#"{{"name": "{name}", "isolated": "drop"}}"#),
         false => format!("\"{name}\""),
     };
@@ -101,13 +101,13 @@ pub(super) fn file(id: &str, version: u64, items: &[&str]) -> String {
     )
 }
 
-impl Machines {
+impl AdminCluster {
     pub(super) fn new(seed: u64) -> Self {
-        let machine = |at: usize| Machine {
+        let machine = |at: usize| AdminMachine {
             ip: IpAddr::from([10, 0, 0, 1 + at as u8]),
             file: match at {
-                SPARE => r#"{"id": "d", "bind": "10.0.0.4", "systems": ["job"]}"#.to_owned(),
-                _ => file(IDS[at], 1, &ITEMS),
+                SPARE_MACHINE => r#"{"id": "d", "bind": "10.0.0.4", "systems": ["job"]}"#.to_owned(),
+                _ => file(MACHINE_IDS[at], 1, &ITEMS),
             },
             disk: MachineDisk::default(),
             snapshot: None,
@@ -121,7 +121,7 @@ impl Machines {
         Self {
             rng: StdRng::seed_from_u64(seed),
             now: Time::from_millis(1000),
-            all: (0..IDS.len()).map(machine).collect(),
+            all: (0..MACHINE_IDS.len()).map(machine).collect(),
             post: WorldQueue::default(),
             asks: None,
             answers: BTreeMap::new(),
@@ -136,9 +136,10 @@ impl Machines {
             return;
         }
         let machine = &self.all[at];
-        let (source, overrides) = (Source { file: "config", text: &machine.file }, Overrides::default());
+        let (source, overrides) =
+            (ConfigSource { file: "config", text: &machine.file }, ConfigOverrides::default());
         let config = match at {
-            SPARE => config::load_joining(&source, &overrides).map(|joining| joining.config),
+            SPARE_MACHINE => config::load_join_config(&source, &overrides).map(|joining| joining.config),
             _ => config::load(&source, &overrides).map(|loaded| loaded.config),
         };
         let config = config.expect("the files are right");
@@ -146,7 +147,7 @@ impl Machines {
         let (last, members) = machine.disk.places.clone();
         let mut local = local.with_members(members);
         let stored = catalog::disk::read(&machine.disk.catalog).ok().map(|(catalog, _)| catalog);
-        let mut begun = match catalog::begin(&own, &local, stored) {
+        let mut begun = match catalog::load_at_start(&own, &local, stored) {
             Ok(begun) => begun,
             Err(invalid) => {
                 self.all[at].last_words = Some(invalid.to_string());
@@ -164,7 +165,7 @@ impl Machines {
         let mut node = Node::new(Arc::new(begun.config), start, self.now);
         node.set_catalog(begun.catalog, local);
         if let Some(marks) = &machine.disk.marks {
-            node.set_marks(marks);
+            node.set_flags(marks);
         }
         if let Some(lease) = machine.disk.lease {
             node.set_longest_lease(lease);
@@ -200,16 +201,17 @@ impl Machines {
     fn feed(&mut self, at: usize, input: Input<'_>) {
         let Some(node) = &mut self.all[at].node else { return };
         node.handle(input, self.now);
-        let port = node.config().servers.get(node.config().me).map_or(config::PORT, |me| me.addr.port());
+        let port =
+            node.config().servers.get(node.config().me).map_or(config::DEFAULT_PORT, |me| me.addr.port());
         let me = SocketAddr::new(self.all[at].ip, port);
         let life = self.all[at].life;
         while let Some(output) = self.all[at].node.as_mut().and_then(Node::poll_output) {
             let later = self.now + Duration::from_micros(self.rng.random_range(200..2000));
             let parcel = match output {
-                Output::Datagram { to, data } => Parcel::Datagram { from: me, to, data },
-                Output::Stream { to, data } => Parcel::Request { from: at, to, data },
+                Output::Datagram { to, data } => InFlightDelivery::Datagram { from: me, to, data },
+                Output::Stream { to, data } => InFlightDelivery::Request { from: at, to, data },
                 Output::StreamReply { data, .. } => match self.asks {
-                    Some(to) => Parcel::Reply { to, data },
+                    Some(to) => InFlightDelivery::Reply { to, data },
                     None => continue,
                 },
                 Output::Hook(call) => {
@@ -221,13 +223,15 @@ impl Machines {
                         HookAction::Down => false,
                         _ => self.all[at].held.contains(&item),
                     };
-                    Parcel::Hook { at, life, id: call.id, item, here }
+                    InFlightDelivery::Hook { at, life, id: call.id, item, here }
                 }
                 Output::Refresh(call) => {
                     self.feed_later(at, call.id);
                     continue;
                 }
-                Output::StoreCatalog { id, bytes, whole } => Parcel::Written { at, life, id, bytes, whole },
+                Output::StoreCatalog { id, bytes, whole } => {
+                    InFlightDelivery::Written { at, life, id, bytes, whole }
+                }
                 Output::StoreMarks(marks) => {
                     self.all[at].disk.marks = Some(marks);
                     continue;
@@ -270,14 +274,14 @@ impl Machines {
         })
     }
 
-    fn deliver(&mut self, parcel: Parcel) {
+    fn deliver(&mut self, parcel: InFlightDelivery) {
         match parcel {
-            Parcel::Datagram { from, to, data } => {
+            InFlightDelivery::Datagram { from, to, data } => {
                 if let Some(to) = self.at(to) {
                     self.feed(to, Input::Datagram { from, data: &data });
                 }
             }
-            Parcel::Request { from, to, data } => match self.at(to) {
+            InFlightDelivery::Request { from, to, data } => match self.at(to) {
                 Some(at) => {
                     self.asks = Some(from);
                     self.feed(at, Input::StreamRequest { conn: 1, data: &data });
@@ -288,20 +292,20 @@ impl Machines {
                     self.feed(from, Input::StreamFailed { to, fault });
                 }
             },
-            Parcel::Reply { to, data } => self.feed(to, Input::StreamReply { data: &data }),
-            Parcel::Hook { at, life, id, item, here } if self.all[at].life == life => {
+            InFlightDelivery::Reply { to, data } => self.feed(to, Input::StreamReply { data: &data }),
+            InFlightDelivery::Hook { at, life, id, item, here } if self.all[at].life == life => {
                 if here {
                     self.all[at].held.insert(item);
                 } else {
                     self.all[at].held.remove(&item);
                 }
-                let holders = self.all.iter().filter(|machine| machine.held.contains(DROP)).count();
+                let holders = self.all.iter().filter(|machine| machine.held.contains(LEASED_ITEM)).count();
                 if holders > 1 {
                     self.doubled.get_or_insert(self.now);
                 }
                 self.feed(at, Input::HookDone { hook: id, result: Ok(()) });
             }
-            Parcel::Written { at, life, id, bytes, whole } if self.all[at].life == life => {
+            InFlightDelivery::Written { at, life, id, bytes, whole } if self.all[at].life == life => {
                 let disk = &mut self.all[at].disk.catalog;
                 if whole {
                     *disk = bytes;
@@ -310,7 +314,7 @@ impl Machines {
                 }
                 self.feed(at, Input::Stored { id, result: Ok(()) });
             }
-            Parcel::Hook { .. } | Parcel::Written { .. } => {}
+            InFlightDelivery::Hook { .. } | InFlightDelivery::Written { .. } => {}
         }
     }
 
@@ -347,13 +351,13 @@ impl Machines {
     pub(super) fn named(&self, at: usize) -> Vec<usize> {
         let Some(node) = self.node(at) else { return Vec::new() };
         let named = node.config().servers.iter().filter(|server| !server.retired);
-        named.filter_map(|server| IDS.iter().position(|id| *id == server.id)).collect()
+        named.filter_map(|server| MACHINE_IDS.iter().position(|id| *id == server.id)).collect()
     }
 
     /// Gives a machine the catalog of another one, as a server gets it that joins.
     pub(super) fn copy_catalog(&mut self, from: usize, to: usize) {
         if let Some(catalog) = self.node(from).and_then(Node::catalog) {
-            self.all[to].disk.catalog = catalog::disk::whole(catalog);
+            self.all[to].disk.catalog = catalog::disk::encode_file(catalog);
         }
     }
 

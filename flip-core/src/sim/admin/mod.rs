@@ -24,20 +24,20 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 pub use self::accident::Accident;
-use self::accident::Wanted;
-use self::machines::{IDS, ITEMS, Machines};
+use self::accident::AdminGoal;
+use self::machines::{AdminCluster, ITEMS, MACHINE_IDS};
 pub use self::tally::AdminTally;
 use super::check::Violation;
-use crate::catalog::{self, Catalog, Edit, Key};
-use crate::report::hint::{HintStep, StepPremise};
+use crate::catalog::{self, Catalog, CatalogKey, Edit};
+use crate::report::hint::{HintStep, StepPrecondition};
 
 /// How often the admin looks at the hints.
-const STEPS: usize = 8;
+const MAX_REPAIR_STEPS: usize = 8;
 /// How long a cluster may take to be well after a step. A voter that has just started agrees to
 /// nothing for ten seconds.
-const PATIENCE: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time between two looks.
-const EACH: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What happens before the admin comes.
 #[derive(Clone, Debug)]
@@ -77,9 +77,9 @@ impl AdminCase {
     pub fn run(&self) -> AdminOutcome {
         #[cfg(feature = "harness")]
         super::cipher::choose(true);
-        let mut machines = Machines::new(self.seed);
+        let mut machines = AdminCluster::new(self.seed);
         let items = ITEMS.iter().map(|item| (*item).to_owned()).collect();
-        let mut wanted = Wanted { items, members: vec![0, 1, 2], unsure: Vec::new() };
+        let mut wanted = AdminGoal { items, members: vec![0, 1, 2], unsure: Vec::new() };
         wanted.members.iter().for_each(|at| machines.start(*at));
         machines.run(Duration::from_secs(3));
         let mut story = Vec::new();
@@ -91,7 +91,7 @@ impl AdminCase {
             SimAdmin { machines, wanted, outcome: AdminOutcome { story, ..AdminOutcome::default() } };
         admin.note_removed();
         admin.forget_lost();
-        admin.mend();
+        admin.repair();
         admin.outcome
     }
 
@@ -114,8 +114,8 @@ impl AdminCase {
 
 /// The person who mends the cluster.
 struct SimAdmin {
-    machines: Machines,
-    wanted: Wanted,
+    machines: AdminCluster,
+    wanted: AdminGoal,
     outcome: AdminOutcome,
 }
 
@@ -149,7 +149,7 @@ impl SimAdmin {
         let mut names: BTreeSet<String> = self.wanted.items.iter().cloned().collect();
         names.extend(["w", "x", "y", "z"].map(str::to_owned));
         for name in names {
-            let key = Key::Item("job".into(), name.clone());
+            let key = CatalogKey::Item("job".into(), name.clone());
             let has = |catalog: &Catalog| catalog.value(&key).is_some();
             let (any, all) = (catalogs.iter().any(has), catalogs.iter().all(has));
             let is_wanted = self.wanted.items.contains(&name);
@@ -167,17 +167,17 @@ impl SimAdmin {
     fn wrong(&self) -> Option<String> {
         if let Some(at) = self.living().into_iter().find(|at| self.machines.node(*at).is_none()) {
             let words = self.machines.all[at].last_words.as_deref().unwrap_or("it left");
-            return Some(format!("{} does not run: {words}", IDS[at]));
+            return Some(format!("{} does not run: {words}", MACHINE_IDS[at]));
         }
         let alone = |at: &usize| self.machines.node(*at).is_some_and(|node| !node.has_quorum());
         if let Some(at) = self.living().into_iter().find(alone) {
-            return Some(format!("{} sees no quorum", IDS[at]));
+            return Some(format!("{} sees no quorum", MACHINE_IDS[at]));
         }
         let mut items: BTreeSet<&str> = self.wanted.items.iter().map(String::as_str).collect();
         items.extend(self.machines.all.iter().flat_map(|machine| machine.held.iter().map(String::as_str)));
         items.into_iter().find_map(|item| {
             let holders =
-                self.machines.all.iter().zip(IDS).filter(|(machine, _)| machine.held.contains(item));
+                self.machines.all.iter().zip(MACHINE_IDS).filter(|(machine, _)| machine.held.contains(item));
             let holders: Vec<_> = holders.map(|(_, id)| id).collect();
             let right = usize::from(self.wanted.items.iter().any(|wanted| wanted == item));
             (holders.len() != right).then(|| format!("{item} is on {holders:?}, and should be on {right}"))
@@ -190,12 +190,12 @@ impl SimAdmin {
 
     /// Waits until all is well. Returns what is wrong if that takes too long.
     fn wait(&mut self) -> Option<String> {
-        let until = self.machines.now + PATIENCE;
+        let until = self.machines.now + RECOVERY_TIMEOUT;
         let mut well = false;
         loop {
             // The service manager starts a daemon again.
             self.living().into_iter().for_each(|at| self.machines.start(at));
-            self.machines.run(EACH);
+            self.machines.run(POLL_INTERVAL);
             match self.wrong() {
                 None if well => return None,
                 None => well = true,
@@ -205,9 +205,9 @@ impl SimAdmin {
         }
     }
 
-    fn mend(&mut self) {
+    fn repair(&mut self) {
         let mut taken = BTreeSet::new();
-        for _ in 0..STEPS {
+        for _ in 0..MAX_REPAIR_STEPS {
             let wrong = self.wait();
             // A cluster that is well needs nobody, but for what is gone for good.
             if wrong.is_none()
@@ -219,7 +219,7 @@ impl SimAdmin {
             let Some((at, step, cost)) = self.next_step() else {
                 return self.broken("W1", format!("{wrong}, and no hint says what to do"));
             };
-            let line = format!("{wrong}. {}: {step}", IDS[at]);
+            let line = format!("{wrong}. {}: {step}", MACHINE_IDS[at]);
             let said = self.take(at, &step);
             self.outcome.story.push(format!("{line}: {said:?}"));
             self.outcome.steps += 1;
@@ -232,7 +232,7 @@ impl SimAdmin {
             }
         }
         if let Some(wrong) = self.wait() {
-            self.broken("W1", format!("{wrong} after {STEPS} steps"));
+            self.broken("W1", format!("{wrong} after {MAX_REPAIR_STEPS} steps"));
         }
     }
 
@@ -262,25 +262,25 @@ impl SimAdmin {
     }
 
     fn at(id: &str) -> usize {
-        IDS.iter().position(|known| *known == id).expect("one of the machines")
+        MACHINE_IDS.iter().position(|known| *known == id).expect("one of the machines")
     }
 
     fn is_true(&self, step: &HintStep) -> bool {
         let HintStep::Type { premise, .. } = step else { return true };
         match premise {
-            StepPremise::Always | StepPremise::Wish(_) => true,
-            StepPremise::Gone(ids) => {
+            StepPrecondition::Always | StepPrecondition::Wish(_) => true,
+            StepPrecondition::Gone(ids) => {
                 let living = self.living();
                 ids.iter().all(|id| !living.contains(&Self::at(id)))
             }
-            StepPremise::Moved(id, to) => self.machines.all[Self::at(id)].ip == to.ip(),
+            StepPrecondition::Moved(id, to) => self.machines.all[Self::at(id)].ip == to.ip(),
         }
     }
 
     /// Returns a server that a hint takes for dead, though its daemon has run for long where the
     /// config says.
     fn is_false_word(&self, says: usize, step: &HintStep) -> Option<String> {
-        let HintStep::Type { premise: StepPremise::Gone(ids), .. } = step else { return None };
+        let HintStep::Type { premise: StepPrecondition::Gone(ids), .. } = step else { return None };
         let runs = |id: &&String| {
             let at = Self::at(id);
             let servers = &self.machines.node(says).expect("it has hints").config().servers;
@@ -288,7 +288,7 @@ impl SimAdmin {
                 .with_id(id)
                 .is_some_and(|server| servers[server].addr.ip() == self.machines.all[at].ip);
             let runs = is_there && self.living().contains(&at) && self.machines.node(at).is_some();
-            runs && self.machines.now.since(self.machines.all[at].since) > PATIENCE
+            runs && self.machines.now.since(self.machines.all[at].since) > RECOVERY_TIMEOUT
         };
         ids.iter().find(runs).cloned()
     }
@@ -314,5 +314,5 @@ impl SimAdmin {
 
 /// Returns whether a step is only for those who want it.
 const fn is_wish(step: &HintStep) -> bool {
-    matches!(step, HintStep::Type { premise: StepPremise::Wish(_), .. })
+    matches!(step, HintStep::Type { premise: StepPrecondition::Wish(_), .. })
 }

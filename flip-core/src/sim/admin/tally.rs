@@ -6,7 +6,7 @@ use std::fmt::Write;
 use super::AdminOutcome;
 
 /// The number of kinds of failures that are described.
-const KINDS: usize = 12;
+const MAX_FAILURE_KINDS: usize = 12;
 
 /// The results of many cases.
 #[derive(Debug, Default)]
@@ -71,14 +71,14 @@ impl AdminTally {
         let mut kinds: Vec<_> = self.failures.iter().collect();
         kinds.sort_by_key(|(_, failures)| std::cmp::Reverse(failures.count));
         // Writing to a string does not fail.
-        for (kind, FailureKind { count, seed, story }) in kinds.iter().take(KINDS) {
+        for (kind, FailureKind { count, seed, story }) in kinds.iter().take(MAX_FAILURE_KINDS) {
             let _ = writeln!(text, "{count:>5} times, as with seed {seed}: {kind}");
             for line in story {
                 let _ = writeln!(text, "            {line}");
             }
         }
-        if kinds.len() > KINDS {
-            let _ = writeln!(text, "      and {} more kinds", kinds.len() - KINDS);
+        if kinds.len() > MAX_FAILURE_KINDS {
+            let _ = writeln!(text, "      and {} more kinds", kinds.len() - MAX_FAILURE_KINDS);
         }
         // Clusters that were well by themselves needed no admin.
         let needed: Vec<_> = self.steps.iter().filter(|(steps, _)| **steps > 0).collect();

@@ -6,33 +6,33 @@ use std::collections::BTreeMap;
 use rand::RngExt;
 
 use super::text::WrittenConfig;
-use crate::catalog::{self, Catalog, Entry, Key, Record};
-use crate::config::{self, Overrides, Source};
+use crate::catalog::{self, Catalog, CatalogEntry, CatalogKey, CatalogRecord};
+use crate::config::{self, ConfigOverrides, ConfigSource};
 use crate::node::Node;
-use crate::sim::fault::Disk;
-use crate::sim::happening::{Happening, Mail};
+use crate::sim::fault::DiskAfterCrash;
 use crate::sim::world::SimWorld;
+use crate::sim::world_event::{QueuedInput, WorldEvent};
 
 /// The first line of the file. With it in front, a single frame can be read like a file.
 const MAGIC: &[u8] = b"flip catalog 1\n";
 
 /// A write that is under way.
 #[derive(Debug)]
-struct Writing {
+struct PendingCatalogWrite {
     id: u64,
     bytes: Vec<u8>,
     whole: bool,
     /// Records that this host makes for the first time.
-    own: Vec<Entry>,
+    own: Vec<CatalogEntry>,
 }
 
 /// The files of one host.
-pub(super) struct Shelf {
+pub(super) struct SimCatalogFiles {
     /// Its config file.
     pub(super) written: WrittenConfig,
     /// The file of the catalog, if there is one.
     bytes: Option<Vec<u8>>,
-    writing: Option<Writing>,
+    writing: Option<PendingCatalogWrite>,
     /// The catalog of the last daemon when it ended. None if the disk was lost since.
     counted: Option<Catalog>,
     /// True if the disk lost its catalog, and the host has not got it back from the others.
@@ -41,7 +41,7 @@ pub(super) struct Shelf {
     pub(super) began_with: u64,
 }
 
-impl Shelf {
+impl SimCatalogFiles {
     pub(super) const fn new(written: WrittenConfig) -> Self {
         Self { written, bytes: None, writing: None, counted: None, bereft: false, began_with: 0 }
     }
@@ -55,7 +55,7 @@ impl Shelf {
 
 /// Forgets the records that a failed write would have made, except those that are on the disk all
 /// the same. The host may make them again.
-fn unsay(made: &mut BTreeMap<Key, Vec<Record>>, own: &[Entry], disk: &Catalog) {
+fn unsay(made: &mut BTreeMap<CatalogKey, Vec<CatalogRecord>>, own: &[CatalogEntry], disk: &Catalog) {
     for (key, record) in own.iter().filter(|(key, record)| disk.get(key) != Some(record)) {
         if let Some(made) = made.get_mut(key) {
             made.retain(|other| other != record);
@@ -72,13 +72,16 @@ fn parsed(bytes: &[u8], whole: bool) -> Option<Catalog> {
 impl SimWorld {
     /// Reads the config file and the stored catalog for a daemon that starts, as `flip run` does.
     /// None if that fails.
-    pub(in crate::sim) fn open_catalog(&mut self, index: usize) -> Option<(Catalog, catalog::Local)> {
+    pub(in crate::sim) fn open_catalog(&mut self, index: usize) -> Option<(Catalog, catalog::LocalSettings)> {
         let catalogs = self.catalogs.as_mut()?;
         let shelf = &mut catalogs.shelves[index];
         let text = shelf.written.text(&catalogs.pool, &catalogs.plan);
         let key = self.hosts[index].config.key.clone();
-        let loaded =
-            config::load_with_key(&Source { file: "flip.json", text: &text }, &Overrides::default(), &key);
+        let loaded = config::load_with_key(
+            &ConfigSource { file: "flip.json", text: &text },
+            &ConfigOverrides::default(),
+            &key,
+        );
         let stored = shelf.bytes.as_ref().map(|bytes| catalog::disk::read(bytes));
         let (counted, existed) = (shelf.counted.take(), shelf.bytes.is_some());
         let stored = match stored {
@@ -106,11 +109,11 @@ impl SimWorld {
             return None;
         };
         let (file, local) = catalog::open(&text, &loaded.config, &[]);
-        match catalog::begin(&file, &local, stored) {
+        match catalog::load_at_start(&file, &local, stored) {
             Ok(begun) => {
                 self.note(Some(index), || {
                     let how = if existed { "with" } else { "without" };
-                    format!("begins {how} a stored catalog: {:?}", begun.catalog.brief())
+                    format!("begins {how} a stored catalog: {:?}", begun.catalog.digest())
                 });
                 self.hosts[index].config = std::sync::Arc::new(begun.config);
                 Some((begun.catalog, local))
@@ -134,11 +137,11 @@ impl SimWorld {
         };
         let own = self.said(index, &said);
         let Some(catalogs) = &mut self.catalogs else { return };
-        if catalogs.shelves[index].writing.replace(Writing { id, bytes, whole, own }).is_some() {
+        if catalogs.shelves[index].writing.replace(PendingCatalogWrite { id, bytes, whole, own }).is_some() {
             self.broken("P9", format!("n{index} stores twice at the same time"));
         }
         let life = self.hosts[index].life;
-        self.queue.push(self.now + after, Happening::Stored { host: index, life, id });
+        self.queue.push(self.now + after, WorldEvent::Stored { host: index, life, id });
     }
 
     /// Ends a write.
@@ -147,7 +150,8 @@ impl SimWorld {
         let (same, full) = (host.life == life, host.disk_full);
         let Some(catalogs) = self.catalogs.as_mut().filter(|_| same) else { return };
         let shelf = &mut catalogs.shelves[index];
-        let Some(Writing { bytes, whole, own, .. }) = shelf.writing.take_if(|writing| writing.id == id)
+        let Some(PendingCatalogWrite { bytes, whole, own, .. }) =
+            shelf.writing.take_if(|writing| writing.id == id)
         else {
             return;
         };
@@ -166,7 +170,7 @@ impl SimWorld {
             }
             Ok(())
         };
-        self.mail(index, Mail::Stored { id, result });
+        self.mail(index, QueuedInput::Stored { id, result });
     }
 
     /// Interrupts the write of a daemon that ended or lost power. A part of an append is on the
@@ -175,7 +179,7 @@ impl SimWorld {
         let Some(catalogs) = &mut self.catalogs else { return };
         let shelf = &mut catalogs.shelves[index];
         shelf.counted = self.hosts[index].node.as_ref().and_then(|node| node.catalog().cloned());
-        let Some(Writing { bytes, whole, own, .. }) = shelf.writing.take() else { return };
+        let Some(PendingCatalogWrite { bytes, whole, own, .. }) = shelf.writing.take() else { return };
         if whole {
             if self.rng.random_bool(0.5) {
                 shelf.bytes = Some(bytes);
@@ -193,14 +197,15 @@ impl SimWorld {
 
     /// Damages or removes the file in a crash. Nothing else can be lost: whatever was reported as
     /// stored is on the disk.
-    pub(in crate::sim) fn lose_catalog(&mut self, index: usize, disk: Disk) {
-        let Some(catalogs) = self.catalogs.as_mut().filter(|_| matches!(disk, Disk::Torn | Disk::Gone))
+    pub(in crate::sim) fn lose_catalog(&mut self, index: usize, disk: DiskAfterCrash) {
+        let Some(catalogs) =
+            self.catalogs.as_mut().filter(|_| matches!(disk, DiskAfterCrash::Torn | DiskAfterCrash::Gone))
         else {
             return;
         };
         let shelf = &mut catalogs.shelves[index];
         let Some(bytes) = shelf.bytes.as_mut() else { return };
-        if disk == Disk::Torn {
+        if disk == DiskAfterCrash::Torn {
             // This is in the middle of the first frame, so it does not pass for a torn end.
             let at = MAGIC.len() + 30;
             bytes[at] ^= 0x55;
@@ -218,7 +223,7 @@ impl SimWorld {
     }
 
     /// Gives a daemon the catalog that was read for it.
-    pub(in crate::sim) fn hand_catalog(node: &mut Node, read: Option<(Catalog, catalog::Local)>) {
+    pub(in crate::sim) fn hand_catalog(node: &mut Node, read: Option<(Catalog, catalog::LocalSettings)>) {
         if let Some((catalog, local)) = read {
             node.set_catalog(catalog, local);
         }

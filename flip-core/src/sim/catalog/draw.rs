@@ -5,12 +5,12 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-use super::{Ask, Disks};
-use crate::sim::fault::{Disk, Fault, Timed};
+use super::{CatalogDiskPlan, SimEdit};
+use crate::sim::fault::{DiskAfterCrash, Fault, ScheduledFault};
 use crate::sim::plan::SimCase;
 
 /// Draws the faults of one case.
-struct Draw<'a> {
+struct CatalogFaultDraw<'a> {
     rng: &'a mut StdRng,
     servers: usize,
     /// Numbers the values of items: none is used twice.
@@ -37,10 +37,10 @@ pub(in crate::sim) fn draw(case: &mut SimCase) {
     let write_us = *[(200, 3_000), (200, 3_000), (1_000, 30_000), (5_000, 400_000)]
         .choose(&mut rng)
         .unwrap_or(&(200, 3_000));
-    plan.catalog = Some(Disks { write_us });
+    plan.catalog = Some(CatalogDiskPlan { write_us });
     plan.failback_ms = [None, None, Some(0), Some(5_000)][(case.seed % 4) as usize];
     let length = plan.length_ms * 9 / 10;
-    let mut draw = Draw { servers: plan.servers, rng: &mut rng, to: 100 };
+    let mut draw = CatalogFaultDraw { servers: plan.servers, rng: &mut rng, to: 100 };
     let mut faults = Vec::new();
     let mut version = 1;
     for _ in 0..draw.rng.random_range(2..=10) {
@@ -63,22 +63,22 @@ pub(in crate::sim) fn draw(case: &mut SimCase) {
     crate::sim::swarm::never_back(&mut case.faults);
 }
 
-impl Draw<'_> {
+impl CatalogFaultDraw<'_> {
     fn host(&mut self) -> usize {
         self.rng.random_range(0..self.servers)
     }
 
-    fn set(&mut self, item: usize) -> Ask {
+    fn set(&mut self, item: usize) -> SimEdit {
         self.to += 1;
         // Now and then, the item gets a value that another one has too.
-        Ask::Set { item, to: if self.rng.random_bool(0.06) { 0 } else { self.to } }
+        SimEdit::Set { item, to: if self.rng.random_bool(0.06) { 0 } else { self.to } }
     }
 
-    fn one(&mut self, item: usize) -> Ask {
+    fn one(&mut self, item: usize) -> SimEdit {
         match self.rng.random_range(0..10) {
             0..5 => self.set(item),
-            5..9 => Ask::Remove { item },
-            _ => Ask::Move { item, to: self.host() },
+            5..9 => SimEdit::Remove { item },
+            _ => SimEdit::Move { item, to: self.host() },
         }
     }
 
@@ -86,7 +86,7 @@ impl Draw<'_> {
         self.rng.random_range(0..8)
     }
 
-    fn moment(&mut self, at_ms: u64, version: &mut u64, faults: &mut Vec<Timed>) {
+    fn moment(&mut self, at_ms: u64, version: &mut u64, faults: &mut Vec<ScheduledFault>) {
         let local = self.rng.random_bool(0.15);
         match self.rng.random_range(0..20) {
             0..10 => {
@@ -94,7 +94,7 @@ impl Draw<'_> {
                     let item = self.item();
                     vec![self.one(item)]
                 };
-                faults.push(Timed { at_ms, fault: Fault::Edits { at: self.host(), edits, local } });
+                faults.push(ScheduledFault { at_ms, fault: Fault::Edits { at: self.host(), edits, local } });
             }
             10..13 => {
                 let mut edits: Vec<_> = (0..self.rng.random_range(2..=4))
@@ -104,9 +104,9 @@ impl Draw<'_> {
                     })
                     .collect();
                 if self.rng.random_bool(0.3) {
-                    edits.push(Ask::Wrong);
+                    edits.push(SimEdit::Wrong);
                 }
-                faults.push(Timed { at_ms, fault: Fault::Edits { at: self.host(), edits, local } });
+                faults.push(ScheduledFault { at_ms, fault: Fault::Edits { at: self.host(), edits, local } });
             }
             13..17 => {
                 // Several hosts at the same time, often about the same item.
@@ -119,9 +119,9 @@ impl Draw<'_> {
                 let clash = self.rng.random_bool(0.15);
                 for (n, at) in hosts.into_iter().enumerate() {
                     let item = same.unwrap_or_else(|| self.item());
-                    let one = if clash { Ask::Set { item: n, to: 0 } } else { self.one(item) };
+                    let one = if clash { SimEdit::Set { item: n, to: 0 } } else { self.one(item) };
                     let fault = Fault::Edits { at, edits: vec![one], local };
-                    faults.push(Timed { at_ms: at_ms + apart * n as u64, fault });
+                    faults.push(ScheduledFault { at_ms: at_ms + apart * n as u64, fault });
                 }
             }
             _ => {
@@ -135,45 +135,56 @@ impl Draw<'_> {
                     self.to += 1;
                     items.push((self.item() + 6, self.to));
                 }
-                faults.push(Timed { at_ms, fault: Fault::File { host: self.host(), version, items } });
+                faults
+                    .push(ScheduledFault { at_ms, fault: Fault::File { host: self.host(), version, items } });
             }
         }
     }
 
     /// The disks of all hosts but one are lost while that one is away, and somebody edits before it
     /// is back.
-    fn most_lost(&mut self, length: u64, faults: &mut Vec<Timed>) {
+    fn most_lost(&mut self, length: u64, faults: &mut Vec<ScheduledFault>) {
         let knows = self.host();
         let edit = |at, ask| Fault::Edits { at, edits: vec![ask], local: false };
         for n in 0..4 {
             let ask = self.set(8);
-            faults.push(Timed { at_ms: n * 100, fault: edit(knows, ask) });
+            faults.push(ScheduledFault { at_ms: n * 100, fault: edit(knows, ask) });
         }
-        faults.push(Timed { at_ms: 600, fault: edit(knows, Ask::Remove { item: 8 }) });
+        faults.push(ScheduledFault { at_ms: 600, fault: edit(knows, SimEdit::Remove { item: 8 }) });
         let at_ms = length / 2;
         let ms = length / 4;
-        faults.push(Timed { at_ms, fault: Fault::PowerOff { host: knows, disk: Disk::Kept, ms } });
+        faults.push(ScheduledFault {
+            at_ms,
+            fault: Fault::PowerOff { host: knows, disk: DiskAfterCrash::Kept, ms },
+        });
         for host in (0..self.servers).filter(|host| *host != knows) {
-            faults.push(Timed { at_ms: at_ms + 20, fault: Fault::Kill { host, disk: Disk::Gone, ms: 200 } });
+            faults.push(ScheduledFault {
+                at_ms: at_ms + 20,
+                fault: Fault::Kill { host, disk: DiskAfterCrash::Gone, ms: 200 },
+            });
         }
         let ask = self.set(9);
-        faults.push(Timed { at_ms: at_ms + ms - 50, fault: edit(knows + 1, ask) });
+        faults.push(ScheduledFault { at_ms: at_ms + ms - 50, fault: edit(knows + 1, ask) });
     }
 
     /// Daemons die soon after an edit, or all hosts lose power, or a disk is full.
-    fn loss(&mut self, at_ms: u64, faults: &mut Vec<Timed>) {
+    fn loss(&mut self, at_ms: u64, faults: &mut Vec<ScheduledFault>) {
         let at_ms = at_ms + self.rng.random_range(0..60);
         let ms = *[200, 1_000, 4_000].choose(self.rng).unwrap_or(&200);
-        let disk = *[Disk::Kept, Disk::Kept, Disk::Torn, Disk::Gone].choose(self.rng).unwrap_or(&Disk::Kept);
+        let disk = *[DiskAfterCrash::Kept, DiskAfterCrash::Kept, DiskAfterCrash::Torn, DiskAfterCrash::Gone]
+            .choose(self.rng)
+            .unwrap_or(&DiskAfterCrash::Kept);
         match self.rng.random_range(0..10) {
-            0..6 => faults.push(Timed { at_ms, fault: Fault::Kill { host: self.host(), disk, ms } }),
+            0..6 => faults.push(ScheduledFault { at_ms, fault: Fault::Kill { host: self.host(), disk, ms } }),
             6 => {
                 for host in 0..self.servers {
-                    faults
-                        .push(Timed { at_ms, fault: Fault::PowerOff { host, disk: Disk::Kept, ms: 1_000 } });
+                    faults.push(ScheduledFault {
+                        at_ms,
+                        fault: Fault::PowerOff { host, disk: DiskAfterCrash::Kept, ms: 1_000 },
+                    });
                 }
             }
-            _ => faults.push(Timed {
+            _ => faults.push(ScheduledFault {
                 at_ms: at_ms.saturating_sub(100),
                 fault: Fault::DiskFull { host: self.host(), ms },
             }),

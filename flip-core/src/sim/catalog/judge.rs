@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::quorum;
 use crate::base::time::Time;
-use crate::catalog::{self, Brief, Catalog, Entry, Key, Record};
+use crate::catalog::{self, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord};
 use crate::node::Node;
 use crate::sim::world::SimWorld;
 
 /// An edit that was acknowledged.
 #[derive(Debug)]
-pub(super) struct Acknowledged {
-    key: Key,
-    record: Record,
+pub(super) struct AcknowledgedEdit {
+    key: CatalogKey,
+    record: CatalogRecord,
     /// The host that acknowledged it.
     host: usize,
     /// True if the request was for this host's disk only.
@@ -26,7 +26,7 @@ pub(super) struct Acknowledged {
 }
 
 /// Returns whether a catalog has this record of a key, or a later one. A removal may be forgotten.
-fn has(catalog: &Catalog, key: &Key, said: &Record) -> bool {
+fn has(catalog: &Catalog, key: &CatalogKey, said: &CatalogRecord) -> bool {
     if said.bound.is_some_and(|version| version < catalog.file().version) {
         return true;
     }
@@ -38,7 +38,11 @@ fn has(catalog: &Catalog, key: &Key, said: &Record) -> bool {
 
 /// The same, but the catalog may also have a record that was made later: an item that was set and
 /// then removed is forgotten as well.
-fn has_or_later(catalog: &Catalog, said: (&Key, &Record), made: &BTreeMap<Key, Vec<Record>>) -> bool {
+fn has_or_later(
+    catalog: &Catalog,
+    said: (&CatalogKey, &CatalogRecord),
+    made: &BTreeMap<CatalogKey, Vec<CatalogRecord>>,
+) -> bool {
     let (key, record) = said;
     let mut later = made.get(key).into_iter().flatten().filter(|other| other.beats(record, key.hash()));
     has(catalog, key, record) || later.any(|later| has(catalog, key, later))
@@ -74,18 +78,18 @@ impl SimWorld {
     }
 
     /// Checks an acknowledged edit, and remembers it.
-    pub(super) fn acknowledged(&mut self, index: usize, made: Vec<Entry>, local: bool, since: Time) {
+    pub(super) fn acknowledged(&mut self, index: usize, made: Vec<CatalogEntry>, local: bool, since: Time) {
         let lost = self.lost_since(since);
-        let (voters, quorum) = self.electorate(index);
+        let (voters, quorum) = self.voter_set(index);
         let ever = self.lost_since(Time::ZERO);
         let ever = voters.iter().filter(|voter| ever.contains(voter)).count();
         let Some(catalogs) = &mut self.catalogs else { return };
-        let disks: Vec<_> = catalogs.shelves.iter().map(super::Shelf::read).collect();
+        let disks: Vec<_> = catalogs.shelves.iter().map(super::SimCatalogFiles::read).collect();
         let mut wrong = Vec::new();
         // A home follows from the other records. If the home of another edit counts, the rest still
         // stands.
-        let alone = made.iter().all(|(key, _)| matches!(key, Key::Home(..)));
-        let made = made.into_iter().filter(|(key, _)| alone || !matches!(key, Key::Home(..)));
+        let alone = made.iter().all(|(key, _)| matches!(key, CatalogKey::Home(..)));
+        let made = made.into_iter().filter(|(key, _)| alone || !matches!(key, CatalogKey::Home(..)));
         for (key, record) in made {
             if local {
                 crate::sim::reached!("catalog: an edit was acknowledged by one disk");
@@ -119,7 +123,15 @@ impl SimWorld {
                 ));
             }
             let (at, excused) = (self.now, false);
-            catalogs.acknowledged.push(Acknowledged { key, record, host: index, local, since, at, excused });
+            catalogs.acknowledged.push(AcknowledgedEdit {
+                key,
+                record,
+                host: index,
+                local,
+                since,
+                at,
+                excused,
+            });
         }
         for what in wrong {
             self.broken("P9", what);
@@ -166,10 +178,10 @@ impl SimWorld {
         }
         let nodes = || core.iter().filter_map(|host| Some((*host, self.hosts[*host].node.as_ref()?)));
         let briefs: Vec<_> =
-            nodes().filter_map(|(host, node)| Some((host, node.catalog()?.brief()))).collect();
+            nodes().filter_map(|(host, node)| Some((host, node.catalog()?.digest()))).collect();
         // A server that lost its disk may have to wait for others than these.
         let (whole, bereft): (Vec<_>, Vec<_>) = briefs.iter().partition(|(_, brief)| brief.complete);
-        let voters = self.electorate(*core.first()?).0;
+        let voters = self.voter_set(*core.first()?).0;
         let heard = whole.iter().filter(|(host, _)| voters.contains(host)).count();
         if !bereft.is_empty()
             && self.hosts.len() > 1
@@ -178,7 +190,7 @@ impl SimWorld {
             return Some(format!("nobody knows whether something is missing in the catalogs of {bereft:?}"));
         }
         // Its catalog may also remember records that the others have forgotten, or the reverse.
-        let same = |one: &Brief, other: &Brief| match one.complete && other.complete {
+        let same = |one: &CatalogDigest, other: &CatalogDigest| match one.complete && other.complete {
             true => one == other,
             false => (one.version, one.file) == (other.version, other.file),
         };

@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use super::plan::SimPlan;
 use super::world::SimWorld;
 use crate::base::time::Time;
-use crate::catalog::{Key, Record};
+use crate::catalog::{CatalogKey, CatalogRecord};
 use crate::config::Config;
 
-use disk::Shelf;
-use judge::Acknowledged;
+use disk::SimCatalogFiles;
+use judge::AcknowledgedEdit;
 use operator::OpenRequest;
 use text::ItemPool;
 
@@ -27,7 +27,7 @@ pub(super) use draw::draw;
 
 /// How the catalogs of a plan are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Disks {
+pub struct CatalogDiskPlan {
     /// Shortest and longest time that a write takes, in microseconds.
     pub write_us: (u64, u64),
 }
@@ -36,7 +36,7 @@ pub struct Disks {
 /// items, counted modulo its length.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ask {
+pub enum SimEdit {
     /// Sets an item, whether it was there or not.
     Set {
         /// The item.
@@ -62,21 +62,21 @@ pub enum Ask {
 }
 
 /// The state of the catalogs of a world.
-pub(super) struct Catalogs {
+pub(super) struct SimCatalogs {
     plan: SimPlan,
     write: (Duration, Duration),
     pool: ItemPool,
     /// The files of each host.
-    shelves: Vec<Shelf>,
+    shelves: Vec<SimCatalogFiles>,
     /// Requests that are not answered yet, by asker.
     asked: BTreeMap<u64, OpenRequest>,
     /// Numbers askers, and values that operators make up.
     next: u64,
     /// All records that anybody ever made of a key.
-    made: BTreeMap<Key, Vec<Record>>,
+    made: BTreeMap<CatalogKey, Vec<CatalogRecord>>,
     /// Values that were refused, as text.
     refused: BTreeSet<String>,
-    acknowledged: Vec<Acknowledged>,
+    acknowledged: Vec<AcknowledgedEdit>,
     /// Config files that were accepted: host, version and time.
     files: Vec<(usize, u64, Time)>,
     /// Disks that were lost: host and time.
@@ -90,7 +90,7 @@ pub(super) struct Catalogs {
 }
 
 /// The first asker of an edit. Lower numbers belong to other operators.
-const FIRST_ASKER: u64 = 1_000;
+const FIRST_EDIT_REQUEST_ID: u64 = 1_000;
 
 impl SimWorld {
     /// Gives every host a catalog and an empty disk.
@@ -98,14 +98,14 @@ impl SimWorld {
         let Some(disks) = plan.catalog else { return };
         let pool = ItemPool::of(plan);
         let us = Duration::from_micros;
-        let shelves = (0..self.hosts.len()).map(|me| Shelf::new(pool.first_file(plan, me)));
-        self.catalogs = Some(Box::new(Catalogs {
+        let shelves = (0..self.hosts.len()).map(|me| SimCatalogFiles::new(pool.first_file(plan, me)));
+        self.catalogs = Some(Box::new(SimCatalogs {
             write: (us(disks.write_us.0), us(disks.write_us.1)),
             shelves: shelves.collect(),
             pool,
             plan: plan.clone(),
             asked: BTreeMap::new(),
-            next: FIRST_ASKER,
+            next: FIRST_EDIT_REQUEST_ID,
             made: BTreeMap::new(),
             refused: BTreeSet::new(),
             acknowledged: Vec::new(),

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::Ask;
+use super::SimEdit;
 use super::text::{WrittenConfig, address};
 use crate::base::id::ShortId;
 use crate::base::time::Time;
-use crate::catalog::{Catalog, Edit, Entry, Key};
+use crate::catalog::{Catalog, CatalogEntry, CatalogKey, Edit};
 use crate::io::Command;
-use crate::sim::happening::Mail;
 use crate::sim::world::SimWorld;
+use crate::sim::world_event::QueuedInput;
 
 /// How long an operator waits for the answer to an edit.
-const PATIENCE: Duration = Duration::from_secs(3);
+const EDIT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an operator takes to notice that something needs a person.
-const SLOW: Duration = Duration::from_secs(3);
+const OPERATOR_REACTION_DELAY: Duration = Duration::from_secs(3);
 /// The first number of the values that operators make up.
-const MADE_UP: u64 = 1_000_000;
+const FIRST_GENERATED_VALUE: u64 = 1_000_000;
 
 /// A request that is not answered yet.
 #[derive(Debug)]
@@ -37,11 +37,11 @@ pub(super) struct OpenRequest {
 #[derive(Debug)]
 pub(super) enum RequestKind {
     Edits {
-        keys: Vec<Key>,
+        keys: Vec<CatalogKey>,
         /// Values that no config has unless this request was granted.
         words: Vec<String>,
         /// The records that it made, once they are on their way to the disk.
-        made: Option<Vec<Entry>>,
+        made: Option<Vec<CatalogEntry>>,
     },
     File {
         version: u64,
@@ -50,7 +50,7 @@ pub(super) enum RequestKind {
 
 impl SimWorld {
     /// Requests edits at a host, or at the next one that runs.
-    pub(in crate::sim) fn ask_edits(&mut self, at: usize, asks: &[Ask], local: bool) {
+    pub(in crate::sim) fn ask_edits(&mut self, at: usize, asks: &[SimEdit], local: bool) {
         let hosts = self.hosts.len();
         let running = |host: &usize| self.hosts[*host].runs(self.now);
         let Some(at) = (0..hosts).map(|n| (at + n) % hosts).find(running) else { return };
@@ -59,30 +59,30 @@ impl SimWorld {
         let (mut edits, mut keys, mut words) = (Vec::new(), Vec::new(), Vec::new());
         for ask in asks {
             let (edit, key) = match ask {
-                Ask::Set { item, to } => {
+                SimEdit::Set { item, to } => {
                     let (item, thing) = catalogs.pool.thing(*item);
                     let value = catalogs.pool.value(item, *to);
                     if *to > 0 {
                         words.push(value.to_string());
                     }
-                    let key = Key::Item(thing.system.into(), thing.name.clone());
+                    let key = CatalogKey::Item(thing.system.into(), thing.name.clone());
                     (Edit::SetItem { system: thing.system.into(), value, new: false }, key)
                 }
-                Ask::Remove { item } => {
+                SimEdit::Remove { item } => {
                     let (_, thing) = catalogs.pool.thing(*item);
                     let (system, item) = (thing.system.to_owned(), thing.name.clone());
-                    let key = Key::Item(system.clone(), item.clone());
+                    let key = CatalogKey::Item(system.clone(), item.clone());
                     (Edit::RemoveItem { system, item }, key)
                 }
-                Ask::Move { item, to } => {
+                SimEdit::Move { item, to } => {
                     let (_, thing) = catalogs.pool.thing(*item);
                     let (system, item) = (thing.system.to_owned(), thing.name.clone());
-                    let key = Key::Home(system.clone(), item.clone());
+                    let key = CatalogKey::Home(system.clone(), item.clone());
                     (Edit::MoveItem { system, item, to: format!("n{}", to % hosts) }, key)
                 }
-                Ask::Wrong => {
+                SimEdit::Wrong => {
                     let value = json!({ "name": "wrong", "ip": "10.99.0.1/16", "prefer": "nobody" });
-                    let key = Key::Item("addr".into(), "wrong".into());
+                    let key = CatalogKey::Item("addr".into(), "wrong".into());
                     (Edit::SetItem { system: "addr".into(), value, new: false }, key)
                 }
             };
@@ -94,7 +94,7 @@ impl SimWorld {
         let asker = catalogs.next;
         catalogs.next += 1;
         let what = RequestKind::Edits { keys, words, made: None };
-        let command = Command::Edit { edits, local, force: false, timeout: PATIENCE };
+        let command = Command::Edit { edits, local, force: false, timeout: EDIT_RESPONSE_TIMEOUT };
         self.ask(at, asker, what, local, command);
     }
 
@@ -136,7 +136,7 @@ impl SimWorld {
         if let Some(catalogs) = &mut self.catalogs {
             catalogs.asked.insert(asker, asked);
         }
-        self.mail(at, Mail::Command { asker, command });
+        self.mail(at, QueuedInput::Command { asker, command });
     }
 
     /// Notes that a daemon has received a request.
@@ -149,7 +149,7 @@ impl SimWorld {
     /// Checks a catalog that is on its way to a disk: which requests it grants, and whether its
     /// records were made by their writers. Returns the records that this host makes for the first
     /// time.
-    pub(super) fn said(&mut self, index: usize, said: &Catalog) -> Vec<Entry> {
+    pub(super) fn said(&mut self, index: usize, said: &Catalog) -> Vec<CatalogEntry> {
         let me = ShortId::of(&format!("n{index}")).0;
         let Some(catalogs) = &mut self.catalogs else { return Vec::new() };
         let life = self.hosts[index].life;
@@ -191,7 +191,7 @@ impl SimWorld {
 
     /// Judges the answer to a request.
     pub(in crate::sim) fn answered(&mut self, index: usize, asker: u64, result: &Result<String, String>) {
-        if asker < super::FIRST_ASKER {
+        if asker < super::FIRST_EDIT_REQUEST_ID {
             return;
         }
         let Some(catalogs) = &mut self.catalogs else { return };
@@ -210,7 +210,7 @@ impl SimWorld {
                 // time.
                 let disk = catalogs.shelves[index].read();
                 let lost = catalogs.lost.iter().any(|(host, _)| *host == index);
-                let there = |key: &Key| Some((key.clone(), disk.get(key).filter(|_| lost)?.clone()));
+                let there = |key: &CatalogKey| Some((key.clone(), disk.get(key).filter(|_| lost)?.clone()));
                 if let Some(made) = keys.iter().map(there).collect() {
                     return self.acknowledged(index, made, asked.local, asked.since);
                 }
@@ -263,7 +263,9 @@ impl SimWorld {
             match status {
                 Some(status) if !status.conflicts.is_empty() || status.invalid.is_some() => {
                     let since = *catalogs.trouble.entry(index).or_insert(self.now);
-                    if self.now.since(since) >= SLOW && (troubled.is_none() || status.invalid.is_some()) {
+                    if self.now.since(since) >= OPERATOR_REACTION_DELAY
+                        && (troubled.is_none() || status.invalid.is_some())
+                    {
                         // An invalid catalog comes first, because it accepts no file either.
                         troubled = Some((index, status));
                     }
@@ -277,7 +279,7 @@ impl SimWorld {
             catalogs.trouble.clear();
         }
         if status.invalid.is_some() {
-            return self.mend_catalog(index);
+            return self.repair_catalog(index);
         }
         crate::sim::reached!("catalog: files of one version differ");
         let Some(catalogs) = &self.catalogs else { return };
@@ -288,7 +290,7 @@ impl SimWorld {
 
     /// Gives new addresses to all but one of the items that share one. They change in a single
     /// request, because an edit is refused if the catalog is still invalid after it.
-    fn mend_catalog(&mut self, index: usize) {
+    fn repair_catalog(&mut self, index: usize) {
         crate::sim::reached!("catalog: edits made no config together");
         let Some(catalogs) = &mut self.catalogs else { return };
         let clash = address(0);
@@ -297,11 +299,11 @@ impl SimWorld {
         let Some(catalog) = node.and_then(|node| node.catalog()) else { return };
         let same = items.filter(|item| {
             let (_, thing) = catalogs.pool.thing(*item);
-            let value = catalog.value(&Key::Item(thing.system.into(), thing.name.clone()));
+            let value = catalog.value(&CatalogKey::Item(thing.system.into(), thing.name.clone()));
             value.is_some_and(|value| value.contains(&clash))
         });
-        let first = u32::try_from(MADE_UP + catalogs.next * 100).unwrap_or(u32::MAX);
-        let others: Vec<_> = same.skip(1).zip(first..).map(|(item, to)| Ask::Set { item, to }).collect();
+        let first = u32::try_from(FIRST_GENERATED_VALUE + catalogs.next * 100).unwrap_or(u32::MAX);
+        let others: Vec<_> = same.skip(1).zip(first..).map(|(item, to)| SimEdit::Set { item, to }).collect();
         self.ask_edits(index, &others, false);
     }
 }

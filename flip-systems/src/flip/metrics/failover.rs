@@ -17,44 +17,44 @@ use flip_core::{Node, Time};
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::{Histograms, labels};
+use super::{HistogramFamily, labels};
 
 /// Takeovers later than this after a verdict have other reasons for their delay.
-const RECENT: Duration = Duration::from_secs(60);
+const FAILOVER_WINDOW: Duration = Duration::from_secs(60);
 
-type Name = (String, String);
+type SystemAndItem = (String, String);
 
 /// The ways in which a case can end.
-pub(super) const OUTCOMES: [&str; 4] = ["refuted", "verdict", "left", "replaced"];
-const PARTS: [&str; 5] = ["detection", "agreement", "hook", "announce", "total"];
+pub(super) const CASE_OUTCOMES: [&str; 4] = ["refuted", "verdict", "left", "replaced"];
+const PHASES: [&str; 5] = ["detection", "agreement", "hook", "announce", "total"];
 
 /// Measures failovers.
-pub(super) struct Failover {
-    parts: Histograms,
+pub(super) struct FailoverMetrics {
+    phases: HistogramFamily,
     /// The open cases by server, with the time at which this node cast a ballot in each.
     cases: BTreeMap<String, Option<Time>>,
     /// The items that are being taken over, with the start. At most all items.
-    taking: BTreeMap<Name, Time>,
+    acquiring: BTreeMap<SystemAndItem, Time>,
     /// The items that were taken over and not confirmed yet, with the start.
-    unconfirmed: BTreeMap<Name, Time>,
+    unconfirmed: BTreeMap<SystemAndItem, Time>,
     /// When each server that died was last heard, and the time of the verdict. At most all servers.
     deaths: BTreeMap<String, (Time, Time)>,
     /// For how long nobody had the item of the last event.
     outage: Option<Duration>,
 }
 
-impl Failover {
+impl FailoverMetrics {
     pub(super) fn new(registry: &mut Registry, seconds: fn() -> Histogram) -> Self {
-        let parts = Histograms::new_with_constructor(seconds);
+        let parts = HistogramFamily::new_with_constructor(seconds);
         let help = "Parts of failovers as this node saw them (detection, agreement, hook, announce, total)";
         registry.register_with_unit("failover", help, Unit::Seconds, parts.clone());
-        for part in PARTS {
+        for part in PHASES {
             drop(parts.get_or_create(&labels(&[("part", part)])));
         }
         Self {
-            parts,
+            phases: parts,
             cases: BTreeMap::new(),
-            taking: BTreeMap::new(),
+            acquiring: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
             deaths: BTreeMap::new(),
             outage: None,
@@ -62,12 +62,12 @@ impl Failover {
     }
 
     fn observe(&self, part: &str, took: Duration) {
-        self.parts.get_or_create(&labels(&[("part", part)])).observe(took.as_secs_f64());
+        self.phases.get_or_create(&labels(&[("part", part)])).observe(took.as_secs_f64());
     }
 
     /// Handles an event. If it ends a case, returns the outcome and whether this node had cast a
     /// ballot in it.
-    pub(super) fn event(
+    pub(super) fn record_event(
         &mut self,
         event: &Event,
         record: &Record,
@@ -85,7 +85,7 @@ impl Failover {
                 if ballot.is_none()
                     && let Some(heard) = node.last_heard(*server)
                 {
-                    self.parts
+                    self.phases
                         .get_or_create(&labels(&[("part", "detection")]))
                         .observe(now.since(heard).as_secs_f64());
                 }
@@ -109,7 +109,7 @@ impl Failover {
             Event::Item { item, from, to, reason } => {
                 let name = (record.system.clone()?, record.item.clone()?);
                 let dead = || node.died_with(*item).map(|server| node.config().servers[server].id.as_str());
-                self.item(name, (*from, *to), *reason, dead, now);
+                self.record_transition(name, (*from, *to), *reason, dead, now);
                 None
             }
             Event::Confirmed { .. } => {
@@ -129,9 +129,9 @@ impl Failover {
         self.outage.take()
     }
 
-    fn item<'a>(
+    fn record_transition<'a>(
         &mut self,
-        name: Name,
+        name: SystemAndItem,
         change: (ItemState, ItemState),
         reason: Reason,
         dead: impl Fn() -> Option<&'a str>,
@@ -140,20 +140,20 @@ impl Failover {
         self.unconfirmed.remove(&name);
         match change {
             (ItemState::Standby, ItemState::Acquiring) if reason == Reason::Failover => {
-                self.taking.insert(name, now);
+                self.acquiring.insert(name, now);
             }
             (ItemState::Acquiring, ItemState::Active) => {
-                let Some(since) = self.taking.remove(&name) else { return };
+                let Some(since) = self.acquiring.remove(&name) else { return };
                 self.observe("hook", now.since(since));
                 if let Some((heard, verdict)) = dead().and_then(|server| self.deaths.get(server)).copied()
-                    && since.since(verdict) < RECENT
+                    && since.since(verdict) < FAILOVER_WINDOW
                 {
                     self.observe("total", now.since(heard));
                     self.outage = Some(now.since(heard));
                 }
                 self.unconfirmed.insert(name, now);
             }
-            _ => drop(self.taking.remove(&name)),
+            _ => drop(self.acquiring.remove(&name)),
         }
     }
 }

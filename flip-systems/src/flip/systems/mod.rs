@@ -1,6 +1,6 @@
 //! All systems of a server, and the calls of their hooks.
 
-mod served;
+mod table;
 #[cfg(test)]
 mod tests;
 
@@ -11,23 +11,23 @@ use std::sync::atomic::Ordering;
 
 use flip_core::config::Config;
 use flip_core::id::ItemRef;
-use flip_core::{HookAction, HookCall, Lifetime, OlderConnections, PostCall, RefreshCall};
+use flip_core::{DrainingConnections, HookAction, HookCall, Lifetime, PostCall, RefreshCall};
 
-use self::served::{Job, Served};
+use self::table::{InstanceSpec, SystemTable};
 use super::registry::Registry;
 #[cfg(feature = "ip")]
-use crate::ip::World;
+use crate::ip::IpManager;
 use crate::process::external;
-use crate::system::bus::{Bus, Confirmed, Said};
-use crate::system::post::PostOf;
-use crate::system::{Context, Drift, Leftover, OpenError, Word};
+use crate::system::bus::{Bus, BusMessage, TakeoverCheckResult};
+use crate::system::post::SystemPostHook;
+use crate::system::{Context, Drift, Leftover, OpenError, SystemReport};
 
 /// All systems in which this server takes part.
 ///
 /// Dropping it leaves everything in place, as a crash would, but ends the announcements.
 pub struct Systems {
-    served: Served,
-    posts: BTreeMap<usize, PostOf>,
+    table: SystemTable,
+    posts: BTreeMap<usize, SystemPostHook>,
     drift: Arc<Drift>,
     bus: Arc<Bus>,
     leftovers: Vec<Leftover>,
@@ -42,21 +42,21 @@ impl Systems {
     #[must_use]
     pub fn fence(&self) -> Option<String> {
         #[cfg(feature = "ip")]
-        return World::on_bus(&self.bus)?.fence();
+        return IpManager::on_bus(&self.bus)?.describe_fence();
         #[cfg(not(feature = "ip"))]
         None
     }
 
-    /// Returns the connections that stayed with former holders, for `Node::set_older`, if they have
+    /// Returns the connections that stayed with former holders, for `Node::set_draining_connections`, if they have
     /// changed since the last call.
-    pub(crate) fn older_connections(&self) -> Option<Vec<OlderConnections>> {
+    pub(crate) fn draining_connections(&self) -> Option<Vec<DrainingConnections>> {
         #[cfg(feature = "ip")]
-        if self.bus.older_changed.swap(false, Ordering::Relaxed) {
-            let world = World::on_bus(&self.bus)?;
-            let all = world.older_connections().into_iter();
+        if self.bus.draining_changed.swap(false, Ordering::Relaxed) {
+            let world = IpManager::on_bus(&self.bus)?;
+            let all = world.draining_connections().into_iter();
             let located = all.filter_map(|(item, server, connections, until)| {
                 let server = server.map_or(Some(self.me), |number| self.position_of(number))?;
-                Some(OlderConnections { item: self.locate(item)?, server, connections, until })
+                Some(DrainingConnections { item: self.locate(item)?, server, connections, until })
             });
             return Some(located.collect());
         }
@@ -65,18 +65,18 @@ impl Systems {
 
     /// Tells the other servers that this one is about to stop, and that its older connections go
     /// on.
-    pub(crate) fn will_stop(&self) {
+    pub(crate) fn announce_shutdown(&self) {
         #[cfg(feature = "ip")]
-        if let Some(world) = World::on_bus(&self.bus) {
-            world.will_stop();
+        if let Some(world) = IpManager::on_bus(&self.bus) {
+            world.notify_drain_shutdown();
         }
     }
 
     /// Ends the older connections that the server at this position serves.
-    pub(crate) fn end_older(&self, server: usize) {
+    pub(crate) fn reset_draining(&self, server: usize) {
         #[cfg(feature = "ip")]
-        if let Some(world) = World::on_bus(&self.bus) {
-            world.end_older((server != self.me).then(|| self.bus.number(server)));
+        if let Some(world) = IpManager::on_bus(&self.bus) {
+            world.terminate_draining((server != self.me).then(|| self.bus.number(server)));
         }
         #[cfg(not(feature = "ip"))]
         let _ = server;
@@ -109,7 +109,7 @@ impl Systems {
     pub fn open_with(registry: &Registry, config: &Config) -> Result<Self, OpenError> {
         let (drift, bus) = (Arc::new(Drift::default()), Arc::new(Bus::default()));
         let mut systems = Self {
-            served: Served::new(config),
+            table: SystemTable::new(config),
             posts: BTreeMap::new(),
             drift,
             bus,
@@ -124,10 +124,10 @@ impl Systems {
             if config.missing_script(position).is_some() {
                 continue;
             }
-            if let Some(post) = registry.post_of(system)? {
+            if let Some(post) = registry.post_hook_for(system)? {
                 systems.posts.insert(position, post);
             }
-            jobs.push(Job { position, number: position, system: system.clone() });
+            jobs.push(InstanceSpec { position, number: position, system: system.clone() });
         }
         systems.leftovers = systems.open_all(registry, config, &jobs)?;
         Ok(systems)
@@ -159,7 +159,7 @@ impl Systems {
         F: Future<Output = Result<Lifetime, String>> + Send,
     {
         let ItemRef { system, item } = call.item;
-        let found = self.served.find(call.item);
+        let found = self.table.find(call.item);
         async move {
             let context = Context { reason: call.reason, timeout: call.timeout, lifetime: first.await? };
             let Some((found, item)) = found else {
@@ -171,7 +171,7 @@ impl Systems {
                 HookAction::Announce => ("announce", found.announce(item, &context)),
             };
             let late = format!("{name} took longer than {:?} and was ended", call.timeout);
-            external::within(call.timeout, &late, hook).await?
+            external::with_timeout(call.timeout, &late, hook).await?
         }
     }
 
@@ -197,19 +197,19 @@ impl Systems {
     /// `Input::Refreshed::gone`. Items that this server does not have count as gone.
     #[must_use]
     pub fn refresh(&self, call: &RefreshCall) -> Vec<usize> {
-        self.served.refresh(call)
+        self.table.refresh(call)
     }
 
     /// Carries out `Output::Hush`.
-    pub fn hush(&self, item: ItemRef) {
-        if let Some((found, item)) = self.served.find(item) {
+    pub fn stop_announcing(&self, item: ItemRef) {
+        if let Some((found, item)) = self.table.find(item) {
             found.hush(item);
         }
     }
 
-    /// Carries out `Output::Look`; the answer comes through [`Systems::word`].
-    pub fn look(&self, item: ItemRef) {
-        if let Some((found, item)) = self.served.find(item) {
+    /// Carries out `Output::Look`; the answer comes through [`Systems::next_report`].
+    pub fn probe(&self, item: ItemRef) {
+        if let Some((found, item)) = self.table.find(item) {
             found.look(item);
         }
     }
@@ -220,25 +220,25 @@ impl Systems {
     /// # Errors
     /// One line for the operator when the kernel does not answer.
     pub async fn observe(&self) -> Result<Vec<(ItemRef, bool)>, String> {
-        self.served.observe().await
+        self.table.observe().await
     }
 
     /// Waits for the next report of a system about an item, other than the end of a hook or a
     /// change of what is here. Cancel safe.
-    pub async fn word(&self) -> (ItemRef, Word) {
+    pub async fn next_report(&self) -> (ItemRef, SystemReport) {
         loop {
-            let (item, word) = self.drift.next_word().await;
+            let (item, word) = self.drift.next_report().await;
             if let Some(at) = self.locate(item) {
                 return (at, word);
             }
         }
     }
 
-    /// Returns the next report of [`Systems::word`] without waiting.
+    /// Returns the next report of [`Systems::next_report`] without waiting.
     #[must_use]
-    pub fn word_now(&self) -> Option<(ItemRef, Word)> {
+    pub fn try_next_report(&self) -> Option<(ItemRef, SystemReport)> {
         loop {
-            let (item, word) = self.drift.take_word()?;
+            let (item, word) = self.drift.take_report()?;
             if let Some(at) = self.locate(item) {
                 return Some((at, word));
             }
@@ -249,14 +249,14 @@ impl Systems {
     /// flip. Cancel safe.
     pub async fn drift(&self) -> (ItemRef, bool) {
         loop {
-            let (item, present) = self.drift.next().await;
+            let (item, present) = self.drift.next_change().await;
             if let Some(at) = self.locate(item) {
                 return (at, present);
             }
         }
     }
 
-    /// Returns the source of [`Systems::word`] and [`Systems::drift`], to wait for either. Its
+    /// Returns the source of [`Systems::next_report`] and [`Systems::drift`], to wait for either. Its
     /// items still have to be located, because the config may change before they are handed in.
     pub(crate) fn reports(&self) -> &Drift {
         &self.drift
@@ -265,7 +265,7 @@ impl Systems {
     /// Returns the place in the current config of an item that a system reports; `None` if it is no
     /// longer served.
     pub(crate) fn locate(&self, item: ItemRef) -> Option<ItemRef> {
-        self.served.locate(item)
+        self.table.locate(item)
     }
 
     /// Returns the position of the server with this number ([`Bus::number`]).
@@ -274,20 +274,20 @@ impl Systems {
     }
 
     /// Waits for the next message of a system to its counterparts, for `Input::Say`. Cancel safe.
-    pub async fn said(&self) -> Said {
-        self.bus.next().await
+    pub async fn next_message(&self) -> BusMessage {
+        self.bus.next_message().await
     }
 
     /// Waits for the next result of another server's look at an item that is here, for
     /// `Input::Confirmed`. Cancel safe.
-    pub async fn confirmed(&self) -> Confirmed {
-        self.bus.next_confirmed().await
+    pub async fn confirmed(&self) -> TakeoverCheckResult {
+        self.bus.next_confirmation().await
     }
 
-    /// Returns the next results of [`Systems::said`] and [`Systems::confirmed`] without waiting.
+    /// Returns the next results of [`Systems::next_message`] and [`Systems::confirmed`] without waiting.
     #[must_use]
-    pub fn waiting(&self) -> (Option<Said>, Option<Confirmed>) {
-        (self.bus.take(), self.bus.take_confirmed())
+    pub fn waiting(&self) -> (Option<BusMessage>, Option<TakeoverCheckResult>) {
+        (self.bus.take_message(), self.bus.take_confirmation())
     }
 
     /// Tells the systems which other servers are up ([`Bus::members`]).
@@ -299,7 +299,7 @@ impl Systems {
     /// Carries out `Output::Heard`.
     pub fn heard(&self, from: usize, topic: u8, data: &[u8]) {
         let from = self.bus.number(from);
-        for system in self.served.objects() {
+        for system in self.table.instances() {
             system.heard(from, topic, data);
         }
     }

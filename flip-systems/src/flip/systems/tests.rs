@@ -9,7 +9,7 @@ use flip_core::id::ShortId;
 
 use super::*;
 use crate::system::memory::Memory;
-use crate::system::{Assigned, Handler, HookFuture, ObserveFuture, Opened, System};
+use crate::system::{Handler, HookFuture, ObserveFuture, OpenedSystems, System, SystemAssignment};
 
 fn config(handlers: &[(&str, &str)]) -> Config {
     let system = |(position, (alive, down)): (usize, &(&str, &str))| {
@@ -110,12 +110,20 @@ impl Handler for Stuck {
     fn down(&self) -> &str {
         "stuck_down"
     }
-    fn open(&self, systems: &[Assigned<'_>], drift: &Arc<Drift>, _: &Arc<Bus>) -> Result<Opened, OpenError> {
+    fn open(
+        &self,
+        systems: &[SystemAssignment<'_>],
+        drift: &Arc<Drift>,
+        _: &Arc<Bus>,
+    ) -> Result<OpenedSystems, OpenError> {
         let item = ItemRef { system: systems[0].position, item: 0 };
         for present in [true, false] {
             drift.put(item, present);
         }
-        Ok(Opened { systems: systems.iter().map(|_| Arc::new(Self) as _).collect(), leftovers: Vec::new() })
+        Ok(OpenedSystems {
+            systems: systems.iter().map(|_| Arc::new(Self) as _).collect(),
+            leftovers: Vec::new(),
+        })
     }
 }
 
@@ -214,16 +222,16 @@ fn noted(diary: &Arc<Diary>, drift: &Arc<std::sync::Mutex<Option<Arc<Drift>>>>) 
         }
         fn open(
             &self,
-            systems: &[Assigned<'_>],
+            systems: &[SystemAssignment<'_>],
             drift: &Arc<Drift>,
             _: &Arc<Bus>,
-        ) -> Result<Opened, OpenError> {
+        ) -> Result<OpenedSystems, OpenError> {
             *self.1.lock().unwrap() = Some(Arc::clone(drift));
-            let make = |one: &Assigned<'_>| {
+            let make = |one: &SystemAssignment<'_>| {
                 let names = one.system.items.iter().map(|item| item.name.clone()).collect();
                 Arc::new(Noted { diary: Arc::clone(&self.0), number: one.position, names }) as Arc<dyn System>
             };
-            Ok(Opened { systems: systems.iter().map(make).collect(), leftovers: Vec::new() })
+            Ok(OpenedSystems { systems: systems.iter().map(make).collect(), leftovers: Vec::new() })
         }
     }
     let mut registry = Registry::default();
@@ -258,8 +266,8 @@ fn items_stay_with_who_serves_them_while_others_come_and_go() {
         let told = drift.lock().unwrap().clone().unwrap();
         told.put(at(0, 1), false);
         assert_eq!(systems.drift().await, (at(1, 2), false), "b stands there now");
-        told.say(at(2, 0), Word::Usable(None));
-        assert_eq!(systems.word().await.0, at(1, 1));
+        told.report(at(2, 0), SystemReport::Usable(None));
+        assert_eq!(systems.next_report().await.0, at(1, 1));
         let here = systems.observe().await.unwrap();
         assert_eq!(here.iter().filter(|(_, here)| *here).count(), 3);
     });
@@ -279,8 +287,8 @@ fn items_stay_with_who_serves_them_while_others_come_and_go() {
     });
     assert_eq!(diary.take(), ["down b of 3", "down a of 0"]);
     let told = drift.lock().unwrap().clone().unwrap();
-    told.say(at(0, 1), Word::Usable(None));
-    assert_eq!(systems.word_now(), None, "nobody has it any more");
+    told.report(at(0, 1), SystemReport::Usable(None));
+    assert_eq!(systems.try_next_report(), None, "nobody has it any more");
 
     // Items of a system that cannot be opened are not usable and can leave, and the others go on.
     let mut wrong = last.clone();
@@ -290,8 +298,8 @@ fn items_stay_with_who_serves_them_while_others_come_and_go() {
     wrong.servers[0].systems.push(2);
     let errors = systems.adopt(&registry, &wrong);
     assert_eq!(errors.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["more"]);
-    let unusable = Word::Usable(Some(errors[0].1.to_string()));
-    let words: Vec<_> = std::iter::from_fn(|| systems.word_now()).collect();
+    let unusable = SystemReport::Usable(Some(errors[0].1.to_string()));
+    let words: Vec<_> = std::iter::from_fn(|| systems.try_next_report()).collect();
     assert_eq!(words, [(at(2, 0), unusable.clone()), (at(2, 1), unusable)]);
     on_runtime(async {
         systems.run(call(2, 0, HookAction::Down)).await.unwrap();

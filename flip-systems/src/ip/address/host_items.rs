@@ -5,13 +5,13 @@ use std::io;
 
 use flip_core::config::Config;
 
-use super::Bound;
-use super::plan::{self, Links, There, WantedAddress};
+use super::InterfaceAddress;
+use super::plan::{self, AddressMatch, LinkTable, WantedAddress};
 use crate::ip::address;
-use crate::ip::{AddressState, World};
-use crate::linux::interfaces::Link;
+use crate::ip::{AddressState, IpManager};
+use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
-use crate::system::Word;
+use crate::system::SystemReport;
 
 /// An item that this host has outside of flip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,10 +30,11 @@ pub struct HostItem {
 /// When the kernel cannot list its addresses.
 pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     let mut netlink = Netlink::open()?;
-    let links: Links =
-        netlink.links()?.iter().filter_map(Link::from_message).map(|link| (link.index, link)).collect();
+    let links: LinkTable =
+        netlink.links()?.iter().filter_map(KernelLink::from_message).map(|link| (link.index, link)).collect();
     let mark = address::mark(0);
-    let bound: Vec<_> = netlink.addresses()?.iter().filter_map(|m| Bound::from_message(m, mark)).collect();
+    let bound: Vec<_> =
+        netlink.addresses()?.iter().filter_map(|m| InterfaceAddress::from_message(m, mark)).collect();
     let mut found = Vec::new();
     for system in config.my().systems.iter().copied() {
         for (item, spec) in config.systems[system].items.iter().enumerate() {
@@ -41,13 +42,14 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
             let wanted = parts.map(|part| WantedAddress {
                 net: part.net,
                 interface: &part.interface,
-                at: None,
-                known: None,
-                own: None,
+                ifindex: None,
+                installed: None,
+                macvlan: None,
             });
-            let of_host = plan::found(wanted, &links, &bound).into_iter().find_map(|there| there.of_host);
+            let of_host =
+                plan::match_addresses(wanted, &links, &bound).into_iter().find_map(|there| there.host_copy);
             found.extend(of_host.map(|b| {
-                let name = links.get(&b.index).map_or("?", |link| link.name.as_str());
+                let name = links.get(&b.ifindex).map_or("?", |link| link.name.as_str());
                 HostItem { system, item, found: format!("{} on {name}", b.net) }
             }));
         }
@@ -55,20 +57,20 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     Ok(found)
 }
 
-impl World {
+impl IpManager {
     /// Reports to the core which items the host has outside of flip, if that has changed. `found`
     /// tells what exists of each part.
-    pub(crate) fn look_at_host_items(&self, state: &mut AddressState, found: &[There]) {
+    pub(crate) fn check_host_items(&self, state: &mut AddressState, found: &[AddressMatch]) {
         for item in 0..state.items.len() {
             let held = &state.items[item];
-            let of_host = held.parts.clone().find_map(|part| found.get(part)?.of_host);
+            let of_host = held.addresses.clone().find_map(|part| found.get(part)?.host_copy);
             let text = of_host.filter(|_| !held.vacant).map(|bound| {
-                let name = state.links.get(&bound.index).map_or("?", |link| link.name.as_str());
+                let name = state.links.get(&bound.ifindex).map_or("?", |link| link.name.as_str());
                 format!("{} on {name}", bound.net)
             });
-            if text == held.of_host {
-                if std::mem::take(&mut state.items[item].is_taken_over) {
-                    self.drift.say(state.items[item].at, Word::HostHas(text));
+            if text == held.host_copy {
+                if std::mem::take(&mut state.items[item].needs_host_copy_report) {
+                    self.drift.report(state.items[item].item_ref, SystemReport::HostHas(text));
                 }
                 continue;
             }
@@ -84,9 +86,9 @@ impl World {
                     "the address is no longer set up on this host outside of flip"
                 ),
             }
-            self.drift.say(held.at, Word::HostHas(text.clone()));
-            state.items[item].of_host = text;
-            self.hosts_changed.notify_waiters();
+            self.drift.report(held.item_ref, SystemReport::HostHas(text.clone()));
+            state.items[item].host_copy = text;
+            self.host_items_changed.notify_waiters();
         }
     }
 }

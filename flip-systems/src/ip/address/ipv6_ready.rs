@@ -24,65 +24,69 @@ use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use socket2::{SockFilter, SockRef};
 use tokio::time::timeout;
 
-use crate::ip::{AddressState, World};
-use crate::linux::netlink::{DATAGRAM, messages};
+use crate::ip::{AddressState, IpManager};
+use crate::linux::netlink::{MAX_DATAGRAM_LEN, messages};
 
 /// How long to wait for the kernel's notice. If none comes, the address is announced anyway.
-pub(crate) const LIMIT: Duration = Duration::from_secs(1);
+pub(crate) const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An IPv6 address that the kernel has, with the link on which it should accept packets for it.
-type Late = (Ipv6Addr, u32);
+type UnreadyAddress = (Ipv6Addr, u32);
 
 /// An item that was brought up and is not announced yet.
-pub(crate) struct Arrival {
+pub(crate) struct DeferredAnnouncement {
     item: usize,
-    late: Vec<Late>,
-    notices: RouteNotices,
+    unready: Vec<UnreadyAddress>,
+    route_monitor: LocalRouteMonitor,
 }
 
-impl World {
+impl IpManager {
     /// Brings an item up and announces it. If the kernel does not accept packets for it yet, the
-    /// item is returned for [`Self::arrive`] instead of being announced.
-    pub(crate) fn bring(
+    /// item is returned for [`Self::announce_when_ready`] instead of being announced.
+    pub(crate) fn bring_up(
         self: &Arc<Self>,
         item: usize,
         lifetime: Lifetime,
         reason: Reason,
-    ) -> Result<Option<Arrival>, String> {
+    ) -> Result<Option<DeferredAnnouncement>, String> {
         let ipv6 = |address| if let IpAddr::V6(ip) = address { Some(ip) } else { None };
-        let ipv6: Vec<_> = self.lock().addresses_of(item).filter_map(ipv6).collect();
+        let ipv6: Vec<_> = self.lock().ips_of(item).filter_map(ipv6).collect();
         // Opened before the addresses are added, so that no notice is missed.
         let open = || {
-            let opened = RouteNotices::open(&ipv6);
+            let opened = LocalRouteMonitor::open(&ipv6);
             opened.inspect_err(|error| tracing::debug!(%error, "cannot subscribe to local routes")).ok()
         };
         let notices = if ipv6.is_empty() { None } else { open() };
-        let late = self.alive(item, lifetime, reason)?;
+        let late = self.install_and_announce(item, lifetime, reason)?;
         match notices {
             _ if late.is_empty() => Ok(None),
-            Some(notices) => Ok(Some(Arrival { item, late, notices })),
-            None => self.came_late(item).map(|()| None),
+            Some(notices) => Ok(Some(DeferredAnnouncement { item, unready: late, route_monitor: notices })),
+            None => self.start_serving_if_present(item).map(|()| None),
         }
     }
 
     /// Announces an item as soon as the kernel accepts packets for it, but after `limit` at the
     /// latest.
-    pub(crate) async fn arrive(self: &Arc<Self>, arrival: Arrival, limit: Duration) -> Result<(), String> {
-        let Arrival { item, late, notices } = arrival;
-        if timeout(limit, self.taken_in(late, notices)).await.is_err() {
+    pub(crate) async fn announce_when_ready(
+        self: &Arc<Self>,
+        arrival: DeferredAnnouncement,
+        limit: Duration,
+    ) -> Result<(), String> {
+        let DeferredAnnouncement { item, unready: late, route_monitor: notices } = arrival;
+        if timeout(limit, self.wait_for_local_routes(late, notices)).await.is_err() {
             let name = self.lock().items[item].name.clone();
             tracing::warn!(
                 item = name,
                 "the kernel made no local route within {limit:?}: announcing the address without it"
             );
         }
-        self.came_late(item)
+        self.start_serving_if_present(item)
     }
 
     /// Waits until the kernel accepts packets for these addresses.
-    async fn taken_in(&self, mut late: Vec<Late>, mut notices: RouteNotices) {
+    async fn wait_for_local_routes(&self, mut late: Vec<UnreadyAddress>, mut notices: LocalRouteMonitor) {
         while !late.is_empty() {
-            match notices.next().await {
+            match notices.receive().await {
                 Ok(()) => {
                     let come: Vec<_> = notices.addresses().collect();
                     late.retain(|(ip, _)| !come.contains(ip));
@@ -90,7 +94,7 @@ impl World {
                 // Some notices were dropped, so the state is queried.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
                     let mut state = self.lock();
-                    late.retain(|late| !state.takes_in(*late));
+                    late.retain(|late| !state.has_local_route(*late));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "lost the kernel's notices of local routes");
@@ -104,21 +108,21 @@ impl World {
 impl AddressState {
     /// Returns the addresses of an item for which the kernel does not accept packets yet, on links
     /// with neighbours that may send some.
-    pub(crate) fn late(&mut self, item: usize) -> Vec<Late> {
+    pub(crate) fn unready_addresses(&mut self, item: usize) -> Vec<UnreadyAddress> {
         let mut late = Vec::new();
-        for part in &self.parts[self.items[item].parts.clone()] {
+        for part in &self.addresses[self.items[item].addresses.clone()] {
             let IpAddr::V6(ip) = part.net.addr() else { continue };
-            let works = self.link_of(part).filter(|link| link.announces() && link.up && link.carrier);
+            let works = self.link_of(part).filter(|link| link.has_arp() && link.up && link.carrier);
             late.extend(works.map(|link| (ip, link.index)));
         }
-        late.retain(|late| !self.takes_in(*late));
+        late.retain(|late| !self.has_local_route(*late));
         late
     }
 
     /// Returns whether the kernel would accept a packet for this address on this link; false also
     /// if the query fails.
-    fn takes_in(&mut self, (ip, index): Late) -> bool {
-        self.netlink.route_in(ip, index).is_ok_and(|route| route.is_some_and(|route| is_local(&route)))
+    fn has_local_route(&mut self, (ip, index): UnreadyAddress) -> bool {
+        self.netlink.input_route(ip, index).is_ok_and(|route| route.is_some_and(|route| is_local(&route)))
     }
 }
 
@@ -127,24 +131,24 @@ fn is_local(route: &RouteMessage) -> bool {
 }
 
 /// The kernel's notices of new local routes to some addresses.
-struct RouteNotices {
+struct LocalRouteMonitor {
     socket: TokioSocket,
     buffer: Vec<u8>,
 }
 
-impl RouteNotices {
+impl LocalRouteMonitor {
     /// Subscribes, in the network namespace of the calling thread and within a tokio runtime. Use
     /// it only while an address is being added: the routes of a router may change thousands of
     /// times a second.
     fn open(to: &[Ipv6Addr]) -> io::Result<Self> {
         let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-        SockRef::from(socket.socket_ref()).attach_filter(&local_routes(to))?;
+        SockRef::from(socket.socket_ref()).attach_filter(&local_route_filter(to))?;
         socket.socket_mut().bind(&SocketAddr::new(0, 1 << (libc::RTNLGRP_IPV6_ROUTE - 1)))?;
-        Ok(Self { socket, buffer: Vec::with_capacity(DATAGRAM) })
+        Ok(Self { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
     /// Waits for the next notice.
-    async fn next(&mut self) -> io::Result<()> {
+    async fn receive(&mut self) -> io::Result<()> {
         self.buffer.clear();
         self.socket.recv(&mut self.buffer).await
     }
@@ -165,33 +169,33 @@ impl RouteNotices {
 
 /// Returns a filter that accepts only new local routes to addresses with the same last bytes as
 /// these. Many routes may be added at a time, and must not all wake the waiting task.
-fn local_routes(to: &[Ipv6Addr]) -> Vec<SockFilter> {
+fn local_route_filter(to: &[Ipv6Addr]) -> Vec<SockFilter> {
     use libc::{BPF_ABS, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JEQ, BPF_JMP, BPF_K};
     use libc::{BPF_LD, BPF_LDX, BPF_MISC, BPF_RET, BPF_TAX, BPF_W, RTM_NEWROUTE, RTN_LOCAL};
     // The offsets of nlmsg_type, of a route's rtm_type and first attribute (after nlmsghdr and
     // rtmsg), and of the end of an attribute's value (after nlattr).
-    const TYPE: u32 = 4;
-    const KIND: u32 = 23;
-    const ATTRIBUTES: u32 = 28;
-    const END: u32 = 4 + 12;
+    const NLMSG_TYPE_OFFSET: u32 = 4;
+    const RTM_TYPE_OFFSET: u32 = 23;
+    const ATTRIBUTES_OFFSET: u32 = 28;
+    const ADDRESS_TAIL_OFFSET: u32 = 4 + 12;
     // Returns offset 0 if the attribute is missing.
     const FIND_ATTRIBUTE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_NLATTR) as u32;
     // All codes are small numbers.
     let op = |code: u32, jt, jf, k| SockFilter::new(code as u16, jt, jf, k);
     let end = |bytes| op(BPF_RET | BPF_K, 0, 0, bytes);
     let mut filter = vec![
-        op(BPF_LD | BPF_H | BPF_ABS, 0, 0, TYPE),
+        op(BPF_LD | BPF_H | BPF_ABS, 0, 0, NLMSG_TYPE_OFFSET),
         // The kernel loads numbers as big-endian, while netlink uses the machine's byte order.
         op(BPF_JMP | BPF_JEQ | BPF_K, 1, 0, u32::from(RTM_NEWROUTE.to_be())),
         end(0),
-        op(BPF_LD | BPF_B | BPF_ABS, 0, 0, KIND),
+        op(BPF_LD | BPF_B | BPF_ABS, 0, 0, RTM_TYPE_OFFSET),
         op(BPF_JMP | BPF_JEQ | BPF_K, 1, 0, u32::from(RTN_LOCAL)),
         end(0),
         op(BPF_LDX | BPF_IMM, 0, 0, u32::from(libc::RTA_DST)),
-        op(BPF_LD | BPF_IMM, 0, 0, ATTRIBUTES),
+        op(BPF_LD | BPF_IMM, 0, 0, ATTRIBUTES_OFFSET),
         op(BPF_LD | BPF_W | BPF_ABS, 0, 0, FIND_ATTRIBUTE),
         op(BPF_MISC | BPF_TAX, 0, 0, 0),
-        op(BPF_LD | BPF_W | BPF_IND, 0, 0, END),
+        op(BPF_LD | BPF_W | BPF_IND, 0, 0, ADDRESS_TAIL_OFFSET),
     ];
     for ip in to {
         let [.., a, b, c, d] = ip.octets();

@@ -20,90 +20,96 @@ use std::fs;
 use std::io;
 use std::time::Duration;
 
-use flip_core::host::OWN_LINKS;
+use flip_core::host::MACVLAN_NAME_PREFIX;
 use flip_core::{Lifetime, Time};
 use ipnet::IpNet;
 use netlink_packet_route::address::AddressMessage;
 use rustix::io::Errno;
 
-use super::plan::{self, LOOPBACK, PlanStep};
-use super::{Bound, Maker, Manner};
+use super::plan::{self, LOOPBACK_IFINDEX, PlanStep};
+use super::{AddressOptions, AddressOwner, InterfaceAddress};
 use crate::ip::address;
-use crate::ip::{AddressState, Part};
+use crate::ip::{AddressState, ItemAddress};
 use crate::linux::clock;
-use crate::linux::interfaces::{address_of, missing};
-use crate::linux::netlink::BATCH;
+use crate::linux::interfaces::{address_of, no_such_interface};
+use crate::linux::netlink::MAX_ADDRESS_BATCH;
 use crate::system::capability_missing;
 
 /// How many rounds of deleting and checking are made while something keeps adding the address, or
 /// of adding while something keeps deleting.
-const DELETE_ROUNDS: usize = 5;
+const MAX_RETRY_ROUNDS: usize = 5;
 
 /// The minimum time between two log lines about failed refreshes.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+const REFRESH_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// If the fence ends an address, the kernel's lifetime is extended only when less than this is left
 /// of it.
-const LEFT: Duration = Duration::from_secs(1);
+const LIFETIME_REFRESH_MARGIN: Duration = Duration::from_secs(1);
 
 /// An address that is on a link with the knowledge of the core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Installed {
+pub(crate) struct InstalledAddress {
     /// With its actual prefix.
     net: IpNet,
-    index: u32,
-    /// See [`Bound::born`].
-    born: u32,
+    ifindex: u32,
+    /// See [`InterfaceAddress::cstamp`].
+    cstamp: u32,
     /// When its lifetime ends, if it does. The kernel removes it then, or a little later.
-    ends: Option<Time>,
+    expires_at: Option<Time>,
     /// True if another daemon on this host has taken it over: we must not refresh it, but it is not
     /// gone.
-    sibling: bool,
+    taken_by_sibling: bool,
 }
 
-impl Installed {
+impl InstalledAddress {
     /// Returns the address with its actual prefix.
     pub(crate) fn net(&self) -> IpNet {
         self.net
     }
 
     /// Returns the index of its link.
-    pub(crate) fn index(&self) -> u32 {
-        self.index
+    pub(crate) fn ifindex(&self) -> u32 {
+        self.ifindex
     }
 
     /// Returns whether this is the same address as in the kernel's list, and not a later one.
-    pub(crate) fn is(&self, bound: &Bound) -> bool {
-        (self.net, self.index, self.born) == (bound.net, bound.index, bound.born)
+    pub(crate) fn is_same_as(&self, bound: &InterfaceAddress) -> bool {
+        (self.net, self.ifindex, self.cstamp) == (bound.net, bound.ifindex, bound.cstamp)
     }
 
-    /// See [`Bound::born`].
-    pub(crate) fn born(&self) -> u32 {
-        self.born
+    /// See [`InterfaceAddress::cstamp`].
+    pub(crate) fn cstamp(&self) -> u32 {
+        self.cstamp
     }
 
-    pub(crate) fn ends(&self) -> Option<Time> {
-        self.ends
+    pub(crate) fn expires_at(&self) -> Option<Time> {
+        self.expires_at
     }
 
     /// Returns the same address after it was deleted and added again.
-    pub(crate) fn again(self, bound: &Bound) -> Self {
-        Self { born: bound.born, ..self }
+    pub(crate) fn recreated_as(self, bound: &InterfaceAddress) -> Self {
+        Self { cstamp: bound.cstamp, ..self }
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.ends.is_some_and(|ends| ends <= clock::now())
+    pub(crate) fn is_expired(&self) -> bool {
+        self.expires_at.is_some_and(|ends| ends <= clock::now())
     }
 }
 
-impl From<&Bound> for Installed {
-    fn from(bound: &Bound) -> Self {
-        Self { net: bound.net, index: bound.index, born: bound.born, ends: None, sibling: false }
+impl From<&InterfaceAddress> for InstalledAddress {
+    fn from(bound: &InterfaceAddress) -> Self {
+        Self {
+            net: bound.net,
+            ifindex: bound.ifindex,
+            cstamp: bound.cstamp,
+            expires_at: None,
+            taken_by_sibling: false,
+        }
     }
 }
 
 /// Returns when a lifetime that starts now ends.
-fn end(lifetime: Lifetime, now: Time) -> Option<Time> {
+fn expiry_of(lifetime: Lifetime, now: Time) -> Option<Time> {
     let seconds = lifetime.kernel_seconds();
     (seconds != Lifetime::FOREVER).then(|| now + Duration::from_secs(seconds.into()))
 }
@@ -114,39 +120,40 @@ impl AddressState {
     /// address.
     pub(crate) fn install(&mut self, item: usize, lifetime: Lifetime) -> Result<(), String> {
         if lifetime.is_late(clock::now()) {
-            return Err(self.too_late(item));
+            return Err(self.remove_after_lease_expiry(item));
         }
         // Both may have it. Then only the lifetime of flip's own address changes.
         let held = &self.items[item];
-        if let Some(found) = held.of_host.as_ref().filter(|_| !held.present && !held.both) {
+        if let Some(found) = held.host_copy.as_ref().filter(|_| !held.present && !held.shared_with_tool) {
             return Err(format!("{found} is set up on this host outside of flip, which leaves it alone"));
         }
-        self.cover(&[item], lifetime);
-        let mut result = self.bring_up(item, lifetime);
+        self.update_fence(&[item], lifetime);
+        let mut result = self.try_install(item, lifetime);
         // Another program may be deleting the addresses, routes and rules of the link one after the
         // other, and what is added here may need one that has just gone.
-        for _ in 0..DELETE_ROUNDS {
-            if result.is_ok() || !self.has_changed(item) {
+        for _ in 0..MAX_RETRY_ROUNDS {
+            if result.is_ok() || !self.reload_and_detect_change(item) {
                 break;
             }
-            result = self.bring_up(item, lifetime);
+            result = self.try_install(item, lifetime);
         }
         if !lifetime.may_stay(true, clock::now()) {
-            return Err(self.too_late(item));
+            return Err(self.remove_after_lease_expiry(item));
         }
         let Err(error) = result else {
             self.items[item].present = true;
-            self.settle(item);
+            self.sync_loopback_copy(item);
             return Ok(());
         };
-        let parts = self.items[item].parts.clone();
-        let alone = |part: &Part| part.own.is_none() && part.routes.is_empty() && part.rules.is_empty();
-        if parts.len() < 2 && alone(&self.parts[parts.start]) {
-            self.items[item].present = self.is_whole(item);
+        let parts = self.items[item].addresses.clone();
+        let alone =
+            |part: &ItemAddress| part.macvlan.is_none() && part.routes.is_empty() && part.rules.is_empty();
+        if parts.len() < 2 && alone(&self.addresses[parts.start]) {
+            self.items[item].present = self.has_all_addresses(item);
             return Err(error);
         }
-        let had = parts.len() > 1 && self.parts[parts].iter().any(|part| part.present);
-        match self.remove(item) {
+        let had = parts.len() > 1 && self.addresses[parts].iter().any(|part| part.present);
+        match self.remove_item(item) {
             Ok(()) if had => Err(format!("{error}; the other addresses of the group were removed too")),
             Ok(()) => Err(error),
             Err(more) => Err(format!("{error}; and a part of it could not be removed: {more}")),
@@ -155,61 +162,61 @@ impl AddressState {
 
     /// Reads the addresses of this host again. Returns whether they differ from the last reading, or
     /// one that was just added for this item is gone.
-    fn has_changed(&mut self, item: usize) -> bool {
-        let before = self.there.clone();
-        let Ok(there) = self.bound() else { return false };
-        let is_gone = |part: &Part| {
-            part.installed.is_some_and(|installed| !there.iter().any(|bound| installed.is(bound)))
+    fn reload_and_detect_change(&mut self, item: usize) -> bool {
+        let before = self.kernel_addresses.clone();
+        let Ok(there) = self.load_addresses() else { return false };
+        let is_gone = |part: &ItemAddress| {
+            part.installed.is_some_and(|installed| !there.iter().any(|bound| installed.is_same_as(bound)))
         };
-        there != before || self.parts[self.items[item].parts.clone()].iter().any(is_gone)
+        there != before || self.addresses[self.items[item].addresses.clone()].iter().any(is_gone)
     }
 
     /// Makes the fence end the addresses of items together with their lease.
-    fn cover(&mut self, items: &[usize], lifetime: Lifetime) {
+    fn update_fence(&mut self, items: &[usize], lifetime: Lifetime) {
         match lifetime.deadline() {
             Some(ends) => {
-                let covered = items.iter().map(|item| (*item, self.places_of(*item)));
+                let covered = items.iter().map(|item| (*item, self.link_addresses_of(*item)));
                 let covered: Vec<_> = covered.collect();
-                self.fence.cover(covered.into_iter(), ends);
+                self.fence.protect(covered.into_iter(), ends);
             }
-            None => self.fence.uncover(items),
+            None => self.fence.unprotect(items),
         }
     }
 
-    fn bring_up(&mut self, item: usize, lifetime: Lifetime) -> Result<(), String> {
-        self.make_links(item)?;
-        let mut steps = self.plan_take(item)?;
-        self.put_aside(item, &mut steps);
-        self.carry_out(item, &steps, lifetime)?;
+    fn try_install(&mut self, item: usize, lifetime: Lifetime) -> Result<(), String> {
+        self.create_macvlans(item)?;
+        let mut steps = self.plan_install(item)?;
+        self.redirect_to_loopback(item, &mut steps);
+        self.apply_plan(item, &steps, lifetime)?;
         self.add_routes(item)
     }
 
     /// Returns the steps that bring an item up, without changing anything. If the known links and
     /// addresses lead to a refusal, they are read from the kernel again.
-    fn plan_take(&mut self, item: usize) -> Result<Vec<PlanStep>, String> {
-        let range = self.items[item].parts.clone();
+    fn plan_install(&mut self, item: usize) -> Result<Vec<PlanStep>, String> {
+        let range = self.items[item].addresses.clone();
         let plan = |state: &Self| {
-            let wanted: Vec<_> = state.parts[range.clone()].iter().map(Part::wanted).collect();
-            plan::take(&wanted, &state.links, &state.there)
+            let wanted: Vec<_> = state.addresses[range.clone()].iter().map(ItemAddress::wanted).collect();
+            plan::install_steps(&wanted, &state.links, &state.kernel_addresses)
         };
         plan(self).or_else(|_| {
             self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-            self.bound().map_err(|error| format!("cannot list the addresses: {error}"))?;
+            self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
             plan(self).map_err(|refusal| refusal.to_string())
         })
     }
 
-    fn carry_out(&mut self, item: usize, steps: &[PlanStep], lifetime: Lifetime) -> Result<(), String> {
-        let first = self.items[item].parts.start;
+    fn apply_plan(&mut self, item: usize, steps: &[PlanStep], lifetime: Lifetime) -> Result<(), String> {
+        let first = self.items[item].addresses.start;
         // IPv6 has each address only once on a link. One with another prefix would be changed, and
         // then deleted.
-        self.delete_others(first, steps, |net| matches!(net, IpNet::V6(_)))?;
-        self.set(first, steps, lifetime)?;
-        self.delete_others(first, steps, |net| matches!(net, IpNet::V4(_)))
+        self.apply_deletions(first, steps, |net| matches!(net, IpNet::V6(_)))?;
+        self.apply_additions(first, steps, lifetime)?;
+        self.apply_deletions(first, steps, |net| matches!(net, IpNet::V4(_)))
     }
 
     /// Carries out the deletions of a plan for one family.
-    fn delete_others(
+    fn apply_deletions(
         &mut self,
         first: usize,
         steps: &[PlanStep],
@@ -219,8 +226,8 @@ impl AddressState {
             if let PlanStep::Delete { part, net, index } = *step
                 && family(net)
             {
-                self.delete(net, index)
-                    .map_err(|error| explain_delete(net, &self.interface_of(first + part), &error))?;
+                self.delete_address(net, index)
+                    .map_err(|error| explain_delete(net, &self.interface_name_of(first + part), &error))?;
             }
         }
         Ok(())
@@ -230,19 +237,31 @@ impl AddressState {
     /// route of its network with the host's own address, and the kernel would expire that route
     /// together with the address (`modify_prefix_route` in net/ipv6/addrconf.c). So the address
     /// gives up the route first, and gets it again with the next request.
-    fn leave_routes(&mut self, places: impl Iterator<Item = (usize, IpNet, u32)>, lifetime: Lifetime) {
+    fn detach_prefix_routes(
+        &mut self,
+        places: impl Iterator<Item = (usize, IpNet, u32)>,
+        lifetime: Lifetime,
+    ) {
         if lifetime.seconds == Lifetime::FOREVER {
             return;
         }
         let mut requests = Vec::new();
         for (at, net, index) in places {
-            let part = &self.parts[at];
+            let part = &self.addresses[at];
             let shares = matches!(net, IpNet::V6(net) if net.prefix_len() < net.max_prefix_len())
-                && !part.manner.noprefixroute;
-            let endless = part.present && part.installed.is_none_or(|installed| installed.ends.is_none());
-            if shares && endless && !self.manner(at).noprefixroute {
-                let manner = Manner { noprefixroute: true, ..part.manner };
-                requests.push(address::add(net, index, "", self.mark, lifetime.kernel_seconds(), manner));
+                && !part.options.noprefixroute;
+            let endless =
+                part.present && part.installed.is_none_or(|installed| installed.expires_at.is_none());
+            if shares && endless && !self.effective_options(at).noprefixroute {
+                let manner = AddressOptions { noprefixroute: true, ..part.options };
+                requests.push(address::add_request(
+                    net,
+                    index,
+                    "",
+                    self.mark,
+                    lifetime.kernel_seconds(),
+                    manner,
+                ));
             }
         }
         if !requests.is_empty() {
@@ -252,23 +271,35 @@ impl AddressState {
     }
 
     /// Carries out all additions of a plan, in one exchange with the kernel.
-    pub(crate) fn set(&mut self, first: usize, steps: &[PlanStep], lifetime: Lifetime) -> Result<(), String> {
+    pub(crate) fn apply_additions(
+        &mut self,
+        first: usize,
+        steps: &[PlanStep],
+        lifetime: Lifetime,
+    ) -> Result<(), String> {
         let sets: Vec<_> = steps
             .iter()
             .filter_map(|step| match *step {
                 PlanStep::Set { part, net, index } => Some((first + part, net, index)),
                 PlanStep::Delete { .. }
                 | PlanStep::Announce { .. }
-                | PlanStep::Unlink { .. }
-                | PlanStep::Link { .. } => None,
+                | PlanStep::DeleteMacvlan { .. }
+                | PlanStep::CreateMacvlan { .. } => None,
             })
             .collect();
         let request = |(part, net, index): &(usize, IpNet, u32)| {
             let name = self.links.get(index).map_or("", |link| link.name.as_str());
-            address::add(*net, *index, name, self.mark, lifetime.kernel_seconds(), self.manner(*part))
+            address::add_request(
+                *net,
+                *index,
+                name,
+                self.mark,
+                lifetime.kernel_seconds(),
+                self.effective_options(*part),
+            )
         };
         let requests = sets.iter().map(request).collect();
-        self.leave_routes(sets.iter().copied(), lifetime);
+        self.detach_prefix_routes(sets.iter().copied(), lifetime);
         let given = clock::now();
         let answers = self.netlink.set_addresses(requests);
         let mut failed = None;
@@ -278,17 +309,20 @@ impl AddressState {
                 for ((part, net, index), answer) in sets.into_iter().zip(answers) {
                     match answer {
                         Ok(message) => {
-                            let bound = message.and_then(|m| Bound::from_message(&m, self.mark));
+                            let bound = message.and_then(|m| InterfaceAddress::from_message(&m, self.mark));
                             if let Some(bound) = bound {
-                                let ends = end(lifetime, given);
-                                let part = &mut self.parts[part];
+                                let ends = expiry_of(lifetime, given);
+                                let part = &mut self.addresses[part];
                                 part.present = true;
-                                part.installed = Some(Installed { ends, ..Installed::from(&bound) });
+                                part.installed = Some(InstalledAddress {
+                                    expires_at: ends,
+                                    ..InstalledAddress::from(&bound)
+                                });
                                 continue;
                             }
                             let taken =
-                                self.remove_part(part).err().map(|e| format!("; {e}")).unwrap_or_default();
-                            let on = self.interface_of(part);
+                                self.remove_address(part).err().map(|e| format!("; {e}")).unwrap_or_default();
+                            let on = self.interface_name_of(part);
                             fail(format!("the kernel did not confirm {net} on {on}{taken}"));
                         }
                         Err(error) => fail(self.explain_add(net, index, &error)),
@@ -305,13 +339,13 @@ impl AddressState {
     }
 
     /// Removes an item whose lease has ended meanwhile, and returns the message for the operator.
-    fn too_late(&mut self, item: usize) -> String {
-        let removed = self.remove(item);
-        let part = self.items[item].parts.start;
+    fn remove_after_lease_expiry(&mut self, item: usize) -> String {
+        let removed = self.remove_item(item);
+        let part = self.items[item].addresses.start;
         let what = format!(
             "the lease of {} ended before it was on {}",
-            self.parts[part].net,
-            self.interface_of(part)
+            self.addresses[part].net,
+            self.interface_name_of(part)
         );
         match removed {
             Ok(()) => format!("{what}: this process was stopped or slow; nothing is left there"),
@@ -326,45 +360,46 @@ impl AddressState {
         let mut errors = Vec::new();
         let mut parts = Vec::new();
         for &item in items {
-            let range = self.items[item].parts.clone();
-            if range.clone().all(|part| self.knows(part)) {
+            let range = self.items[item].addresses.clone();
+            if range.clone().all(|part| self.is_refreshable(part)) {
                 parts.extend(range.map(|part| (part, item)));
             } else {
                 lost.insert(item);
             }
         }
         // If the fence ends an address, the kernel does not need every renewal.
-        let soon = clock::now() + LEFT;
-        let lasts =
-            |installed: Installed| lifetime.seconds == 0 && installed.ends.is_some_and(|ends| ends > soon);
-        let is_due = |installed: Installed| !installed.sibling && !lasts(installed);
-        parts.retain(|(part, _)| self.parts[*part].installed.is_some_and(is_due));
-        for parts in parts.chunks(BATCH) {
+        let soon = clock::now() + LIFETIME_REFRESH_MARGIN;
+        let lasts = |installed: InstalledAddress| {
+            lifetime.seconds == 0 && installed.expires_at.is_some_and(|ends| ends > soon)
+        };
+        let is_due = |installed: InstalledAddress| !installed.taken_by_sibling && !lasts(installed);
+        parts.retain(|(part, _)| self.addresses[*part].installed.is_some_and(is_due));
+        for parts in parts.chunks(MAX_ADDRESS_BATCH) {
             self.refresh_batch(parts, lifetime, &mut lost, &mut errors);
         }
         let (lost, kept): (Vec<_>, Vec<_>) = items.iter().copied().partition(|item| lost.contains(item));
-        self.cover(&kept, lifetime);
+        self.update_fence(&kept, lifetime);
         let mut gone = Vec::new();
-        for (item, result) in self.remove_all(&lost) {
+        for (item, result) in self.remove_items(&lost) {
             match result {
                 Ok(()) => gone.push(item),
                 Err(error) => errors.push(error),
             }
         }
-        self.warn(errors);
+        self.log_refresh_errors(errors);
         gone
     }
 
     /// Returns whether the address is here as far as is known, and may be refreshed.
-    fn knows(&self, part: usize) -> bool {
-        let part = &self.parts[part];
+    fn is_refreshable(&self, part: usize) -> bool {
+        let part = &self.addresses[part];
         let index = self.link_of(part).map(|link| link.index);
-        let is_right = |at| Some(at) == index || at == LOOPBACK;
-        part.present && part.installed.is_some_and(|installed| is_right(installed.index))
+        let is_right = |at| Some(at) == index || at == LOOPBACK_IFINDEX;
+        part.present && part.installed.is_some_and(|installed| is_right(installed.ifindex))
     }
 
-    /// Refreshes at most [`BATCH`] addresses, each given with its item; all must have an
-    /// `Installed`. Items that must not stay are added to `lost`.
+    /// Refreshes at most [`MAX_ADDRESS_BATCH`] addresses, each given with its item; all must have an
+    /// `InstalledAddress`. Items that must not stay are added to `lost`.
     fn refresh_batch(
         &mut self,
         parts: &[(usize, usize)],
@@ -378,9 +413,11 @@ impl AddressState {
         }
         let places: Vec<_> = parts
             .iter()
-            .filter_map(|(part, _)| self.parts[*part].installed.map(|there| (*part, there.net, there.index)))
+            .filter_map(|(part, _)| {
+                self.addresses[*part].installed.map(|there| (*part, there.net, there.ifindex))
+            })
             .collect();
-        self.leave_routes(places.into_iter(), lifetime);
+        self.detach_prefix_routes(places.into_iter(), lifetime);
         let given = clock::now();
         let requests: Vec<_> =
             parts.iter().filter_map(|(part, _)| self.refresh_request(*part, lifetime)).collect();
@@ -395,13 +432,13 @@ impl AddressState {
         for (&(part, item), answer) in parts.iter().zip(answers) {
             let error = match answer {
                 Ok(Some(message)) => {
-                    let bound = Bound::from_message(&message, self.mark);
-                    let installed = self.parts[part].installed.as_mut();
-                    let same = installed.as_deref().zip(bound).is_some_and(|(old, new)| old.is(&new));
+                    let bound = InterfaceAddress::from_message(&message, self.mark);
+                    let installed = self.addresses[part].installed.as_mut();
+                    let same = installed.as_deref().zip(bound).is_some_and(|(old, new)| old.is_same_as(&new));
                     if !lifetime.may_stay(same, answered) {
                         lost.insert(item);
                     } else if let Some(installed) = installed {
-                        installed.ends = end(lifetime, given);
+                        installed.expires_at = expiry_of(lifetime, given);
                     }
                     continue;
                 }
@@ -417,44 +454,44 @@ impl AddressState {
                     lost.insert(item);
                 }
                 Some(_) | None => {
-                    let net = self.parts[part].net;
-                    errors.push(format!("cannot refresh {net} on {}: {error}", self.interface_of(part)));
+                    let net = self.addresses[part].net;
+                    errors.push(format!("cannot refresh {net} on {}: {error}", self.interface_name_of(part)));
                 }
             }
         }
     }
 
     fn refresh_request(&self, part: usize, lifetime: Lifetime) -> Option<AddressMessage> {
-        let (installed, manner) = (self.parts[part].installed?, self.manner(part));
-        let name = self.links.get(&installed.index).map_or("", |link| link.name.as_str());
+        let (installed, manner) = (self.addresses[part].installed?, self.effective_options(part));
+        let name = self.links.get(&installed.ifindex).map_or("", |link| link.name.as_str());
         let seconds = lifetime.kernel_seconds();
-        Some(address::add(installed.net, installed.index, name, self.mark, seconds, manner))
+        Some(address::add_request(installed.net, installed.ifindex, name, self.mark, seconds, manner))
     }
 
     /// Logs one line for all errors, and not too often: refreshes come several times a second.
-    fn warn(&mut self, errors: Vec<String>) {
+    fn log_refresh_errors(&mut self, errors: Vec<String>) {
         let Some(first) = errors.first() else { return };
         let now = clock::now();
-        if self.warned.is_some_and(|warned| now.since(warned) < WARN_EVERY) {
+        if self.refresh_warned_at.is_some_and(|warned| now.since(warned) < REFRESH_WARNING_INTERVAL) {
             return;
         }
-        self.warned = Some(now);
+        self.refresh_warned_at = Some(now);
         tracing::warn!(addresses = errors.len(), "{first}");
     }
 
     /// Removes an item. Succeeds if it is not here.
-    pub(crate) fn remove(&mut self, item: usize) -> Result<(), String> {
-        self.remove_all(&[item]).into_iter().try_for_each(|(_, result)| result)
+    pub(crate) fn remove_item(&mut self, item: usize) -> Result<(), String> {
+        self.remove_items(&[item]).into_iter().try_for_each(|(_, result)| result)
     }
 
     /// Removes items. Returns for each whether it is gone, or why not.
-    fn remove_all(&mut self, items: &[usize]) -> Vec<(usize, Result<(), String>)> {
+    fn remove_items(&mut self, items: &[usize]) -> Vec<(usize, Result<(), String>)> {
         // This comes before anything can fail: a server that was asked to release an item must stop
         // announcing it.
         items.iter().for_each(|item| self.stop_announcing(*item));
-        let parts: Vec<_> = items.iter().flat_map(|item| self.items[*item].parts.clone()).collect();
+        let parts: Vec<_> = items.iter().flat_map(|item| self.items[*item].addresses.clone()).collect();
         let mut errors: BTreeMap<usize, String> = BTreeMap::new();
-        for (part, result) in self.remove_parts(&parts) {
+        for (part, result) in self.remove_addresses(&parts) {
             if let Err(error) = result {
                 errors.insert(part, error);
             }
@@ -462,38 +499,38 @@ impl AddressState {
         let (mut results, mut left) = (Vec::new(), Vec::new());
         for &item in items {
             self.delete_routes(item);
-            self.unlink(item);
+            self.delete_macvlans(item);
             let failed: Vec<_> =
-                self.items[item].parts.clone().filter_map(|part| errors.remove(&part)).collect();
-            let present = self.is_whole(item);
+                self.items[item].addresses.clone().filter_map(|part| errors.remove(&part)).collect();
+            let present = self.has_all_addresses(item);
             self.set_present(item, present);
             if failed.is_empty() {
                 left.push(item);
             }
             results.push((item, if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }));
         }
-        self.fence.uncover(&left);
+        self.fence.unprotect(&left);
         results
     }
 
-    fn remove_part(&mut self, part: usize) -> Result<(), String> {
-        self.remove_parts(&[part]).into_iter().try_for_each(|(_, result)| result)
+    fn remove_address(&mut self, part: usize) -> Result<(), String> {
+        self.remove_addresses(&[part]).into_iter().try_for_each(|(_, result)| result)
     }
 
     /// Removes addresses that flip added. They count as gone only when the host does not answer for
     /// them any more, or when they are missing in the kernel's list. Addresses of a sibling, and
     /// those of the host itself, stay.
-    fn remove_parts(&mut self, parts: &[usize]) -> Vec<(usize, Result<(), String>)> {
+    fn remove_addresses(&mut self, parts: &[usize]) -> Vec<(usize, Result<(), String>)> {
         let (mut results, mut left) = (Vec::new(), Vec::new());
         // The known ones are deleted at once, because searching for others takes longer: the list
         // has all addresses of the host.
         for &part in parts {
-            let known = self.parts[part].installed.filter(|installed| !installed.sibling);
+            let known = self.addresses[part].installed.filter(|installed| !installed.taken_by_sibling);
             // If this fails, the same call below fails as well.
-            let deleted = known.is_some_and(|known| self.delete(known.net, known.index).is_ok());
-            let address = self.parts[part].net.addr();
+            let deleted = known.is_some_and(|known| self.delete_address(known.net, known.ifindex).is_ok());
+            let address = self.addresses[part].net.addr();
             if deleted && self.netlink.is_local(address).is_ok_and(|local| !local) {
-                self.forget_part(part);
+                self.mark_absent(part);
                 results.push((part, Ok(())));
             } else {
                 left.push(part);
@@ -502,8 +539,8 @@ impl AddressState {
         if left.is_empty() {
             return results;
         }
-        for round in 0..=DELETE_ROUNDS {
-            let there = match self.there(&left) {
+        for round in 0..=MAX_RETRY_ROUNDS {
+            let there = match self.list_own_entries(&left) {
                 Ok(there) => there,
                 Err(error) => {
                     results.extend(left.iter().map(|part| (*part, Err(error.clone()))));
@@ -513,26 +550,26 @@ impl AddressState {
             let mut next = Vec::new();
             for part in left {
                 let Some(bound) = there.get(&part) else {
-                    self.forget_part(part);
+                    self.mark_absent(part);
                     results.push((part, Ok(())));
                     continue;
                 };
-                if round == DELETE_ROUNDS {
+                if round == MAX_RETRY_ROUNDS {
                     let text = format!(
                         "{} is still on {}: something else adds it again and again",
-                        self.parts[part].net,
-                        self.interface_of(part)
+                        self.addresses[part].net,
+                        self.interface_name_of(part)
                     );
                     results.push((part, Err(text)));
                     continue;
                 }
                 let deleted = bound
                     .iter()
-                    .try_for_each(|(net, index)| self.delete(*net, *index).map_err(|e| (*net, e)));
+                    .try_for_each(|(net, index)| self.delete_address(*net, *index).map_err(|e| (*net, e)));
                 match deleted {
                     Ok(()) => next.push(part),
                     Err((net, error)) => {
-                        results.push((part, Err(explain_delete(net, &self.interface_of(part), &error))));
+                        results.push((part, Err(explain_delete(net, &self.interface_name_of(part), &error))));
                     }
                 }
             }
@@ -544,21 +581,21 @@ impl AddressState {
         results
     }
 
-    fn forget_part(&mut self, part: usize) {
-        self.parts[part].present = false;
-        self.parts[part].installed = None;
+    fn mark_absent(&mut self, part: usize) {
+        self.addresses[part].present = false;
+        self.addresses[part].installed = None;
     }
 
     /// Returns the entries of the kernel for these addresses; addresses without any are missing in
     /// the result.
-    fn there(&mut self, parts: &[usize]) -> Result<BTreeMap<usize, Vec<(IpNet, u32)>>, String> {
-        if parts.iter().any(|part| self.link_of(&self.parts[*part]).is_none()) {
+    fn list_own_entries(&mut self, parts: &[usize]) -> Result<BTreeMap<usize, Vec<(IpNet, u32)>>, String> {
+        if parts.iter().any(|part| self.link_of(&self.addresses[*part]).is_none()) {
             self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         }
-        let bound = self.bound().map_err(|error| format!("cannot list the addresses: {error}"))?;
-        let wanted = parts.iter().map(|part| (*part, self.parts[*part].wanted()));
+        let bound = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let wanted = parts.iter().map(|part| (*part, self.addresses[*part].wanted()));
         let mut there: BTreeMap<usize, Vec<(IpNet, u32)>> = BTreeMap::new();
-        for step in plan::release(wanted, &self.links, &bound) {
+        for step in plan::removal_steps(wanted, &self.links, &bound) {
             if let PlanStep::Delete { part, net, index } = step {
                 there.entry(part).or_default().push((net, index));
             }
@@ -567,18 +604,18 @@ impl AddressState {
     }
 
     /// Deletes an address. It is no error if it does not exist.
-    pub(crate) fn delete(&mut self, net: IpNet, index: u32) -> io::Result<()> {
+    pub(crate) fn delete_address(&mut self, net: IpNet, index: u32) -> io::Result<()> {
         // An address of an earlier release may have a prefix. With it, the kernel may delete others
         // of the same network.
         let others = match (net, self.links.get(&index)) {
             (IpNet::V4(v4), Some(link)) if v4.prefix_len() < 32 && !promote_secondaries(&link.name) => {
-                self.others_of(net, index)
+                self.other_ipv4_addresses(net, index)
             }
             _ => Vec::new(),
         };
-        let deleted = self.netlink.delete_address(address::delete(net, index));
+        let deleted = self.netlink.delete_address(address::delete_request(net, index));
         if !others.is_empty() {
-            self.put_back(others, index);
+            self.restore_addresses(others, index);
         }
         match deleted {
             Ok(()) => Ok(()),
@@ -590,7 +627,7 @@ impl AddressState {
     }
 
     /// Returns the other IPv4 addresses of a link, as the kernel has them.
-    fn others_of(&mut self, net: IpNet, index: u32) -> Vec<AddressMessage> {
+    fn other_ipv4_addresses(&mut self, net: IpNet, index: u32) -> Vec<AddressMessage> {
         let others = |message: &AddressMessage| {
             message.header.index == index
                 && address_of(message).is_some_and(|other| other != net && other.addr().is_ipv4())
@@ -600,11 +637,11 @@ impl AddressState {
     }
 
     /// Adds those addresses of a link again that are gone.
-    fn put_back(&mut self, addresses: Vec<AddressMessage>, index: u32) {
+    fn restore_addresses(&mut self, addresses: Vec<AddressMessage>, index: u32) {
         let there = self.netlink.addresses().unwrap_or_default();
         let is_there = |net| there.iter().any(|m| m.header.index == index && address_of(m) == net);
         let gone = addresses.into_iter().filter(|message| !is_there(address_of(message)));
-        for messages in gone.collect::<Vec<_>>().chunks(BATCH) {
+        for messages in gone.collect::<Vec<_>>().chunks(MAX_ADDRESS_BATCH) {
             tracing::warn!(
                 addresses = messages.len(),
                 "the kernel deleted other addresses of the host: put back"
@@ -615,14 +652,14 @@ impl AddressState {
     }
 
     /// Notes when another daemon on this host takes over an address.
-    pub(crate) fn notice_sibling(&mut self, bound: &Bound) {
-        if bound.maker != Maker::Sibling {
+    pub(crate) fn note_sibling_takeover(&mut self, bound: &InterfaceAddress) {
+        if bound.owner != AddressOwner::SiblingDaemon {
             return;
         }
-        let parts: Vec<_> = self.others.parts_of(bound.net.addr()).collect();
+        let parts: Vec<_> = self.conflicts.indexes_of(bound.net.addr()).collect();
         for part in parts {
-            if let Some(installed) = &mut self.parts[part].installed {
-                installed.sibling |= installed.is(bound);
+            if let Some(installed) = &mut self.addresses[part].installed {
+                installed.taken_by_sibling |= installed.is_same_as(bound);
             }
         }
     }
@@ -632,12 +669,12 @@ impl AddressState {
         let what = match Errno::from_io_error(error) {
             Some(Errno::PERM) => capability_missing("CAP_NET_ADMIN"),
             Some(Errno::NODEV) => match self.load_links() {
-                Ok(()) => missing(&interface, self.links.values().map(|link| link.name.as_str())),
+                Ok(()) => no_such_interface(&interface, self.links.values().map(|link| link.name.as_str())),
                 Err(error) => error.to_string(),
             },
             Some(Errno::ACCESS) if net.addr().is_ipv6() => {
                 // A link of ours is gone when somebody reads this. The next one gets the default.
-                let on = if interface.starts_with(OWN_LINKS) { "default" } else { &interface };
+                let on = if interface.starts_with(MACVLAN_NAME_PREFIX) { "default" } else { &interface };
                 let on = on.replace('.', "/");
                 format!("IPv6 is disabled there (sysctl net.ipv6.conf.{on}.disable_ipv6)")
             }

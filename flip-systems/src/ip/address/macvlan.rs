@@ -31,7 +31,7 @@ use std::fs;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::host::OWN_LINKS;
+use flip_core::host::MACVLAN_NAME_PREFIX;
 use flip_core::id::ItemId;
 use rustix::io::Errno;
 use tokio::sync::watch;
@@ -40,58 +40,61 @@ use super::PROTOCOL;
 use super::plan::{self, PlanStep, WantedAddress};
 use crate::ip::AddressState;
 use crate::linux::clock;
-use crate::linux::interfaces::{Link, Mac};
+use crate::linux::interfaces::{KernelLink, Mac};
 use crate::linux::netlink::Netlink;
 
 /// A link that is created for an item on the server that has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OwnLink {
+pub(crate) struct MacvlanLink {
     pub(crate) name: String,
     pub(crate) mac: Mac,
 }
 
-impl OwnLink {
+impl MacvlanLink {
     /// Returns the link of an item on its `nth` interface, for the daemon with this mark. The name
     /// has 14 or 15 bytes, the most that the kernel accepts.
     pub(crate) fn new(item: ItemId, nth: usize, mark: u8, mac: [u8; 6]) -> Self {
         let ItemId(id) = item;
         // Daemons on the same host may have the same item.
         let id = (id as u32).wrapping_add(u32::from(mark - PROTOCOL).wrapping_mul(0x9e37_79b9));
-        Self { name: format!("{OWN_LINKS}{id:08x}-{nth}"), mac: Mac(mac) }
+        Self { name: format!("{MACVLAN_NAME_PREFIX}{id:08x}-{nth}"), mac: Mac(mac) }
     }
 }
 
 /// Returns the alias of links of the daemon with this mark, without the item's name at the end.
 fn alias_prefix(mark: u8) -> String {
-    format!("{OWN_LINKS} {mark:02x} ")
+    format!("{MACVLAN_NAME_PREFIX} {mark:02x} ")
 }
 
 /// Returns whether the daemon with this mark created a link.
-pub(crate) fn is_own(link: &Link, mark: u8) -> bool {
+pub(crate) fn is_created_by(link: &KernelLink, mark: u8) -> bool {
     link.alias.as_ref().is_some_and(|alias| alias.starts_with(&alias_prefix(mark)))
 }
 
 impl AddressState {
     /// Creates the links that an item needs. Existing ones stay if they are correct.
-    pub(crate) fn make_links(&mut self, item: usize) -> Result<(), String> {
-        let range = self.items[item].parts.clone();
-        if self.parts[range.clone()].iter().all(|part| part.own.is_none()) {
+    pub(crate) fn create_macvlans(&mut self, item: usize) -> Result<(), String> {
+        let range = self.items[item].addresses.clone();
+        if self.addresses[range.clone()].iter().all(|part| part.macvlan.is_none()) {
             return Ok(());
         }
         // A link may have changed without a notice that was handled yet.
         self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-        let bound = self.bound().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let bound = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
         let wanted: Vec<WantedAddress<'_>> =
-            self.parts[range.clone()].iter().map(crate::ip::Part::wanted).collect();
-        let steps = plan::own_links(&wanted, &self.links, &bound).map_err(|refusal| refusal.to_string())?;
+            self.addresses[range.clone()].iter().map(crate::ip::ItemAddress::wanted).collect();
+        let steps =
+            plan::macvlan_steps(&wanted, &self.links, &bound).map_err(|refusal| refusal.to_string())?;
         // An address may be new on a link that stays.
-        self.switch_ipv6(item);
+        self.sync_disable_ipv6(item);
         for step in &steps {
             match *step {
-                PlanStep::Unlink { index } => {
+                PlanStep::DeleteMacvlan { index } => {
                     self.delete_link(index).map_err(|error| format!("cannot delete a link: {error}"))?;
                 }
-                PlanStep::Link { part, parent } => self.make_link(item, range.start + part, parent)?,
+                PlanStep::CreateMacvlan { part, parent } => {
+                    self.create_macvlan(item, range.start + part, parent)?
+                }
                 // Steps of other plans.
                 PlanStep::Set { .. } | PlanStep::Delete { .. } | PlanStep::Announce { .. } => {}
             }
@@ -102,47 +105,47 @@ impl AddressState {
         self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))
     }
 
-    fn make_link(&mut self, item: usize, part: usize, parent: u32) -> Result<(), String> {
-        let Some(own) = self.parts[part].own.clone() else { return Ok(()) };
+    fn create_macvlan(&mut self, item: usize, part: usize, parent: u32) -> Result<(), String> {
+        let Some(own) = self.addresses[part].macvlan.clone() else { return Ok(()) };
         let on = self.links.get(&parent).map_or_else(|| "?".to_owned(), |link| link.name.clone());
         let failed = |error| format!("cannot make the link {} with {} on {on}: {error}", own.name, own.mac);
         let mut alias = format!("{}{}", alias_prefix(self.mark), self.items[item].name);
         // The limit is IFALIASZ; the text is cut between two characters.
         alias.truncate((0..=255).rev().find(|at| alias.is_char_boundary(*at)).unwrap_or(0));
-        prepare_parent(&on);
+        set_parent_sysctls(&on);
         self.netlink.add_macvlan(&own.name, parent, own.mac, &alias).map_err(failed)?;
-        prepare_link(&own.name);
-        self.switch_ipv6(item);
+        set_macvlan_sysctls(&own.name);
+        self.sync_disable_ipv6(item);
         let up = self.netlink.set_up(&own.name);
         up.map_err(|error| {
             let text = failed(error);
             drop(self.load_links());
-            self.unlink(item);
+            self.delete_macvlans(item);
             text
         })
     }
 
     /// Switches IPv6 on or off on those links of an item that exist, as its addresses need it.
-    fn switch_ipv6(&self, item: usize) {
-        let parts = self.parts[self.items[item].parts.clone()].iter();
+    fn sync_disable_ipv6(&self, item: usize) {
+        let parts = self.addresses[self.items[item].addresses.clone()].iter();
         let mut off: BTreeMap<&str, bool> = BTreeMap::new();
-        for (own, part) in parts.filter_map(|part| Some((part.own.as_ref()?, part))) {
+        for (own, part) in parts.filter_map(|part| Some((part.macvlan.as_ref()?, part))) {
             *off.entry(&own.name).or_insert(true) &= part.net.addr().is_ipv4();
         }
         for (name, off) in off {
-            if read("ipv6", name, "disable_ipv6").is_some_and(|now| now != i64::from(off)) {
-                set("ipv6", name, "disable_ipv6", off.into());
+            if read_sysctl("ipv6", name, "disable_ipv6").is_some_and(|now| now != i64::from(off)) {
+                write_sysctl("ipv6", name, "disable_ipv6", off.into());
             }
         }
     }
 
     /// Deletes the links of an item, with the addresses on them. This takes the kernel some 20 ms,
-    /// so another thread does it; [`crate::ip::World::unlinked`] waits for the end.
-    pub(crate) fn unlink(&mut self, item: usize) {
-        let parts = &self.parts[self.items[item].parts.clone()];
+    /// so another thread does it; [`crate::ip::World::wait_for_macvlan_deletion`] waits for the end.
+    pub(crate) fn delete_macvlans(&mut self, item: usize) {
+        let parts = &self.addresses[self.items[item].addresses.clone()];
         let own: BTreeMap<u32, String> = parts
             .iter()
-            .filter_map(|part| plan::named(&part.own.as_ref()?.name, &self.links))
+            .filter_map(|part| plan::link_by_name(&part.macvlan.as_ref()?.name, &self.links))
             .map(|link| (link.index, link.name.clone()))
             .collect();
         if own.is_empty() {
@@ -150,7 +153,7 @@ impl AddressState {
         }
         self.links.retain(|index, _| !own.contains_key(index));
         let (done, gone) = watch::channel(false);
-        self.unlinking.insert(item, gone);
+        self.macvlan_deletions.insert(item, gone);
         tokio::task::spawn_blocking(move || {
             for (index, name) in own {
                 let deleted = Netlink::open().and_then(|mut netlink| netlink.delete_link(index));
@@ -164,15 +167,15 @@ impl AddressState {
     }
 
     /// Deletes links of an earlier life, unless they belong to items whose addresses were kept.
-    pub(crate) fn remove_links_left(&mut self) {
+    pub(crate) fn remove_leftover_macvlans(&mut self) {
         let kept: BTreeSet<&str> = self
             .items
             .iter()
             .filter(|held| held.present)
-            .flat_map(|held| &self.parts[held.parts.clone()])
-            .filter_map(|part| Some(part.own.as_ref()?.name.as_str()))
+            .flat_map(|held| &self.addresses[held.addresses.clone()])
+            .filter_map(|part| Some(part.macvlan.as_ref()?.name.as_str()))
             .collect();
-        let left = self.links.values().filter(|link| is_own(link, self.mark));
+        let left = self.links.values().filter(|link| is_created_by(link, self.mark));
         let left: Vec<_> = left
             .filter(|link| !kept.contains(link.name.as_str()))
             .map(|link| (link.index, link.name.clone()))
@@ -194,25 +197,25 @@ impl AddressState {
     }
 }
 
-/// How often the settings of the links are restored within [`PATIENCE`].
-const TRIES: u32 = 5;
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How often the settings of the links are restored within [`SYSCTL_RESTORE_WINDOW`].
+const MAX_SYSCTL_RESTORES: u32 = 5;
+const SYSCTL_RESTORE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Counts how often other programs have recently changed the settings of our links.
 #[derive(Debug, Default)]
-pub(crate) struct Struggle {
-    since: Option<Time>,
-    times: u32,
+pub(crate) struct SysctlRestoreLimiter {
+    window_start: Option<Time>,
+    count: u32,
 }
 
-impl Struggle {
+impl SysctlRestoreLimiter {
     /// Counts one more change. Returns false if restoring the settings is pointless.
-    fn goes_on(&mut self, now: Time) -> bool {
-        if self.since.is_none_or(|since| now.since(since) > PATIENCE) {
-            *self = Self { since: Some(now), times: 0 };
+    fn try_acquire(&mut self, now: Time) -> bool {
+        if self.window_start.is_none_or(|since| now.since(since) > SYSCTL_RESTORE_WINDOW) {
+            *self = Self { window_start: Some(now), count: 0 };
         }
-        self.times += 1;
-        self.times <= TRIES
+        self.count += 1;
+        self.count <= MAX_SYSCTL_RESTORES
     }
 }
 
@@ -220,16 +223,16 @@ impl AddressState {
     /// Restores the settings of our links after a change. When udev finds a new link, it applies
     /// the general settings of sysctl.d (`net.ipv4.conf.*.rp_filter = 1`), after the link was
     /// created; then nobody could reach the item.
-    pub(crate) fn keep_settings(&mut self) {
-        let own = self.links.values().filter(|link| is_own(link, self.mark));
+    pub(crate) fn restore_sysctls(&mut self) {
+        let own = self.links.values().filter(|link| is_created_by(link, self.mark));
         // The kernel uses the larger value (ip-sysctl.rst).
-        let all = read("ipv4", "all", "rp_filter");
-        let is_strict = |link: &&Link| read("ipv4", &link.name, "rp_filter").max(all) == Some(1);
+        let all = read_sysctl("ipv4", "all", "rp_filter");
+        let is_strict = |link: &&KernelLink| read_sysctl("ipv4", &link.name, "rp_filter").max(all) == Some(1);
         let changed: Vec<_> = own.filter(is_strict).collect();
         let Some(first) = changed.first().map(|link| link.name.clone()) else { return };
-        if self.struggle.goes_on(clock::now()) {
-            changed.iter().for_each(|link| prepare_link(&link.name));
-        } else if self.struggle.times == TRIES + 1 {
+        if self.sysctl_restores.try_acquire(clock::now()) {
+            changed.iter().for_each(|link| set_macvlan_sysctls(&link.name));
+        } else if self.sysctl_restores.count == MAX_SYSCTL_RESTORES + 1 {
             tracing::warn!(
                 "something sets rp_filter of {first} back again and again: its address cannot be reached; let \
                  net.ipv4.conf.flip*.rp_filter be 2 in /etc/sysctl.d"
@@ -238,41 +241,41 @@ impl AddressState {
     }
 }
 
-fn prepare_parent(name: &str) {
-    at_least("ipv4", name, "arp_ignore", 1);
-    at_least("ipv4", name, "arp_announce", 2);
+fn set_parent_sysctls(name: &str) {
+    raise_sysctl("ipv4", name, "arp_ignore", 1);
+    raise_sysctl("ipv4", name, "arp_announce", 2);
 }
 
-fn prepare_link(name: &str) {
-    at_least("ipv4", name, "arp_ignore", 1);
-    at_least("ipv4", name, "arp_announce", 2);
-    at_least("ipv4", name, "rp_filter", 2);
+fn set_macvlan_sysctls(name: &str) {
+    raise_sysctl("ipv4", name, "arp_ignore", 1);
+    raise_sysctl("ipv4", name, "arp_announce", 2);
+    raise_sysctl("ipv4", name, "rp_filter", 2);
     // IN6_ADDR_GEN_MODE_RANDOM.
-    at_least("ipv6", name, "addr_gen_mode", 3);
-    set("ipv6", name, "accept_ra", 0);
-    set("ipv6", name, "autoconf", 0);
+    raise_sysctl("ipv6", name, "addr_gen_mode", 3);
+    write_sysctl("ipv6", name, "accept_ra", 0);
+    write_sysctl("ipv6", name, "autoconf", 0);
 }
 
-fn read(family: &str, interface: &str, key: &str) -> Option<i64> {
+fn read_sysctl(family: &str, interface: &str, key: &str) -> Option<i64> {
     let text = fs::read_to_string(format!("/proc/sys/net/{family}/conf/{interface}/{key}")).ok()?;
     text.trim().parse().ok()
 }
 
 /// Raises a setting of an interface to at least this value.
-fn at_least(family: &str, interface: &str, key: &str, least: i64) {
-    if read(family, interface, key).is_none_or(|present| present < least) {
-        set(family, interface, key, least);
+fn raise_sysctl(family: &str, interface: &str, key: &str, least: i64) {
+    if read_sysctl(family, interface, key).is_none_or(|present| present < least) {
+        write_sysctl(family, interface, key, least);
     }
 }
 
-fn set(family: &str, interface: &str, key: &str, value: i64) {
+fn write_sysctl(family: &str, interface: &str, key: &str, value: i64) {
     let path = format!("/proc/sys/net/{family}/conf/{interface}/{key}");
     // Without IPv6 in the kernel there is nothing to set.
     if !fs::exists(&path).unwrap_or(false) {
         return;
     }
     match fs::write(&path, value.to_string()) {
-        Ok(()) if interface.starts_with(OWN_LINKS) => {}
+        Ok(()) if interface.starts_with(MACVLAN_NAME_PREFIX) => {}
         Ok(()) => tracing::info!("set {path} to {value}, because an item has a hardware address of its own"),
         // As in a container: `flip_core::host` says what that means here, and what helps.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::ROFS) => {
@@ -291,7 +294,7 @@ mod tests {
     #[test]
     fn names_fit_and_differ() {
         let mac = [0, 0, 0x5e, 0, 1, 7];
-        let name = |id, nth, mark| OwnLink::new(ItemId(id), nth, mark, mac).name;
+        let name = |id, nth, mark| MacvlanLink::new(ItemId(id), nth, mark, mac).name;
         assert_eq!(name(0x1234_5678_9abc_def0, 0, PROTOCOL), "flip9abcdef0-0");
         assert_ne!(name(1, 0, PROTOCOL), name(1, 0, PROTOCOL + 1));
         assert_ne!(name(1, 0, PROTOCOL), name(2, 0, PROTOCOL));

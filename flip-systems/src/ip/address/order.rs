@@ -13,29 +13,30 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 
-use super::lifetime::Installed;
-use super::{Bound, Maker, Manner};
+use super::lifetime::InstalledAddress;
+use super::{AddressOptions, AddressOwner, InterfaceAddress};
 use crate::ip::address;
 use crate::ip::state::AddressState;
 use crate::linux::clock;
 
 impl AddressState {
     /// Returns whether an address of the host is on the link of an item.
-    pub(crate) fn is_beside_item(&self, bound: &Bound) -> bool {
-        let on_link = |installed: Installed| installed.index() == bound.index;
-        bound.maker == Maker::Other
+    pub(crate) fn shares_link_with_item(&self, bound: &InterfaceAddress) -> bool {
+        let on_link = |installed: InstalledAddress| installed.ifindex() == bound.ifindex;
+        bound.owner == AddressOwner::Host
             && bound.net.addr().is_ipv4()
-            && self.parts.iter().any(|part| part.installed.is_some_and(on_link))
+            && self.addresses.iter().any(|part| part.installed.is_some_and(on_link))
     }
 
     /// Moves addresses of items behind those of the host, on all links.
-    pub(crate) fn keep_order(&mut self) {
+    pub(crate) fn restore_address_order(&mut self) {
         let Ok(all) = self.netlink.addresses() else { return };
         for bound in misplaced(&all, self.mark) {
-            let parts: Vec<_> = self.others.parts_of(bound.net.addr()).collect();
+            let parts: Vec<_> = self.conflicts.indexes_of(bound.net.addr()).collect();
             for part in parts {
-                if let Some(installed) = self.parts[part].installed.filter(|installed| installed.is(&bound))
-                    && let Err(error) = self.move_behind(part, installed)
+                if let Some(installed) =
+                    self.addresses[part].installed.filter(|installed| installed.is_same_as(&bound))
+                    && let Err(error) = self.move_to_end(part, installed)
                 {
                     tracing::warn!(%error, "cannot move {} behind the addresses of this host", bound.net);
                 }
@@ -45,36 +46,38 @@ impl AddressState {
 
     /// Deletes an address and adds it again, as the last one of its link. Meanwhile the link has it
     /// with another prefix, so that no packet is lost.
-    fn move_behind(&mut self, part: usize, installed: Installed) -> io::Result<()> {
-        let seconds = match installed.ends() {
+    fn move_to_end(&mut self, part: usize, installed: InstalledAddress) -> io::Result<()> {
+        let seconds = match installed.expires_at() {
             None => Lifetime::FOREVER,
             Some(ends) => u32::try_from(ends.since(clock::now()).as_secs()).unwrap_or(u32::MAX),
         };
-        let (net, index) = (installed.net(), installed.index());
+        let (net, index) = (installed.net(), installed.ifindex());
         // The lifetime must not become longer, and 0 is none. Then it stays where it is.
         if seconds == 0 {
             return Ok(());
         }
         let name = self.links.get(&index).map_or_else(String::new, |link| link.name.clone());
-        let add = |net, manner: Manner| address::add(net, index, &name, self.mark, seconds, manner);
+        let add =
+            |net, manner: AddressOptions| address::add_request(net, index, &name, self.mark, seconds, manner);
         let other = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
-        let (again, mut meanwhile) = (add(net, self.manner(part)), add(other, self.manner(part)));
+        let (again, mut meanwhile) =
+            (add(net, self.effective_options(part)), add(other, self.effective_options(part)));
         meanwhile.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
-        self.set_one(meanwhile)?;
+        self.set_address(meanwhile)?;
         let moved = self
             .netlink
-            .delete_address(address::delete(net, index))
-            .and_then(|()| self.set_one(again))
-            .map(|message| message.and_then(|message| Bound::from_message(&message, self.mark)));
-        let deleted = self.netlink.delete_address(address::delete(other, index));
+            .delete_address(address::delete_request(net, index))
+            .and_then(|()| self.set_address(again))
+            .map(|message| message.and_then(|message| InterfaceAddress::from_message(&message, self.mark)));
+        let deleted = self.netlink.delete_address(address::delete_request(other, index));
         // If it is gone now, the notice of that leads to its repair.
         if let Some(bound) = moved? {
-            self.parts[part].installed = Some(installed.again(&bound));
+            self.addresses[part].installed = Some(installed.recreated_as(&bound));
         }
         deleted
     }
 
-    fn set_one(&mut self, message: AddressMessage) -> io::Result<Option<AddressMessage>> {
+    fn set_address(&mut self, message: AddressMessage) -> io::Result<Option<AddressMessage>> {
         self.netlink.set_addresses(vec![message])?.pop().unwrap_or(Ok(None))
     }
 }
@@ -82,18 +85,21 @@ impl AddressState {
 /// Returns the addresses with this mark that stand before one of the host's own on their link, in a
 /// list as the kernel has it. Addresses of another scope, and secondary ones, have places of their
 /// own there.
-fn misplaced(all: &[AddressMessage], mark: u8) -> Vec<Bound> {
+fn misplaced(all: &[AddressMessage], mark: u8) -> Vec<InterfaceAddress> {
     let is_first = |message: &&AddressMessage| {
         let header = &message.header;
         header.family == AddressFamily::Inet
             && header.scope == AddressScope::Universe
             && !header.flags.contains(AddressHeaderFlags::Secondary)
     };
-    let primary = all.iter().filter(is_first).filter_map(|message| Bound::from_message(message, mark));
+    let primary =
+        all.iter().filter(is_first).filter_map(|message| InterfaceAddress::from_message(message, mark));
     let primary: Vec<_> = primary.collect();
-    let of_host = |one: &Bound, other: &Bound| other.index == one.index && other.maker == Maker::Other;
-    let is_misplaced = |(at, one): &(usize, &Bound)| {
-        one.maker == Maker::Us && primary[at + 1..].iter().any(|other| of_host(one, other))
+    let of_host = |one: &InterfaceAddress, other: &InterfaceAddress| {
+        other.ifindex == one.ifindex && other.owner == AddressOwner::Host
+    };
+    let is_misplaced = |(at, one): &(usize, &InterfaceAddress)| {
+        one.owner == AddressOwner::ThisDaemon && primary[at + 1..].iter().any(|other| of_host(one, other))
     };
     primary.iter().enumerate().filter(is_misplaced).map(|(_, one)| *one).collect()
 }
@@ -105,9 +111,16 @@ mod tests {
     #[test]
     fn addresses_of_the_host_come_first_on_each_link() {
         const MARK: u8 = address::PROTOCOL;
-        let own = |net: &str, index| address::delete(net.parse().unwrap(), index);
+        let own = |net: &str, index| address::delete_request(net.parse().unwrap(), index);
         let item = |net: &str, index| {
-            address::add(net.parse().unwrap(), index, "eth0", MARK, Lifetime::FOREVER, Manner::default())
+            address::add_request(
+                net.parse().unwrap(),
+                index,
+                "eth0",
+                MARK,
+                Lifetime::FOREVER,
+                AddressOptions::default(),
+            )
         };
         let second = |net: &str, index| {
             let mut message = own(net, index);

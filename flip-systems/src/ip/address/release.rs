@@ -4,19 +4,19 @@ use std::io;
 
 use rustix::io::Errno;
 
-use super::{Bound, Maker};
+use super::{AddressOwner, InterfaceAddress};
 use super::{macvlan, routes};
 use crate::ip::address;
-use crate::ip::tcp::older::{self, unseen};
-use crate::linux::interfaces::Link;
+use crate::ip::tcp::drain::{self, hidden_address};
+use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
 
 /// How often the list is read again, to find addresses that were added meanwhile.
-const ROUNDS: usize = 5;
+const MAX_SCAN_ROUNDS: usize = 5;
 
 /// An object of flip that was found on this host.
 #[derive(Debug)]
-pub struct Removed {
+pub struct RemovalResult {
     /// A description for the operator: `192.0.2.7/32 on eth0`, `the link flip1a2b3c4d-0`.
     pub what: String,
     /// The reason why it still exists; `None` if it was removed.
@@ -24,14 +24,14 @@ pub struct Removed {
 }
 
 /// Removes addresses, rules, routes and links that carry flip's marks from this network namespace:
-/// those of the daemon that has this many `siblings` before it on its host (`system::Assigned`), or
+/// those of the daemon that has this many `siblings` before it on its host (`system::SystemAssignment`), or
 /// those of every daemon. No such daemon may be running, because it would restore them.
 ///
 /// # Errors
 /// When the kernel cannot list them; then nothing or only a part was removed.
-pub fn release(siblings: Option<usize>) -> io::Result<Vec<Removed>> {
+pub fn release(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> {
     let mut removed = release_items(siblings)?;
-    removed.extend(older::release(address::marks(siblings))?);
+    removed.extend(drain::release(address::marks(siblings))?);
     Ok(removed)
 }
 
@@ -40,22 +40,23 @@ pub fn release(siblings: Option<usize>) -> io::Result<Vec<Removed>> {
 ///
 /// # Errors
 /// As [`release`].
-pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<Removed>> {
+pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> {
     let mut netlink = Netlink::open()?;
-    let links: Vec<_> = netlink.links()?.iter().filter_map(Link::from_message).collect();
+    let links: Vec<_> = netlink.links()?.iter().filter_map(KernelLink::from_message).collect();
     let mark = address::mark(siblings.unwrap_or(0));
-    let mut removed: Vec<Removed> = Vec::new();
-    for _ in 0..ROUNDS {
-        let ours = |bound: &Bound| match bound.maker {
-            Maker::Us => true,
-            Maker::Sibling => siblings.is_none(),
-            Maker::Other => false,
+    let mut removed: Vec<RemovalResult> = Vec::new();
+    for _ in 0..MAX_SCAN_ROUNDS {
+        let ours = |bound: &InterfaceAddress| match bound.owner {
+            AddressOwner::ThisDaemon => true,
+            AddressOwner::SiblingDaemon => siblings.is_none(),
+            AddressOwner::Host => false,
         };
         let addresses = netlink.addresses()?;
-        let bound = addresses.iter().filter_map(|message| Bound::from_message(message, mark)).filter(ours);
+        let bound =
+            addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, mark)).filter(ours);
         let mut found = false;
         for bound in bound {
-            let name = links.iter().find(|link| link.index == bound.index).map_or("?", |link| &link.name);
+            let name = links.iter().find(|link| link.index == bound.ifindex).map_or("?", |link| &link.name);
             let what = format!("{} on {name}", bound.net);
             if removed.iter().any(|done| done.what == what && done.error.is_some()) {
                 continue;
@@ -63,36 +64,36 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<Removed>> {
             found = true;
             // Without this, deleting it might delete addresses of others too.
             super::lifetime::promote_secondaries(name);
-            let error = match netlink.delete_address(address::delete(bound.net, bound.index)) {
+            let error = match netlink.delete_address(address::delete_request(bound.net, bound.ifindex)) {
                 Ok(()) => None,
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::ADDRNOTAVAIL) => None,
                 Err(error) => Some(error),
             };
             removed.retain(|done| done.what != what);
-            removed.push(Removed { what, error });
+            removed.push(RemovalResult { what, error });
         }
         if !found {
             break;
         }
     }
     let marks = address::marks(siblings);
-    if let Err(error) = crate::ip::fence::remove(marks.clone()) {
+    if let Err(error) = crate::ip::fence::delete_tables(marks.clone()) {
         tracing::debug!(%error, "no table of nftables to delete");
     }
-    let (mut routes, mut rules) = routes::marked(&mut netlink, &marks)?;
-    routes.retain(|(route, _)| !marks.clone().any(|mark| unseen::belongs_here(route, mark)));
-    rules.retain(|(rule, _)| !marks.clone().any(|mark| unseen::is_rule(rule, mark)));
+    let (mut routes, mut rules) = routes::list_marked(&mut netlink, &marks)?;
+    routes.retain(|(route, _)| !marks.clone().any(|mark| hidden_address::is_drain_route(route, mark)));
+    rules.retain(|(rule, _)| !marks.clone().any(|mark| hidden_address::is_drain_rule(rule, mark)));
     for (rule, what) in rules {
-        let error = netlink.delete_rule(rule).or_else(routes::gone).err();
-        removed.push(Removed { what, error });
+        let error = netlink.delete_rule(rule).or_else(routes::ignore_not_found).err();
+        removed.push(RemovalResult { what, error });
     }
     for (route, what) in routes {
-        let error = netlink.delete_route(route).or_else(routes::gone).err();
-        removed.push(Removed { what, error });
+        let error = netlink.delete_route(route).or_else(routes::ignore_not_found).err();
+        removed.push(RemovalResult { what, error });
     }
-    for link in links.iter().filter(|link| marks.clone().any(|mark| macvlan::is_own(link, mark))) {
-        let error = netlink.delete_link(link.index).or_else(routes::gone).err();
-        removed.push(Removed { what: format!("the link {}", link.name), error });
+    for link in links.iter().filter(|link| marks.clone().any(|mark| macvlan::is_created_by(link, mark))) {
+        let error = netlink.delete_link(link.index).or_else(routes::ignore_not_found).err();
+        removed.push(RemovalResult { what: format!("the link {}", link.name), error });
     }
     Ok(removed)
 }

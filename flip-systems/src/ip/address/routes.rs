@@ -18,22 +18,22 @@ use netlink_packet_route::route::{
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rustix::io::Errno;
 
-use super::{Bound, Maker};
+use super::{AddressOwner, InterfaceAddress};
 use crate::ip::AddressState;
 use crate::ip::arp::announcer::is_link_local;
-use crate::ip::tcp::older::unseen;
+use crate::ip::tcp::drain::hidden_address;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
 
 /// The main table (RT_TABLE_MAIN).
-const MAIN: u32 = 254;
+const RT_TABLE_MAIN: u32 = 254;
 
 pub(crate) fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
 /// Returns the message that adds or deletes a route of the daemon with this mark over a link.
-pub(crate) fn route(route: &IpRoute, index: u32, mark: u8) -> RouteMessage {
+pub(crate) fn route_message(route: &IpRoute, index: u32, mark: u8) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = family(route.to.addr());
     message.header.destination_prefix_length = route.to.prefix_len();
@@ -48,7 +48,7 @@ pub(crate) fn route(route: &IpRoute, index: u32, mark: u8) -> RouteMessage {
         message.attributes.push(RouteAttribute::Destination(route.to.network().into()));
     }
     message.attributes.push(RouteAttribute::Oif(index));
-    message.attributes.push(RouteAttribute::Table(route.table.unwrap_or(MAIN)));
+    message.attributes.push(RouteAttribute::Table(route.table.unwrap_or(RT_TABLE_MAIN)));
     message.attributes.extend(route.via.map(|via| RouteAttribute::Gateway(via.into())));
     message.attributes.extend(route.src.map(|src| RouteAttribute::PrefSource(src.into())));
     message.attributes.extend(route.metric.map(RouteAttribute::Priority));
@@ -57,7 +57,7 @@ pub(crate) fn route(route: &IpRoute, index: u32, mark: u8) -> RouteMessage {
 
 /// Returns the message that adds or deletes a rule of the daemon with this mark. `of` determines
 /// the family if the rule names no network.
-fn rule(rule: &IpRule, of: IpNet, mark: u8) -> RuleMessage {
+fn rule_message(rule: &IpRule, of: IpNet, mark: u8) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = family(of.addr());
     message.header.action = RuleAction::ToTable;
@@ -73,9 +73,9 @@ fn rule(rule: &IpRule, of: IpNet, mark: u8) -> RuleMessage {
 }
 
 /// The properties that identify a route: destination, table, link.
-type Place = (IpNet, u32, u32);
+type RouteKey = (IpNet, u32, u32);
 
-fn place_of(message: &RouteMessage) -> Option<Place> {
+fn route_key(message: &RouteMessage) -> Option<RouteKey> {
     let (mut to, mut table, mut index) = (None, u32::from(message.header.table), 0);
     for attribute in &message.attributes {
         match attribute {
@@ -96,9 +96,9 @@ fn place_of(message: &RouteMessage) -> Option<Place> {
 }
 
 /// The properties that identify a rule: family, source, destination, table.
-type Match = (AddressFamily, Option<IpNet>, Option<IpNet>, u32);
+type RuleKey = (AddressFamily, Option<IpNet>, Option<IpNet>, u32);
 
-fn match_of(message: &RuleMessage) -> Match {
+fn rule_key(message: &RuleMessage) -> RuleKey {
     let (mut from, mut to, mut table) = (None, None, u32::from(message.header.table));
     for attribute in &message.attributes {
         match attribute {
@@ -112,25 +112,25 @@ fn match_of(message: &RuleMessage) -> Match {
 }
 
 /// Returns the rules that carry this mark.
-fn own_rules(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<Match>> {
+fn own_rules(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<RuleKey>> {
     let rules = netlink.rules()?;
     let is_own = |message: &&RuleMessage| {
         message.attributes.iter().any(|a| matches!(a, RuleAttribute::Protocol(p) if u8::from(*p) == mark))
     };
-    Ok(rules.iter().filter(is_own).map(match_of).collect())
+    Ok(rules.iter().filter(is_own).map(rule_key).collect())
 }
 
 /// Messages, each with a description for the operator.
-type Named<M> = Vec<(M, String)>;
+type DescribedMessages<M> = Vec<(M, String)>;
 
 /// Returns the routes and rules that carry one of these marks.
-pub(crate) fn marked(
+pub(crate) fn list_marked(
     netlink: &mut Netlink,
     marks: &RangeInclusive<u8>,
-) -> io::Result<(Named<RouteMessage>, Named<RuleMessage>)> {
+) -> io::Result<(DescribedMessages<RouteMessage>, DescribedMessages<RuleMessage>)> {
     let routes = netlink.routes()?.into_iter().filter(|m| marks.contains(&u8::from(m.header.protocol)));
     let routes = routes.map(|message| {
-        let name = name_of_route(&message);
+        let name = describe_route(&message);
         (message, name)
     });
     let is_marked = |message: &RuleMessage| {
@@ -140,27 +140,27 @@ pub(crate) fn marked(
     };
     let rules = netlink.rules()?.into_iter().filter(is_marked);
     let rules = rules.map(|message| {
-        let name = name_of_rule(&message);
+        let name = describe_rule(&message);
         (message, name)
     });
     Ok((routes.collect(), rules.collect()))
 }
 
 /// Describes a route for the operator.
-fn name_of_route(message: &RouteMessage) -> String {
-    let place = place_of(message).map(|(to, table, _)| format!(" to {to} in table {table}"));
+fn describe_route(message: &RouteMessage) -> String {
+    let place = route_key(message).map(|(to, table, _)| format!(" to {to} in table {table}"));
     format!("the route{}", place.unwrap_or_default())
 }
 
 /// Describes a rule for the operator.
-fn name_of_rule(message: &RuleMessage) -> String {
-    let (_, from, to, table) = match_of(message);
+fn describe_rule(message: &RuleMessage) -> String {
+    let (_, from, to, table) = rule_key(message);
     let net = |word: &str, net: Option<IpNet>| net.map_or_else(String::new, |net| format!(" {word} {net}"));
     format!("the rule{}{} for table {table}", net("from", from), net("to", to))
 }
 
 /// Ignores errors which show that the object did not exist.
-pub(crate) fn gone(error: io::Error) -> io::Result<()> {
+pub(crate) fn ignore_not_found(error: io::Error) -> io::Result<()> {
     match Errno::from_io_error(&error) {
         Some(Errno::SRCH | Errno::NOENT | Errno::NODEV | Errno::NETUNREACH) => Ok(()),
         Some(_) | None => Err(error),
@@ -173,7 +173,7 @@ fn is_unreachable(error: &io::Error) -> bool {
 }
 
 /// Explains to the operator why a route was not added.
-fn cannot_add(wanted: &IpRoute, error: &io::Error) -> String {
+fn explain_add_error(wanted: &IpRoute, error: &io::Error) -> String {
     let why = match (Errno::from_io_error(error), wanted.via) {
         (Some(Errno::EXIST), _) => "there is another route to it, which is not flip's".to_owned(),
         (_, Some(via)) if is_unreachable(error) => {
@@ -181,84 +181,86 @@ fn cannot_add(wanted: &IpRoute, error: &io::Error) -> String {
         }
         _ => error.to_string(),
     };
-    format!("cannot add the route to {} in table {}: {why}", wanted.to, wanted.table.unwrap_or(MAIN))
+    format!("cannot add the route to {} in table {}: {why}", wanted.to, wanted.table.unwrap_or(RT_TABLE_MAIN))
 }
 
 /// The minimum time between two log lines about routes that other programs delete.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const ROUTE_LOSS_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 impl AddressState {
     /// Returns the items that are here and lack a route that they need, after another program
     /// deleted a route with our mark.
-    pub(crate) fn lost_route(&mut self, deleted: &RouteMessage) -> BTreeSet<usize> {
-        let place = place_of(deleted);
-        self.lost(|route| place.is_some() && place_of(route) == place, |_| false)
+    pub(crate) fn on_route_deleted(&mut self, deleted: &RouteMessage) -> BTreeSet<usize> {
+        let place = route_key(deleted);
+        self.restore_matching_routes(|route| place.is_some() && route_key(route) == place, |_| false)
     }
 
-    /// Like [`Self::lost_route`], for a rule with any mark.
-    pub(crate) fn lost_rule(&mut self, deleted: &RuleMessage) -> BTreeSet<usize> {
-        let is_it = match_of(deleted);
-        self.lost(|_| false, |rule| match_of(rule) == is_it)
+    /// Like [`Self::on_route_deleted`], for a rule with any mark.
+    pub(crate) fn on_rule_deleted(&mut self, deleted: &RuleMessage) -> BTreeSet<usize> {
+        let is_it = rule_key(deleted);
+        self.restore_matching_routes(|_| false, |rule| rule_key(rule) == is_it)
     }
 
     /// Returns the items that are here and lack a route or a rule, after notices were lost.
-    pub(crate) fn lost_any(&mut self) -> BTreeSet<usize> {
-        self.lost(|_| true, |_| true)
+    pub(crate) fn restore_all_routes(&mut self) -> BTreeSet<usize> {
+        self.restore_matching_routes(|_| true, |_| true)
     }
 
     /// Checks for a route by adding it, because the list of all routes is long on a router. Rules
     /// are few, and one without a priority would be added a second time, so these are listed.
     /// Missing ones are restored by this check; the repair of the item does the rest.
-    fn lost(
+    fn restore_matching_routes(
         &mut self,
         is_route: impl Fn(&RouteMessage) -> bool,
         is_rule: impl Fn(&RuleMessage) -> bool,
     ) -> BTreeSet<usize> {
         let mut items = BTreeSet::new();
-        let mut own: Option<Option<Vec<Match>>> = None;
+        let mut own: Option<Option<Vec<RuleKey>>> = None;
         for item in 0..self.items.len() {
             if !self.items[item].present {
                 continue;
             }
-            for part in self.items[item].parts.clone() {
-                let (mark, index) = (self.mark, self.link_of(&self.parts[part]).map(|link| link.index));
+            for part in self.items[item].addresses.clone() {
+                let (mark, index) = (self.mark, self.link_of(&self.addresses[part]).map(|link| link.index));
                 let Some(index) = index else { continue };
-                let known = &self.parts[part];
-                let routes = known.all_routes().filter(|wanted| is_route(&route(wanted, index, mark)));
-                let rules = known.rules.iter().map(|wanted| rule(wanted, known.net, mark)).filter(&is_rule);
+                let known = &self.addresses[part];
+                let routes =
+                    known.all_routes().filter(|wanted| is_route(&route_message(wanted, index, mark)));
+                let rules =
+                    known.rules.iter().map(|wanted| rule_message(wanted, known.net, mark)).filter(&is_rule);
                 let (routes, rules): (Vec<_>, Vec<_>) = (routes.cloned().collect(), rules.collect());
                 for wanted in routes {
-                    let what = name_of_route(&route(&wanted, index, mark));
+                    let what = describe_route(&route_message(&wanted, index, mark));
                     let there = self.add_route_of(part, &wanted, index).is_err_and(|error| {
                         // The repair of the item reports other failures.
                         Errno::from_io_error(&error) == Some(Errno::EXIST)
                     });
                     if !there {
-                        self.note_lost(item, &what, &mut items);
+                        self.record_lost_route(item, &what, &mut items);
                     }
                 }
                 for message in rules {
                     let netlink = &mut self.netlink;
                     let own = own.get_or_insert_with(|| own_rules(netlink, mark).ok());
                     // If the kernel cannot list the rules, nothing is changed.
-                    if own.as_ref().is_none_or(|own| own.contains(&match_of(&message))) {
+                    if own.as_ref().is_none_or(|own| own.contains(&rule_key(&message))) {
                         continue;
                     }
-                    let what = name_of_rule(&message);
+                    let what = describe_rule(&message);
                     // If this fails, the repair of the item reports the reason.
                     drop(self.netlink.add_rule(message));
-                    self.note_lost(item, &what, &mut items);
+                    self.record_lost_route(item, &what, &mut items);
                 }
             }
         }
         items
     }
 
-    fn note_lost(&mut self, item: usize, what: &str, items: &mut BTreeSet<usize>) {
+    fn record_lost_route(&mut self, item: usize, what: &str, items: &mut BTreeSet<usize>) {
         items.insert(item);
         let now = clock::now();
-        if self.told_of_routes.is_none_or(|told| now.since(told) >= TELL_EVERY) {
-            self.told_of_routes = Some(now);
+        if self.route_loss_warned_at.is_none_or(|told| now.since(told) >= ROUTE_LOSS_WARNING_INTERVAL) {
+            self.route_loss_warned_at = Some(now);
             tracing::warn!(item = self.items[item].name, "somebody else deleted {what}: it is put back");
         }
     }
@@ -266,9 +268,9 @@ impl AddressState {
     /// Adds a route of an address. If no route of the host leads to its gateway, the gateway may
     /// still be on the link itself.
     fn add_route_of(&mut self, part: usize, wanted: &IpRoute, index: u32) -> io::Result<()> {
-        let mut message = route(wanted, index, self.mark);
+        let mut message = route_message(wanted, index, self.mark);
         match self.netlink.add_route(message.clone()) {
-            Err(error) if is_unreachable(&error) && self.is_on_link(part, wanted.via, index) => {
+            Err(error) if is_unreachable(&error) && self.is_gateway_on_link(part, wanted.via, index) => {
                 message.header.flags |= RouteFlags::Onlink;
                 self.netlink.add_route(message)
             }
@@ -278,33 +280,35 @@ impl AddressState {
 
     /// Returns whether a gateway must be on the link itself: it is in the network of the address, or
     /// the host has no network there in which it could be.
-    fn is_on_link(&mut self, part: usize, via: Option<IpAddr>, index: u32) -> bool {
+    fn is_gateway_on_link(&mut self, part: usize, via: Option<IpAddr>, index: u32) -> bool {
         let Some(via) = via else { return false };
-        let has_network = |b: &Bound| {
-            b.index == index
-                && b.maker == Maker::Other
+        let has_network = |b: &InterfaceAddress| {
+            b.ifindex == index
+                && b.owner == AddressOwner::Host
                 && b.net.addr().is_ipv4() == via.is_ipv4()
                 && b.net.prefix_len() < b.net.max_prefix_len()
                 && !is_link_local(b.net.addr())
         };
-        self.parts[part].net.contains(&via) || self.bound().is_ok_and(|bound| !bound.iter().any(has_network))
+        self.addresses[part].net.contains(&via)
+            || self.load_addresses().is_ok_and(|bound| !bound.iter().any(has_network))
     }
 
     /// Adds the routes and rules of an item that is here. Its existing ones are replaced.
     pub(crate) fn add_routes(&mut self, item: usize) -> Result<(), String> {
-        let parts = self.items[item].parts.clone();
+        let parts = self.items[item].addresses.clone();
         let mut routes = Vec::new();
         for part in parts.clone() {
-            self.parts[part].routed = false;
-            let Some(index) = self.link_of(&self.parts[part]).map(|link| link.index) else { continue };
-            routes.extend(self.parts[part].routes.iter().map(|wanted| (part, wanted.clone(), index)));
+            self.addresses[part].has_prefix_route = false;
+            let Some(index) = self.link_of(&self.addresses[part]).map(|link| link.index) else { continue };
+            routes.extend(self.addresses[part].routes.iter().map(|wanted| (part, wanted.clone(), index)));
         }
         for (_, wanted, index) in &routes {
-            let deleted = self.netlink.delete_route(route(wanted, *index, self.mark)).or_else(gone);
-            deleted.map_err(|error| cannot_add(wanted, &error))?;
+            let deleted =
+                self.netlink.delete_route(route_message(wanted, *index, self.mark)).or_else(ignore_not_found);
+            deleted.map_err(|error| explain_add_error(wanted, &error))?;
         }
         // Gateways may be reached by these only.
-        self.route_networks(parts.clone());
+        self.sync_prefix_routes(parts.clone());
         while !routes.is_empty() {
             let before = routes.len();
             let mut unreachable = None;
@@ -313,10 +317,10 @@ impl AddressState {
                     Ok(()) => {}
                     // Another route of the item may lead to the gateway.
                     Err(error) if is_unreachable(&error) => {
-                        unreachable.get_or_insert(cannot_add(&wanted, &error));
+                        unreachable.get_or_insert(explain_add_error(&wanted, &error));
                         routes.push((part, wanted, index));
                     }
-                    Err(error) => return Err(cannot_add(&wanted, &error)),
+                    Err(error) => return Err(explain_add_error(&wanted, &error)),
                 }
             }
             if let Some(error) = unreachable.filter(|_| routes.len() == before) {
@@ -324,10 +328,10 @@ impl AddressState {
             }
         }
         for part in parts {
-            for at in 0..self.parts[part].rules.len() {
-                let (wanted, net) = (self.parts[part].rules[at].clone(), self.parts[part].net);
-                let message = rule(&wanted, net, self.mark);
-                let added = self.netlink.delete_rule(message.clone()).or_else(gone);
+            for at in 0..self.addresses[part].rules.len() {
+                let (wanted, net) = (self.addresses[part].rules[at].clone(), self.addresses[part].net);
+                let message = rule_message(&wanted, net, self.mark);
+                let added = self.netlink.delete_rule(message.clone()).or_else(ignore_not_found);
                 added.and_then(|()| self.netlink.add_rule(message)).map_err(|error| {
                     format!("cannot add the rule of {} for table {}: {error}", net.addr(), wanted.table)
                 })?;
@@ -339,22 +343,24 @@ impl AddressState {
     /// Deletes the routes and rules of an item. The address itself is already gone, and with it the
     /// routes that had it as their source.
     pub(crate) fn delete_routes(&mut self, item: usize) {
-        for at in self.items[item].parts.clone() {
-            let index = self.link_of(&self.parts[at]).map(|link| link.index);
-            let part = &self.parts[at];
+        for at in self.items[item].addresses.clone() {
+            let index = self.link_of(&self.addresses[at]).map(|link| link.index);
+            let part = &self.addresses[at];
             let routes: Vec<_> =
                 index.into_iter().flat_map(|index| part.all_routes().map(move |r| (r, index))).collect();
-            let rules: Vec<_> = part.rules.iter().map(|wanted| rule(wanted, part.net, self.mark)).collect();
-            let routes: Vec<_> = routes.into_iter().map(|(r, index)| route(r, index, self.mark)).collect();
+            let rules: Vec<_> =
+                part.rules.iter().map(|wanted| rule_message(wanted, part.net, self.mark)).collect();
+            let routes: Vec<_> =
+                routes.into_iter().map(|(r, index)| route_message(r, index, self.mark)).collect();
             let net = part.net;
-            self.parts[at].routed = false;
+            self.addresses[at].has_prefix_route = false;
             for message in rules {
-                if let Err(error) = self.netlink.delete_rule(message).or_else(gone) {
+                if let Err(error) = self.netlink.delete_rule(message).or_else(ignore_not_found) {
                     tracing::warn!(%error, "cannot delete a rule of {}", net.addr());
                 }
             }
             for message in routes {
-                if let Err(error) = self.netlink.delete_route(message).or_else(gone) {
+                if let Err(error) = self.netlink.delete_route(message).or_else(ignore_not_found) {
                     tracing::warn!(%error, "cannot delete a route of {}", net.addr());
                 }
             }
@@ -363,31 +369,32 @@ impl AddressState {
 
     /// Deletes the routes and rules of an earlier life, unless they belong to items whose addresses
     /// were kept.
-    pub(crate) fn remove_routes_left(&mut self) -> io::Result<()> {
-        let mut routes: Vec<Place> = Vec::new();
-        let mut rules: Vec<Match> = Vec::new();
+    pub(crate) fn remove_leftover_routes(&mut self) -> io::Result<()> {
+        let mut routes: Vec<RouteKey> = Vec::new();
+        let mut rules: Vec<RuleKey> = Vec::new();
         for held in self.items.iter().filter(|held| held.present) {
-            for part in &self.parts[held.parts.clone()] {
+            for part in &self.addresses[held.addresses.clone()] {
                 let Some(index) = self.link_of(part).map(|link| link.index) else { continue };
-                let wanted = part.routes.iter().chain(&part.network);
-                routes.extend(wanted.filter_map(|r| place_of(&route(r, index, self.mark))));
-                rules.extend(part.rules.iter().map(|r| match_of(&rule(r, part.net, self.mark))));
+                let wanted = part.routes.iter().chain(&part.prefix_route);
+                routes.extend(wanted.filter_map(|r| route_key(&route_message(r, index, self.mark))));
+                rules.extend(part.rules.iter().map(|r| rule_key(&rule_message(r, part.net, self.mark))));
             }
         }
         let mut removed = 0;
         for message in self.netlink.routes()? {
             let ours = u8::from(message.header.protocol) == self.mark;
-            let ours = ours && !unseen::belongs_here(&message, self.mark);
-            if ours && place_of(&message).is_none_or(|place| !routes.contains(&place)) {
-                self.netlink.delete_route(message).or_else(gone)?;
+            let ours = ours && !hidden_address::is_drain_route(&message, self.mark);
+            if ours && route_key(&message).is_none_or(|place| !routes.contains(&place)) {
+                self.netlink.delete_route(message).or_else(ignore_not_found)?;
                 removed += 1;
             }
         }
         for message in self.netlink.rules()? {
             let ours = |attribute: &RuleAttribute| matches!(attribute, RuleAttribute::Protocol(p) if u8::from(*p) == self.mark);
-            let ours = message.attributes.iter().any(ours) && !unseen::is_rule(&message, self.mark);
-            if ours && !rules.contains(&match_of(&message)) {
-                self.netlink.delete_rule(message).or_else(gone)?;
+            let ours =
+                message.attributes.iter().any(ours) && !hidden_address::is_drain_rule(&message, self.mark);
+            if ours && !rules.contains(&rule_key(&message)) {
+                self.netlink.delete_rule(message).or_else(ignore_not_found)?;
                 removed += 1;
             }
         }

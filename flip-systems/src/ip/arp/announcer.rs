@@ -19,109 +19,109 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::config::{Announce, Notify};
+use flip_core::config::{AnnounceSchedule, NotifySettings};
 use ipnet::IpNet;
 use tokio::sync::Notify as Bell;
 use tokio::task::AbortHandle;
 
-use super::announce;
-use super::lan::Lans;
-use super::look::Looks;
-use super::neighbours::{self, ToldNeighbours};
-use super::pace::{AnnounceKind, Next, Pacer};
-use super::same_mac::SameMacs;
-use super::takeover_check::{Proofs, read_question, read_reply};
-use crate::ip::{AddressState, World};
+use super::duplicate_mac::DuplicateMacProbes;
+use super::frames;
+use super::lan::LanWatches;
+use super::neighbour_cache::{self, ReportedNeighbours};
+use super::pace::{AnnounceKind, Pacer, PacerAction};
+use super::probe::AddressProber;
+use super::takeover_check::{TakeoverChecks, decode_request, decode_response};
+use crate::ip::{AddressState, IpManager};
 use crate::linux::clock;
-use crate::linux::interfaces::{Link, address_of};
+use crate::linux::interfaces::{KernelLink, address_of};
 use crate::linux::sys;
 use crate::system::bus::{Bus, topic};
 
 /// A turn that is later than this shows that the process was stopped. Announcements that became due
 /// meanwhile are skipped.
-const LATE: Duration = Duration::from_millis(500);
+const MAX_TURN_DELAY: Duration = Duration::from_millis(500);
 /// How many announcements are sent in one turn; other tasks of this thread run in between.
-const BATCH: usize = 64;
+const MAX_ANNOUNCEMENTS_PER_TURN: usize = 64;
 /// How long a reading of the kernel's caches is reused, however many addresses move.
-const FRESH: Duration = Duration::from_secs(1);
+const NEIGHBOUR_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The longest sleep of the announcer, so that a new member soon learns of the neighbours.
-const NAP: Duration = Duration::from_secs(10);
+const MAX_TURN_INTERVAL: Duration = Duration::from_secs(10);
 /// How soon a new member learns of them.
-const WELCOME: Duration = Duration::from_millis(500);
+const FIRST_NEIGHBOUR_REPORT_DELAY: Duration = Duration::from_millis(500);
 
 /// The announcements of a daemon that are still to be sent and confirmed, with the data that they
 /// need. Addresses are positions in the list of parts.
-pub(crate) struct AnnounceQueue {
+pub(crate) struct AnnouncerState {
     pub(crate) pacer: Pacer<usize>,
-    pub(crate) proofs: Proofs<usize>,
-    pub(crate) looks: Looks,
-    pub(crate) lans: Lans,
+    pub(crate) takeover_checks: TakeoverChecks<usize>,
+    pub(crate) prober: AddressProber,
+    pub(crate) lan_watches: LanWatches,
     /// The neighbours that other servers reported.
-    pub(crate) told: ToldNeighbours,
-    settings: Notify,
-    pub(crate) same_macs: SameMacs,
+    pub(crate) reported_neighbours: ReportedNeighbours,
+    settings: NotifySettings,
+    pub(crate) duplicate_macs: DuplicateMacProbes,
     /// Addresses with a hardware address of their own, for which another host with that has to be
     /// looked for.
-    own_macs: BTreeSet<usize>,
+    pending_mac_checks: BTreeSet<usize>,
     /// Addresses that were announced to all, but not yet to individual neighbours.
-    alone: BTreeSet<usize>,
+    pending_unicast: BTreeSet<usize>,
     /// Items for which a probe has to be sent when there is time.
-    pub(crate) probes: BTreeSet<usize>,
+    pub(crate) pending_probes: BTreeSet<usize>,
     /// Addresses that another server has confirmed, with that server.
-    pub(crate) confirmed: BTreeMap<usize, usize>,
+    pub(crate) confirmed_by: BTreeMap<usize, usize>,
     /// The networks of this host's links, each with the host's address there.
     networks: Option<Vec<(u32, IpNet)>>,
     /// This host's neighbours, with the time at which they were read.
-    near: Option<(Time, Arc<[neighbours::Neighbour]>)>,
+    neighbour_cache: Option<(Time, Arc<[neighbour_cache::NeighbourEntry]>)>,
     /// When to report this server's neighbours to the others next.
-    share: Time,
+    next_neighbour_report: Time,
     pub(crate) members: Vec<usize>,
     /// The time of the announcer's next turn.
-    planned: Option<Time>,
+    next_turn: Option<Time>,
     /// Whether a listener for answers runs, for ARP and for NDP.
-    pub(crate) listens: [bool; 2],
+    pub(crate) has_reply_listener: [bool; 2],
 }
 
 /// The part of the announcer that can be used without locking the state.
-pub(crate) struct Outside {
+pub(crate) struct AnnouncerHandle {
     /// `None` for addresses that belong to no system: then no other server is involved.
     pub(crate) bus: Option<Arc<Bus>>,
     /// The other servers that may be asked who answers for an address, in this order, each with its
     /// own addresses.
     peers: Mutex<Vec<(usize, Vec<IpAddr>)>>,
     /// Wakes the announcer when there is something to do before the end of its sleep.
-    pub(crate) bell: Arc<Bell>,
+    pub(crate) wakeup: Arc<Bell>,
     task: OnceLock<AbortHandle>,
 }
 
-impl Outside {
+impl AnnouncerHandle {
     pub(crate) fn new(bus: Option<Arc<Bus>>, peers: Vec<(usize, Vec<IpAddr>)>) -> Self {
-        Self { bus, peers: Mutex::new(peers), bell: Arc::default(), task: OnceLock::new() }
+        Self { bus, peers: Mutex::new(peers), wakeup: Arc::default(), task: OnceLock::new() }
     }
 
-    pub(crate) fn peers(&self) -> Vec<usize> {
-        self.known().iter().map(|(number, _)| *number).collect()
+    pub(crate) fn peer_numbers(&self) -> Vec<usize> {
+        self.lock_peers().iter().map(|(number, _)| *number).collect()
     }
 
     /// Returns the own addresses of the server with this number.
-    pub(crate) fn addresses_of(&self, number: usize) -> Vec<IpAddr> {
-        self.known()
+    pub(crate) fn peer_addresses(&self, number: usize) -> Vec<IpAddr> {
+        self.lock_peers()
             .iter()
             .find(|(known, _)| *known == number)
             .map(|(_, all)| all.clone())
             .unwrap_or_default()
     }
 
-    pub(crate) fn known(&self) -> MutexGuard<'_, Vec<(usize, Vec<IpAddr>)>> {
+    pub(crate) fn lock_peers(&self) -> MutexGuard<'_, Vec<(usize, Vec<IpAddr>)>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn set_peers(&self, peers: Vec<(usize, Vec<IpAddr>)>) {
-        *self.known() = peers;
+        *self.lock_peers() = peers;
     }
 }
 
-impl Drop for Outside {
+impl Drop for AnnouncerHandle {
     fn drop(&mut self) {
         if let Some(task) = self.task.get() {
             task.abort();
@@ -129,31 +129,31 @@ impl Drop for Outside {
     }
 }
 
-impl AnnounceQueue {
-    pub(crate) fn new(settings: Notify) -> Self {
+impl AnnouncerState {
+    pub(crate) fn new(settings: NotifySettings) -> Self {
         Self {
             pacer: Pacer::new(settings.rate),
-            proofs: Proofs::default(),
-            looks: Looks::new(settings.rate),
-            lans: Lans::default(),
-            told: ToldNeighbours::default(),
+            takeover_checks: TakeoverChecks::default(),
+            prober: AddressProber::new(settings.rate),
+            lan_watches: LanWatches::default(),
+            reported_neighbours: ReportedNeighbours::default(),
             settings,
-            same_macs: SameMacs::default(),
-            own_macs: BTreeSet::new(),
-            alone: BTreeSet::new(),
-            probes: BTreeSet::new(),
-            confirmed: BTreeMap::new(),
+            duplicate_macs: DuplicateMacProbes::default(),
+            pending_mac_checks: BTreeSet::new(),
+            pending_unicast: BTreeSet::new(),
+            pending_probes: BTreeSet::new(),
+            confirmed_by: BTreeMap::new(),
             networks: None,
-            near: None,
-            share: clock::now() + WELCOME,
+            neighbour_cache: None,
+            next_neighbour_report: clock::now() + FIRST_NEIGHBOUR_REPORT_DELAY,
             members: Vec::new(),
-            planned: None,
-            listens: [false; 2],
+            next_turn: None,
+            has_reply_listener: [false; 2],
         }
     }
 
     /// Handles an address of this host that came or went, perhaps with its network.
-    pub(crate) fn notice(&mut self, net: IpNet) {
+    pub(crate) fn on_address_change(&mut self, net: IpNet) {
         if net.prefix_len() < net.max_prefix_len() {
             self.networks = None;
         }
@@ -165,14 +165,14 @@ impl AnnounceQueue {
 
     /// Skips the announcements that became due while this process was stopped. Those that start
     /// after this call are not affected.
-    pub(crate) fn catch_up(&mut self, now: Time) {
-        if self.planned.take().is_some_and(|planned| now.since(planned) > LATE) {
-            self.pacer.skip(now);
+    pub(crate) fn skip_if_stalled(&mut self, now: Time) {
+        if self.next_turn.take().is_some_and(|planned| now.since(planned) > MAX_TURN_DELAY) {
+            self.pacer.skip_overdue(now);
         }
     }
 
     /// Takes changed settings, which are those of all systems together.
-    pub(crate) fn configure(&mut self, settings: Notify) {
+    pub(crate) fn configure(&mut self, settings: NotifySettings) {
         self.pacer.set_rate(settings.rate);
         self.settings = settings;
     }
@@ -180,18 +180,21 @@ impl AnnounceQueue {
     /// Stops all announcements of this address, and the questions about it.
     pub(crate) fn stop(&mut self, part: usize) {
         self.pacer.stop(part);
-        self.proofs.stop(part);
-        self.alone.remove(&part);
-        self.own_macs.remove(&part);
-        self.confirmed.remove(&part);
+        self.takeover_checks.stop(part);
+        self.pending_unicast.remove(&part);
+        self.pending_mac_checks.remove(&part);
+        self.confirmed_by.remove(&part);
     }
 }
 
-impl World {
+impl IpManager {
     /// Starts the task that announces. Needs a runtime.
     pub(crate) fn start_announcer(self: &Arc<Self>) {
-        let start = || tokio::spawn(run(Arc::downgrade(self), Arc::clone(&self.outside.bell))).abort_handle();
-        self.outside.task.get_or_init(start);
+        let start = || {
+            tokio::spawn(run_announcer(Arc::downgrade(self), Arc::clone(&self.announcer_handle.wakeup)))
+                .abort_handle()
+        };
+        self.announcer_handle.task.get_or_init(start);
     }
 
     /// Announces an item from the beginning of its schedule: at once, as far as the daemon's pace
@@ -201,56 +204,56 @@ impl World {
     pub(crate) fn start_announcing(self: &Arc<Self>, state: &mut AddressState, item: usize) {
         self.start_announcer();
         state.stop_announcing(item);
-        let parts = state.items[item].parts.clone();
+        let parts = state.items[item].addresses.clone();
         // A process that was stopped may first notice here that the lifetime of an address has
         // ended.
-        if state.parts[parts.clone()].iter().any(crate::ip::Part::is_over) {
+        if state.addresses[parts.clone()].iter().any(crate::ip::ItemAddress::is_expired) {
             return;
         }
         let now = clock::now();
         for part in parts {
-            if state.link_of(&state.parts[part]).is_some_and(Link::announces) {
-                state.voice.pacer.start(part, state.items[item].announce.clone(), now);
+            if state.link_of(&state.addresses[part]).is_some_and(KernelLink::has_arp) {
+                state.announcer.pacer.start(part, state.items[item].announce.clone(), now);
             }
         }
-        state.voice.lans.hurry(now);
-        self.speak(state, now);
-        self.wake(state, now);
+        state.announcer.lan_watches.expedite(now);
+        self.send_due_announcements(state, now);
+        self.wake_announcer(state, now);
     }
 
     /// Wakes the announcer, which sleeps until its next known task, because there is a new one.
-    pub(crate) fn wake(&self, state: &mut AddressState, now: Time) {
-        state.voice.planned = Some(now);
-        self.outside.bell.notify_one();
+    pub(crate) fn wake_announcer(&self, state: &mut AddressState, now: Time) {
+        state.announcer.next_turn = Some(now);
+        self.announcer_handle.wakeup.notify_one();
     }
 
     /// Sends the announcements that are due, and returns when there are more; `None` if there are
     /// none.
-    pub(crate) fn speak(&self, state: &mut AddressState, now: Time) -> Option<Time> {
-        state.voice.catch_up(now);
+    pub(crate) fn send_due_announcements(&self, state: &mut AddressState, now: Time) -> Option<Time> {
+        state.announcer.skip_if_stalled(now);
         let mut routers = BTreeMap::new();
-        for _ in 0..BATCH {
+        for _ in 0..MAX_ANNOUNCEMENTS_PER_TURN {
             let now = clock::now();
-            let (part, what) = match state.voice.pacer.next(now) {
-                Next::Send(part, what) => (part, what),
-                Next::At(at) => return Some(at),
-                Next::Never => return None,
+            let (part, what) = match state.announcer.pacer.poll(now) {
+                PacerAction::Send(part, what) => (part, what),
+                PacerAction::WaitUntil(at) => return Some(at),
+                PacerAction::Idle => return None,
             };
-            if state.parts[part].is_over() {
-                state.voice.stop(part);
+            if state.addresses[part].is_expired() {
+                state.announcer.stop(part);
                 continue;
             }
-            let sent = self.send(state, part, what, &mut routers);
-            state.voice.pacer.sent(part, what, sent, now);
-            if state.parts[part].net.addr().is_ipv4() {
-                state.voice.pacer.heard(sent, now);
+            let sent = self.send_announcement(state, part, what, &mut routers);
+            state.announcer.pacer.record_sent(part, what, sent, now);
+            if state.addresses[part].net.addr().is_ipv4() {
+                state.announcer.pacer.record_arp_sent(sent, now);
             }
-            if matches!(what, AnnounceKind::All(_)) && state.parts[part].own.is_some() {
-                state.voice.own_macs.insert(part);
+            if matches!(what, AnnounceKind::Broadcast(_)) && state.addresses[part].macvlan.is_some() {
+                state.announcer.pending_mac_checks.insert(part);
             }
-            if what == AnnounceKind::All(0) && self.outside.bus.is_some() {
-                state.voice.alone.insert(part);
-                self.check_takeover(state, part, now);
+            if what == AnnounceKind::Broadcast(0) && self.announcer_handle.bus.is_some() {
+                state.announcer.pending_unicast.insert(part);
+                self.start_takeover_check(state, part, now);
             }
         }
         Some(now)
@@ -259,51 +262,51 @@ impl World {
     /// Announces an address to all once, regardless of its schedule, because another host claims
     /// it. Another server is asked who answers now.
     pub(crate) fn defend(&self, state: &mut AddressState, part: usize) {
-        self.send(state, part, AnnounceKind::All(0), &mut BTreeMap::new());
+        self.send_announcement(state, part, AnnounceKind::Broadcast(0), &mut BTreeMap::new());
         let now = clock::now();
-        self.check_takeover(state, part, now);
-        self.wake(state, now);
+        self.start_takeover_check(state, part, now);
+        self.wake_announcer(state, now);
     }
 
     /// Starts to ask who answers for an address that was announced, unless that is under way.
-    fn check_takeover(&self, state: &mut AddressState, part: usize, now: Time) {
-        let proven = self.outside.bus.is_some() && state.items[state.item_of(part)].proven;
-        if proven && !state.voice.proofs.is_asking(part) {
-            state.voice.proofs.start(part, now);
+    fn start_takeover_check(&self, state: &mut AddressState, part: usize, now: Time) {
+        let proven = self.announcer_handle.bus.is_some() && state.items[state.item_of(part)].single_holder;
+        if proven && !state.announcer.takeover_checks.is_pending(part) {
+            state.announcer.takeover_checks.start(part, now);
         }
     }
 
     /// Sends the frames of one announcement, and returns their number.
-    fn send(
+    fn send_announcement(
         &self,
         state: &AddressState,
         part: usize,
         what: AnnounceKind,
         routers: &mut BTreeMap<u32, bool>,
     ) -> u32 {
-        let (item, part) = (state.item_of(part), &state.parts[part]);
-        let Some(link) = state.link_of(part).filter(|link| link.announces()) else { return 0 };
+        let (item, part) = (state.item_of(part), &state.addresses[part]);
+        let Some(link) = state.link_of(part).filter(|link| link.has_arp()) else { return 0 };
         let Some(mac) = link.mac else { return 0 };
         let address = part.net.addr();
         let router =
             address.is_ipv6() && *routers.entry(link.index).or_insert_with(|| forwards_ipv6(&link.name));
         let frames = match what {
-            AnnounceKind::All(round) => {
-                let mut frames = announce::frames(address, mac, router);
+            AnnounceKind::Broadcast(round) => {
+                let mut frames = frames::announcement(address, mac, router);
                 // A request and a reply in turn, unless the config has a schedule of its own.
-                if state.items[item].announce == Announce::default() {
+                if state.items[item].announce == AnnounceSchedule::default() {
                     let one = round as usize % frames.len();
                     frames = vec![frames.swap_remove(one)];
                 }
                 frames
             }
-            AnnounceKind::To(target) => match target.mac {
-                Some(at) => announce::directed(address, mac, router, target.ip, at),
-                None => announce::question(target.ip, address, mac).into_iter().collect(),
+            AnnounceKind::Unicast(target) => match target.mac {
+                Some(at) => frames::unicast_announcement(address, mac, router, target.ip, at),
+                None => frames::resolve_request(target.ip, address, mac).into_iter().collect(),
             },
         };
         for frame in &frames {
-            if let Err(error) = sys::send_frame(&self.raw, link.index, frame) {
+            if let Err(error) = sys::send_frame(&self.packet_socket, link.index, frame) {
                 tracing::warn!(%address, interface = link.name, %error, "announcement not sent");
             }
         }
@@ -311,93 +314,98 @@ impl World {
     }
 
     /// Does everything that is due, and returns when there is more.
-    fn turn(self: &Arc<Self>) -> Time {
+    fn run_announcer_turn(self: &Arc<Self>) -> Time {
         let mut state = self.lock();
         let state = &mut *state;
         let now = clock::now();
-        let mut next = now + NAP;
+        let mut next = now + MAX_TURN_INTERVAL;
         let mut more = |at: Option<Time>| next = at.map_or(next, |at| next.min(at));
-        more(self.speak(state, now));
+        more(self.send_due_announcements(state, now));
         // One address per turn, so that announcements to all are not delayed.
-        if let Some(part) = state.voice.alone.pop_first() {
-            let targets = state.targets(part, now);
-            state.voice.pacer.tell(part, targets);
+        if let Some(part) = state.announcer.pending_unicast.pop_first() {
+            let targets = state.unicast_targets(part, now);
+            state.announcer.pacer.set_unicast_targets(part, targets);
             more(Some(now));
         }
-        while let Some(part) = state.voice.own_macs.pop_first() {
-            self.ask_same_mac(state, part);
+        while let Some(part) = state.announcer.pending_mac_checks.pop_first() {
+            self.probe_duplicate_mac(state, part);
         }
-        more(self.ask_scheduled(state, now));
-        if let Some(bus) = &self.outside.bus {
-            self.share(state, bus, now);
-            self.ask(state, bus, now);
+        more(self.send_scheduled_probes(state, now));
+        if let Some(bus) = &self.announcer_handle.bus {
+            self.report_neighbours(state, bus, now);
+            self.send_takeover_check_requests(state, bus, now);
             more(Some(self.watch_lans(state, bus, now)));
-            let work = state.voice.looks.work(now);
-            state.voice.pacer.heard(u32::try_from(work.frames.len()).unwrap_or(u32::MAX), now);
+            let work = state.announcer.prober.poll(now);
+            state.announcer.pacer.record_arp_sent(u32::try_from(work.frames.len()).unwrap_or(u32::MAX), now);
             for (index, frame) in work.frames {
-                if let Err(error) = sys::send_frame(&self.raw, index, &frame) {
+                if let Err(error) = sys::send_frame(&self.packet_socket, index, &frame) {
                     tracing::debug!(%error, "cannot ask who has an address");
                 }
             }
-            self.reply(bus, work.found);
-            let share = (!state.voice.settings.arp_cache.is_zero()).then_some(state.voice.share);
-            [share, state.voice.proofs.next(), state.voice.looks.next()].into_iter().for_each(more);
+            self.send_resolve_responses(bus, work.results);
+            let share = (!state.announcer.settings.arp_cache.is_zero())
+                .then_some(state.announcer.next_neighbour_report);
+            [share, state.announcer.takeover_checks.next_deadline(), state.announcer.prober.next_deadline()]
+                .into_iter()
+                .for_each(more);
         }
-        state.voice.planned = Some(next);
+        state.announcer.next_turn = Some(next);
         next
     }
 
     /// Reports this server's neighbours to the others, when it is time.
-    fn share(&self, state: &mut AddressState, bus: &Bus, now: Time) {
-        let interval = state.voice.settings.arp_cache;
+    fn report_neighbours(&self, state: &mut AddressState, bus: &Bus, now: Time) {
+        let interval = state.announcer.settings.arp_cache;
         let members = bus.members();
-        if members.iter().any(|member| !state.voice.members.contains(member)) {
-            state.voice.share = state.voice.share.min(now + WELCOME);
+        if members.iter().any(|member| !state.announcer.members.contains(member)) {
+            state.announcer.next_neighbour_report =
+                state.announcer.next_neighbour_report.min(now + FIRST_NEIGHBOUR_REPORT_DELAY);
         }
-        state.voice.members = members;
-        if interval.is_zero() || now < state.voice.share {
+        state.announcer.members = members;
+        if interval.is_zero() || now < state.announcer.next_neighbour_report {
             return;
         }
-        state.voice.share = now + interval;
+        state.announcer.next_neighbour_report = now + interval;
         let links: BTreeSet<u32> =
-            state.parts.iter().filter_map(|part| Some(state.link_of(part)?.index)).collect();
-        let near = state.near(now);
+            state.addresses.iter().filter_map(|part| Some(state.link_of(part)?.index)).collect();
+        let near = state.cached_neighbours(now);
         // Its own addresses come first: another server may know nobody on that network.
-        let own = state.networks().to_vec();
+        let own = state.connected_networks().to_vec();
         let own = own.into_iter().filter(|(at, _)| links.contains(at)).filter_map(|(at, net)| {
-            let is_item = state.others.parts_of(net.addr()).next().is_some();
+            let is_item = state.conflicts.indexes_of(net.addr()).next().is_some();
             Some((net.addr(), state.links.get(&at)?.mac?)).filter(|_| !is_item)
         });
-        let near = near.iter().filter(|one| links.contains(&one.index)).map(|one| (one.ip, one.mac));
-        for message in neighbours::encode(own.chain(near).filter(|(ip, _)| !is_link_local(*ip))) {
-            bus.say(None, topic::NEIGHBOURS, message);
+        let near = near.iter().filter(|one| links.contains(&one.ifindex)).map(|one| (one.ip, one.mac));
+        for message in neighbour_cache::encode(own.chain(near).filter(|(ip, _)| !is_link_local(*ip))) {
+            bus.send(None, topic::NEIGHBOURS, message);
         }
     }
 
     /// Handles a message from the announcer of another server.
-    pub(crate) fn heard(self: &Arc<Self>, from: usize, about: u8, message: &[u8]) {
+    pub(crate) fn handle_announcer_message(self: &Arc<Self>, from: usize, about: u8, message: &[u8]) {
         let mut state = self.lock();
         let now = clock::now();
         match about {
             topic::NEIGHBOURS => {
-                let mut subnets: Vec<_> = state.networks().iter().map(|(_, net)| net.trunc()).collect();
+                let mut subnets: Vec<_> =
+                    state.connected_networks().iter().map(|(_, net)| net.trunc()).collect();
                 // This server may have no address of its own where the clients of an item are.
-                subnets.extend(state.voice.lans.networks());
-                let interval = state.voice.settings.arp_cache;
-                state.voice.told.take(message, &subnets, interval, now);
+                subnets.extend(state.announcer.lan_watches.networks());
+                let interval = state.announcer.settings.arp_cache;
+                state.announcer.reported_neighbours.receive_report(message, &subnets, interval, now);
             }
             topic::RESOLVE => {
-                if let Some((number, addresses)) = read_question(message) {
-                    self.start_looking(&mut state, (from, number), &addresses, now);
+                if let Some((number, addresses)) = decode_request(message) {
+                    self.handle_resolve_request(&mut state, (from, number), &addresses, now);
                 }
             }
             topic::RESOLVED => {
-                let Some((number, answers)) = read_reply(message) else { return };
+                let Some((number, answers)) = decode_response(message) else { return };
                 for (ip, answer) in answers {
-                    state.voice.lans.take(number, ip, &answer);
-                    self.take_answer(&mut state, from, number, ip, &answer, now);
+                    state.announcer.lan_watches.handle_witness_response(number, ip, &answer);
+                    self.handle_resolve_response(&mut state, from, number, ip, &answer, now);
                 }
-                self.outside.bell.notify_one();
+                self.announcer_handle.wakeup.notify_one();
             }
             _ => {}
         }
@@ -408,73 +416,78 @@ impl AddressState {
     /// Returns the item to which an address belongs.
     pub(crate) fn item_of(&self, part: usize) -> usize {
         // Places that are used again keep the ascending order.
-        self.items.partition_point(|held| held.parts.end <= part)
+        self.items.partition_point(|held| held.addresses.end <= part)
     }
 
     /// Returns the neighbours to which an address is announced individually.
-    fn targets(&mut self, part: usize, now: Time) -> Vec<super::pace::Target> {
-        let address = self.parts[part].net;
-        let Some(index) = self.link_of(&self.parts[part]).map(|link| link.index) else { return Vec::new() };
+    fn unicast_targets(&mut self, part: usize, now: Time) -> Vec<super::pace::UnicastTarget> {
+        let address = self.addresses[part].net;
+        let Some(index) = self.link_of(&self.addresses[part]).map(|link| link.index) else {
+            return Vec::new();
+        };
         let notify = Arc::clone(&self.items[self.item_of(part)].notify);
         if !notify.known && notify.nets.is_empty() {
             return Vec::new();
         }
         let host = |net: &IpNet| net.prefix_len() == net.max_prefix_len();
         let subnet = if host(&address) {
-            let all =
-                self.networks().iter().filter(|(at, net)| *at == index && net.contains(&address.addr()));
+            let all = self
+                .connected_networks()
+                .iter()
+                .filter(|(at, net)| *at == index && net.contains(&address.addr()));
             all.map(|(_, net)| net.trunc()).max_by_key(IpNet::prefix_len)
         } else {
             Some(address.trunc())
         };
         let Some(subnet) = subnet else { return Vec::new() };
-        let own: Vec<_> = self.networks().iter().map(|(_, net)| net.addr()).collect();
-        let near = if notify.known { self.near(now) } else { Arc::default() };
-        let none = ToldNeighbours::default();
-        let told = if notify.known { &self.voice.told } else { &none };
-        let seen = near.iter().filter(|one| one.index == index).map(|one| (one.ip, one.mac));
-        let is_mine = |ip: IpAddr| own.contains(&ip) || self.others.parts_of(ip).next().is_some();
-        let mut targets = neighbours::targets(address.addr(), subnet, seen, told, &notify.nets, is_mine, now);
+        let own: Vec<_> = self.connected_networks().iter().map(|(_, net)| net.addr()).collect();
+        let near = if notify.known { self.cached_neighbours(now) } else { Arc::default() };
+        let none = ReportedNeighbours::default();
+        let told = if notify.known { &self.announcer.reported_neighbours } else { &none };
+        let seen = near.iter().filter(|one| one.ifindex == index).map(|one| (one.ip, one.mac));
+        let is_mine = |ip: IpAddr| own.contains(&ip) || self.conflicts.indexes_of(ip).next().is_some();
+        let mut targets =
+            neighbour_cache::unicast_targets(address.addr(), subnet, seen, told, &notify.nets, is_mine, now);
         // Clients come before the other servers.
-        targets.sort_by_key(|target| (target.mac.is_none(), self.servers.contains(&target.ip)));
+        targets.sort_by_key(|target| (target.mac.is_none(), self.peer_ips.contains(&target.ip)));
         targets
     }
 
     /// Returns the networks of this host's links: its own addresses that have one.
-    pub(crate) fn networks(&mut self) -> &[(u32, IpNet)] {
-        if self.voice.networks.is_none() {
+    pub(crate) fn connected_networks(&mut self) -> &[(u32, IpNet)] {
+        if self.announcer.networks.is_none() {
             match self.netlink.addresses() {
                 Ok(all) => {
                     let nets =
                         all.iter().filter_map(|message| Some((message.header.index, address_of(message)?)));
-                    self.voice.networks =
+                    self.announcer.networks =
                         Some(nets.filter(|(_, net)| net.prefix_len() < net.max_prefix_len()).collect());
                 }
                 Err(error) => tracing::warn!(%error, "cannot list the addresses"),
             }
         }
-        self.voice.networks.as_deref().unwrap_or_default()
+        self.announcer.networks.as_deref().unwrap_or_default()
     }
 
     /// Returns this host's neighbours, from a recent reading.
-    pub(crate) fn near(&mut self, now: Time) -> Arc<[neighbours::Neighbour]> {
-        if let Some((read, near)) = &self.voice.near
-            && now.since(*read) < FRESH
+    pub(crate) fn cached_neighbours(&mut self, now: Time) -> Arc<[neighbour_cache::NeighbourEntry]> {
+        if let Some((read, near)) = &self.announcer.neighbour_cache
+            && now.since(*read) < NEIGHBOUR_CACHE_TTL
         {
             return Arc::clone(near);
         }
         let near: Arc<[_]> = match self.netlink.neighbours() {
             Ok(all) => all
                 .into_iter()
-                .filter(|(_, ip, mac)| neighbours::is_host(*ip, *mac))
-                .map(|(index, ip, mac)| neighbours::Neighbour { index, ip, mac })
+                .filter(|(_, ip, mac)| neighbour_cache::is_unicast_host(*ip, *mac))
+                .map(|(index, ip, mac)| neighbour_cache::NeighbourEntry { ifindex: index, ip, mac })
                 .collect(),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the neighbour cache");
                 Arc::default()
             }
         };
-        self.voice.near = Some((now, Arc::clone(&near)));
+        self.announcer.neighbour_cache = Some((now, Arc::clone(&near)));
         near
     }
 }
@@ -487,10 +500,10 @@ pub(crate) fn is_link_local(ip: IpAddr) -> bool {
 }
 
 /// Runs the announcer until the world is gone. May be aborted at any time.
-async fn run(world: Weak<World>, bell: Arc<Bell>) {
+async fn run_announcer(world: Weak<IpManager>, bell: Arc<Bell>) {
     loop {
         let next = match world.upgrade() {
-            Some(world) => world.turn(),
+            Some(world) => world.run_announcer_turn(),
             None => return,
         };
         let pause = next.since(clock::now());

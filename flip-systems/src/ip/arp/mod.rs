@@ -1,13 +1,13 @@
 //! ARP and NDP: announcements of addresses, and probes for other hosts that answer for them.
 
-pub mod announce;
 pub(crate) mod announcer;
 pub(crate) mod conflicts;
+pub(crate) mod duplicate_mac;
+pub(crate) mod frame_parser;
+pub mod frames;
 pub(crate) mod lan;
-pub(crate) mod listen;
-pub(crate) mod look;
-pub(crate) mod neighbour;
-pub(crate) mod neighbours;
+pub(crate) mod listener;
+pub(crate) mod neighbour_cache;
 pub(crate) mod pace;
-pub(crate) mod same_mac;
+pub(crate) mod probe;
 pub(crate) mod takeover_check;

@@ -14,31 +14,31 @@
 //!
 //! Some switches shut a port that sends more than 15 ARP packets within a second. Only the first
 //! announcement of an address is urgent, and those that the config plans. Everything else is
-//! *patient*: it also waits until the port has been quiet for a while ([`Quiet`]).
+//! *patient*: it also waits until the port has been quiet for a while ([`ArpBudget`]).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::config::Announce;
+use flip_core::config::AnnounceSchedule;
 
 use crate::linux::interfaces::Mac;
 
 /// How many neighbours are notified individually of one address. The others depend on the
 /// broadcasts.
-pub(crate) const TARGETS: usize = 8192;
+pub(crate) const MAX_UNICAST_TARGETS: usize = 8192;
 
 /// How many ARP packets a second the patient ones may add up to with all others. This leaves room
 /// for those of the kernel.
-const QUIET: usize = 7;
+const ARP_BUDGET_PER_SECOND: usize = 7;
 /// With more addresses than this, their first announcements alone are too many for a switch that
 /// limits ARP. Then patient frames only have to stay in proportion.
-const FEW: usize = 12;
+const MAX_ADDRESSES_FOR_FIXED_BUDGET: usize = 12;
 
 /// A neighbour that is notified of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Target {
+pub(crate) struct UnicastTarget {
     pub(crate) ip: IpAddr,
     /// Its hardware address, if known; then no other host gets the frame.
     pub(crate) mac: Option<Mac>,
@@ -48,20 +48,20 @@ pub(crate) struct Target {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AnnounceKind {
     /// The announcement with this number, starting from 0, to everybody.
-    All(u32),
+    Broadcast(u32),
     /// To one neighbour.
-    To(Target),
+    Unicast(UnicastTarget),
 }
 
 /// The next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next<K> {
+pub(crate) enum PacerAction<K> {
     /// Send this now.
     Send(K, AnnounceKind),
     /// Wait until this time.
-    At(Time),
+    WaitUntil(Time),
     /// There is nothing to do.
-    Never,
+    Idle,
 }
 
 /// All announcements of a daemon. Each address is identified by a key.
@@ -70,68 +70,68 @@ pub(crate) struct Pacer<K> {
     /// The largest number of frames in any second. Half of them may be sent at once.
     rate: u32,
     /// When the whole burst will be available again; in the past if it is.
-    full: Time,
-    bursts: BTreeMap<K, Burst>,
+    refilled_at: Time,
+    announcements: BTreeMap<K, AnnounceProgress>,
     /// Announcements that are not due yet.
     waiting: BTreeSet<(Time, K)>,
     /// Announcements that are due; the earliest rounds come first.
-    ready: BTreeSet<(u32, Time, K)>,
+    urgent: BTreeSet<(u32, Time, K)>,
     /// The same for patient ones.
-    patient: BTreeSet<(u32, Time, K)>,
-    quiet: Quiet,
+    deferrable: BTreeSet<(u32, Time, K)>,
+    arp_budget: ArpBudget,
     /// Addresses whose neighbours still have to be notified individually.
-    turns: VecDeque<K>,
+    unicast_queue: VecDeque<K>,
 }
 
 /// A leaky bucket for patient frames, which counts all others as well. It holds three fifths of what
 /// may be sent in a second and leaks the rest, so that no second has more.
 #[derive(Debug, Default)]
-struct Quiet {
-    /// The content, in parts of a frame ([`Quiet::FRAME`]).
+struct ArpBudget {
+    /// The content, in parts of a frame ([`ArpBudget::UNITS_PER_FRAME`]).
     level: u64,
     /// When it had this content.
-    at: Time,
+    updated_at: Time,
 }
 
-impl Quiet {
+impl ArpBudget {
     /// The parts of a frame. With these, all shares are whole numbers.
-    const FRAME: u64 = 5000;
+    const UNITS_PER_FRAME: u64 = 5000;
 
     /// Lets out what has leaked. `each_second` is the limit.
     fn leak(&mut self, each_second: u64, now: Time) {
-        let passed = u64::try_from(now.since(self.at).as_millis()).unwrap_or(u64::MAX);
+        let passed = u64::try_from(now.since(self.updated_at).as_millis()).unwrap_or(u64::MAX);
         self.level = self.level.saturating_sub(passed.saturating_mul(each_second * 2));
-        self.at = if self.level == 0 { now } else { self.at + Duration::from_millis(passed) };
+        self.updated_at = if self.level == 0 { now } else { self.updated_at + Duration::from_millis(passed) };
     }
 
     fn add(&mut self, frames: u32, each_second: u64, now: Time) {
         self.leak(each_second, now);
-        self.level += u64::from(frames) * Self::FRAME;
+        self.level += u64::from(frames) * Self::UNITS_PER_FRAME;
     }
 
     /// Returns until when no patient frame may be sent; `None` if one may.
     fn blocked_until(&mut self, each_second: u64, now: Time) -> Option<Time> {
         self.leak(each_second, now);
-        let over = (self.level + Self::FRAME).saturating_sub(each_second * 3000);
+        let over = (self.level + Self::UNITS_PER_FRAME).saturating_sub(each_second * 3000);
         (over > 0).then(|| now + Duration::from_millis(over.div_ceil(each_second * 2)))
     }
 }
 
 #[derive(Debug)]
-struct Burst {
-    schedule: Announce,
+struct AnnounceProgress {
+    schedule: AnnounceSchedule,
     /// When the first announcement was sent.
     start: Option<Time>,
     /// The number and time of the next announcement; `None` if there is none.
     next: Option<(u32, Time)>,
-    targets: VecDeque<Target>,
+    targets: VecDeque<UnicastTarget>,
 }
 
-impl Burst {
+impl AnnounceProgress {
     /// Returns whether this announcement can wait. Those of a schedule from the config are sent as
     /// it says.
-    fn is_patient(&self, round: u32) -> bool {
-        round > 0 && self.schedule == Announce::default()
+    fn is_deferrable(&self, round: u32) -> bool {
+        round > 0 && self.schedule == AnnounceSchedule::default()
     }
 }
 
@@ -144,115 +144,119 @@ impl<K: Copy + Ord> Pacer<K> {
     pub(crate) fn new(rate: u32) -> Self {
         Self {
             rate: rate.max(1),
-            full: Time::ZERO,
-            bursts: BTreeMap::new(),
+            refilled_at: Time::ZERO,
+            announcements: BTreeMap::new(),
             waiting: BTreeSet::new(),
-            ready: BTreeSet::new(),
-            patient: BTreeSet::new(),
-            quiet: Quiet::default(),
-            turns: VecDeque::new(),
+            urgent: BTreeSet::new(),
+            deferrable: BTreeSet::new(),
+            arp_budget: ArpBudget::default(),
+            unicast_queue: VecDeque::new(),
         }
     }
 
     /// Returns how many frames a second are still quiet.
-    fn quiet_rate(&self) -> u64 {
-        let addresses = self.bursts.len();
-        let quiet = if addresses <= FEW { QUIET } else { 2 * addresses };
+    fn arp_budget_rate(&self) -> u64 {
+        let addresses = self.announcements.len();
+        let quiet =
+            if addresses <= MAX_ADDRESSES_FOR_FIXED_BUDGET { ARP_BUDGET_PER_SECOND } else { 2 * addresses };
         u64::try_from(quiet).unwrap_or(u64::MAX).min(self.rate.into()).max(2)
     }
 
     /// Counts ARP packets that were sent, for whatever purpose.
-    pub(crate) fn heard(&mut self, frames: u32, now: Time) {
-        self.quiet.add(frames, self.quiet_rate(), now);
+    pub(crate) fn record_arp_sent(&mut self, frames: u32, now: Time) {
+        self.arp_budget.add(frames, self.arp_budget_rate(), now);
     }
 
     /// Returns until when frames that can wait should do so; `None` if they need not.
-    pub(crate) fn quiet_until(&mut self, now: Time) -> Option<Time> {
-        self.quiet.blocked_until(self.quiet_rate(), now)
+    pub(crate) fn defer_until(&mut self, now: Time) -> Option<Time> {
+        self.arp_budget.blocked_until(self.arp_budget_rate(), now)
     }
 
     /// Starts to announce an address, from the first announcement on. The rest of an earlier
     /// schedule is dropped.
-    pub(crate) fn start(&mut self, key: K, schedule: Announce, now: Time) {
+    pub(crate) fn start(&mut self, key: K, schedule: AnnounceSchedule, now: Time) {
         self.stop(key);
-        let burst = Burst { schedule, start: None, next: Some((0, now)), targets: VecDeque::new() };
-        self.ready.insert((0, now, key));
-        self.bursts.insert(key, burst);
+        let burst =
+            AnnounceProgress { schedule, start: None, next: Some((0, now)), targets: VecDeque::new() };
+        self.urgent.insert((0, now, key));
+        self.announcements.insert(key, burst);
     }
 
     /// Sets the neighbours that are notified individually of an address, after it was announced to
     /// all.
-    pub(crate) fn tell(&mut self, key: K, targets: Vec<Target>) {
-        let Some(burst) = self.bursts.get_mut(&key) else { return };
+    pub(crate) fn set_unicast_targets(&mut self, key: K, targets: Vec<UnicastTarget>) {
+        let Some(burst) = self.announcements.get_mut(&key) else { return };
         burst.targets = targets.into();
-        burst.targets.truncate(TARGETS);
-        self.turns.retain(|turn| *turn != key);
+        burst.targets.truncate(MAX_UNICAST_TARGETS);
+        self.unicast_queue.retain(|turn| *turn != key);
         if burst.start.is_some() && !burst.targets.is_empty() {
-            self.turns.push_back(key);
+            self.unicast_queue.push_back(key);
         }
     }
 
     /// Stops announcing an address: nothing about it is sent after this.
     pub(crate) fn stop(&mut self, key: K) {
-        let Some(burst) = self.bursts.remove(&key) else { return };
+        let Some(burst) = self.announcements.remove(&key) else { return };
         if let Some((round, due)) = burst.next {
             self.waiting.remove(&(due, key));
-            self.ready.remove(&(round, due, key));
-            self.patient.remove(&(round, due, key));
+            self.urgent.remove(&(round, due, key));
+            self.deferrable.remove(&(round, due, key));
         }
         if !burst.targets.is_empty() {
-            self.turns.retain(|turn| *turn != key);
+            self.unicast_queue.retain(|turn| *turn != key);
         }
     }
 
     pub(crate) fn is_announcing(&self, key: K) -> bool {
-        self.bursts.contains_key(&key)
+        self.announcements.contains_key(&key)
     }
 
     /// Returns the next action. The caller sends the announcement, if any, and reports it with
-    /// [`Pacer::sent`].
-    pub(crate) fn next(&mut self, now: Time) -> Next<K> {
+    /// [`Pacer::record_sent`].
+    pub(crate) fn poll(&mut self, now: Time) -> PacerAction<K> {
         while let Some((due, key)) = self.waiting.first().copied()
             && due <= now
         {
             self.waiting.remove(&(due, key));
-            let Some(burst) = self.bursts.get(&key) else { continue };
+            let Some(burst) = self.announcements.get(&key) else { continue };
             if let Some((round, due)) = burst.next {
-                let set = if burst.is_patient(round) { &mut self.patient } else { &mut self.ready };
+                let set = if burst.is_deferrable(round) { &mut self.deferrable } else { &mut self.urgent };
                 set.insert((round, due, key));
             }
         }
         let to_all = |set: &BTreeSet<(u32, Time, K)>| {
-            set.first().map(|(round, _, key)| (*key, AnnounceKind::All(*round)))
+            set.first().map(|(round, _, key)| (*key, AnnounceKind::Broadcast(*round)))
         };
         let to_one = |key: &K| {
-            let target = self.bursts.get(key)?.targets.front()?;
-            Some((*key, AnnounceKind::To(*target)))
+            let target = self.announcements.get(key)?.targets.front()?;
+            Some((*key, AnnounceKind::Unicast(*target)))
         };
-        if let Some((key, what)) = to_all(&self.ready) {
-            return self.blocked_until(now).map_or(Next::Send(key, what), Next::At);
+        if let Some((key, what)) = to_all(&self.urgent) {
+            return self.blocked_until(now).map_or(PacerAction::Send(key, what), PacerAction::WaitUntil);
         }
         let next = self.waiting.first().map(|(due, _)| *due);
-        let patient = to_all(&self.patient).or_else(|| self.turns.front().and_then(to_one));
-        let Some((key, what)) = patient else { return next.map_or(Next::Never, Next::At) };
-        match self.blocked_until(now).max(self.quiet_until(now)) {
-            Some(until) => Next::At(next.map_or(until, |next| next.min(until))),
-            None => Next::Send(key, what),
+        let patient = to_all(&self.deferrable).or_else(|| self.unicast_queue.front().and_then(to_one));
+        let Some((key, what)) = patient else {
+            return next.map_or(PacerAction::Idle, PacerAction::WaitUntil);
+        };
+        match self.blocked_until(now).max(self.defer_until(now)) {
+            Some(until) => PacerAction::WaitUntil(next.map_or(until, |next| next.min(until))),
+            None => PacerAction::Send(key, what),
         }
     }
 
-    /// Notes that the announcement from [`Pacer::next`] was sent, in this many frames.
-    pub(crate) fn sent(&mut self, key: K, what: AnnounceKind, frames: u32, now: Time) {
-        self.full = self.full.max(now) + self.each() * frames;
-        let Some(burst) = self.bursts.get_mut(&key) else { return };
+    /// Notes that the announcement from [`Pacer::poll`] was sent, in this many frames.
+    pub(crate) fn record_sent(&mut self, key: K, what: AnnounceKind, frames: u32, now: Time) {
+        self.refilled_at = self.refilled_at.max(now) + self.frame_cost() * frames;
+        let Some(burst) = self.announcements.get_mut(&key) else { return };
         match what {
-            AnnounceKind::All(round) => {
+            AnnounceKind::Broadcast(round) => {
                 if let Some((round, due)) = burst.next.take() {
-                    self.ready.remove(&(round, due, key));
-                    self.patient.remove(&(round, due, key));
+                    self.urgent.remove(&(round, due, key));
+                    self.deferrable.remove(&(round, due, key));
                 }
                 if round == 0 && !burst.targets.is_empty() {
-                    self.turns.push_back(key);
+                    self.unicast_queue.push_back(key);
                 }
                 let start = *burst.start.get_or_insert(now);
                 burst.next = burst.schedule.due(round + 1).map(|after| (round + 1, start + after));
@@ -260,13 +264,13 @@ impl<K: Copy + Ord> Pacer<K> {
                     self.waiting.insert((due, key));
                 }
             }
-            AnnounceKind::To(_) => {
+            AnnounceKind::Unicast(_) => {
                 burst.targets.pop_front();
-                if self.turns.front() == Some(&key) {
-                    self.turns.pop_front();
+                if self.unicast_queue.front() == Some(&key) {
+                    self.unicast_queue.pop_front();
                 }
                 if !burst.targets.is_empty() {
-                    self.turns.push_back(key);
+                    self.unicast_queue.push_back(key);
                 }
             }
         }
@@ -274,11 +278,11 @@ impl<K: Copy + Ord> Pacer<K> {
 
     /// Skips everything that became due while this process was stopped: the core has to decide
     /// which items are still held here before any of them is announced.
-    pub(crate) fn skip(&mut self, now: Time) {
-        self.turns.clear();
-        self.ready.clear();
-        self.patient.clear();
-        for (key, burst) in &mut self.bursts {
+    pub(crate) fn skip_overdue(&mut self, now: Time) {
+        self.unicast_queue.clear();
+        self.urgent.clear();
+        self.deferrable.clear();
+        for (key, burst) in &mut self.announcements {
             burst.targets.clear();
             let start = *burst.start.get_or_insert(now);
             while let Some((round, due)) = burst.next
@@ -295,13 +299,13 @@ impl<K: Copy + Ord> Pacer<K> {
 
     /// Returns until when no more frames may be sent; `None` if they may.
     fn blocked_until(&self, now: Time) -> Option<Time> {
-        let depth = Duration::from_secs(1) - self.each();
-        (self.full.since(now) > depth).then(|| self.full - depth)
+        let depth = Duration::from_secs(1) - self.frame_cost();
+        (self.refilled_at.since(now) > depth).then(|| self.refilled_at - depth)
     }
 
     /// Returns the share of a frame in the bucket, which holds one second. Half of the rate goes
     /// into the burst, so that no second has more frames than the rate.
-    fn each(&self) -> Duration {
+    fn frame_cost(&self) -> Duration {
         Duration::from_secs(2) / self.rate
     }
 }
@@ -316,17 +320,23 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    fn schedule(refresh: u64) -> Announce {
-        Announce { count: 2, interval: ms(100), again_after: vec![ms(1000)], refresh: ms(refresh) }
+    fn schedule(refresh: u64) -> AnnounceSchedule {
+        AnnounceSchedule { count: 2, interval: ms(100), again_after: vec![ms(1000)], refresh: ms(refresh) }
     }
 
-    fn target(last: u8) -> Target {
-        Target { ip: [192, 0, 2, last].into(), mac: Some(Mac([2, 0, 0, 0, 0, last])) }
+    fn target(last: u8) -> UnicastTarget {
+        UnicastTarget { ip: [192, 0, 2, last].into(), mac: Some(Mac([2, 0, 0, 0, 0, last])) }
     }
 
-    fn start(pacer: &mut Pacer<u32>, key: u32, schedule: Announce, targets: Vec<Target>, now: Time) {
+    fn start(
+        pacer: &mut Pacer<u32>,
+        key: u32,
+        schedule: AnnounceSchedule,
+        targets: Vec<UnicastTarget>,
+        now: Time,
+    ) {
         pacer.start(key, schedule, now);
-        pacer.tell(key, targets);
+        pacer.set_unicast_targets(key, targets);
     }
 
     /// Returns everything that is sent until `until`: the milliseconds since the start, the key,
@@ -340,22 +350,24 @@ mod tests {
         let mut now = from;
         let mut sent = Vec::new();
         loop {
-            match pacer.next(now) {
-                Next::Send(key, what) => {
-                    pacer.sent(key, what, frames, now);
-                    pacer.heard(frames, now);
+            match pacer.poll(now) {
+                PacerAction::Send(key, what) => {
+                    pacer.record_sent(key, what, frames, now);
+                    pacer.record_arp_sent(frames, now);
                     let what = match what {
-                        AnnounceKind::All(round) => Ok(round),
-                        AnnounceKind::To(Target { ip: IpAddr::V4(ip), .. }) => Err(ip.octets()[3]),
-                        AnnounceKind::To(_) => unreachable!("only IPv4 here"),
+                        AnnounceKind::Broadcast(round) => Ok(round),
+                        AnnounceKind::Unicast(UnicastTarget { ip: IpAddr::V4(ip), .. }) => {
+                            Err(ip.octets()[3])
+                        }
+                        AnnounceKind::Unicast(_) => unreachable!("only IPv4 here"),
                     };
                     sent.push((u64::try_from(now.since(AT).as_millis()).unwrap(), key, what));
                 }
-                Next::At(at) if at <= AT + until => {
+                PacerAction::WaitUntil(at) if at <= AT + until => {
                     assert!(at > now, "time goes on");
                     now = at;
                 }
-                Next::At(_) | Next::Never => return sent,
+                PacerAction::WaitUntil(_) | PacerAction::Idle => return sent,
             }
         }
     }
@@ -370,7 +382,7 @@ mod tests {
         let mut pacer = Pacer::new(1000);
         start(&mut pacer, 7, schedule(0), vec![], AT);
         assert_eq!(run(&mut pacer, AT, ms(60_000), 2).len(), 3, "no refresh, and it ends");
-        assert_eq!(pacer.next(AT + ms(60_000)), Next::Never);
+        assert_eq!(pacer.poll(AT + ms(60_000)), PacerAction::Idle);
         assert!(pacer.is_announcing(7), "it is still held");
     }
 
@@ -406,7 +418,7 @@ mod tests {
         for addresses in [1, 2, 5, 12, 20, 256] {
             let mut pacer = Pacer::new(1000);
             for key in 0..addresses {
-                start(&mut pacer, key, Announce::default(), (1..=20).map(target).collect(), AT);
+                start(&mut pacer, key, AnnounceSchedule::default(), (1..=20).map(target).collect(), AT);
             }
             let sent = run(&mut pacer, AT, ms(20_000), 1);
             let firsts = sent.iter().filter(|(at, _, what)| (*at, *what) == (0, Ok(0))).count();
@@ -427,7 +439,12 @@ mod tests {
             start(
                 &mut pacer,
                 key,
-                Announce { count: 1, again_after: vec![], refresh: Duration::ZERO, ..Announce::default() },
+                AnnounceSchedule {
+                    count: 1,
+                    again_after: vec![],
+                    refresh: Duration::ZERO,
+                    ..AnnounceSchedule::default()
+                },
                 vec![],
                 AT,
             );
@@ -485,26 +502,30 @@ mod tests {
             run(&mut pacer, now, ms(31_050), 1).into_iter().map(|(_, _, what)| what).collect();
         assert_eq!(rounds, [Ok(0), Err(5), Ok(1), Ok(2)], "from the first on, and only the new neighbours");
         // Neighbours that are added later are notified as well.
-        pacer.tell(2, vec![target(6), target(7)]);
+        pacer.set_unicast_targets(2, vec![target(6), target(7)]);
         let more: Vec<_> =
             run(&mut pacer, now + ms(1050), ms(31_500), 1).into_iter().map(|(_, _, what)| what).collect();
         assert_eq!(more, [Err(6), Err(7)]);
-        pacer.tell(9, vec![target(6)]);
+        pacer.set_unicast_targets(9, vec![target(6)]);
         pacer.stop(2);
-        assert_eq!(pacer.next(now + ms(100_000)), Next::Never);
+        assert_eq!(pacer.poll(now + ms(100_000)), PacerAction::Idle);
     }
 
     #[test]
     fn what_became_due_during_a_stop_is_left_out() {
         let mut pacer = Pacer::new(1000);
         start(&mut pacer, 1, schedule(60_000), vec![target(1)], AT);
-        assert_eq!(pacer.next(AT), Next::Send(1, AnnounceKind::All(0)));
-        pacer.sent(1, AnnounceKind::All(0), 1, AT);
+        assert_eq!(pacer.poll(AT), PacerAction::Send(1, AnnounceKind::Broadcast(0)));
+        pacer.record_sent(1, AnnounceKind::Broadcast(0), 1, AT);
         // An address whose first announcement was not sent yet.
         start(&mut pacer, 2, schedule(60_000), vec![target(1)], AT + ms(50));
         let thawed = AT + ms(10_000);
-        pacer.skip(thawed);
-        assert_eq!(pacer.next(thawed), Next::At(thawed + ms(100)), "the second of the one that began late");
+        pacer.skip_overdue(thawed);
+        assert_eq!(
+            pacer.poll(thawed),
+            PacerAction::WaitUntil(thawed + ms(100)),
+            "the second of the one that began late"
+        );
         let sent = run(&mut pacer, thawed, ms(70_000), 1);
         assert_eq!(sent, [(10_100, 2, Ok(1)), (11_000, 2, Ok(2)), (61_000, 1, Ok(3))]);
     }

@@ -25,32 +25,32 @@ use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 
 /// Room for the requests of all addresses that a config may have, 64 bytes each. The kernel
 /// provides only what is written.
-const ROOM: usize = 2 * 1024 * 1024;
+const REQUEST_BUFFER_LEN: usize = 2 * 1024 * 1024;
 
 /// The longest pause of the guard between two looks at the deadline, in nanoseconds.
-const TURN: u64 = 50_000_000;
+const POLL_INTERVAL_NANOS: u64 = 50_000_000;
 
 /// The memory that both processes share.
 #[repr(C)]
-struct Shared {
+struct GuardMemory {
     /// When to delete the addresses, in nanoseconds of CLOCK_BOOTTIME; zero for never.
     deadline: AtomicU64,
     /// How many bytes of the requests are valid; changed only while the deadline is zero.
     length: AtomicU64,
-    requests: [u8; ROOM],
+    requests: [u8; REQUEST_BUFFER_LEN],
 }
 
 /// The guard of this process.
-pub(crate) struct Guard {
-    shared: *mut Shared,
-    process: libc::pid_t,
+pub(crate) struct GuardProcess {
+    shared: *mut GuardMemory,
+    pid: libc::pid_t,
     has_fence: bool,
 }
 
 // SAFETY: the memory is reached through atomics, or written while the guard does not read it.
-unsafe impl Send for Guard {}
+unsafe impl Send for GuardProcess {}
 
-impl Guard {
+impl GuardProcess {
     /// Starts the guard. `fence` has the transactions of nftables that delete the fence of this
     /// process and fail with any other one; it is empty if there is none.
     ///
@@ -59,14 +59,14 @@ impl Guard {
     pub(crate) fn start(fence: &[Vec<u8>]) -> io::Result<Self> {
         let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
         // SAFETY: a new mapping of memory that nobody has; the kernel fills it with zeros, which is
-        // a valid `Shared`.
+        // a valid `GuardMemory`.
         let shared = unsafe {
-            libc::mmap(null_mut(), size_of::<Shared>(), libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0)
+            libc::mmap(null_mut(), size_of::<GuardMemory>(), libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0)
         };
         if shared == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        let shared = shared.cast::<Shared>();
+        let shared = shared.cast::<GuardMemory>();
         let protocol = NETLINK_ROUTE as libc::c_int;
         // SAFETY: takes no pointer.
         let socket = unsafe { libc::socket(libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol) };
@@ -74,7 +74,7 @@ impl Guard {
         let process = if socket < 0 { -1 } else { unsafe { libc::fork() } };
         if process == 0 {
             // SAFETY: this is the child, and both are its own.
-            unsafe { watch(shared, socket, fence) };
+            unsafe { run_guard(shared, socket, fence) };
         }
         let error = io::Error::last_os_error();
         if socket >= 0 {
@@ -83,10 +83,10 @@ impl Guard {
         }
         if process < 0 {
             // SAFETY: mapped above, and nobody else has it.
-            unsafe { libc::munmap(shared.cast(), size_of::<Shared>()) };
+            unsafe { libc::munmap(shared.cast(), size_of::<GuardMemory>()) };
             return Err(error);
         }
-        Ok(Self { shared, process, has_fence: !fence.is_empty() })
+        Ok(Self { shared, pid: process, has_fence: !fence.is_empty() })
     }
 
     /// Returns whether it was started for a kernel with a fence.
@@ -95,18 +95,18 @@ impl Guard {
     }
 
     /// Returns whether the guard is still running.
-    pub(crate) fn runs(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         // SAFETY: a child of this process; no status is wanted.
-        unsafe { libc::waitpid(self.process, null_mut(), libc::WNOHANG) == 0 }
+        unsafe { libc::waitpid(self.pid, null_mut(), libc::WNOHANG) == 0 }
     }
 
     /// Schedules these requests for `deadline`, instead of the previous ones. Returns false if
     /// there are too many; then as many as fit are scheduled, or none if there is a fence, which
     /// silences them all.
-    pub(crate) fn set(&mut self, deadline: Time, requests: &[u8]) -> bool {
+    pub(crate) fn schedule(&mut self, deadline: Time, requests: &[u8]) -> bool {
         // SAFETY: mapped for as long as this lives.
         let shared = unsafe { &*self.shared };
-        let length = requests.len().min(ROOM);
+        let length = requests.len().min(REQUEST_BUFFER_LEN);
         shared.deadline.store(0, Ordering::SeqCst);
         // SAFETY: the guard reads this only after it has seen a deadline, and discards it if the
         // deadline has changed meanwhile.
@@ -122,7 +122,7 @@ impl Guard {
     }
 
     /// Schedules the present requests for another deadline.
-    pub(crate) fn extend(&mut self, deadline: Time) {
+    pub(crate) fn set_deadline(&mut self, deadline: Time) {
         // SAFETY: mapped for as long as this lives.
         let shared = unsafe { &*self.shared };
         if shared.length.load(Ordering::SeqCst) > 0 {
@@ -131,14 +131,14 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for GuardProcess {
     fn drop(&mut self) {
         // SAFETY: a child of this process that nobody else waits for; the mapping is not used after
         // this.
         unsafe {
-            libc::kill(self.process, libc::SIGKILL);
-            libc::waitpid(self.process, null_mut(), 0);
-            libc::munmap(self.shared.cast(), size_of::<Shared>());
+            libc::kill(self.pid, libc::SIGKILL);
+            libc::waitpid(self.pid, null_mut(), 0);
+            libc::munmap(self.shared.cast(), size_of::<GuardMemory>());
         }
     }
 }
@@ -147,17 +147,17 @@ impl Drop for Guard {
 ///
 /// # Safety
 /// Only for a process that was forked a moment ago.
-unsafe fn watch(shared: *mut Shared, socket: libc::c_int, fence: &[Vec<u8>]) -> ! {
-    const KEPT: libc::c_int = 3;
+unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<u8>]) -> ! {
+    const NETLINK_FD: libc::c_int = 3;
     // SAFETY: all arguments are numbers, or point to what lives here or in the shared memory.
     unsafe {
         let parent = libc::getppid();
         libc::setsid();
         libc::prctl(libc::PR_SET_NAME, c"flip-guard".as_ptr());
-        libc::dup2(socket, KEPT);
+        libc::dup2(socket, NETLINK_FD);
         // None of the daemon's files may stay open here, least of all its ports.
-        if libc::syscall(libc::SYS_close_range, KEPT + 1, libc::c_uint::MAX, 0) != 0 {
-            (KEPT + 1..4096).for_each(|file| {
+        if libc::syscall(libc::SYS_close_range, NETLINK_FD + 1, libc::c_uint::MAX, 0) != 0 {
+            (NETLINK_FD + 1..4096).for_each(|file| {
                 libc::close(file);
             });
         }
@@ -174,27 +174,28 @@ unsafe fn watch(shared: *mut Shared, socket: libc::c_int, fence: &[Vec<u8>]) -> 
             let deadline = (*shared).deadline.load(Ordering::SeqCst);
             let is_due = deadline > 0 && deadline <= now;
             if is_due
-                && (fence.is_empty() || is_alone && fence.iter().all(|table| is_deleted(nftables, table)))
+                && (fence.is_empty()
+                    || is_alone && fence.iter().all(|table| commit_transaction(nftables, table)))
             {
                 let length = (*shared).length.load(Ordering::SeqCst) as usize;
                 let requests = (&raw const (*shared).requests).cast::<u8>();
                 if (*shared).deadline.load(Ordering::SeqCst) == deadline {
-                    send_all(KEPT, requests, length);
+                    send_all(NETLINK_FD, requests, length);
                 }
             }
             if is_alone && (deadline == 0 || is_due) {
                 libc::_exit(0);
             }
-            let left = if deadline > now { deadline - now } else { TURN };
-            let pause = libc::timespec { tv_sec: 0, tv_nsec: left.min(TURN) as libc::c_long };
+            let left = if deadline > now { deadline - now } else { POLL_INTERVAL_NANOS };
+            let pause = libc::timespec { tv_sec: 0, tv_nsec: left.min(POLL_INTERVAL_NANOS) as libc::c_long };
             libc::nanosleep(&raw const pause, null_mut());
         }
     }
 }
 
 /// Sends a transaction of nftables, and returns whether the kernel has applied it.
-fn is_deleted(socket: libc::c_int, transaction: &[u8]) -> bool {
-    const HEADER: usize = 16;
+fn commit_transaction(socket: libc::c_int, transaction: &[u8]) -> bool {
+    const NLMSG_HDRLEN: usize = 16;
     let mut answer = [0_u8; 1024];
     // SAFETY: both buffers live here. The kernel answers within the first call.
     let got = unsafe {
@@ -202,7 +203,7 @@ fn is_deleted(socket: libc::c_int, transaction: &[u8]) -> bool {
         libc::recv(socket, answer.as_mut_ptr().cast(), answer.len(), libc::MSG_DONTWAIT)
     };
     // Errors come before the acknowledgement, which has the code zero.
-    got >= HEADER as isize + 4 && answer[HEADER..HEADER + 4] == [0; 4]
+    got >= NLMSG_HDRLEN as isize + 4 && answer[NLMSG_HDRLEN..NLMSG_HDRLEN + 4] == [0; 4]
 }
 
 /// Sends requests, several in one datagram, as far as the kernel accepts them.
@@ -210,7 +211,7 @@ fn is_deleted(socket: libc::c_int, transaction: &[u8]) -> bool {
 /// # Safety
 /// `requests` has `length` readable bytes.
 unsafe fn send_all(socket: libc::c_int, requests: *const u8, length: usize) {
-    const MOST: usize = 32 * 1024;
+    const MAX_DATAGRAM_LEN: usize = 32 * 1024;
     let mut at = 0;
     while at < length {
         let mut end = at;
@@ -218,7 +219,7 @@ unsafe fn send_all(socket: libc::c_int, requests: *const u8, length: usize) {
             // SAFETY: within the requests, each of which begins with its length.
             let next = unsafe { requests.add(end).cast::<u32>().read_unaligned() } as usize;
             let next = next.next_multiple_of(4);
-            if next < 16 || end + next > length || end + next - at > MOST {
+            if next < 16 || end + next > length || end + next - at > MAX_DATAGRAM_LEN {
                 break;
             }
             end += next;
@@ -243,7 +244,7 @@ mod tests {
     use super::*;
     use crate::linux::clock;
     use crate::linux::interfaces::address_of;
-    use crate::linux::netlink::{Netlink, deletions};
+    use crate::linux::netlink::{Netlink, encode_deletions};
 
     fn net(address: &str) -> Option<IpNet> {
         address.parse().ok()
@@ -273,12 +274,12 @@ mod tests {
                 assert!(added.success());
             }
             let requests =
-                deletions(there().into_iter().filter(|m| addresses.map(net).contains(&address_of(m))));
-            let mut guard = Guard::start(&[]).unwrap();
-            assert!(guard.set(clock::now() + Duration::from_millis(100), &requests));
+                encode_deletions(there().into_iter().filter(|m| addresses.map(net).contains(&address_of(m))));
+            let mut guard = GuardProcess::start(&[]).unwrap();
+            assert!(guard.schedule(clock::now() + Duration::from_millis(100), &requests));
             // The lease is renewed in time.
             let end = clock::now() + Duration::from_millis(700);
-            assert!(guard.set(end, &requests));
+            assert!(guard.schedule(end, &requests));
             while clock::now() < end - Duration::from_millis(100) {
                 assert!(addresses.iter().all(|address| is_there(address)), "before the deadline");
             }
@@ -286,7 +287,7 @@ mod tests {
             while addresses.iter().any(|address| is_there(address)) {
                 assert!(since.elapsed() < Duration::from_secs(10), "the guard does not delete them");
             }
-            assert!(guard.runs());
+            assert!(guard.is_running());
         });
         test.join().unwrap();
     }

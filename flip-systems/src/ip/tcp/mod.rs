@@ -1,4 +1,4 @@
 //! The TCP connections of an address that moves: they are reset, or drained.
 
-pub(crate) mod connections;
-pub(crate) mod older;
+pub(crate) mod drain;
+pub(crate) mod reset;

@@ -5,22 +5,26 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use mlua::{Lua, Value};
 
-use super::{ApiContext, Given, give, text};
-use crate::ip::Loose;
+use super::{ApiContext, ApiResult, text, to_lua_result};
+use crate::ip::ScriptAddresses;
 
-type Work = fn(&Loose, IpNet, &str) -> Result<(), String>;
+type AddressOperation = fn(&ScriptAddresses, IpNet, &str) -> Result<(), String>;
 
-pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option<(Value, bool)>> {
-    let (function, work): (&'static str, Work) = match name {
-        "ip.add" => ("ip.add", Loose::add),
-        "ip.del" => ("ip.del", Loose::del),
-        "ip.announce" => ("ip.announce", Loose::announce),
+pub(super) fn create_function(
+    lua: &Lua,
+    name: &str,
+    context: &Arc<ApiContext>,
+) -> mlua::Result<Option<(Value, bool)>> {
+    let (function, work): (&'static str, AddressOperation) = match name {
+        "ip.add" => ("ip.add", ScriptAddresses::add),
+        "ip.del" => ("ip.del", ScriptAddresses::remove),
+        "ip.announce" => ("ip.announce", ScriptAddresses::announce),
         _ => return Ok(None),
     };
     let context = Arc::clone(context);
     // This takes some tens of microseconds in the kernel, so it may block.
     let f = lua.create_function(move |lua, (address, interface): (Value, Value)| {
-        let done = || -> Given<()> {
+        let done = || -> ApiResult<()> {
             let address = text(function, &address)?;
             let net = flip_core::config::parse_vip(&address).map_err(|_| {
                 format!("{function}: {address:?} is not an address that an interface can have, with a prefix or without")
@@ -29,7 +33,7 @@ pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
             let loose = context.shared.addresses().map_err(|error| format!("{function}: {error}"))?;
             work(loose, net, &interface).map_err(|error| format!("{function}: {error}"))
         };
-        give(lua, done())
+        to_lua_result(lua, done())
     })?;
     Ok(Some((Value::Function(f), false)))
 }

@@ -6,11 +6,15 @@ use std::sync::Arc;
 use flip_core::status::Status;
 use mlua::{Lua, Table, Value};
 
-use super::{ApiContext, Given, give, text};
+use super::{ApiContext, ApiResult, text, to_lua_result};
 use crate::lua::json;
 use crate::lua::meter::Meter;
 
-pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option<(Value, bool)>> {
+pub(super) fn create_function(
+    lua: &Lua,
+    name: &str,
+    context: &Arc<ApiContext>,
+) -> mlua::Result<Option<(Value, bool)>> {
     let host = Arc::clone(&context.shared.host);
     let context = Arc::clone(context);
     let f = match name {
@@ -18,8 +22,8 @@ pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
             let status = host.status();
             async move {
                 match status.await {
-                    Ok(status) => give(&lua, Ok(members(&lua, &status)?)),
-                    Err(error) => give::<()>(&lua, Err(format!("members: {error}"))),
+                    Ok(status) => to_lua_result(&lua, Ok(members(&lua, &status)?)),
+                    Err(error) => to_lua_result::<()>(&lua, Err(format!("members: {error}"))),
                 }
             }
         })?,
@@ -37,7 +41,7 @@ pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
                         (Err(error), _) => Err(error),
                         (_, Err(error)) => Err(format!("items: {error}")),
                     };
-                    give(&lua, found)
+                    to_lua_result(&lua, found)
                 }
             })?
         }
@@ -50,10 +54,10 @@ pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
                 };
                 match (server, status.await) {
                     (Ok(server), Ok(status)) => {
-                        give(&lua, facts(&lua, server.as_deref(), &status, &context.meter)?)
+                        to_lua_result(&lua, facts(&lua, server.as_deref(), &status, &context.meter)?)
                     }
-                    (Err(error), _) => give::<()>(&lua, Err(error)),
-                    (_, Err(error)) => give::<()>(&lua, Err(format!("get_facts: {error}"))),
+                    (Err(error), _) => to_lua_result::<()>(&lua, Err(error)),
+                    (_, Err(error)) => to_lua_result::<()>(&lua, Err(format!("get_facts: {error}"))),
                 }
             }
         })?,
@@ -76,7 +80,7 @@ pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
                     Ok(told) => told.await.map_err(|error| format!("set_fact: {error}")),
                     Err(error) => Err(error),
                 };
-                give(&lua, given)
+                to_lua_result(&lua, given)
             }
         })?,
         "active" => lua.create_async_function(move |lua, (active, reason): (Value, Value)| {
@@ -92,7 +96,7 @@ pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
                     Ok(told) => told.await.map_err(|error| format!("active: {error}")),
                     Err(error) => Err(error),
                 };
-                give(&lua, given)
+                to_lua_result(&lua, given)
             }
         })?,
         _ => return Ok(None),
@@ -101,7 +105,7 @@ pub(super) fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
 }
 
 /// Returns the word for a state, as in `flip status --json`.
-fn word(state: impl serde::Serialize) -> String {
+fn state_name(state: impl serde::Serialize) -> String {
     serde_json::to_value(state).ok().and_then(|word| Some(word.as_str()?.to_owned())).unwrap_or_default()
 }
 
@@ -112,7 +116,7 @@ pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table>
         let one = lua.create_table()?;
         one.raw_set("id", member.id.as_str())?;
         one.raw_set("address", member.address.as_str())?;
-        one.raw_set("state", word(member.state))?;
+        one.raw_set("state", state_name(member.state))?;
         one.raw_set("is_self", member.is_self)?;
         one.raw_set("arbiter", member.arbiter)?;
         one.raw_set("drained", member.drained)?;
@@ -127,7 +131,7 @@ pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table>
     Ok(list)
 }
 
-fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<Given<Table>> {
+fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Table>> {
     let list = lua.create_table()?;
     for item in status.items.iter().filter(|item| item.system == system) {
         let one = lua.create_table()?;
@@ -139,7 +143,7 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<Given<Table>>
         one.raw_set("wanted", wanted)?;
         let holders = lua.create_table()?;
         for holder in &item.holders {
-            holders.raw_set(holder.server.as_str(), word(holder.state))?;
+            holders.raw_set(holder.server.as_str(), state_name(holder.state))?;
         }
         one.raw_set("holders", holders)?;
         list.raw_push(one)?;
@@ -153,7 +157,7 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<Given<Table>>
 }
 
 /// Returns the facts of one server, or those of all by server.
-fn facts(lua: &Lua, server: Option<&str>, status: &Status, meter: &Meter) -> mlua::Result<Given<Table>> {
+fn facts(lua: &Lua, server: Option<&str>, status: &Status, meter: &Meter) -> mlua::Result<ApiResult<Table>> {
     let all = lua.create_table()?;
     for member in &status.members {
         let own = lua.create_table()?;

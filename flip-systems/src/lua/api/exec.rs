@@ -8,15 +8,15 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 use crate::lua::limits;
-use crate::process::group::Group;
-use crate::process::{children, outputs, program};
+use crate::process::group::ProcessGroup;
+use crate::process::{background_output, children, spawn_error};
 
 /// How long to wait for the outputs of a process that ended, if children that it left behind keep
 /// them open.
-const LINGER: Duration = Duration::from_millis(200);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The process to run.
-pub(in crate::lua) struct Run {
+pub(in crate::lua) struct ExecRequest {
     pub(in crate::lua) command: OsString,
     pub(in crate::lua) args: Vec<OsString>,
     pub(in crate::lua) env: Vec<(OsString, OsString)>,
@@ -26,14 +26,14 @@ pub(in crate::lua) struct Run {
 
 /// The result of a process. If a signal ended it, its code is 128 plus the signal, as in a shell.
 #[derive(Debug)]
-pub(in crate::lua) struct ProcessEnd {
+pub(in crate::lua) struct ExecOutput {
     pub(in crate::lua) code: i32,
     pub(in crate::lua) stdout: Vec<u8>,
     pub(in crate::lua) stderr: Vec<u8>,
 }
 
 /// Runs a process to its end. Dropping the future kills the process and everything that it started.
-pub(in crate::lua) async fn run(run: Run) -> Result<ProcessEnd, String> {
+pub(in crate::lua) async fn run(run: ExecRequest) -> Result<ExecOutput, String> {
     let name = run.command.to_string_lossy().into_owned();
     let mut order = Command::new(&run.command);
     order
@@ -44,12 +44,12 @@ pub(in crate::lua) async fn run(run: Run) -> Result<ProcessEnd, String> {
         .stdin(if run.stdin.is_some() { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = children::start(&mut order).map_err(|error| match error.kind() {
+    let mut child = children::spawn(&mut order).map_err(|error| match error.kind() {
         // A name without a path is looked up in several directories.
         _ if !name.contains('/') => format!("exec: cannot run {name}: {error}"),
-        _ => format!("exec: {}", program::not_started(&name, &error)),
+        _ => format!("exec: {}", spawn_error::describe_spawn_error(&name, &error)),
     })?;
-    let mut group = Group::of(&mut child);
+    let mut group = ProcessGroup::of(&mut child);
     let pipes = child.child().map(|child| (child.stdin.take(), child.stdout.take(), child.stderr.take()));
     let (stdin, mut out, mut err) = pipes.unwrap_or_default();
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
@@ -62,8 +62,9 @@ pub(in crate::lua) async fn run(run: Run) -> Result<ProcessEnd, String> {
             }
             std::future::pending::<()>().await;
         };
-        let read =
-            async { tokio::try_join!(take(out.as_mut(), &mut stdout), take(err.as_mut(), &mut stderr)) };
+        let read = async {
+            tokio::try_join!(read_output(out.as_mut(), &mut stdout), read_output(err.as_mut(), &mut stderr))
+        };
         tokio::pin!(read);
         let status = tokio::select! {
             () = write => None,
@@ -72,9 +73,9 @@ pub(in crate::lua) async fn run(run: Run) -> Result<ProcessEnd, String> {
                 Some(child.wait().await)
             }
             status = child.wait() => {
-                group.reaped();
+                group.mark_reaped();
                 // Programs that it left in the background may keep the outputs open, and write on.
-                match tokio::time::timeout(LINGER, read).await {
+                match tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, read).await {
                     Ok(read) => {
                         read?;
                     }
@@ -95,24 +96,24 @@ pub(in crate::lua) async fn run(run: Run) -> Result<ProcessEnd, String> {
         Ok(Err(error)) => return Err(format!("exec: {name}: {error}")),
         Err(_) => return Err(format!("exec: {name} took longer than {:?} and was ended", run.timeout)),
     };
-    group.reaped();
+    group.mark_reaped();
     if are_open {
-        outputs::keep_reading(out);
-        outputs::keep_reading(err);
+        background_output::drain_in_background(out);
+        background_output::drain_in_background(err);
     }
     use std::os::unix::process::ExitStatusExt;
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
-    Ok(ProcessEnd { code, stdout, stderr })
+    Ok(ExecOutput { code, stdout, stderr })
 }
 
-async fn take(from: Option<impl AsyncRead + Unpin>, into: &mut Vec<u8>) -> Result<(), String> {
+async fn read_output(from: Option<impl AsyncRead + Unpin>, into: &mut Vec<u8>) -> Result<(), String> {
     let Some(mut from) = from else { return Ok(()) };
     let mut buffer = [0; 8192];
     loop {
         match from.read(&mut buffer).await {
             Ok(0) => return Ok(()),
-            Ok(read) if into.len() + read > limits::TEXT => {
-                return Err(format!("its output is longer than {} bytes", limits::TEXT));
+            Ok(read) if into.len() + read > limits::MAX_TEXT_BYTES => {
+                return Err(format!("its output is longer than {} bytes", limits::MAX_TEXT_BYTES));
             }
             Ok(read) => into.extend_from_slice(&buffer[..read]),
             Err(error) => return Err(format!("cannot read its output: {error}")),

@@ -16,16 +16,16 @@ use std::time::Duration;
 
 use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
-use super::engine::EngineShared;
-use super::host::{Level, Line};
+use super::engine::EngineContext;
+use super::host::{ScriptLogLevel, ScriptLogLine};
 use super::meter::Meter;
-use super::plugin::Desk;
+use super::plugin::PluginRegistry;
 use super::{json, limits};
 use crate::net::http;
 
 /// The context for the functions of one state.
 pub(in crate::lua) struct ApiContext {
-    pub(in crate::lua) shared: Arc<EngineShared>,
+    pub(in crate::lua) shared: Arc<EngineContext>,
     pub(in crate::lua) meter: Arc<Meter>,
     /// The script's file.
     pub(in crate::lua) file: String,
@@ -33,24 +33,26 @@ pub(in crate::lua) struct ApiContext {
     pub(in crate::lua) system: String,
     /// The item; empty for a plugin.
     pub(in crate::lua) item: String,
-    pub(in crate::lua) lines: AtomicU32,
+    pub(in crate::lua) logged_lines: AtomicU32,
     /// True if the script is only inspected: then no function has an effect.
-    pub(in crate::lua) probe: bool,
+    pub(in crate::lua) is_dry_run: bool,
     /// Collects the functions that a plugin registers.
-    pub(in crate::lua) plugin: Option<Arc<Desk>>,
+    pub(in crate::lua) plugin: Option<Arc<PluginRegistry>>,
 }
 
 /// Creates the prelude's function `native`. It takes a name, and returns the function of that name
 /// and whether it waits.
-pub(in crate::lua) fn native(lua: &Lua, context: Arc<ApiContext>) -> mlua::Result<Function> {
+pub(in crate::lua) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua::Result<Function> {
     lua.create_function(move |lua, name: String| {
-        let Some((value, waits)) = make(lua, &name, &context)? else { return Ok((Value::Nil, false)) };
+        let Some((value, waits)) = create_function(lua, &name, &context)? else {
+            return Ok((Value::Nil, false));
+        };
         Ok((value, waits))
     })
 }
 
 /// Functions without side effects whose results never change.
-const HARMLESS: [&str; 10] = [
+const PURE_FUNCTIONS: [&str; 10] = [
     "string_find",
     "string_split",
     "json.null",
@@ -64,9 +66,12 @@ const HARMLESS: [&str; 10] = [
 ];
 
 /// The result of a function: its values, or one line for the operator.
-pub(in crate::lua) type Given<T> = Result<T, String>;
+pub(in crate::lua) type ApiResult<T> = Result<T, String>;
 
-pub(in crate::lua) fn give<T: IntoLuaMulti>(lua: &Lua, given: Given<T>) -> mlua::Result<MultiValue> {
+pub(in crate::lua) fn to_lua_result<T: IntoLuaMulti>(
+    lua: &Lua,
+    given: ApiResult<T>,
+) -> mlua::Result<MultiValue> {
     match given {
         Ok(values) => {
             let mut values = values.into_lua_multi(lua)?;
@@ -77,17 +82,20 @@ pub(in crate::lua) fn give<T: IntoLuaMulti>(lua: &Lua, given: Given<T>) -> mlua:
     }
 }
 
-fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option<(Value, bool)>> {
+fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option<(Value, bool)>> {
     let context = Arc::clone(context);
-    if let Some((_, level)) = Level::NAMES.iter().find(|(known, _)| name.strip_prefix("log.") == Some(known))
+    if let Some((_, level)) =
+        ScriptLogLevel::NAMES.iter().find(|(known, _)| name.strip_prefix("log.") == Some(known))
     {
         let level = *level;
-        let f = lua.create_function(move |lua, parts: MultiValue| give(lua, log(&context, level, &parts)))?;
+        let f = lua.create_function(move |lua, parts: MultiValue| {
+            to_lua_result(lua, log(&context, level, &parts))
+        })?;
         return Ok(Some((Value::Function(f), false)));
     }
-    if context.probe && !HARMLESS.contains(&name) {
+    if context.is_dry_run && !PURE_FUNCTIONS.contains(&name) {
         let f = lua.create_function(|lua, _: MultiValue| {
-            give::<()>(lua, Err("nothing is done while the script is read".to_owned()))
+            to_lua_result::<()>(lua, Err("nothing is done while the script is read".to_owned()))
         })?;
         return Ok(Some((Value::Function(f), false)));
     }
@@ -108,22 +116,22 @@ fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option
                 }
                 other => Err(format!("json.array: expected a table, found a {}", other.type_name())),
             };
-            give(lua, given())
+            to_lua_result(lua, given())
         })?),
-        "json.encode" => plain(
-            lua.create_function(move |lua, value: Value| give(lua, encode(lua, &value, &context.meter)))?,
-        ),
+        "json.encode" => plain(lua.create_function(move |lua, value: Value| {
+            to_lua_result(lua, encode(lua, &value, &context.meter))
+        })?),
         "json.decode" => plain(lua.create_function(move |lua, text: Value| match decode(&text) {
-            Ok(value) => give(lua, Ok(json::to_lua(lua, &value, &context.meter)?)),
-            Err(error) => give::<()>(lua, Err(error)),
+            Ok(value) => to_lua_result(lua, Ok(json::to_lua(lua, &value, &context.meter)?)),
+            Err(error) => to_lua_result::<()>(lua, Err(error)),
         })?),
-        "env" => plain(lua.create_function(|lua, name: Value| give(lua, env(lua, &name)))?),
+        "env" => plain(lua.create_function(|lua, name: Value| to_lua_result(lua, env(lua, &name)))?),
         "hex" => plain(lua.create_function(|lua, text: Value| {
-            give(lua, bytes("hex", &text).map(|bytes| strings::hex(&bytes)))
+            to_lua_result(lua, bytes("hex", &text).map(|bytes| strings::hex(&bytes)))
         })?),
         "sha256" => plain(lua.create_function(|lua, text: Value| {
             let digest = |bytes: Vec<u8>| ring::digest::digest(&ring::digest::SHA256, &bytes);
-            give(lua, bytes("sha256", &text).map(|bytes| strings::hex(digest(bytes).as_ref())))
+            to_lua_result(lua, bytes("sha256", &text).map(|bytes| strings::hex(digest(bytes).as_ref())))
         })?),
         "hmac_sha256" => plain(lua.create_function(|lua, (key, text): (Value, Value)| {
             let given = || {
@@ -131,7 +139,7 @@ fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option
                 let tag = ring::hmac::sign(&key, &bytes("hmac_sha256", &text)?);
                 lua.create_string(tag.as_ref()).map_err(|error| error.to_string())
             };
-            give(lua, given())
+            to_lua_result(lua, given())
         })?),
         "sleep" => waits(lua.create_async_function(|lua, ms: Value| async move {
             let given = match millis("sleep", &ms) {
@@ -141,7 +149,7 @@ fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option
                 }
                 Err(error) => Err(error),
             };
-            give(&lua, given)
+            to_lua_result(&lua, given)
         })?),
         "read" => waits(lua.create_async_function(|lua, path: Value| async move {
             let given = match bytes("read", &path) {
@@ -149,13 +157,13 @@ fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option
                 Err(error) => Err(error),
             };
             match given {
-                Ok(content) => give(&lua, Ok(lua.create_string(content)?)),
-                Err(error) => give::<()>(&lua, Err(error)),
+                Ok(content) => to_lua_result(&lua, Ok(lua.create_string(content)?)),
+                Err(error) => to_lua_result::<()>(&lua, Err(error)),
             }
         })?),
         "exec" => waits(lua.create_async_function(
             move |lua, (command, args, options): (Value, Value, Value)| {
-                let run = run(&command, &args, &options);
+                let run = parse_exec_request(&command, &args, &options);
                 async move {
                     let ended = match run {
                         Ok(run) => exec::run(run).await,
@@ -165,40 +173,40 @@ fn make(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option
                         Ok(ended) => {
                             let (out, err) =
                                 (lua.create_string(ended.stdout)?, lua.create_string(ended.stderr)?);
-                            give(&lua, Ok((ended.code, out, err)))
+                            to_lua_result(&lua, Ok((ended.code, out, err)))
                         }
-                        Err(error) => give::<()>(&lua, Err(error)),
+                        Err(error) => to_lua_result::<()>(&lua, Err(error)),
                     }
                 }
             },
         )?),
         "http" => waits(lua.create_async_function(move |lua, options: Value| {
-            let ask = ask(&options);
+            let ask = parse_http_request(&options);
             async move {
                 let answered = match ask {
-                    Ok(ask) => http::ask(ask).await,
+                    Ok(ask) => http::send(ask).await,
                     Err(error) => Err(error),
                 };
                 match answered {
-                    Ok(answered) => give(&lua, Ok(answer(&lua, answered)?)),
-                    Err(error) => give::<()>(&lua, Err(error)),
+                    Ok(answered) => to_lua_result(&lua, Ok(response_table(&lua, answered)?)),
+                    Err(error) => to_lua_result::<()>(&lua, Err(error)),
                 }
             }
         })?),
-        _ => match cluster::make(lua, name, &context)? {
+        _ => match cluster::create_function(lua, name, &context)? {
             Some(made) => Ok(Some(made)),
-            None => match address::make(lua, name, &context)? {
+            None => match address::create_function(lua, name, &context)? {
                 Some(made) => Ok(Some(made)),
-                None => super::plugin::make(lua, name, &context),
+                None => super::plugin::create_function(lua, name, &context),
             },
         },
     }
 }
 
 /// Writes all arguments in one line, with a space between them, as `print` does.
-fn log(context: &ApiContext, level: Level, parts: &MultiValue) -> Given<()> {
-    let lines = context.lines.fetch_add(1, Relaxed);
-    if lines > limits::LOG_LINES {
+fn log(context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiResult<()> {
+    let lines = context.logged_lines.fetch_add(1, Relaxed);
+    if lines > limits::MAX_LOG_LINES {
         return Ok(());
     }
     let parts = parts.iter().map(|part| match part {
@@ -210,45 +218,55 @@ fn log(context: &ApiContext, level: Level, parts: &MultiValue) -> Given<()> {
     });
     let text = parts.collect::<Vec<_>>().join(" ");
     let mut text: String = text.chars().map(|c| if c.is_control() && c != '\t' { ' ' } else { c }).collect();
-    if text.len() > limits::LOG_LINE {
-        let end = (0..=limits::LOG_LINE).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
+    if text.len() > limits::MAX_LOG_LINE_BYTES {
+        let end =
+            (0..=limits::MAX_LOG_LINE_BYTES).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
         let left = text.len() - end;
         text.truncate(end);
         text.push_str(&format!(" … ({left} bytes more)"));
     }
-    if lines == limits::LOG_LINES {
+    if lines == limits::MAX_LOG_LINES {
         text = format!("this call wrote {lines} lines; the rest is left out");
     }
-    let line =
-        Line { level, script: &context.file, system: &context.system, item: &context.item, text: &text };
+    let line = ScriptLogLine {
+        level,
+        script: &context.file,
+        system: &context.system,
+        item: &context.item,
+        text: &text,
+    };
     context.shared.log.line(&line);
     Ok(())
 }
 
-fn encode(lua: &Lua, value: &Value, meter: &Meter) -> Given<String> {
+fn encode(lua: &Lua, value: &Value, meter: &Meter) -> ApiResult<String> {
     let value = json::from_lua(lua, value, meter).map_err(|error| format!("json.encode: {error}"))?;
     let text = value.to_string();
-    if text.len() > limits::TEXT {
-        return Err(format!("json.encode: more than {} bytes", limits::TEXT));
+    if text.len() > limits::MAX_TEXT_BYTES {
+        return Err(format!("json.encode: more than {} bytes", limits::MAX_TEXT_BYTES));
     }
     Ok(text)
 }
 
-fn decode(text: &Value) -> Given<serde_json::Value> {
+fn decode(text: &Value) -> ApiResult<serde_json::Value> {
     let text = bytes("json.decode", text)?;
-    if text.len() > limits::TEXT {
-        return Err(format!("json.decode: {} bytes, expected at most {}", text.len(), limits::TEXT));
+    if text.len() > limits::MAX_TEXT_BYTES {
+        return Err(format!(
+            "json.decode: {} bytes, expected at most {}",
+            text.len(),
+            limits::MAX_TEXT_BYTES
+        ));
     }
     serde_json::from_slice(&text).map_err(|error| format!("json.decode: {error}"))
 }
 
-fn env(lua: &Lua, name: &Value) -> Given<Option<LuaString>> {
+fn env(lua: &Lua, name: &Value) -> ApiResult<Option<LuaString>> {
     let name = OsString::from_vec(bytes("env", name)?);
     let Some(value) = std::env::var_os(name) else { return Ok(None) };
     lua.create_string(value.into_vec()).map(Some).map_err(|error| error.to_string())
 }
 
-async fn read(path: Vec<u8>) -> Given<Vec<u8>> {
+async fn read(path: Vec<u8>) -> ApiResult<Vec<u8>> {
     let path = PathBuf::from(OsString::from_vec(path));
     let work = tokio::task::spawn_blocking(move || {
         use std::io::Read;
@@ -261,9 +279,9 @@ async fn read(path: Vec<u8>) -> Given<Vec<u8>> {
             return Err(format!("read: {} is not a regular file", path.display()));
         }
         let mut content = Vec::new();
-        file.take(limits::TEXT as u64 + 1).read_to_end(&mut content).map_err(failed)?;
-        if content.len() > limits::TEXT {
-            return Err(format!("read: {} is longer than {} bytes", path.display(), limits::TEXT));
+        file.take(limits::MAX_TEXT_BYTES as u64 + 1).read_to_end(&mut content).map_err(failed)?;
+        if content.len() > limits::MAX_TEXT_BYTES {
+            return Err(format!("read: {} is longer than {} bytes", path.display(), limits::MAX_TEXT_BYTES));
         }
         Ok(content)
     });
@@ -271,7 +289,7 @@ async fn read(path: Vec<u8>) -> Given<Vec<u8>> {
 }
 
 /// Returns the bytes of a string or a number.
-fn bytes(function: &str, value: &Value) -> Given<Vec<u8>> {
+fn bytes(function: &str, value: &Value) -> ApiResult<Vec<u8>> {
     match value {
         Value::String(text) => Ok(text.as_bytes().to_vec()),
         Value::Integer(number) => Ok(number.to_string().into_bytes()),
@@ -280,20 +298,20 @@ fn bytes(function: &str, value: &Value) -> Given<Vec<u8>> {
     }
 }
 
-pub(in crate::lua) fn text(function: &str, value: &Value) -> Given<String> {
+pub(in crate::lua) fn text(function: &str, value: &Value) -> ApiResult<String> {
     String::from_utf8(bytes(function, value)?).map_err(|_| format!("{function}: a string that is not UTF-8"))
 }
 
 /// Parses a number of milliseconds.
-pub(in crate::lua) fn millis(function: &str, value: &Value) -> Given<Duration> {
-    const YEAR: f64 = 365.0 * 24.0 * 3600.0 * 1000.0;
+pub(in crate::lua) fn millis(function: &str, value: &Value) -> ApiResult<Duration> {
+    const MAX_MILLIS: f64 = 365.0 * 24.0 * 3600.0 * 1000.0;
     let number = match value {
         #[expect(clippy::cast_precision_loss, reason = "a year of milliseconds is exact")]
         Value::Integer(number) => *number as f64,
         Value::Number(number) => *number,
         other => return Err(format!("{function}: expected milliseconds, found {}", other.type_name())),
     };
-    if (0.0..=YEAR).contains(&number) {
+    if (0.0..=MAX_MILLIS).contains(&number) {
         Ok(Duration::from_secs_f64(number / 1000.0))
     } else {
         Err(format!("{function}: expected milliseconds, a year of them at most, found {number}"))
@@ -301,20 +319,20 @@ pub(in crate::lua) fn millis(function: &str, value: &Value) -> Given<Duration> {
 }
 
 /// Returns a field of a table of options.
-fn field(options: &Table, key: &str) -> Given<Value> {
+fn field(options: &Table, key: &str) -> ApiResult<Value> {
     options.get::<Value>(key).map_err(|error| error.to_string())
 }
 
-fn timeout(function: &str, options: Option<&Table>) -> Given<Duration> {
-    let Some(options) = options else { return Ok(limits::WAIT) };
+fn timeout(function: &str, options: Option<&Table>) -> ApiResult<Duration> {
+    let Some(options) = options else { return Ok(limits::DEFAULT_IO_TIMEOUT) };
     match field(options, "timeout")? {
-        Value::Nil => Ok(limits::WAIT),
+        Value::Nil => Ok(limits::DEFAULT_IO_TIMEOUT),
         value => millis(&format!("{function}: timeout"), &value),
     }
 }
 
 /// Returns the pairs of a table of strings.
-fn strings_of(function: &str, value: &Value) -> Given<Vec<(String, Vec<u8>)>> {
+fn string_pairs(function: &str, value: &Value) -> ApiResult<Vec<(String, Vec<u8>)>> {
     let table = match value {
         Value::Nil => return Ok(Vec::new()),
         Value::Table(table) => table,
@@ -332,7 +350,7 @@ fn strings_of(function: &str, value: &Value) -> Given<Vec<(String, Vec<u8>)>> {
     Ok(pairs)
 }
 
-fn known_keys(function: &str, options: &Table, known: &[&str]) -> Given<()> {
+fn reject_unknown_keys(function: &str, options: &Table, known: &[&str]) -> ApiResult<()> {
     for pair in options.pairs::<Value, Value>() {
         let (key, _) = pair.map_err(|error| error.to_string())?;
         let key = text(function, &key)?;
@@ -343,7 +361,7 @@ fn known_keys(function: &str, options: &Table, known: &[&str]) -> Given<()> {
     Ok(())
 }
 
-fn run(command: &Value, args: &Value, options: &Value) -> Given<exec::Run> {
+fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResult<exec::ExecRequest> {
     let command = OsString::from_vec(bytes("exec", command)?);
     let mut list = Vec::new();
     match args {
@@ -366,23 +384,29 @@ fn run(command: &Value, args: &Value, options: &Value) -> Given<exec::Run> {
     };
     let (mut env, mut stdin) = (Vec::new(), None);
     if let Some(options) = options {
-        known_keys("exec", options, &["timeout", "stdin", "env"])?;
-        env = strings_of("exec: env", &field(options, "env")?)?;
+        reject_unknown_keys("exec", options, &["timeout", "stdin", "env"])?;
+        env = string_pairs("exec: env", &field(options, "env")?)?;
         stdin = match field(options, "stdin")? {
             Value::Nil => None,
             value => Some(bytes("exec: stdin", &value)?),
         };
     }
     let env = env.into_iter().map(|(key, value)| (key.into(), OsString::from_vec(value)));
-    Ok(exec::Run { command, args: list, env: env.collect(), stdin, timeout: timeout("exec", options)? })
+    Ok(exec::ExecRequest {
+        command,
+        args: list,
+        env: env.collect(),
+        stdin,
+        timeout: timeout("exec", options)?,
+    })
 }
 
-fn ask(options: &Value) -> Given<http::HttpRequest> {
+fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {
     let options = match options {
         Value::Table(table) => table,
         other => return Err(format!("http: expected a table with `url`, found {}", other.type_name())),
     };
-    known_keys("http", options, &["method", "url", "headers", "body", "timeout", "ca_file"])?;
+    reject_unknown_keys("http", options, &["method", "url", "headers", "body", "timeout", "ca_file"])?;
     let ca_file = match field(options, "ca_file")? {
         Value::Nil => None,
         value => Some(text("http: ca_file", &value)?),
@@ -398,16 +422,16 @@ fn ask(options: &Value) -> Given<http::HttpRequest> {
     Ok(http::HttpRequest {
         method,
         url: text("http: url", &field(options, "url")?)?,
-        headers: strings_of("http: headers", &field(options, "headers")?)?,
+        headers: string_pairs("http: headers", &field(options, "headers")?)?,
         body,
         timeout: timeout("http", Some(options))?,
         ca_file,
         identity: None,
-        longest: limits::TEXT,
+        max_response_len: limits::MAX_TEXT_BYTES,
     })
 }
 
-fn answer(lua: &Lua, answered: http::Answered) -> mlua::Result<Table> {
+fn response_table(lua: &Lua, answered: http::HttpResponse) -> mlua::Result<Table> {
     let headers = lua.create_table()?;
     for (name, value) in answered.headers {
         headers.raw_set(name, lua.create_string(value)?)?;

@@ -8,7 +8,7 @@ use mlua::{Lua, LuaString, Table, Value};
 use crate::lua::meter::Meter;
 
 /// The number of bytes between two looks at the clock.
-const LOOK: usize = 1 << 14;
+const BYTES_PER_DEADLINE_CHECK: usize = 1 << 14;
 
 /// `string.find(s, text, init, true)` without captures: returns the first and last position, or
 /// nothing.
@@ -24,8 +24,8 @@ pub(super) fn find(
         _ => 0,
     };
     let Some(rest) = text.get(start..) else { return Ok((None, None)) };
-    Ok(Search::new(&wanted, meter)
-        .next(rest)
+    Ok(KmpSearch::new(&wanted, meter)
+        .find(rest)
         .map_or((None, None), |at| (Some(start + at + 1), Some(start + at + wanted.len()))))
 }
 
@@ -37,9 +37,9 @@ pub(super) fn split(
 ) -> mlua::Result<Table> {
     let (text, separator) = (text.as_bytes(), separator.as_bytes());
     let table = lua.create_table()?;
-    let mut search = Search::new(&separator, meter);
+    let mut search = KmpSearch::new(&separator, meter);
     let mut rest: &[u8] = &text;
-    while let Some(at) = search.next(rest) {
+    while let Some(at) = search.find(rest) {
         table.raw_push(Value::String(lua.create_string(&rest[..at])?))?;
         rest = &rest[at + separator.len()..];
     }
@@ -50,19 +50,19 @@ pub(super) fn split(
 /// The algorithm of Knuth, Morris and Pratt: "Fast pattern matching in strings" (1977).
 ///
 /// After the deadline it finds nothing, and the script is stopped at its next step.
-struct Search<'w> {
+struct KmpSearch<'w> {
     meter: &'w Meter,
-    wanted: &'w [u8],
+    needle: &'w [u8],
     /// For each prefix, the length of its longest border.
     borders: Vec<u32>,
 }
 
-impl<'w> Search<'w> {
+impl<'w> KmpSearch<'w> {
     fn new(wanted: &'w [u8], meter: &'w Meter) -> Self {
         let mut borders = vec![0_u32; wanted.len()];
         let mut border = 0_usize;
         for at in 1..wanted.len() {
-            if at % LOOK == 0 && meter.expired() {
+            if at % BYTES_PER_DEADLINE_CHECK == 0 && meter.expired() {
                 break;
             }
             while border > 0 && wanted[at] != wanted[border] {
@@ -72,23 +72,23 @@ impl<'w> Search<'w> {
             // Strings of scripts are always shorter than 4 GiB.
             borders[at] = u32::try_from(border).unwrap_or(u32::MAX);
         }
-        Self { meter, wanted, borders }
+        Self { meter, needle: wanted, borders }
     }
 
-    fn next(&mut self, text: &[u8]) -> Option<usize> {
-        if self.wanted.is_empty() {
+    fn find(&mut self, text: &[u8]) -> Option<usize> {
+        if self.needle.is_empty() {
             return Some(0);
         }
         let mut matched = 0;
         for (at, byte) in text.iter().enumerate() {
-            if at % LOOK == LOOK - 1 && self.meter.expired() {
+            if at % BYTES_PER_DEADLINE_CHECK == BYTES_PER_DEADLINE_CHECK - 1 && self.meter.expired() {
                 return None;
             }
-            while matched > 0 && *byte != self.wanted[matched] {
+            while matched > 0 && *byte != self.needle[matched] {
                 matched = self.borders[matched - 1] as usize;
             }
-            matched += usize::from(*byte == self.wanted[matched]);
-            if matched == self.wanted.len() {
+            matched += usize::from(*byte == self.needle[matched]);
+            if matched == self.needle.len() {
                 return Some(at + 1 - matched);
             }
         }
@@ -122,8 +122,8 @@ mod tests {
             ("abc", "", Some(0)),
         ];
         for (text, wanted, expected) in table {
-            let mut search = Search::new(wanted.as_bytes(), &meter);
-            assert_eq!(search.next(text.as_bytes()), expected, "{wanted} in {text}");
+            let mut search = KmpSearch::new(wanted.as_bytes(), &meter);
+            assert_eq!(search.find(text.as_bytes()), expected, "{wanted} in {text}");
         }
     }
 }

@@ -3,9 +3,9 @@
 
 use std::time::Instant;
 
-use flip_core::config::{self, Config, Overrides, Source};
-use flip_core::wire::ring::Ring;
-use flip_core::wire::seal::{OVERHEAD, Seals, WIRE};
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource};
+use flip_core::wire::ring::KeyRing;
+use flip_core::wire::seal::{OVERHEAD, PacketSealer, WIRE_VERSION};
 
 use super::*;
 
@@ -16,23 +16,23 @@ const CLUSTER: &str = r#"{
 const B: [u8; 4] = [127, 0, 0, 2];
 const STRANGER: [u8; 4] = [127, 0, 0, 9];
 
-fn seals(id: &str) -> Seals {
-    let overrides = Overrides { id: Some(id), ..Overrides::default() };
-    let loaded = config::load(&Source { file: "test", text: CLUSTER }, &overrides);
+fn seals(id: &str) -> PacketSealer {
+    let overrides = ConfigOverrides { id: Some(id), ..ConfigOverrides::default() };
+    let loaded = config::load(&ConfigSource { file: "test", text: CLUSTER }, &overrides);
     let config: Config = loaded.expect("a good config").config;
-    let ring = Ring::new(config.key.clone());
-    Seals::new(Arc::new(config), ring, 7)
+    let ring = KeyRing::new(config.key.clone());
+    PacketSealer::new(Arc::new(config), ring, 7)
 }
 
 /// Builds a frame of b with a body of this length.
 fn frame(len: usize) -> Vec<u8> {
     let mut seals = seals("b");
     let body: Vec<u8> = (0..len).map(|n| n.to_le_bytes()[0]).collect();
-    seals.seal("127.0.0.1:2200".parse().expect("an address"), WIRE, seals.ring().active(), &body, 1)
+    seals.seal("127.0.0.1:2200".parse().expect("an address"), WIRE_VERSION, seals.ring().active(), &body, 1)
 }
 
 /// Starts a server. Returns its address, and the frames that it hands in.
-async fn served() -> (SocketAddr, mpsc::Receiver<Frame>, tokio::task::JoinHandle<()>) {
+async fn served() -> (SocketAddr, mpsc::Receiver<StreamEvent>, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let addr = listener.local_addr().expect("bound");
     let (frames, inbox) = mpsc::channel(32);
@@ -51,14 +51,14 @@ async fn connect(from: [u8; 4], to: SocketAddr) -> TcpStream {
 async fn rest(mut stream: TcpStream) -> (Vec<u8>, Duration) {
     let (start, mut rest) = (Instant::now(), Vec::new());
     // A reset counts as an end.
-    let _ = timeout(LIMIT * 2, stream.read_to_end(&mut rest)).await.expect("closed in time");
+    let _ = timeout(EXCHANGE_TIMEOUT * 2, stream.read_to_end(&mut rest)).await.expect("closed in time");
     (rest, start.elapsed())
 }
 
 /// The next frame, which must be a request.
-async fn request(inbox: &mut mpsc::Receiver<Frame>) -> (Vec<u8>, oneshot::Sender<Vec<u8>>) {
-    match timeout(LIMIT, inbox.recv()).await.expect("in time") {
-        Some(Frame::Request { data, reply }) => (data, reply),
+async fn request(inbox: &mut mpsc::Receiver<StreamEvent>) -> (Vec<u8>, oneshot::Sender<Vec<u8>>) {
+    match timeout(EXCHANGE_TIMEOUT, inbox.recv()).await.expect("in time") {
+        Some(StreamEvent::Request { data, reply }) => (data, reply),
         other => panic!("found {other:?}, expected a request"),
     }
 }
@@ -67,13 +67,13 @@ async fn request(inbox: &mut mpsc::Receiver<Frame>) -> (Vec<u8>, oneshot::Sender
 async fn the_largest_frame_comes_back() {
     let (addr, mut inbox, _server) = served().await;
     let (frames, mut answers) = mpsc::channel(1);
-    let data = frame(FRAME - OVERHEAD);
+    let data = frame(MAX_FRAME_LEN - OVERHEAD);
     tokio::spawn(ask(B.into(), addr, data.clone(), frames));
     let (asked, reply) = request(&mut inbox).await;
     assert!(asked == data, "the request is what was sent");
     reply.send(asked).expect("the connection waits");
-    match timeout(LIMIT, answers.recv()).await.expect("in time") {
-        Some(Frame::Reply(answer)) => assert!(answer == data, "the answer is what was sent"),
+    match timeout(EXCHANGE_TIMEOUT, answers.recv()).await.expect("in time") {
+        Some(StreamEvent::Reply(answer)) => assert!(answer == data, "the answer is what was sent"),
         other => panic!("found {other:?}, expected a reply"),
     }
 }
@@ -86,27 +86,27 @@ async fn a_refused_request_closes_the_connection_without_a_word() {
     let (asked, reply) = request(&mut inbox).await;
     assert_eq!(asked, frame(100));
     drop(reply);
-    let told = timeout(LIMIT, answers.recv()).await.expect("in time");
-    assert!(matches!(told, Some(Frame::Failed { to, .. }) if to == addr), "no reply is handed in");
+    let told = timeout(EXCHANGE_TIMEOUT, answers.recv()).await.expect("in time");
+    assert!(matches!(told, Some(StreamEvent::Failed { to, .. }) if to == addr), "no reply is handed in");
 }
 
 #[tokio::test]
 async fn what_is_no_frame_of_this_cluster_is_refused_by_its_first_bytes() {
     let (addr, mut inbox, _server) = served().await;
-    let huge = u32::try_from(FRAME).expect("small").to_be_bytes();
-    let too_long = u32::try_from(FRAME + 1).expect("small").to_be_bytes();
+    let huge = u32::try_from(MAX_FRAME_LEN).expect("small").to_be_bytes();
+    let too_long = u32::try_from(MAX_FRAME_LEN + 1).expect("small").to_be_bytes();
     let good = frame(0);
     let mut forged = good.clone();
     forged[5] ^= 1;
     for (what, len, head) in [("forged", huge, &forged), ("too long", too_long, &good)] {
         let mut stream = connect(B, addr).await;
-        stream.write_all(&[&len[..], &head[..HEADER]].concat()).await.expect("sent");
+        stream.write_all(&[&len[..], &head[..HEADER_LEN]].concat()).await.expect("sent");
         // The server waits neither for the rest of the frame nor for the time limit.
         let (rest, took) = rest(stream).await;
-        assert!(rest.is_empty() && took < FIRST, "{what}: {rest:?} after {took:?}");
+        assert!(rest.is_empty() && took < HEADER_TIMEOUT, "{what}: {rest:?} after {took:?}");
     }
     // A client that sends more than is read gets the same answer.
-    forged.resize(FRAME, 0);
+    forged.resize(MAX_FRAME_LEN, 0);
     let refused = exchange(Some(B.into()), addr, &forged).await.map_err(|error| error.kind());
     assert_eq!(refused, Err(io::ErrorKind::UnexpectedEof));
     assert!(inbox.try_recv().is_err());
@@ -117,7 +117,7 @@ async fn a_frame_that_ends_early_is_not_handed_in() {
     let (addr, mut inbox, _server) = served().await;
     let data = frame(100);
     let len = u32::try_from(data.len()).expect("small").to_be_bytes();
-    for sent in [0, 2, 4, 4 + HEADER - 1, 4 + HEADER, data.len()] {
+    for sent in [0, 2, 4, 4 + HEADER_LEN - 1, 4 + HEADER_LEN, data.len()] {
         let mut stream = connect(B, addr).await;
         stream.write_all(&[&len[..], &data].concat()[..sent]).await.expect("sent");
         stream.shutdown().await.expect("closed");
@@ -135,17 +135,18 @@ async fn a_frame_that_ends_early_is_not_handed_in() {
 async fn hordes_do_not_keep_a_member_waiting() {
     let (addr, mut inbox, _server) = served().await;
     let data = frame(100);
-    let begun = [&u32::try_from(FRAME).expect("small").to_be_bytes()[..], &data[..HEADER]].concat();
+    let begun =
+        [&u32::try_from(MAX_FRAME_LEN).expect("small").to_be_bytes()[..], &data[..HEADER_LEN]].concat();
     let mut horde = Vec::new();
-    for host in 0..2 * door::OPEN {
+    for host in 0..2 * limiter::SHARED_SLOTS {
         let from = [127, 0, 1, u8::try_from(host).expect("few")];
-        for _ in 0..door::PER_ADDRESS {
+        for _ in 0..limiter::MAX_CONNECTIONS_PER_ADDRESS {
             let mut stream = connect(from, addr).await;
             stream.write_all(&begun).await.expect("sent");
             horde.push(stream);
         }
     }
-    for _ in 0..10 * door::PER_ADDRESS {
+    for _ in 0..10 * limiter::MAX_CONNECTIONS_PER_ADDRESS {
         horde.push(connect(STRANGER, addr).await);
     }
     let start = Instant::now();
@@ -153,8 +154,8 @@ async fn hordes_do_not_keep_a_member_waiting() {
     tokio::spawn(ask(B.into(), addr, data.clone(), frames));
     let (asked, reply) = request(&mut inbox).await;
     reply.send(asked).expect("the connection waits");
-    assert!(matches!(answers.recv().await, Some(Frame::Reply(answer)) if answer == data));
-    assert!(start.elapsed() < FIRST, "it took {:?}", start.elapsed());
+    assert!(matches!(answers.recv().await, Some(StreamEvent::Reply(answer)) if answer == data));
+    assert!(start.elapsed() < HEADER_TIMEOUT, "it took {:?}", start.elapsed());
 }
 
 /// A server that joins comes from an unknown address, and must not wait for silent clients.
@@ -162,17 +163,17 @@ async fn hordes_do_not_keep_a_member_waiting() {
 async fn silent_peers_of_one_address_do_not_keep_strangers_waiting() {
     let (addr, mut inbox, _server) = served().await;
     let mut silent = Vec::new();
-    for _ in 0..10 * door::PER_ADDRESS {
+    for _ in 0..10 * limiter::MAX_CONNECTIONS_PER_ADDRESS {
         silent.push(connect(STRANGER, addr).await);
     }
     let start = Instant::now();
     let (frames, _answers) = mpsc::channel(1);
     tokio::spawn(ask([127, 0, 0, 10].into(), addr, frame(100), frames));
     assert_eq!(request(&mut inbox).await.0, frame(100));
-    assert!(start.elapsed() < FIRST, "it took {:?}", start.elapsed());
+    assert!(start.elapsed() < HEADER_TIMEOUT, "it took {:?}", start.elapsed());
     // The silent clients are disconnected after a second.
     for stream in silent {
-        assert!(rest(stream).await.1 < LIMIT);
+        assert!(rest(stream).await.1 < EXCHANGE_TIMEOUT);
     }
 }
 
@@ -183,7 +184,7 @@ async fn nobody_to_ask_is_no_answer() {
     drop(listener);
     let (frames, mut answers) = mpsc::channel(1);
     ask(B.into(), addr, Vec::new(), frames).await;
-    assert!(matches!(answers.recv().await, Some(Frame::Failed { to, .. }) if to == addr));
+    assert!(matches!(answers.recv().await, Some(StreamEvent::Failed { to, .. }) if to == addr));
 }
 
 /// The network drops full packets: the question arrives, and the answer does not.

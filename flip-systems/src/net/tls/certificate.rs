@@ -22,13 +22,13 @@ const EXTENSIONS: u8 = 0xa3;
 /// The attribute `commonName`, 2.5.4.3.
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 /// The extension `subjectAltName`, 2.5.29.17.
-const ALT_NAME: &[u8] = &[0x55, 0x1d, 17];
+const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 17];
 
 /// The parts of a certificate.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Certificate<'a> {
     /// True for versions 1 and 2, which have no extensions.
-    pub(super) old: bool,
+    pub(super) is_pre_v3: bool,
     /// True if issuer and subject have the same name.
     pub(super) self_issued: bool,
     /// The last common name of its subject.
@@ -36,46 +36,46 @@ pub(super) struct Certificate<'a> {
     /// True if it has a subjectAltName.
     pub(super) has_alt_names: bool,
     /// The start and the end of its validity, in seconds since 1970.
-    valid: (i64, i64),
+    validity: (i64, i64),
     key: &'a [u8],
 }
 
 impl<'a> Certificate<'a> {
     /// Parses a certificate in DER; `None` if it is not one.
-    pub(super) fn read(der: &'a [u8]) -> Option<Self> {
+    pub(super) fn parse(der: &'a [u8]) -> Option<Self> {
         let mut whole = der;
-        let mut outer = Element::take(&mut whole, SEQUENCE)?.content;
-        let mut body = Element::take(&mut outer, SEQUENCE)?.content;
-        let version = Element::take(&mut body, VERSION).map(|version| version.content);
-        Element::take(&mut body, INTEGER)?;
-        let _algorithm = Element::take(&mut body, SEQUENCE)?;
-        let issuer = Element::take(&mut body, SEQUENCE)?;
-        let mut valid = Element::take(&mut body, SEQUENCE)?.content;
-        let subject = Element::take(&mut body, SEQUENCE)?;
-        let key = Element::take(&mut body, SEQUENCE)?;
+        let mut outer = DerElement::take(&mut whole, SEQUENCE)?.content;
+        let mut body = DerElement::take(&mut outer, SEQUENCE)?.content;
+        let version = DerElement::take(&mut body, VERSION).map(|version| version.content);
+        DerElement::take(&mut body, INTEGER)?;
+        let _algorithm = DerElement::take(&mut body, SEQUENCE)?;
+        let issuer = DerElement::take(&mut body, SEQUENCE)?;
+        let mut valid = DerElement::take(&mut body, SEQUENCE)?.content;
+        let subject = DerElement::take(&mut body, SEQUENCE)?;
+        let key = DerElement::take(&mut body, SEQUENCE)?;
         let mut extensions: &[u8] = &[];
-        while let Some(element) = Element::next(&mut body) {
+        while let Some(element) = DerElement::next(&mut body) {
             if element.tag == EXTENSIONS {
                 extensions = element.content;
             }
         }
         Some(Self {
-            old: version != Some(&[INTEGER, 1, 2]),
-            self_issued: issuer.whole == subject.whole,
+            is_pre_v3: version != Some(&[INTEGER, 1, 2]),
+            self_issued: issuer.encoded == subject.encoded,
             common_name: common_name(subject.content),
             has_alt_names: has_alt_names(extensions),
-            valid: (Element::next(&mut valid)?.time()?, Element::next(&mut valid)?.time()?),
-            key: key.whole,
+            validity: (DerElement::next(&mut valid)?.time()?, DerElement::next(&mut valid)?.time()?),
+            key: key.encoded,
         })
     }
 
     pub(super) fn is_valid_at(&self, now: UnixTime) -> bool {
-        i64::try_from(now.as_secs()).is_ok_and(|now| (self.valid.0..=self.valid.1).contains(&now))
+        i64::try_from(now.as_secs()).is_ok_and(|now| (self.validity.0..=self.validity.1).contains(&now))
     }
 
     /// Returns whether its common name is this one: the same name, or the same address in any
     /// notation.
-    pub(super) fn is_for(&self, name: &str) -> bool {
+    pub(super) fn matches_common_name(&self, name: &str) -> bool {
         let Some(own) = self.common_name else { return false };
         match (own.parse::<IpAddr>(), name.parse::<IpAddr>()) {
             (Ok(own), Ok(asked)) => own == asked,
@@ -92,20 +92,20 @@ impl<'a> Certificate<'a> {
     /// itself.
     pub(super) fn key_parts(&self) -> Option<(&'a [u8], &'a [u8])> {
         let mut whole = self.key;
-        let mut parts = Element::take(&mut whole, SEQUENCE)?.content;
-        let algorithm = Element::take(&mut parts, SEQUENCE)?.content;
+        let mut parts = DerElement::take(&mut whole, SEQUENCE)?.content;
+        let algorithm = DerElement::take(&mut parts, SEQUENCE)?.content;
         // The first byte is the number of unused bits in the last one, which is zero for a key.
-        let key = Element::take(&mut parts, BIT_STRING)?.content.strip_prefix(&[0])?;
+        let key = DerElement::take(&mut parts, BIT_STRING)?.content.strip_prefix(&[0])?;
         Some((algorithm, key))
     }
 }
 
 fn common_name(mut subject: &[u8]) -> Option<&str> {
     let mut found = None;
-    while let Some(mut set) = Element::take(&mut subject, SET).map(|set| set.content) {
-        while let Some(mut pair) = Element::take(&mut set, SEQUENCE).map(|pair| pair.content) {
-            if Element::take(&mut pair, OBJECT_ID)?.content == COMMON_NAME {
-                found = std::str::from_utf8(Element::next(&mut pair)?.content).ok();
+    while let Some(mut set) = DerElement::take(&mut subject, SET).map(|set| set.content) {
+        while let Some(mut pair) = DerElement::take(&mut set, SEQUENCE).map(|pair| pair.content) {
+            if DerElement::take(&mut pair, OBJECT_ID)?.content == COMMON_NAME {
+                found = std::str::from_utf8(DerElement::next(&mut pair)?.content).ok();
             }
         }
     }
@@ -113,10 +113,10 @@ fn common_name(mut subject: &[u8]) -> Option<&str> {
 }
 
 fn has_alt_names(mut extensions: &[u8]) -> bool {
-    let Some(list) = Element::take(&mut extensions, SEQUENCE) else { return false };
+    let Some(list) = DerElement::take(&mut extensions, SEQUENCE) else { return false };
     let mut list = list.content;
-    while let Some(mut one) = Element::take(&mut list, SEQUENCE).map(|one| one.content) {
-        if Element::take(&mut one, OBJECT_ID).is_some_and(|id| id.content == ALT_NAME) {
+    while let Some(mut one) = DerElement::take(&mut list, SEQUENCE).map(|one| one.content) {
+        if DerElement::take(&mut one, OBJECT_ID).is_some_and(|id| id.content == SUBJECT_ALT_NAME) {
             return true;
         }
     }
@@ -125,14 +125,14 @@ fn has_alt_names(mut extensions: &[u8]) -> bool {
 
 /// One DER value.
 #[derive(Clone, Copy)]
-struct Element<'a> {
+struct DerElement<'a> {
     tag: u8,
     content: &'a [u8],
     /// The bytes with tag and length.
-    whole: &'a [u8],
+    encoded: &'a [u8],
 }
 
-impl<'a> Element<'a> {
+impl<'a> DerElement<'a> {
     /// Takes the next value from the beginning of `input`; `None` at the end, or if it is not valid
     /// DER.
     fn next(input: &mut &'a [u8]) -> Option<Self> {
@@ -149,7 +149,7 @@ impl<'a> Element<'a> {
         };
         let (content, rest) = rest.split_at_checked(length)?;
         *input = rest;
-        Some(Self { tag, content, whole: &all[..all.len() - rest.len()] })
+        Some(Self { tag, content, encoded: &all[..all.len() - rest.len()] })
     }
 
     /// Like [`next`](Self::next), but takes the value only if it has this tag.
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn times_are_those_of_the_calendar() {
-        let time = |tag, text: &str| Element { tag, content: text.as_bytes(), whole: &[] }.time();
+        let time = |tag, text: &str| DerElement { tag, content: text.as_bytes(), encoded: &[] }.time();
         for (tag, text, seconds) in [
             (UTC_TIME, "700101000000Z", Some(0)),
             (UTC_TIME, "991231235959Z", Some(946_684_799)),
@@ -222,14 +222,14 @@ mod tests {
         params.distinguished_name.push(rcgen::DnType::CommonName, "db.test");
         let made = params.self_signed(&key).unwrap();
         let der = made.der();
-        let read = Certificate::read(der).unwrap();
-        assert!(!read.old && read.self_issued && read.has_alt_names, "{read:?}");
-        assert!(read.is_for("DB.test") && !read.is_for("other.test"), "{read:?}");
+        let read = Certificate::parse(der).unwrap();
+        assert!(!read.is_pre_v3 && read.self_issued && read.has_alt_names, "{read:?}");
+        assert!(read.matches_common_name("DB.test") && !read.matches_common_name("other.test"), "{read:?}");
         assert!(read.is_valid_at(UnixTime::now()));
         let (_, bits) = read.key_parts().unwrap();
         assert_eq!(bits, rcgen::PublicKeyData::der_bytes(&key));
         for end in 0..der.len() {
-            assert_eq!(Certificate::read(&der[..end]), None, "{end} bytes");
+            assert_eq!(Certificate::parse(&der[..end]), None, "{end} bytes");
         }
     }
 }

@@ -5,28 +5,31 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use flip_core::config::Config;
-use flip_core::link::LinkState;
+use flip_core::link::LinkCompatState;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::ip::{self, Check, Checks, Ip, Ips, NewIp};
-use super::{In, LinkRefusal, add_here, audited, meant, system};
-use crate::daemon::api::Api;
-use crate::daemon::api::error::Refusals;
-use crate::daemon::api::json::{self, AskedQuery, Name};
+use super::ip::{self, LinkHealthCheck, LinkIp, LinkIpList, NewLinkIp, UpdateChecksRequest};
+use super::{
+    IpSystemQuery, LinkApiError, add_to_this_server, audited_response, find_ip_system, find_requested_item,
+};
+use crate::daemon::api::ApiState;
+use crate::daemon::api::error::ErrorResponses;
+use crate::daemon::api::json::{self, PathName, QueryParams};
 use crate::daemon::api::status::current_status;
 
 /// The only plugin.
-const ARP: &str = "arp";
+const ARP_PLUGIN: &str = "arp";
 
 /// An endpoint.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Endpoint {
+#[schema(as = Endpoint)]
+pub struct LinkEndpoint {
     id: String,
     /// Its state on this server.
-    status: LinkState,
+    status: LinkCompatState,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    checks: Vec<Check>,
+    checks: Vec<LinkHealthCheck>,
     /// Seconds between two runs of its checks; 0 for the default.
     healthcheck_interval: u64,
     /// `arp`.
@@ -35,14 +38,14 @@ pub struct Endpoint {
     election_key: String,
 }
 
-impl From<Ip> for Endpoint {
-    fn from(ip: Ip) -> Self {
+impl From<LinkIp> for LinkEndpoint {
+    fn from(ip: LinkIp) -> Self {
         Self {
             id: ip.id,
             status: ip.status,
             checks: ip.checks,
             healthcheck_interval: ip.healthcheck_interval.unwrap_or_default(),
-            plugin: ARP,
+            plugin: ARP_PLUGIN,
             election_key: ip.ip.replace('/', "_"),
         }
     }
@@ -50,60 +53,70 @@ impl From<Ip> for Endpoint {
 
 /// All endpoints.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Endpoints {
-    endpoints: Vec<Endpoint>,
+#[schema(as = Endpoints)]
+pub struct LinkEndpointList {
+    endpoints: Vec<LinkEndpoint>,
 }
 
 /// One endpoint.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct OneEndpoint {
-    endpoint: Endpoint,
+#[schema(as = OneEndpoint)]
+pub struct LinkEndpointEnvelope {
+    endpoint: LinkEndpoint,
 }
 
 /// The servers that may hold an endpoint.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Hosts {
-    hosts: Vec<Host>,
+#[schema(as = Hosts)]
+pub struct LinkHostList {
+    hosts: Vec<LinkHost>,
 }
 
 /// A server.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Host {
+#[schema(as = Host)]
+pub struct LinkHost {
     /// Its id.
     hostname: String,
 }
 
 /// An endpoint to be added.
 #[derive(Debug, Deserialize, ToSchema)]
-pub struct NewEndpoint {
+#[schema(as = NewEndpoint)]
+pub struct NewLinkEndpoint {
     #[serde(default)]
     healthcheck_interval: i64,
-    checks: Option<Vec<Check>>,
+    checks: Option<Vec<LinkHealthCheck>>,
     /// `arp`.
     #[serde(default)]
     plugin: String,
-    plugin_config: Option<Arp>,
+    plugin_config: Option<ArpPluginConfig>,
 }
 
 /// The settings of the plugin `arp`.
 #[derive(Debug, Deserialize, ToSchema)]
-pub struct Arp {
+#[schema(as = Arp)]
+pub struct ArpPluginConfig {
     /// The address with its prefix: `10.0.0.1/32`.
     #[serde(default)]
     ip: String,
 }
 
-impl NewEndpoint {
+impl NewLinkEndpoint {
     /// Returns it as an IP of version 2.
-    fn read(body: &[u8]) -> Result<NewIp, LinkRefusal> {
-        let new: Self = serde_json::from_slice(body).map_err(|_| LinkRefusal::bad("invalid json"))?;
-        let invalid = |msg: String| LinkRefusal::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg);
-        if new.plugin != ARP {
-            return Err(invalid(format!("there is no plugin {:?}: flip only has {ARP:?}", new.plugin)));
+    fn parse(body: &[u8]) -> Result<NewLinkIp, LinkApiError> {
+        let new: Self =
+            serde_json::from_slice(body).map_err(|_| LinkApiError::bad_request("invalid json"))?;
+        let invalid = |msg: String| LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg);
+        if new.plugin != ARP_PLUGIN {
+            return Err(invalid(format!(
+                "there is no plugin {:?}: flip only has {ARP_PLUGIN:?}",
+                new.plugin
+            )));
         }
         let ip = new.plugin_config.map(|config| config.ip).unwrap_or_default();
-        NewIp::new(&ip, new.checks, Some(new.healthcheck_interval)).map_err(|refused| match refused {
-            LinkRefusal::Msg(_, msg) => invalid(msg),
+        NewLinkIp::new(&ip, new.checks, Some(new.healthcheck_interval)).map_err(|refused| match refused {
+            LinkApiError::Msg(_, msg) => invalid(msg),
             other => other,
         })
     }
@@ -113,74 +126,79 @@ impl NewEndpoint {
 #[utoipa::path(
     get, path = "/endpoints", tag = "link",
     operation_id = "endpoints",
-    params(In),
-    responses((status = 200, body = Endpoints, description = "all endpoints"), Refusals),
+    params(IpSystemQuery),
+    responses((status = 200, body = LinkEndpointList, description = "all endpoints"), ErrorResponses),
 )]
 pub async fn list(
-    State(api): State<Api>,
-    AskedQuery(asked): AskedQuery<In>,
-) -> Result<Response, LinkRefusal> {
+    State(api): State<ApiState>,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
     let config = api.node.config();
-    let system = system(&config, &asked)?;
+    let system = find_ip_system(&config, &asked)?;
     let status = current_status(&api).await?;
-    let all = move || Ips::of(&config, system, &status).ips.into_iter().map(Endpoint::from).collect();
-    Ok(json::written(move || Ok(json::response(&Endpoints { endpoints: all() }))).await?)
+    let all =
+        move || LinkIpList::of(&config, system, &status).ips.into_iter().map(LinkEndpoint::from).collect();
+    Ok(json::render_blocking(move || Ok(json::response(&LinkEndpointList { endpoints: all() }))).await?)
 }
 
 /// Adds an endpoint to this server, as `POST /ips` does.
 #[utoipa::path(
     post, path = "/endpoints", tag = "link",
     operation_id = "add_endpoint",
-    params(In),
-    request_body = NewEndpoint,
-    responses((status = 201, body = OneEndpoint, description = "the endpoint that was added"), Refusals),
+    params(IpSystemQuery),
+    request_body = NewLinkEndpoint,
+    responses((status = 201, body = LinkEndpointEnvelope, description = "the endpoint that was added"), ErrorResponses),
 )]
 pub async fn add(
-    State(api): State<Api>,
-    AskedQuery(asked): AskedQuery<In>,
+    State(api): State<ApiState>,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
     request: Request,
-) -> Result<Response, LinkRefusal> {
-    let mut new = NewEndpoint::read(&json::body(request).await?)?;
-    let (id, done) = add_here(&api, &asked, &mut new).await.map_err(|refused| match refused {
-        LinkRefusal::Msg(StatusCode::BAD_REQUEST, msg) => LinkRefusal::Msg(StatusCode::CONFLICT, msg),
+) -> Result<Response, LinkApiError> {
+    let mut new = NewLinkEndpoint::parse(&json::read_body(request).await?)?;
+    let (id, done) = add_to_this_server(&api, &asked, &mut new).await.map_err(|refused| match refused {
+        LinkApiError::Msg(StatusCode::BAD_REQUEST, msg) => LinkApiError::Msg(StatusCode::CONFLICT, msg),
         other => other,
     })?;
-    let ip = Ip {
+    let ip = LinkIp {
         id,
         ip: new.net.to_string(),
-        status: LinkState::Booting,
+        status: LinkCompatState::Booting,
         checks: new.checks,
         healthcheck_interval: new.interval.seconds(),
     };
     let endpoint = ip.into();
-    Ok(audited(StatusCode::CREATED, Some(json::response(&OneEndpoint { endpoint })), done))
+    Ok(audited_response(StatusCode::CREATED, Some(json::response(&LinkEndpointEnvelope { endpoint })), done))
 }
 
 /// One endpoint.
 #[utoipa::path(
     get, path = "/endpoints/{id}", tag = "link",
     operation_id = "endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), In),
-    responses((status = 200, body = OneEndpoint, description = "the endpoint"), Refusals),
+    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    responses((status = 200, body = LinkEndpointEnvelope, description = "the endpoint"), ErrorResponses),
 )]
 pub async fn get(
-    State(api): State<Api>,
-    Name(id): Name,
-    AskedQuery(asked): AskedQuery<In>,
-) -> Result<Response, LinkRefusal> {
-    let (config, system, item) = meant(&api, &asked, &id)?;
-    let endpoint = Ip::of(&config, system, item, &*current_status(&api).await?).into();
-    Ok(json::response(&OneEndpoint { endpoint }))
+    State(api): State<ApiState>,
+    PathName(id): PathName,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
+    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
+    let endpoint = LinkIp::of(&config, system, item, &*current_status(&api).await?).into();
+    Ok(json::response(&LinkEndpointEnvelope { endpoint }))
 }
 
 /// Removes an endpoint from this server, as `DELETE /ips/{id}` does.
 #[utoipa::path(
     delete, path = "/endpoints/{id}", tag = "link",
     operation_id = "remove_endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), In),
-    responses((status = 204, description = "done"), Refusals),
+    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn remove(api: State<Api>, id: Name, asked: AskedQuery<In>) -> Result<Response, LinkRefusal> {
+pub async fn remove(
+    api: State<ApiState>,
+    id: PathName,
+    asked: QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
     super::remove(api, id, asked).await
 }
 
@@ -188,35 +206,35 @@ pub async fn remove(api: State<Api>, id: Name, asked: AskedQuery<In>) -> Result<
 #[utoipa::path(
     patch, path = "/endpoints/{id}", tag = "link",
     operation_id = "patch_endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), In),
-    request_body = Checks,
-    responses((status = 200, body = Endpoint, description = "the endpoint with its new checks"), Refusals),
+    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    request_body = UpdateChecksRequest,
+    responses((status = 200, body = LinkEndpoint, description = "the endpoint with its new checks"), ErrorResponses),
 )]
 pub async fn patch(
-    State(api): State<Api>,
-    Name(id): Name,
-    AskedQuery(asked): AskedQuery<In>,
+    State(api): State<ApiState>,
+    PathName(id): PathName,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
     request: Request,
-) -> Result<Response, LinkRefusal> {
-    let checks = Checks::read(&json::body(request).await?)?;
+) -> Result<Response, LinkApiError> {
+    let checks = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
     let (ip, done) = super::replace_checks(&api, &asked, &id, checks).await?;
-    Ok(audited(StatusCode::OK, Some(json::response(&Endpoint::from(ip))), done))
+    Ok(audited_response(StatusCode::OK, Some(json::response(&LinkEndpoint::from(ip))), done))
 }
 
 /// Replaces the checks of an endpoint, as PATCH does.
 #[utoipa::path(
     put, path = "/endpoints/{id}", tag = "link",
     operation_id = "put_endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), In),
-    request_body = Checks,
-    responses((status = 200, body = Endpoint, description = "the endpoint with its new checks"), Refusals),
+    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    request_body = UpdateChecksRequest,
+    responses((status = 200, body = LinkEndpoint, description = "the endpoint with its new checks"), ErrorResponses),
 )]
 pub async fn put(
-    api: State<Api>,
-    id: Name,
-    asked: AskedQuery<In>,
+    api: State<ApiState>,
+    id: PathName,
+    asked: QueryParams<IpSystemQuery>,
     request: Request,
-) -> Result<Response, LinkRefusal> {
+) -> Result<Response, LinkApiError> {
     patch(api, id, asked, request).await
 }
 
@@ -224,10 +242,14 @@ pub async fn put(
 #[utoipa::path(
     post, path = "/endpoints/{id}/failover", tag = "link",
     operation_id = "fail_over_endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), In),
-    responses((status = 204, description = "done"), Refusals),
+    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn failover(api: State<Api>, id: Name, asked: AskedQuery<In>) -> Result<Response, LinkRefusal> {
+pub async fn failover(
+    api: State<ApiState>,
+    id: PathName,
+    asked: QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
     super::failover(api, id, asked).await
 }
 
@@ -235,23 +257,23 @@ pub async fn failover(api: State<Api>, id: Name, asked: AskedQuery<In>) -> Resul
 #[utoipa::path(
     get, path = "/endpoints/{id}/hosts", tag = "link",
     operation_id = "endpoint_hosts",
-    params(("id" = String, Path, description = "as GET /endpoints says"), In),
-    responses((status = 200, body = Hosts, description = "the servers"), Refusals),
+    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    responses((status = 200, body = LinkHostList, description = "the servers"), ErrorResponses),
 )]
 pub async fn hosts(
-    State(api): State<Api>,
-    Name(id): Name,
-    AskedQuery(asked): AskedQuery<In>,
-) -> Result<Response, LinkRefusal> {
-    let (config, system, item) = meant(&api, &asked, &id)?;
+    State(api): State<ApiState>,
+    PathName(id): PathName,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
+    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
     let item = &config.systems[system].items[item];
-    let servers = ip::servers(&config, item).unwrap_or_else(|| members(&config, system));
-    let hosts = servers.into_iter().map(|hostname| Host { hostname }).collect();
-    Ok(json::response(&Hosts { hosts }))
+    let servers = ip::servers(&config, item).unwrap_or_else(|| system_servers(&config, system));
+    let hosts = servers.into_iter().map(|hostname| LinkHost { hostname }).collect();
+    Ok(json::response(&LinkHostList { hosts }))
 }
 
 /// Returns the servers of a system.
-fn members(config: &Config, system: usize) -> Vec<String> {
+fn system_servers(config: &Config, system: usize) -> Vec<String> {
     let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, system));
     members.map(|server| config.servers[server].id.clone()).collect()
 }
@@ -264,7 +286,7 @@ mod tests {
 
     #[test]
     fn an_endpoint_of_version_3_is_an_ip_or_refused() {
-        let read = |body: &Value| NewEndpoint::read(body.to_string().as_bytes());
+        let read = |body: &Value| NewLinkEndpoint::parse(body.to_string().as_bytes());
         let body = json!({"healthcheck_interval": 0, "checks": null, "plugin": "arp", "plugin_config": {"ip": "10.0.0.1/32"}});
         assert_eq!(read(&body).unwrap().net.to_string(), "10.0.0.1/32");
         for (key, value, code) in [
@@ -275,7 +297,7 @@ mod tests {
         ] {
             let mut wrong = body.clone();
             wrong[key] = value;
-            assert!(matches!(read(&wrong), Err(LinkRefusal::Msg(found, _)) if found == code), "{wrong}");
+            assert!(matches!(read(&wrong), Err(LinkApiError::Msg(found, _)) if found == code), "{wrong}");
         }
     }
 }

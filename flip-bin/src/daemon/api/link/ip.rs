@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::config::checks::{Endpoint, INTERVAL};
+use flip_core::config::checks::{CheckEndpoint, DEFAULT_CHECK_INTERVAL};
 use flip_core::config::{CheckKind, Config, Item};
-use flip_core::link::LinkState;
+use flip_core::link::LinkCompatState;
 use flip_core::status::Status;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -13,28 +13,30 @@ use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use super::LinkRefusal;
+use super::LinkApiError;
 
 /// The start of LINK's ids; a UUID follows.
-const PREFIX: &str = "vip-";
+const ID_PREFIX: &str = "vip-";
 
 /// All IPs.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Ips {
-    pub ips: Vec<Ip>,
+#[schema(as = Ips)]
+pub struct LinkIpList {
+    pub ips: Vec<LinkIp>,
 }
 
 /// An IP.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Ip {
+#[schema(as = Ip)]
+pub struct LinkIp {
     /// `vip-` and a UUID. If the item was not added by this API, the UUID is made from its name.
     pub id: String,
     /// The address with its prefix; of a group, the first.
     pub ip: String,
     /// Its state on this server.
-    pub status: LinkState,
+    pub status: LinkCompatState,
     /// Its own checks, except those of a kind that LINK does not know.
-    pub checks: Vec<Check>,
+    pub checks: Vec<LinkHealthCheck>,
     /// Seconds between two runs of its checks, if not 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub healthcheck_interval: Option<u64>,
@@ -42,13 +44,14 @@ pub struct Ip {
 
 /// An IP in the form in which LINK sends a single one.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub struct Envelope {
-    pub ip: Ip,
+pub struct LinkIpEnvelope {
+    pub ip: LinkIp,
 }
 
 /// A check in the form of LINK.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Check {
+#[schema(as = Check)]
+pub struct LinkHealthCheck {
     /// `TCP`.
     #[serde(rename = "type")]
     pub kind: String,
@@ -58,59 +61,69 @@ pub struct Check {
 
 /// An IP to be added.
 #[derive(Debug, PartialEq, Eq, ToSchema)]
-pub struct NewIp {
+#[schema(as = NewIp)]
+pub struct NewLinkIp {
     /// The address with its prefix: `10.0.0.1/32`.
     #[schema(rename = "ip", value_type = String)]
     pub net: IpNet,
     #[schema(required = false)]
-    pub checks: Vec<Check>,
+    pub checks: Vec<LinkHealthCheck>,
     /// Seconds between two runs of its checks: 1 to 3600. The default is 5, also for 0.
     #[schema(rename = "healthcheck_interval", required = false, value_type = u64)]
-    pub interval: Interval,
+    pub interval: LinkCheckInterval,
 }
 
 /// An IP that was added.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Added {
+#[schema(as = Added)]
+pub struct AddIpResponse {
     pub id: String,
     pub ip: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub checks: Vec<Check>,
+    pub checks: Vec<LinkHealthCheck>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub healthcheck_interval: Option<u64>,
 }
 
 /// The checks of an IP.
 #[derive(Debug, PartialEq, Eq, ToSchema)]
-pub struct Checks {
+#[schema(as = Checks)]
+pub struct UpdateChecksRequest {
     #[schema(rename = "healthchecks")]
-    pub checks: Vec<Check>,
+    pub checks: Vec<LinkHealthCheck>,
     /// As for a new IP, but without a value, or with 0, the interval stays as it is.
     #[schema(rename = "healthcheck_interval", required = false, value_type = u64)]
-    pub interval: Interval,
+    pub interval: LinkCheckInterval,
 }
 
 /// The time between two runs of the checks of an IP; none is the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Interval(Option<Duration>);
+pub struct LinkCheckInterval(Option<Duration>);
 
-impl Interval {
-    const LONGEST: i64 = 3600;
+impl LinkCheckInterval {
+    const MAX_SECS: i64 = 3600;
 
     /// Parses `seconds` from LINK for an IP that has `checks`.
-    fn read(seconds: Option<i64>, checks: &[Check]) -> Result<Self, LinkRefusal> {
+    fn parse(seconds: Option<i64>, checks: &[LinkHealthCheck]) -> Result<Self, LinkApiError> {
         match seconds {
             None | Some(0) => Ok(Self(None)),
             // LINK takes it, and there is nothing that it could be for.
-            Some(1..=Self::LONGEST) if checks.is_empty() => Ok(Self(None)),
-            Some(seconds @ 1..=Self::LONGEST) => Ok(Self(Some(Duration::from_secs(seconds.unsigned_abs())))),
-            Some(_) => Err(LinkRefusal::bad("invalid healthcheck_interval: expected 0 to 3600 seconds")),
+            Some(1..=Self::MAX_SECS) if checks.is_empty() => Ok(Self(None)),
+            Some(seconds @ 1..=Self::MAX_SECS) => Ok(Self(Some(Duration::from_secs(seconds.unsigned_abs())))),
+            Some(_) => {
+                Err(LinkApiError::bad_request("invalid healthcheck_interval: expected 0 to 3600 seconds"))
+            }
         }
     }
 
     /// Returns the interval of an item's checks.
     fn of(item: &Item) -> Self {
-        Self(item.checks.first().map(|check| check.interval).filter(|interval| *interval != INTERVAL))
+        Self(
+            item.checks
+                .first()
+                .map(|check| check.interval)
+                .filter(|interval| *interval != DEFAULT_CHECK_INTERVAL),
+        )
     }
 
     /// Returns the seconds that LINK shows.
@@ -121,12 +134,12 @@ impl Interval {
 
 /// Returns a new id.
 pub fn new_id() -> String {
-    format!("{PREFIX}{}", Uuid::new_v4())
+    format!("{ID_PREFIX}{}", Uuid::new_v4())
 }
 
 /// Returns whether a text has the form of an id.
 pub fn is_id(text: &str) -> bool {
-    let uuid = text.strip_prefix(PREFIX).filter(|uuid| uuid.len() == 36);
+    let uuid = text.strip_prefix(ID_PREFIX).filter(|uuid| uuid.len() == 36);
     uuid.is_some_and(|uuid| Uuid::try_parse(uuid).is_ok())
 }
 
@@ -136,7 +149,7 @@ pub fn id_of(system: &str, item: &str) -> String {
         return item.to_owned();
     }
     let name = format!("flip:{system}/{item}");
-    format!("{PREFIX}{}", Uuid::new_v5(&Uuid::NAMESPACE_URL, name.as_bytes()))
+    format!("{ID_PREFIX}{}", Uuid::new_v5(&Uuid::NAMESPACE_URL, name.as_bytes()))
 }
 
 /// Returns the position of the item with this id.
@@ -146,7 +159,7 @@ pub fn find(config: &Config, system: usize, id: &str) -> Option<usize> {
 }
 
 /// Returns the IP of this API that has an address.
-pub fn posted(config: &Config, system: usize, address: IpAddr) -> Option<&Item> {
+pub fn find_api_item(config: &Config, system: usize, address: IpAddr) -> Option<&Item> {
     let mut items = config.systems[system].items.iter();
     items.find(|item| is_id(&item.name) && item.ip.as_ref().is_some_and(|ip| ip.has(address)))
 }
@@ -158,58 +171,58 @@ pub fn servers(config: &Config, item: &Item) -> Option<Vec<String>> {
 }
 
 /// Returns whether an address belongs to an item of the cluster.
-pub fn is_of(config: &Config, address: IpAddr) -> bool {
+pub fn is_item_address(config: &Config, address: IpAddr) -> bool {
     let items = config.systems.iter().flat_map(|system| &system.items);
     items.filter_map(|item| item.ip.as_ref()).any(|ip| ip.has(address))
 }
 
-impl Ips {
+impl LinkIpList {
     pub fn of(config: &Config, system: usize, status: &Status) -> Self {
         let items = 0..config.systems[system].items.len();
-        Self { ips: items.map(|item| Ip::of(config, system, item, status)).collect() }
+        Self { ips: items.map(|item| LinkIp::of(config, system, item, status)).collect() }
     }
 }
 
 /// Returns the checks of an item that LINK knows.
-pub fn checks(item: &Item) -> Vec<Check> {
+pub fn checks(item: &Item) -> Vec<LinkHealthCheck> {
     let tcp = |check: &flip_core::config::Check| match &check.kind {
-        CheckKind::Tcp(Endpoint { host, port }) => {
-            Some(Check { kind: "TCP".to_owned(), host: host.clone(), port: *port })
+        CheckKind::Tcp(CheckEndpoint { host, port }) => {
+            Some(LinkHealthCheck { kind: "TCP".to_owned(), host: host.clone(), port: *port })
         }
         _ => None,
     };
     item.checks.iter().filter_map(tcp).collect()
 }
 
-impl Ip {
+impl LinkIp {
     pub fn of(config: &Config, system: usize, item: usize, status: &Status) -> Self {
         let system = &config.systems[system];
         let item = &system.items[item];
         let shown = status.items.iter().find(|shown| shown.system == system.name && shown.item == item.name);
         Self {
             id: id_of(&system.name, &item.name),
-            ip: address(item),
+            ip: first_address(item),
             // Without a state from any server, the item is still to be placed.
-            status: shown.and_then(|shown| shown.link).unwrap_or(LinkState::Booting),
+            status: shown.and_then(|shown| shown.link).unwrap_or(LinkCompatState::Booting),
             checks: checks(item),
-            healthcheck_interval: Interval::of(item).seconds(),
+            healthcheck_interval: LinkCheckInterval::of(item).seconds(),
         }
     }
 }
 
 /// Returns the first address of an item.
-fn address(item: &Item) -> String {
+fn first_address(item: &Item) -> String {
     let part = item.ip.as_ref().and_then(|ip| ip.parts.first());
     part.map_or_else(|| item.name.clone(), |part| part.net.to_string())
 }
 
 /// Parses a body as LINK does: unknown keys are ignored.
-fn read<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, LinkRefusal> {
-    serde_json::from_slice(body).map_err(|_| LinkRefusal::bad("invalid json"))
+fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, LinkApiError> {
+    serde_json::from_slice(body).map_err(|_| LinkApiError::bad_request("invalid json"))
 }
 
 /// Returns the checks in the form of flip's config.
-fn as_config(checks: &[Check], interval: Interval) -> Value {
+fn as_config(checks: &[LinkHealthCheck], interval: LinkCheckInterval) -> Value {
     let written = checks.iter().map(|check| {
         let mut written = json!({ "type": "tcp", "host": check.host, "port": check.port });
         if let Some(interval) = interval.0 {
@@ -220,37 +233,41 @@ fn as_config(checks: &[Check], interval: Interval) -> Value {
     written.collect()
 }
 
-fn known(checks: Option<Vec<Check>>) -> Result<Vec<Check>, LinkRefusal> {
+fn validate_checks(checks: Option<Vec<LinkHealthCheck>>) -> Result<Vec<LinkHealthCheck>, LinkApiError> {
     let checks = checks.unwrap_or_default();
     match checks.iter().all(|check| check.kind.eq_ignore_ascii_case("tcp") && check.port > 0) {
         true => Ok(checks),
-        false => Err(LinkRefusal::bad("invalid check: the type is TCP, the port 1 to 65535")),
+        false => Err(LinkApiError::bad_request("invalid check: the type is TCP, the port 1 to 65535")),
     }
 }
 
-impl NewIp {
-    pub fn read(body: &[u8]) -> Result<Self, LinkRefusal> {
+impl NewLinkIp {
+    pub fn parse(body: &[u8]) -> Result<Self, LinkApiError> {
         #[derive(Deserialize)]
         struct Written {
             #[serde(default)]
             ip: String,
-            checks: Option<Vec<Check>>,
+            checks: Option<Vec<LinkHealthCheck>>,
             healthcheck_interval: Option<i64>,
         }
-        let Written { ip, checks, healthcheck_interval } = read(body)?;
+        let Written { ip, checks, healthcheck_interval } = parse_body(body)?;
         Self::new(&ip, checks, healthcheck_interval)
     }
 
     /// Returns the IP that a request describes.
-    pub fn new(ip: &str, checks: Option<Vec<Check>>, seconds: Option<i64>) -> Result<Self, LinkRefusal> {
-        let net = ip.parse().map_err(|_| LinkRefusal::bad("invalid IP"))?;
-        let checks = known(checks)?;
-        let interval = Interval::read(seconds, &checks)?;
+    pub fn new(
+        ip: &str,
+        checks: Option<Vec<LinkHealthCheck>>,
+        seconds: Option<i64>,
+    ) -> Result<Self, LinkApiError> {
+        let net = ip.parse().map_err(|_| LinkApiError::bad_request("invalid IP"))?;
+        let checks = validate_checks(checks)?;
+        let interval = LinkCheckInterval::parse(seconds, &checks)?;
         Ok(Self { net, checks, interval })
     }
 
     /// Returns the item in the form of flip's config.
-    pub fn item(&self, id: &str) -> Value {
+    pub fn to_item(&self, id: &str) -> Value {
         let mut item = json!({ "name": id, "ip": self.net.to_string() });
         if !self.checks.is_empty() {
             item["checks"] = as_config(&self.checks, self.interval);
@@ -258,8 +275,8 @@ impl NewIp {
         item
     }
 
-    pub fn added(&self, id: &str) -> Added {
-        Added {
+    pub fn to_response(&self, id: &str) -> AddIpResponse {
+        AddIpResponse {
             id: id.to_owned(),
             ip: self.net.to_string(),
             checks: self.checks.clone(),
@@ -268,27 +285,27 @@ impl NewIp {
     }
 }
 
-impl Checks {
-    pub fn read(body: &[u8]) -> Result<Self, LinkRefusal> {
+impl UpdateChecksRequest {
+    pub fn parse(body: &[u8]) -> Result<Self, LinkApiError> {
         #[derive(Deserialize)]
         struct Written {
             // LINK's client of version 2 sends `null` for no checks. Without the key it is an error.
             #[serde(alias = "checks", deserialize_with = "Option::deserialize")]
-            healthchecks: Option<Vec<Check>>,
+            healthchecks: Option<Vec<LinkHealthCheck>>,
             healthcheck_interval: Option<i64>,
         }
-        let Written { healthchecks, healthcheck_interval } = read(body)?;
-        let checks = known(healthchecks)?;
-        let interval = Interval::read(healthcheck_interval, &checks)?;
+        let Written { healthchecks, healthcheck_interval } = parse_body(body)?;
+        let checks = validate_checks(healthchecks)?;
+        let interval = LinkCheckInterval::parse(healthcheck_interval, &checks)?;
         Ok(Self { checks, interval })
     }
 
     /// Returns the change that gives an item these checks instead of its own; none if it was not
     /// added by this API, or has several addresses.
-    pub fn change(&self, item: &Item) -> Option<Map<String, Value>> {
+    pub fn to_item_change(&self, item: &Item) -> Option<Map<String, Value>> {
         let parts = &item.ip.as_ref()?.parts;
         let ours = is_id(&item.name) && parts.len() == 1;
-        let interval = Interval(self.interval.0.or(Interval::of(item).0));
+        let interval = LinkCheckInterval(self.interval.0.or(LinkCheckInterval::of(item).0));
         let checks = as_config(&self.checks, interval);
         ours.then(|| Map::from_iter([("checks".to_owned(), checks)]))
     }
@@ -296,7 +313,7 @@ impl Checks {
 
 #[cfg(test)]
 mod tests {
-    use flip_core::config::{Overrides, Source, load};
+    use flip_core::config::{ConfigOverrides, ConfigSource, load};
     use flip_core::{Node, Start, Time};
 
     use super::*;
@@ -312,8 +329,8 @@ mod tests {
                 {{"name": "{ID}", "ip": "10.0.0.9/32", "checks": [{{"type": "tcp", "host": "h", "port": 80}}]}}
             ]}}}}}}}}"#
         );
-        let overrides = Overrides { id: Some("a"), ..Overrides::default() };
-        load(&Source { file: "test", text: &text }, &overrides).unwrap().config
+        let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+        load(&ConfigSource { file: "test", text: &text }, &overrides).unwrap().config
     }
 
     fn status(config: &Config) -> Status {
@@ -324,7 +341,7 @@ mod tests {
     #[test]
     fn ips_are_listed_with_their_four_keys() {
         let config = config();
-        let line = serde_json::to_string(&Ips::of(&config, 0, &status(&config))).unwrap();
+        let line = serde_json::to_string(&LinkIpList::of(&config, 0, &status(&config))).unwrap();
         let derived = id_of("ip", "10.0.0.8/24");
         assert_eq!(
             line,
@@ -340,13 +357,13 @@ mod tests {
     #[test]
     fn what_is_posted_becomes_an_item_or_is_refused_in_the_words_of_link() {
         let body = br#"{"ip":"10.0.0.1/32","checks":[{"type":"TCP","host":"h","port":80}],"more":1}"#;
-        let new = NewIp::read(body).unwrap();
+        let new = NewLinkIp::parse(body).unwrap();
         let item =
             json!({"name": ID, "ip": "10.0.0.1/32", "checks": [{"type": "tcp", "host": "h", "port": 80}]});
-        assert_eq!(new.item(ID), item);
-        let plain = NewIp::read(br#"{"ip":"10.0.0.1/32"}"#).unwrap();
+        assert_eq!(new.to_item(ID), item);
+        let plain = NewLinkIp::parse(br#"{"ip":"10.0.0.1/32"}"#).unwrap();
         assert_eq!(
-            serde_json::to_string(&plain.added(ID)).unwrap(),
+            serde_json::to_string(&plain.to_response(ID)).unwrap(),
             format!(r#"{{"id":"{ID}","ip":"10.0.0.1/32"}}"#)
         );
         for (body, msg) in [
@@ -359,12 +376,12 @@ mod tests {
             (r#"{"ip":"10.0.0.1/33"}"#, "invalid IP"),
             (r#"{"ip":"nonsense"}"#, "invalid IP"),
         ] {
-            let refused = NewIp::read(body.as_bytes()).unwrap_err();
-            let LinkRefusal::Msg(code, said) = refused else { panic!("{body}: {refused:?}") };
+            let refused = NewLinkIp::parse(body.as_bytes()).unwrap_err();
+            let LinkApiError::Msg(code, said) = refused else { panic!("{body}: {refused:?}") };
             assert_eq!((code.as_u16(), said.as_str()), (400, msg), "{body}");
         }
         let wrong = br#"{"ip":"10.0.0.1/32","checks":[{"type":"HTTP","host":"h","port":80}]}"#;
-        assert!(matches!(NewIp::read(wrong), Err(LinkRefusal::Msg(code, _)) if code == 400));
+        assert!(matches!(NewLinkIp::parse(wrong), Err(LinkApiError::Msg(code, _)) if code == 400));
     }
 
     #[test]
@@ -372,7 +389,7 @@ mod tests {
         let read = |seconds: i64, checks: &str| {
             let body =
                 format!(r#"{{"ip":"10.0.0.1/32","healthcheck_interval":{seconds},"checks":[{checks}]}}"#);
-            NewIp::read(body.as_bytes())
+            NewLinkIp::parse(body.as_bytes())
         };
         let check = r#"{"type":"TCP","host":"h","port":80}"#;
         // LINK's client sends 0 if no interval is given.
@@ -380,21 +397,21 @@ mod tests {
             [(0, Value::Null, None), (7, json!(7000), Some(7)), (3600, json!(3_600_000), Some(3600))]
         {
             let new = read(seconds, check).unwrap();
-            assert_eq!(new.item(ID)["checks"][0]["interval"], written, "{seconds}");
-            assert_eq!(new.added(ID).healthcheck_interval, shown, "{seconds}");
+            assert_eq!(new.to_item(ID)["checks"][0]["interval"], written, "{seconds}");
+            assert_eq!(new.to_response(ID).healthcheck_interval, shown, "{seconds}");
         }
         assert!(read(0, "").is_ok());
         assert!(read(7, "").is_ok(), "without checks, as LINK has it");
         for (seconds, checks) in [(-1, check), (3601, check)] {
             let refused = read(seconds, checks).unwrap_err();
-            let LinkRefusal::Msg(code, said) = refused else { panic!("{seconds}: {refused:?}") };
+            let LinkApiError::Msg(code, said) = refused else { panic!("{seconds}: {refused:?}") };
             assert!(code == 400 && said.starts_with("invalid healthcheck_interval"), "{seconds}: {said}");
         }
         // New checks run as often as the old ones.
         let text = r#"{"healthchecks":[{"type":"TCP","host":"x","port":1}]}"#;
         let mut item = config().systems[0].items[1].clone();
         item.checks[0].interval = Duration::from_secs(7);
-        let value = Checks::read(text.as_bytes()).unwrap().change(&item).unwrap();
+        let value = UpdateChecksRequest::parse(text.as_bytes()).unwrap().to_item_change(&item).unwrap();
         assert_eq!(value["checks"][0]["interval"], 7000);
     }
 
@@ -402,7 +419,7 @@ mod tests {
     fn addresses_of_the_cluster_are_assigned() {
         let config = config();
         for (address, assigned) in [("10.0.0.8", true), ("10.0.0.9", true), ("10.0.0.10", false)] {
-            assert_eq!(is_of(&config, address.parse().unwrap()), assigned, "{address}");
+            assert_eq!(is_item_address(&config, address.parse().unwrap()), assigned, "{address}");
         }
     }
 
@@ -410,13 +427,17 @@ mod tests {
     fn checks_are_replaced_as_a_whole_and_only_of_what_was_added_here() {
         let config = config();
         let [of_file, of_api] = &config.systems[0].items[..] else { panic!("two items") };
-        let checks = Checks::read(br#"{"healthchecks":[{"type":"TCP","host":"x","port":1}]}"#).unwrap();
-        assert_eq!(checks.change(of_file), None);
+        let checks =
+            UpdateChecksRequest::parse(br#"{"healthchecks":[{"type":"TCP","host":"x","port":1}]}"#).unwrap();
+        assert_eq!(checks.to_item_change(of_file), None);
         let change = json!({"checks": [{"type": "tcp", "host": "x", "port": 1}]});
-        assert_eq!(checks.change(of_api).map(Value::Object), Some(change));
-        assert_eq!(Checks::read(br#"{"checks":[]}"#).unwrap().checks, []);
+        assert_eq!(checks.to_item_change(of_api).map(Value::Object), Some(change));
+        assert_eq!(UpdateChecksRequest::parse(br#"{"checks":[]}"#).unwrap().checks, []);
         for body in ["", "{}", r#"{"healthchecks":{}}"#] {
-            assert!(matches!(Checks::read(body.as_bytes()), Err(LinkRefusal::Msg(..))), "{body}");
+            assert!(
+                matches!(UpdateChecksRequest::parse(body.as_bytes()), Err(LinkApiError::Msg(..))),
+                "{body}"
+            );
         }
     }
 

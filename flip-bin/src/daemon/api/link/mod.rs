@@ -16,7 +16,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use flip_core::Command;
-use flip_core::catalog::{Catalog, Edit, Key};
+use flip_core::catalog::{Catalog, CatalogKey, Edit};
 use flip_core::config::{Config, Item, SystemKind};
 use flip_core::event::ItemState;
 use flip_core::plan::WhatIf;
@@ -26,35 +26,35 @@ use serde_json::{Map, Value};
 use tokio::time::{Instant, timeout};
 use utoipa::{IntoParams, ToSchema};
 
-use super::Api;
-use super::edit::TIMEOUT;
-use super::error::{ApiError, Refusals};
-use super::guard::{Audited, Peer};
-use super::json::{self, AskedQuery, Name};
+use super::ApiState;
+use super::edit::DEFAULT_EDIT_TIMEOUT;
+use super::error::{ApiError, ErrorResponses};
+use super::guard::{ApiPeer, AuditResult};
+use super::json::{self, PathName, QueryParams};
 use super::status::current_status;
-use ip::{Checks, Envelope, Ip, Ips, NewIp};
+use ip::{LinkIp, LinkIpEnvelope, LinkIpList, NewLinkIp, UpdateChecksRequest};
 
 /// How long the holder of a removed IP may take to release it.
-const GONE: Duration = Duration::from_secs(60);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the status is checked if no change is reported.
-const LOOK: Duration = Duration::from_millis(100);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an edit waits for servers that may be down.
-const SPREAD: Duration = Duration::from_millis(500);
+const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an edit may take beyond its own limit.
-const MORE: Duration = Duration::from_secs(5);
+const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Selects the ip system.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct In {
+pub struct IpSystemQuery {
     /// Its name. Not needed if there is only one.
     pub system: Option<String>,
 }
 
 /// A refusal, in the form of LINK if it has one.
 #[derive(Debug)]
-pub enum LinkRefusal {
+pub enum LinkApiError {
     /// `{"msg": …}`.
     Msg(StatusCode, String),
     /// Plain text.
@@ -63,14 +63,14 @@ pub enum LinkRefusal {
     Flip(ApiError),
 }
 
-impl LinkRefusal {
-    fn bad(msg: &str) -> Self {
+impl LinkApiError {
+    fn bad_request(msg: &str) -> Self {
         Self::Msg(StatusCode::BAD_REQUEST, msg.to_owned())
     }
 
     /// The IP is on this server, or belongs to something else.
-    fn assigned() -> Self {
-        Self::bad("IP already assigned")
+    fn already_assigned() -> Self {
+        Self::bad_request("IP already assigned")
     }
 
     fn not_found() -> Self {
@@ -78,19 +78,19 @@ impl LinkRefusal {
     }
 }
 
-impl From<ApiError> for LinkRefusal {
+impl From<ApiError> for LinkApiError {
     fn from(error: ApiError) -> Self {
         Self::Flip(error)
     }
 }
 
-impl IntoResponse for LinkRefusal {
+impl IntoResponse for LinkApiError {
     fn into_response(self) -> Response {
         let (mut response, why) = match self {
             Self::Flip(error) => return error.into_response(),
             Self::Msg(status, msg) => {
                 let mut response = (status, serde_json::json!({ "msg": msg }).to_string()).into_response();
-                json::mark(&mut response);
+                json::set_content_type(&mut response);
                 (response, msg)
             }
             Self::Text(text) => {
@@ -98,20 +98,20 @@ impl IntoResponse for LinkRefusal {
                 ((StatusCode::INTERNAL_SERVER_ERROR, plain, text.clone()).into_response(), text)
             }
         };
-        response.extensions_mut().insert(Audited(Err(why)));
+        response.extensions_mut().insert(AuditResult(Err(why)));
         response
     }
 }
 
-fn audited(status: StatusCode, body: Option<Response>, what: String) -> Response {
+fn audited_response(status: StatusCode, body: Option<Response>, what: String) -> Response {
     let mut response = body.unwrap_or_else(|| ().into_response());
     *response.status_mut() = status;
-    response.extensions_mut().insert(Audited(Ok(what)));
+    response.extensions_mut().insert(AuditResult(Ok(what)));
     response
 }
 
 /// Returns the position of the ip system that the request means.
-fn system(config: &Config, asked: &In) -> Result<usize, ApiError> {
+fn find_ip_system(config: &Config, asked: &IpSystemQuery) -> Result<usize, ApiError> {
     let ip = |at: &usize| config.systems[*at].alive == flip_core::config::HANDLERS[0].0;
     let named = |at: &usize| asked.system.as_ref().is_none_or(|name| config.systems[*at].name == *name);
     let found: Vec<_> = (0..config.systems.len()).filter(ip).filter(named).collect();
@@ -131,22 +131,22 @@ fn system(config: &Config, asked: &In) -> Result<usize, ApiError> {
 /// All IPs, as they are on this server.
 #[utoipa::path(
     get, path = "/ips", tag = "link",
-    params(In),
-    responses((status = 200, body = Ips, description = "all IPs"), Refusals),
+    params(IpSystemQuery),
+    responses((status = 200, body = LinkIpList, description = "all IPs"), ErrorResponses),
 )]
 pub async fn list(
-    State(api): State<Api>,
-    AskedQuery(asked): AskedQuery<In>,
-) -> Result<Response, LinkRefusal> {
+    State(api): State<ApiState>,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
     let config = api.node.config();
-    let system = system(&config, &asked)?;
+    let system = find_ip_system(&config, &asked)?;
     let status = current_status(&api).await?;
-    Ok(json::written(move || Ok(json::response(&Ips::of(&config, system, &status)))).await?)
+    Ok(json::render_blocking(move || Ok(json::response(&LinkIpList::of(&config, system, &status)))).await?)
 }
 
 /// Returns whether the config says what the items of a system do without a quorum.
-fn says_isolated(catalog: &Catalog, system: &str) -> bool {
-    let said = catalog.value(&Key::System(system.to_owned()));
+fn sets_isolated_policy(catalog: &Catalog, system: &str) -> bool {
+    let said = catalog.value(&CatalogKey::System(system.to_owned()));
     said.is_some_and(|said| {
         serde_json::from_str::<Value>(&said).is_ok_and(|said| said.get("isolated").is_some())
     })
@@ -154,8 +154,8 @@ fn says_isolated(catalog: &Catalog, system: &str) -> bool {
 
 /// Returns the servers that were told to hold an IP of this API; none if nobody was, because an
 /// earlier release added it.
-fn told(catalog: &Catalog, config: &Config, system: &str, item: &Item) -> Option<Vec<String>> {
-    let first = || Some(vec![catalog.value(&Key::chosen(system, &item.name))?.to_string()]);
+fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Item) -> Option<Vec<String>> {
+    let first = || Some(vec![catalog.value(&CatalogKey::chosen(system, &item.name))?.to_string()]);
     ip::servers(config, item).or_else(first)
 }
 
@@ -163,43 +163,47 @@ fn told(catalog: &Catalog, config: &Config, system: &str, item: &Item) -> Option
 /// it before, it may be on those that were told from then on, and on no other one.
 #[utoipa::path(
     post, path = "/ips", tag = "link",
-    params(In),
-    request_body = NewIp,
-    responses((status = 201, body = ip::Added, description = "the IP that was added"), Refusals),
+    params(IpSystemQuery),
+    request_body = NewLinkIp,
+    responses((status = 201, body = ip::AddIpResponse, description = "the IP that was added"), ErrorResponses),
 )]
 pub async fn add(
-    State(api): State<Api>,
-    AskedQuery(asked): AskedQuery<In>,
+    State(api): State<ApiState>,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
     request: Request,
-) -> Result<Response, LinkRefusal> {
-    let mut new = NewIp::read(&json::body(request).await?)?;
-    let (id, done) = add_here(&api, &asked, &mut new).await?;
-    Ok(audited(StatusCode::CREATED, Some(json::response(&new.added(&id))), done))
+) -> Result<Response, LinkApiError> {
+    let mut new = NewLinkIp::parse(&json::read_body(request).await?)?;
+    let (id, done) = add_to_this_server(&api, &asked, &mut new).await?;
+    Ok(audited_response(StatusCode::CREATED, Some(json::response(&new.to_response(&id))), done))
 }
 
 /// Lets this server hold an IP. Returns its id, and the result for the log. If the IP is there
 /// already, `new` gets the checks that it has.
-async fn add_here(api: &Api, asked: &In, new: &mut NewIp) -> Result<(String, String), LinkRefusal> {
+async fn add_to_this_server(
+    api: &ApiState,
+    asked: &IpSystemQuery,
+    new: &mut NewLinkIp,
+) -> Result<(String, String), LinkApiError> {
     let config = api.node.config();
-    let system = system(&config, asked)?;
+    let system = find_ip_system(&config, asked)?;
     let address = new.net.addr();
     let (me, takes_part) = (config.my().id.clone(), config.takes_part(config.me, system));
     let name = config.systems[system].name.clone();
-    if let Some(item) = ip::posted(&config, system, address).filter(|_| takes_part)
+    if let Some(item) = ip::find_api_item(&config, system, address).filter(|_| takes_part)
         && let Some(catalog) = api.node.catalog().await.ok()
-        && let Some(mut servers) = told(&catalog, &config, &name, item)
+        && let Some(mut servers) = assigned_servers(&catalog, &config, &name, item)
         && !servers.contains(&me)
     {
         let status = current_status(api).await?;
         if let Some(old) = status.members.iter().find(|member| member.older_release) {
-            return Err(LinkRefusal::bad(&format!(
+            return Err(LinkApiError::bad_request(&format!(
                 "IP already assigned. Another server may have it too when {} runs a newer release of flip",
                 old.id
             )));
         }
         let checks = ip::checks(item);
         if !new.checks.iter().all(|check| checks.contains(check)) {
-            return Err(LinkRefusal::bad(&format!(
+            return Err(LinkApiError::bad_request(&format!(
                 "{} has other health checks on {}. flip runs the same checks on all hosts: change them there first",
                 new.net,
                 servers.join(", ")
@@ -209,27 +213,28 @@ async fn add_here(api: &Api, asked: &In, new: &mut NewIp) -> Result<(String, Str
         servers.push(me);
         let mut change = Map::from_iter([("servers".to_owned(), servers.into())]);
         // LINK promises that one of them always has the IP.
-        if !says_isolated(&catalog, &name) {
+        if !sets_isolated_policy(&catalog, &name) {
             change.insert("isolated".to_owned(), "take".into());
         }
         let item = item.name.clone();
-        let done = edited(api, vec![Edit::ChangeItem { system: name, item: item.clone(), change }]).await?;
+        let done =
+            submit_edits(api, vec![Edit::ChangeItem { system: name, item: item.clone(), change }]).await?;
         return Ok((item, done));
     }
     let here = tokio::task::spawn_blocking(move || {
         let interfaces = flip_systems::interfaces().unwrap_or_default();
         interfaces.iter().flat_map(|interface| &interface.addresses).any(|net| net.addr() == address)
     });
-    if ip::is_of(&config, address) || here.await.unwrap_or(false) {
-        return Err(LinkRefusal::assigned());
+    if ip::is_item_address(&config, address) || here.await.unwrap_or(false) {
+        return Err(LinkApiError::already_assigned());
     }
     let id = ip::new_id();
     // Nothing else, so that servers of every release can read it.
-    let mut edits = vec![Edit::SetItem { system: name.clone(), value: new.item(&id), new: true }];
+    let mut edits = vec![Edit::SetItem { system: name.clone(), value: new.to_item(&id), new: true }];
     if takes_part && config.systems[system].kind == SystemKind::Shard {
         edits.push(Edit::MoveItem { system: name, item: id.clone(), to: me });
     }
-    let done = edited(api, edits).await?;
+    let done = submit_edits(api, edits).await?;
     Ok((id, done))
 }
 
@@ -237,22 +242,22 @@ async fn add_here(api: &Api, asked: &In, new: &mut NewIp) -> Result<(String, Str
 /// server does not hold it.
 #[utoipa::path(
     delete, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), In),
-    responses((status = 204, description = "done"), Refusals),
+    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    responses((status = 204, description = "done"), ErrorResponses),
 )]
 pub async fn remove(
-    State(api): State<Api>,
-    Name(id): Name,
-    AskedQuery(asked): AskedQuery<In>,
-) -> Result<Response, LinkRefusal> {
+    State(api): State<ApiState>,
+    PathName(id): PathName,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
     let config = api.node.config();
-    let system = system(&config, &asked)?;
-    let item = ip::find(&config, system, &id).ok_or_else(LinkRefusal::not_found)?;
+    let system = find_ip_system(&config, &asked)?;
+    let item = ip::find(&config, system, &id).ok_or_else(LinkApiError::not_found)?;
     let found = &config.systems[system].items[item];
     let me = config.my().id.clone();
     let mut others = ip::servers(&config, found).unwrap_or_default();
     if !others.is_empty() && !others.contains(&me) {
-        return Err(LinkRefusal::not_found());
+        return Err(LinkApiError::not_found());
     }
     others.retain(|server| *server != me);
     let stays = !others.is_empty();
@@ -263,22 +268,22 @@ pub async fn remove(
     } else {
         Edit::RemoveItem { system: system.clone(), item: item.clone() }
     };
-    let done = edited(&api, vec![edit]).await?;
-    let mut changes = api.changes.clone();
-    let end = Instant::now() + GONE;
+    let done = submit_edits(&api, vec![edit]).await?;
+    let mut changes = api.status_updates.clone();
+    let end = Instant::now() + RELEASE_TIMEOUT;
     loop {
         let mut holders = holders(&*current_status(&api).await?, &system, &item);
         holders.retain(|holder| !stays || *holder == me);
         if holders.is_empty() {
-            return Ok(audited(StatusCode::NO_CONTENT, None, done));
+            return Ok(audited_response(StatusCode::NO_CONTENT, None, done));
         }
         if Instant::now() >= end {
-            return Err(LinkRefusal::Text(format!(
-                "removed, but after {GONE:?} still on {}",
+            return Err(LinkApiError::Text(format!(
+                "removed, but after {RELEASE_TIMEOUT:?} still on {}",
                 holders.join(", ")
             )));
         }
-        let _ = timeout(LOOK, changes.changed()).await;
+        let _ = timeout(STATUS_POLL_INTERVAL, changes.changed()).await;
     }
 }
 
@@ -300,28 +305,28 @@ fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
 /// One IP.
 #[utoipa::path(
     get, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), In),
+    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
     responses(
         (
             status = 200,
-            body = Ip,
+            body = LinkIp,
             description = "the IP; LINK's own client gets it as `{\"ip\": …}`",
         ),
-        Refusals,
+        ErrorResponses,
     ),
 )]
 pub async fn get(
-    State(api): State<Api>,
-    Extension(peer): Extension<Peer>,
-    Name(id): Name,
-    AskedQuery(asked): AskedQuery<In>,
+    State(api): State<ApiState>,
+    Extension(peer): Extension<ApiPeer>,
+    PathName(id): PathName,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
     headers: HeaderMap,
-) -> Result<Response, LinkRefusal> {
-    let (config, system, item) = meant(&api, &asked, &id)?;
+) -> Result<Response, LinkApiError> {
+    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
     let status = current_status(&api).await?;
-    let ip = Ip::of(&config, system, item, &status);
-    Ok(if matches!(peer, Peer::Remote { .. }) && is_links_client(&headers) {
-        json::response(&Envelope { ip })
+    let ip = LinkIp::of(&config, system, item, &status);
+    Ok(if matches!(peer, ApiPeer::Remote { .. }) && is_links_client(&headers) {
+        json::response(&LinkIpEnvelope { ip })
     } else {
         json::response(&ip)
     })
@@ -341,7 +346,8 @@ fn is_links_client(headers: &HeaderMap) -> bool {
 
 /// The version of the daemon.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Version {
+#[schema(as = Version)]
+pub struct VersionResponse {
     /// The version of flip, in the place of LINK's.
     pub version: &'static str,
 }
@@ -349,146 +355,152 @@ pub struct Version {
 /// The version of the daemon.
 #[utoipa::path(
     get, path = "/version", tag = "link",
-    responses((status = 200, body = Version, description = "the version"), Refusals),
+    responses((status = 200, body = VersionResponse, description = "the version"), ErrorResponses),
 )]
 pub async fn version() -> Response {
-    json::response(&Version { version: env!("CARGO_PKG_VERSION") })
+    json::response(&VersionResponse { version: env!("CARGO_PKG_VERSION") })
 }
 
 /// Returns the config, and the positions of the system and the item that the request means.
-fn meant(api: &Api, asked: &In, id: &str) -> Result<(Arc<Config>, usize, usize), LinkRefusal> {
+fn find_requested_item(
+    api: &ApiState,
+    asked: &IpSystemQuery,
+    id: &str,
+) -> Result<(Arc<Config>, usize, usize), LinkApiError> {
     let config = api.node.config();
-    let system = system(&config, asked)?;
+    let system = find_ip_system(&config, asked)?;
     if !ip::is_id(id) {
-        return Err(LinkRefusal::bad("invalid ID"));
+        return Err(LinkApiError::bad_request("invalid ID"));
     }
-    let item = ip::find(&config, system, id).ok_or_else(LinkRefusal::not_found)?;
+    let item = ip::find(&config, system, id).ok_or_else(LinkApiError::not_found)?;
     Ok((config, system, item))
 }
 
 /// Moves an IP from this server to another one, where it stays.
 #[utoipa::path(
     post, path = "/ips/{id}/failover", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), In),
-    responses((status = 204, description = "done"), Refusals),
+    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    responses((status = 204, description = "done"), ErrorResponses),
 )]
 pub async fn failover(
-    State(api): State<Api>,
-    Name(id): Name,
-    AskedQuery(asked): AskedQuery<In>,
-) -> Result<Response, LinkRefusal> {
-    let (config, system, item) = meant(&api, &asked, &id)?;
+    State(api): State<ApiState>,
+    PathName(id): PathName,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
+    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
     let (system, item) =
         (config.systems[system].name.clone(), config.systems[system].items[item].name.clone());
     let me = config.my().id.clone();
     if !holders(&*current_status(&api).await?, &system, &item).contains(&me) {
-        return Err(LinkRefusal::bad("this node is not master of this endpoint"));
+        return Err(LinkApiError::bad_request("this node is not master of this endpoint"));
     }
     // The rules choose the server: the one that would get the item if this server were drained.
     let plan = api.node.plan(vec![WhatIf::Drain(me)]).await.map_err(ApiError::from)?;
     let moved = plan.moves.iter().find(|one| one.item.system == system && one.item.item == item);
     let Some(to) = moved.and_then(|one| one.to.first()).cloned() else {
-        return Err(LinkRefusal::bad("no other nodes are listening for this endpoint"));
+        return Err(LinkApiError::bad_request("no other nodes are listening for this endpoint"));
     };
-    let done = edited(&api, vec![Edit::MoveItem { system, item, to }]).await?;
-    Ok(audited(StatusCode::NO_CONTENT, None, done))
+    let done = submit_edits(&api, vec![Edit::MoveItem { system, item, to }]).await?;
+    Ok(audited_response(StatusCode::NO_CONTENT, None, done))
 }
 
 /// Lets this server try at once to get an IP that it could not get before. It takes one that nobody
 /// has without being asked.
 #[utoipa::path(
     post, path = "/ips/{id}/lock", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), In),
-    responses((status = 204, description = "it tries, if the IP is free"), Refusals),
+    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    responses((status = 204, description = "it tries, if the IP is free"), ErrorResponses),
 )]
 pub async fn lock(
-    State(api): State<Api>,
-    Name(id): Name,
-    AskedQuery(asked): AskedQuery<In>,
-) -> Result<Response, LinkRefusal> {
-    let (config, system, item) = meant(&api, &asked, &id)?;
+    State(api): State<ApiState>,
+    PathName(id): PathName,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
+) -> Result<Response, LinkApiError> {
+    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
     let item = config.systems[system].items[item].name.clone();
     // A refusal says that nothing has failed here.
     let done = api.node.command(Command::Retry { item }).await.unwrap_or_else(|refusal| refusal.to_string());
-    Ok(audited(StatusCode::NO_CONTENT, None, done))
+    Ok(audited_response(StatusCode::NO_CONTENT, None, done))
 }
 
 /// Replaces the checks of an IP that was added by this API.
 #[utoipa::path(
     patch, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), In),
-    request_body = Checks,
-    responses((status = 200, body = Ip, description = "the IP with its new checks"), Refusals),
+    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    request_body = UpdateChecksRequest,
+    responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
 pub async fn patch(
-    State(api): State<Api>,
-    Name(id): Name,
-    AskedQuery(asked): AskedQuery<In>,
+    State(api): State<ApiState>,
+    PathName(id): PathName,
+    QueryParams(asked): QueryParams<IpSystemQuery>,
     request: Request,
-) -> Result<Response, LinkRefusal> {
-    let checks = Checks::read(&json::body(request).await?)?;
+) -> Result<Response, LinkApiError> {
+    let checks = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
     let (ip, done) = replace_checks(&api, &asked, &id, checks).await?;
-    Ok(audited(StatusCode::OK, Some(json::response(&ip)), done))
+    Ok(audited_response(StatusCode::OK, Some(json::response(&ip)), done))
 }
 
 /// Replaces the checks of an IP. Returns it with them, and the result for the log.
 async fn replace_checks(
-    api: &Api,
-    asked: &In,
+    api: &ApiState,
+    asked: &IpSystemQuery,
     id: &str,
-    checks: Checks,
-) -> Result<(Ip, String), LinkRefusal> {
-    let (config, at, item) = meant(api, asked, id)?;
-    let Some(change) = checks.change(&config.systems[at].items[item]) else {
+    checks: UpdateChecksRequest,
+) -> Result<(LinkIp, String), LinkApiError> {
+    let (config, at, item) = find_requested_item(api, asked, id)?;
+    let Some(change) = checks.to_item_change(&config.systems[at].items[item]) else {
         let msg = "this IP was not made by this API: change its checks where it was made";
-        return Err(LinkRefusal::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
+        return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
     };
     let name = config.systems[at].items[item].name.clone();
     let edit = Edit::ChangeItem { system: config.systems[at].name.clone(), item: name, change };
-    let done = edited(api, vec![edit]).await?;
+    let done = submit_edits(api, vec![edit]).await?;
     let status = current_status(api).await?;
-    let shown = Ip::of(&config, at, item, &status);
+    let shown = LinkIp::of(&config, at, item, &status);
     let healthcheck_interval = checks.interval.seconds().or(shown.healthcheck_interval);
-    Ok((Ip { healthcheck_interval, checks: checks.checks, ..shown }, done))
+    Ok((LinkIp { healthcheck_interval, checks: checks.checks, ..shown }, done))
 }
 
 /// Replaces the checks of an IP that was added by this API, as PATCH does.
 #[utoipa::path(
     put, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), In),
-    request_body = Checks,
-    responses((status = 200, body = Ip, description = "the IP with its new checks"), Refusals),
+    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    request_body = UpdateChecksRequest,
+    responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
 pub async fn put(
-    api: State<Api>,
-    id: Name,
-    asked: AskedQuery<In>,
+    api: State<ApiState>,
+    id: PathName,
+    asked: QueryParams<IpSystemQuery>,
     request: Request,
-) -> Result<Response, LinkRefusal> {
+) -> Result<Response, LinkApiError> {
     patch(api, id, asked, request).await
 }
 
 /// Waits until all servers have the edits of this one. Tools of LINK ask one host after another,
 /// and each has to know what the last one was told.
-async fn spread(api: &Api) {
-    let mut changes = api.changes.clone();
+async fn wait_for_replication(api: &ApiState) {
+    let mut changes = api.status_updates.clone();
     while current_status(api)
         .await
         .is_ok_and(|status| status.catalog.as_ref().is_some_and(|catalog| catalog.pushes > 0))
     {
-        let _ = timeout(LOOK, changes.changed()).await;
+        let _ = timeout(STATUS_POLL_INTERVAL, changes.changed()).await;
     }
 }
 
 /// Edits the catalog. Errors are plain text, as LINK sends them.
-async fn edited(api: &Api, edits: Vec<Edit>) -> Result<String, LinkRefusal> {
-    let command = Command::Edit { edits, local: false, force: false, timeout: TIMEOUT };
-    match timeout(TIMEOUT + MORE, api.node.command(command)).await {
+async fn submit_edits(api: &ApiState, edits: Vec<Edit>) -> Result<String, LinkApiError> {
+    let command = Command::Edit { edits, local: false, force: false, timeout: DEFAULT_EDIT_TIMEOUT };
+    match timeout(DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN, api.node.command(command)).await {
         Ok(Ok(done)) => {
-            let _ = timeout(SPREAD, spread(api)).await;
+            let _ = timeout(REPLICATION_TIMEOUT, wait_for_replication(api)).await;
             Ok(done)
         }
-        Ok(Err(refusal)) => Err(LinkRefusal::Text(refusal.to_string())),
-        Err(_) => Err(LinkRefusal::Text(ApiError::late(TIMEOUT + MORE).message)),
+        Ok(Err(refusal)) => Err(LinkApiError::Text(refusal.to_string())),
+        Err(_) => {
+            Err(LinkApiError::Text(ApiError::timed_out(DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN).message))
+        }
     }
 }

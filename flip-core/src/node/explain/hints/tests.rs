@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::io::Input;
-use crate::node::cluster::tests::ClusterWorld;
+use crate::node::replica::tests::ClusterWorld;
 use crate::report::status::Status;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ fn with_two_of_three_dead_it_is_clear_what_is_lost_and_how_to_go_on() {
     assert_eq!((shown.live, shown.has_quorum), (1, false));
     let y = &shown.items[1];
     assert_eq!((&y.item[..], y.holders.len(), &y.silent_on[..]), ("y", 0, &["b".to_owned()][..]));
-    assert!(shown.troubles().any(|trouble| trouble == "y was on b, which does not answer"));
+    assert!(shown.problems().any(|trouble| trouble == "y was on b, which does not answer"));
     let expected = "no quorum: 1 of 3 voters is up, and 2 are needed; b and c do not answer. y was there, and was \
                     probably lost with them. Start them, or mend the network. If b and c are gone for good, run \
                     `flip server remove b c --force`. Changes that only they had saved are lost then";
@@ -67,9 +67,9 @@ fn a_server_that_was_stopped_and_forgotten_is_a_trouble() {
     world.run(SECOND * 5);
     world.feed(1, Input::Leave);
     world.run(SECOND * 5);
-    assert!(status(&world, 0).healthy(), "{:?}", status(&world, 0).troubles().next());
+    assert!(status(&world, 0).healthy(), "{:?}", status(&world, 0).problems().next());
     world.run(SECOND * 60 * 15);
-    let troubles: Vec<_> = status(&world, 0).troubles().collect();
+    let troubles: Vec<_> = status(&world, 0).problems().collect();
     let forgotten = "(b: stopped over 15 minutes ago; there: systemctl enable --now flip)";
     assert!(troubles.iter().any(|trouble| trouble.contains(forgotten)), "{troubles:?}");
 }

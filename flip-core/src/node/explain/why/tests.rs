@@ -4,11 +4,11 @@ use std::time::Duration;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::limits;
-use crate::config::{Config, Isolated, Release};
+use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
 use crate::io::{Command, Input};
 use crate::node::channel::history::PastMove;
 use crate::placement::plan::WhatIf;
-use crate::report::why::{Because, Obstacle, Wait, What, Why};
+use crate::report::why::{ItemExplanation, MoveKind, PlacementObstacle, PlacementReason, WaitReason};
 use crate::testing;
 use crate::testing::cluster::{CheckAnswer, MS, TestCluster};
 
@@ -17,15 +17,15 @@ fn plain(config: &mut Config) {
     config.systems[0].items = testing::items(3);
 }
 
-fn why(cluster: &TestCluster, node: usize, item: &str) -> Why {
+fn why(cluster: &TestCluster, node: usize, item: &str) -> ItemExplanation {
     cluster.nodes[node].explain(item, cluster.now).unwrap()
 }
 
-fn against(why: &Why, server: &str) -> Vec<Obstacle> {
+fn against(why: &ItemExplanation, server: &str) -> Vec<PlacementObstacle> {
     why.servers.iter().find(|one| one.server == server).unwrap().against.clone()
 }
 
-fn moves(why: &Why) -> Vec<(String, What, Option<String>)> {
+fn moves(why: &ItemExplanation) -> Vec<(String, MoveKind, Option<String>)> {
     why.moves.iter().map(|m| (m.server.clone(), m.what, m.trigger.clone())).collect()
 }
 
@@ -53,17 +53,17 @@ fn at_rest_an_item_is_at_home_and_nothing_is_in_between() {
         let home = why.home.clone().unwrap();
         assert_eq!((home.server.as_str(), home.place, home.preferred), ("b", 2, false));
         assert_eq!(home.dealt_over, ["a", "b", "c"]);
-        assert_eq!((why.because, why.wanted.clone()), (Because::Home, vec!["b".to_owned()]));
+        assert_eq!((why.because, why.wanted.clone()), (PlacementReason::Home, vec!["b".to_owned()]));
         assert!(why.servers.iter().all(|one| one.eligible && one.against.is_empty() && one.items == 1));
         assert_eq!((&why.waits[..], why.lease.clone(), &why.cases[..]), (&[][..], None, &[][..]));
         assert_eq!(why.holders.len(), 1);
         assert_eq!(
             moves(&why).last().map(|(server, what, _)| (server.as_str(), *what)),
-            Some(("b", What::Came))
+            Some(("b", MoveKind::Came))
         );
         // It survives serialization unchanged.
         let json = serde_json::to_string(&why).unwrap();
-        assert_eq!(serde_json::from_str::<Why>(&json).unwrap(), why);
+        assert_eq!(serde_json::from_str::<ItemExplanation>(&json).unwrap(), why);
     }
     let node = &cluster.nodes[0];
     assert!(node.explain("nope", cluster.now).unwrap_err().contains("no item nope"));
@@ -84,7 +84,7 @@ fn of_a_death_it_names_the_voters_and_the_move() {
     for _ in 0..1000 {
         cluster.run(MS(1));
         let why = why(&cluster, 0, "1");
-        if let Some(Wait::Case { server, quorum, .. }) = why.waits.first() {
+        if let Some(WaitReason::Case { server, quorum, .. }) = why.waits.first() {
             assert_eq!((server.as_str(), *quorum, why.cases[0].server.as_str()), ("b", 2, "b"));
             seen = Some(why);
             break;
@@ -94,14 +94,14 @@ fn of_a_death_it_names_the_voters_and_the_move() {
     assert!(seen.is_some(), "there was a case");
     cluster.run(MS(2000));
     let why = why(&cluster, 0, "1");
-    let [Obstacle::Down { voters, .. }] = &against(&why, "b")[..] else { panic!("{why:?}") };
+    let [PlacementObstacle::Down { voters, .. }] = &against(&why, "b")[..] else { panic!("{why:?}") };
     assert_eq!(voters.iter().map(String::as_str).collect::<BTreeSet<_>>(), BTreeSet::from(["a", "c"]));
-    assert_eq!(why.because, Because::Fewest);
+    assert_eq!(why.because, PlacementReason::Fewest);
     assert!(why.waits.is_empty(), "{:?}", why.waits);
     let last: Vec<_> = moves(&why).into_iter().rev().take(2).collect();
     let holder = why.wanted[0].clone();
-    assert_eq!(last[0], (holder, What::Came, Some("failover".to_owned())));
-    assert_eq!((last[1].0.as_str(), last[1].1), ("b", What::Died));
+    assert_eq!(last[0], (holder, MoveKind::Came, Some("failover".to_owned())));
+    assert_eq!((last[1].0.as_str(), last[1].1), ("b", MoveKind::Died));
 }
 
 #[test]
@@ -118,17 +118,17 @@ fn every_reason_against_a_server_is_named() {
     cluster.answers[0] = CheckAnswer::Sick;
     cluster.run(MS(6000));
     let here = why(&cluster, 0, "0");
-    assert_eq!(against(&here, "c"), [Obstacle::Drained]);
-    assert_eq!(against(&here, "b"), [Obstacle::Inactive { reasons: vec!["disk".into()] }]);
-    let [Obstacle::Unhealthy { checks, trouble: None }] = &against(&here, "a")[..] else {
+    assert_eq!(against(&here, "c"), [PlacementObstacle::Drained]);
+    assert_eq!(against(&here, "b"), [PlacementObstacle::Inactive { reasons: vec!["disk".into()] }]);
+    let [PlacementObstacle::Unhealthy { checks, trouble: None }] = &against(&here, "a")[..] else {
         panic!("{here:?}")
     };
     assert_eq!(checks[0].error.as_deref(), Some("no answer"));
     assert!(here.servers.iter().all(|one| !one.eligible), "{here:?}");
-    assert_eq!((here.because, &here.waits[..]), (Because::Nobody, &[Wait::NobodyMay][..]));
+    assert_eq!((here.because, &here.waits[..]), (PlacementReason::Nobody, &[WaitReason::NobodyMay][..]));
     // Another server knows only that the checks failed, not their errors.
     let there = why(&cluster, 1, "0");
-    assert_eq!(against(&there, "a"), [Obstacle::Unhealthy { checks: Vec::new(), trouble: None }]);
+    assert_eq!(against(&there, "a"), [PlacementObstacle::Unhealthy { checks: Vec::new(), trouble: None }]);
     // Items without that check may still go to a.
     assert_eq!(why(&cluster, 1, "1").wanted, ["a"]);
     let trouble = Some("eth0 has no carrier".to_owned());
@@ -136,7 +136,7 @@ fn every_reason_against_a_server_is_named() {
     cluster.feed(0, Input::Usable { item, trouble: trouble.clone() });
     cluster.run(MS(100));
     let ground = why(&cluster, 0, "1");
-    assert_eq!(against(&ground, "a"), [Obstacle::Unhealthy { checks: Vec::new(), trouble }]);
+    assert_eq!(against(&ground, "a"), [PlacementObstacle::Unhealthy { checks: Vec::new(), trouble }]);
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn without_a_quorum_it_says_so() {
     cluster.run(MS(3000));
     let lost = why(&cluster, 0, "1");
     assert!(
-        lost.waits.iter().any(|wait| matches!(wait, Wait::Case { server, .. } if server == "b")),
+        lost.waits.iter().any(|wait| matches!(wait, WaitReason::Case { server, .. } if server == "b")),
         "{lost:?}"
     );
     assert!(lost.cases.iter().all(|case| case.abstains && case.ballots.is_empty()), "{:?}", lost.cases);
@@ -167,7 +167,7 @@ fn what_its_home_cannot_hold_is_well_elsewhere() {
         let why = why(&cluster, node, "0");
         assert!(why.waits.is_empty() && why.wanted != ["a"], "{why:?}");
         let status = cluster.nodes[node].status(cluster.now);
-        assert!(status.healthy(), "{:?}", status.troubles().collect::<Vec<_>>());
+        assert!(status.healthy(), "{:?}", status.problems().collect::<Vec<_>>());
     }
 }
 
@@ -175,8 +175,8 @@ fn what_its_home_cannot_hold_is_well_elsewhere() {
 fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
     let mut cluster = TestCluster::new("abc", |config| {
         plain(config);
-        config.systems[0].release = Release::Hook;
-        config.systems[0].items[1].policy.isolated = Isolated::Drop;
+        config.systems[0].release = ReleaseMechanism::Hook;
+        config.systems[0].items[1].policy.isolated = IsolationPolicy::Drop;
     });
     // Voters promise nothing for a while after their start.
     cluster.run(MS(100));
@@ -199,7 +199,11 @@ fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
             let why = why(&cluster, node, "1");
             let lease = why.lease.clone().unwrap();
             if !lease.refused.is_empty() {
-                assert!(why.waits.iter().any(|wait| matches!(wait, Wait::Lease { .. })), "{:?}", why.waits);
+                assert!(
+                    why.waits.iter().any(|wait| matches!(wait, WaitReason::Lease { .. })),
+                    "{:?}",
+                    why.waits
+                );
                 assert!(lease.claimed && lease.held_for_ms.is_none() && lease.refused[0].for_ms > 0);
                 refused = Some(lease);
             }
@@ -230,7 +234,7 @@ fn a_hook_that_fails_and_what_runs_are_named() {
     }
     let runs = node.explain("0", now).unwrap();
     assert!(
-        matches!(&runs.waits[..], [Wait::HookRuns { action, .. }] if action == "alive"),
+        matches!(&runs.waits[..], [WaitReason::HookRuns { action, .. }] if action == "alive"),
         "{:?}",
         runs.waits
     );
@@ -238,7 +242,11 @@ fn a_hook_that_fails_and_what_runs_are_named() {
     node.handle(Input::HookDone { hook: hook.unwrap(), result: Err(error.clone()) }, now);
     let failed = node.explain("0", now).unwrap();
     assert_eq!(failed.failure.as_ref().map(|failure| failure.error.clone()), Some(error));
-    assert!(matches!(&failed.waits[..], [Wait::Retry { in_ms, .. }] if *in_ms > 0), "{:?}", failed.waits);
+    assert!(
+        matches!(&failed.waits[..], [WaitReason::Retry { in_ms, .. }] if *in_ms > 0),
+        "{:?}",
+        failed.waits
+    );
 }
 
 #[test]
@@ -267,15 +275,18 @@ fn what_it_remembers_is_bounded() {
         cluster.run(MS(500));
     }
     let why = why(&cluster, 0, "0");
-    assert_eq!(why.moves.len(), limits::MOVES_SHOWN);
+    assert_eq!(why.moves.len(), limits::MAX_MOVES_SHOWN);
     let causes: BTreeSet<_> = why.moves.iter().filter_map(|m| m.trigger.clone()).collect();
     assert!(causes.contains("drain") && causes.contains("failback"), "{causes:?}");
     assert!(why.moves.is_sorted_by_key(|m| std::cmp::Reverse(m.ago_ms)), "{:?}", why.moves);
     let history = &mut cluster.nodes[0].parts.base.cx.history;
-    for n in 0..2 * limits::MOVES.max(limits::REFUSALS_KEPT) {
+    for n in 0..2 * limits::MOVE_HISTORY_LEN.max(limits::LEASE_REFUSAL_HISTORY_LEN) {
         let (item, server, at) = (ItemId(n as u64), ShortId(1), cluster.now);
-        history.moved(PastMove { item, server, what: What::Came, trigger: None, at });
-        history.answered(item, server, Some(Duration::from_secs(9)), at);
+        history.record_move(PastMove { item, server, kind: MoveKind::Came, trigger: None, at });
+        history.record_claim_response(item, server, Some(Duration::from_secs(9)), at);
     }
-    assert_eq!((history.moves.len(), history.refused.len()), (limits::MOVES, limits::REFUSALS_KEPT));
+    assert_eq!(
+        (history.moves.len(), history.refused_leases.len()),
+        (limits::MOVE_HISTORY_LEN, limits::LEASE_REFUSAL_HISTORY_LEN)
+    );
 }

@@ -41,15 +41,15 @@ use crate::base::fitness::Fitness;
 use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::translation::Translation;
-use crate::config::{Check, Config, Isolated, SystemKind, WhenAllFail};
+use crate::config::index_map::IndexMap;
+use crate::config::{Check, Config, IsolationPolicy, SystemKind, WhenAllFail};
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 
 /// All checks that this node runs.
 #[derive(Debug, Default)]
-pub(crate) struct Health {
-    probes: Vec<Probe>,
+pub(crate) struct HealthChecks {
+    trackers: Vec<CheckTracker>,
     /// By system, the checks of the whole system.
     systems: Vec<Range<usize>>,
     /// By system, then by item, the checks of the single item.
@@ -60,18 +60,18 @@ pub(crate) struct Health {
     waiting: VecDeque<usize>,
     next_id: u64,
     /// Some item of the config has a health check.
-    any: bool,
+    has_checks: bool,
     /// This node has just started.
-    young: bool,
+    warming_up: bool,
 }
 
 /// A check and its results.
 #[derive(Debug)]
-struct Probe {
+struct CheckTracker {
     at: CheckRef,
     spec: Check,
     /// The item without which nobody answers it.
-    asks: Option<usize>,
+    required_item: Option<usize>,
     state: Fitness,
     since: Time,
     /// Successes in a row, if the last result was one.
@@ -81,44 +81,45 @@ struct Probe {
     /// The error of the last failure, and its time.
     error: Option<(String, Time)>,
     /// Runs in a row that could not ask, if the last one could not.
-    unanswered: u32,
+    inconclusive_runs: u32,
     /// A run could ask.
-    answered: bool,
+    ever_conclusive: bool,
     /// How many times it became unhealthy after it had been healthy, and the last time.
-    falls: (u32, Time),
+    flaps: (u32, Time),
     /// Since when it has succeeded again without counting as healthy yet.
-    returning: Option<Time>,
-    run: Option<Run>,
+    recovering_since: Option<Time>,
+    run: Option<RunningCheck>,
 }
 
-impl Probe {
+impl CheckTracker {
     /// Returns whether it has said nothing of the service so far, and probably never will. Without
     /// an answer about a role, an item might come to a standby.
-    fn is_mute(&self) -> bool {
-        !self.answered && self.unanswered >= self.spec.fall && !self.spec.looks_for_role()
+    fn is_never_conclusive(&self) -> bool {
+        !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.looks_for_role()
     }
 
     /// Returns for how long it has to succeed before it counts as healthy again.
-    fn damping(&self, mature: Duration, now: Time) -> Duration {
-        let (falls, last) = self.falls;
+    fn hold_down(&self, mature: Duration, now: Time) -> Duration {
+        let (falls, last) = self.flaps;
         // A role that comes back is not a flicker, and nobody else has it.
-        if falls < 2 || now.since(last) >= limits::FLAP_MEMORY || self.spec.looks_for_role() {
+        if falls < 2 || now.since(last) >= limits::FLAP_WINDOW || self.spec.looks_for_role() {
             return Duration::ZERO;
         }
-        (mature.max(limits::CHECK_MATURE) * 2u32.pow((falls - 1).min(16))).min(limits::MATURE_MAX)
+        (mature.max(limits::CHECK_HOLD_DOWN_PERIOD) * 2u32.pow((falls - 1).min(16)))
+            .min(limits::MAX_HOLD_DOWN_PERIOD)
     }
 }
 
 /// A run of a check that has not ended.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Run {
+pub(crate) struct RunningCheck {
     id: u64,
     since: Time,
     /// This node was stopped meanwhile, so the result does not count.
-    void: bool,
+    invalidated: bool,
 }
 
-impl Health {
+impl HealthChecks {
     /// Returns the checks of a config, none of which has run.
     pub(crate) fn new(config: &Config, now: Time) -> Self {
         let mut health = Self { next_id: 1, ..Self::default() };
@@ -133,25 +134,25 @@ impl Health {
                 item.map_or(0..spec.items.len(), |item| item..item + 1).find(has)
             };
             let mut add = |item: Option<usize>, checks: &[Check]| {
-                health.any |= !checks.is_empty();
-                let begin = health.probes.len();
+                health.has_checks |= !checks.is_empty();
+                let begin = health.trackers.len();
                 let specs = checks.iter().enumerate().filter(|_| mine);
-                health.probes.extend(specs.map(|(check, spec)| Probe {
+                health.trackers.extend(specs.map(|(check, spec)| CheckTracker {
                     at: CheckRef { system, item, check },
-                    asks: asked(item, spec),
+                    required_item: asked(item, spec),
                     spec: spec.clone(),
                     state: Fitness::Unproven,
                     since: now,
                     successes: 0,
                     failures: 0,
                     error: None,
-                    unanswered: 0,
-                    answered: false,
-                    falls: (0, now),
-                    returning: None,
+                    inconclusive_runs: 0,
+                    ever_conclusive: false,
+                    flaps: (0, now),
+                    recovering_since: None,
                     run: None,
                 }));
-                begin..health.probes.len()
+                begin..health.trackers.len()
             };
             let whole = add(None, &spec.checks);
             let own =
@@ -159,26 +160,34 @@ impl Health {
             health.systems.push(whole);
             health.items.push(own);
         }
-        health.young = !health.probes.is_empty();
+        health.warming_up = !health.trackers.is_empty();
         health
     }
 
     /// Returns the number of checks that are due and wait for others to end.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn waiting_count(&self) -> usize {
         self.waiting.len()
     }
 
     /// Continues with another config. A check that is the same at the same item or system keeps its
     /// state. Returns the new position of each check, and the checks that are new.
-    pub(crate) fn translate(
+    pub(crate) fn reindex(
         &mut self,
-        to: &Translation,
+        to: &IndexMap,
         config: &Config,
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
-        let Self { probes, systems: _, items: _, running, waiting, next_id, any: _, young } =
-            std::mem::replace(self, Self::new(config, now));
-        let mut fresh: BTreeSet<_> = (0..self.probes.len()).collect();
+        let Self {
+            trackers: probes,
+            systems: _,
+            items: _,
+            running,
+            waiting,
+            next_id,
+            has_checks: _,
+            warming_up: young,
+        } = std::mem::replace(self, Self::new(config, now));
+        let mut fresh: BTreeSet<_> = (0..self.trackers.len()).collect();
         let mut moved = Vec::with_capacity(probes.len());
         for probe in probes {
             let CheckRef { system, item, .. } = probe.at;
@@ -188,12 +197,12 @@ impl Health {
                     to.item(ItemRef { system, item }).map(|at| self.items[at.system][at.item].clone())
                 }
             };
-            let same = |at: &usize| fresh.contains(at) && self.probes[*at].spec == probe.spec;
+            let same = |at: &usize| fresh.contains(at) && self.trackers[*at].spec == probe.spec;
             let place = range.into_iter().flatten().find(same);
             if let Some(place) = place {
                 fresh.remove(&place);
-                let Probe { at, asks, .. } = self.probes[place];
-                self.probes[place] = Probe { at, asks, ..probe };
+                let CheckTracker { at, required_item: asks, .. } = self.trackers[place];
+                self.trackers[place] = CheckTracker { at, required_item: asks, ..probe };
             }
             moved.push(place);
         }
@@ -201,29 +210,29 @@ impl Health {
         self.running = running.into_iter().filter_map(|(id, probe)| Some((id, place(probe)?))).collect();
         self.waiting = waiting.into_iter().filter_map(place).collect();
         self.next_id = next_id;
-        self.young = young && !self.probes.is_empty();
+        self.warming_up = young && !self.trackers.is_empty();
         (moved, fresh.into_iter().collect())
     }
 
     /// Returns whether any item has a health check, on any server.
-    pub(crate) const fn any(&self) -> bool {
-        self.any
+    pub(crate) const fn has_checks(&self) -> bool {
+        self.has_checks
     }
 
     /// Returns the checks on which an item depends here.
-    fn of(&self, at: ItemRef) -> impl Iterator<Item = &Probe> {
-        self.places_of(at).map(|probe| &self.probes[probe])
+    fn checks_of(&self, at: ItemRef) -> impl Iterator<Item = &CheckTracker> {
+        self.check_indices(at).map(|probe| &self.trackers[probe])
     }
 
     /// Returns their positions.
-    fn places_of(&self, at: ItemRef) -> impl Iterator<Item = usize> + use<> {
+    fn check_indices(&self, at: ItemRef) -> impl Iterator<Item = usize> + use<> {
         self.systems[at.system].clone().chain(self.items[at.system][at.item].clone())
     }
 
     /// Returns how fit this node is for an item, by its health checks.
     pub(crate) fn fitness(&self, at: ItemRef) -> Fitness {
-        match self.of(at).map(|probe| probe.state).max() {
-            Some(Fitness::Unproven) if self.young => Fitness::Young,
+        match self.checks_of(at).map(|probe| probe.state).max() {
+            Some(Fitness::Unproven) if self.warming_up => Fitness::Young,
             worst => worst.unwrap_or_default(),
         }
     }
@@ -231,7 +240,7 @@ impl Health {
     /// Returns the items for which this node is not fit, by their health checks.
     pub(crate) fn unfit(&self, config: &Config) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = BTreeMap::new();
-        if self.probes.is_empty() {
+        if self.trackers.is_empty() {
             return unfit;
         }
         for (system, spec) in config.systems.iter().enumerate() {
@@ -256,27 +265,27 @@ pub(crate) struct CheckReport<'a> {
     pub(crate) since: Time,
     pub(crate) failures: u32,
     pub(crate) error: Option<&'a (String, Time)>,
-    pub(crate) unanswered: bool,
+    pub(crate) inconclusive: bool,
 }
 
 impl Items {
     /// Returns the checks of an item here, for the status.
     pub(crate) fn health_of(&self, at: ItemRef) -> impl Iterator<Item = CheckReport<'_>> {
-        self.health.of(at).map(|probe| CheckReport {
+        self.health.checks_of(at).map(|probe| CheckReport {
             spec: &probe.spec,
             state: probe.state,
             since: probe.since,
             // One that could not be asked is not watched either.
-            failures: probe.failures.max(probe.unanswered),
+            failures: probe.failures.max(probe.inconclusive_runs),
             error: probe.error.as_ref(),
-            unanswered: probe.unanswered > 0 && probe.state != Fitness::Unhealthy,
+            inconclusive: probe.inconclusive_runs > 0 && probe.state != Fitness::Unhealthy,
         })
     }
 
     /// Returns how fit a server is for an item, as it states itself. A server that has stated
     /// nothing in its present generation counts as fit: otherwise its restart would move items that
     /// it still has.
-    pub(crate) fn fitness_on(&self, base: &Base, server: usize, at: ItemRef) -> Fitness {
+    pub(crate) fn fitness_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> Fitness {
         if server == base.cx.config.me {
             return self.own_fitness(at);
         }
@@ -289,12 +298,12 @@ impl Items {
     }
 
     /// Returns whether a server has an item or is about to have it, as it states itself.
-    pub(crate) fn has_or_takes(&self, base: &Base, server: usize, at: ItemRef) -> bool {
+    pub(crate) fn holds_or_acquires(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
         let state = if server == base.cx.config.me {
             Some(self.item_state(at).0)
         } else {
             let id = base.cx.item_id(at);
-            base.gossip.stated(&base.members, server, id).map(|(state, _)| state)
+            base.gossip.published_state(&base.members, server, id).map(|(state, _)| state)
         };
         matches!(state, Some(ItemState::Active | ItemState::Acquiring))
     }
@@ -302,9 +311,9 @@ impl Items {
     /// Returns whether another server to which an item belongs has stated that it is fit for it. An
     /// item that has to be released before another server takes it must not be released for an
     /// unfit one.
-    pub(crate) fn successor_is_known(&self, base: &Base, at: ItemRef) -> bool {
-        !base.cx.is_checked(at)
-            || self.holders_now(base, at).iter().any(|holder| {
+    pub(crate) fn has_fit_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        !base.cx.has_health_check(at)
+            || self.assigned_holders(base, at).iter().any(|holder| {
                 *holder != base.cx.config.me
                     && base.gossip.facts.of(*holder).generation == base.members.view.get(*holder).generation
                     && self.fitness_on(base, *holder, at) == Fitness::Fit
@@ -312,18 +321,18 @@ impl Items {
     }
 
     /// Returns whether another server that is fit has an item or gets it.
-    pub(crate) fn is_well_elsewhere(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn is_placed_on_fit_peer(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let me = base.cx.config.me;
         base.cx.config.systems[at.system].kind == SystemKind::Shard
             && self
-                .holders_now(base, at)
+                .assigned_holders(base, at)
                 .iter()
                 .any(|server| *server != me && self.fitness_on(base, *server, at) == Fitness::Fit)
     }
 
     /// Returns whether another server has stated that it is fit for an item. A server that has
     /// stated nothing does not count.
-    pub(crate) fn is_another_fit(&self, base: &Base, at: ItemRef) -> bool {
+    pub(crate) fn has_fit_peer(&self, base: &LowerLayers, at: ItemRef) -> bool {
         base.cx.others().any(|server| {
             base.members.view.is_up(server)
                 && base.cx.config.takes_part(server, at.system)
@@ -334,25 +343,26 @@ impl Items {
 
     /// Returns whether an item stays although its checks fail, because no other server is better or
     /// no quorum is in sight.
-    pub(crate) fn is_kept(&self, base: &Base, at: ItemRef, state: ItemState) -> bool {
+    pub(crate) fn is_kept_while_unhealthy(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
         let here = matches!(state, ItemState::Active | ItemState::Acquiring | ItemState::Releasing);
         let spec = &base.cx.config.systems[at.system].items[at.item];
         spec.policy.when_all_fail == WhenAllFail::Keep
-            && (here && !base.members.has_quorum || self.holders_now(base, at).contains(&base.cx.config.me))
+            && (here && !base.members.has_quorum
+                || self.assigned_holders(base, at).contains(&base.cx.config.me))
     }
 
     /// Gives up the plan to take an item: its holder and the network are not asked again, and a
     /// claim on its lease ends.
-    pub(crate) fn forget_wish(&mut self, base: &mut Base, at: ItemRef) {
-        let taking = &mut self.table.at_mut(at).taking;
-        (taking.asked, taking.wire_check) = (None, None);
-        if base.cx.isolated(at) == Isolated::Drop {
+    pub(crate) fn cancel_acquisition(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let taking = &mut self.table.at_mut(at).acquisition;
+        (taking.wanted_since, taking.holder_probe) = (None, None);
+        if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
             base.leases.release_lease(&mut base.cx, at);
         }
     }
 
     /// Returns why an item leaves the state `Failing`.
-    pub(crate) fn recovery(&self, base: &Base, at: ItemRef) -> Reason {
-        if base.cx.is_checked(at) { Reason::HealthCheck } else { Reason::HookDone }
+    pub(crate) fn recovery_reason(&self, base: &LowerLayers, at: ItemRef) -> Reason {
+        if base.cx.has_health_check(at) { Reason::HealthCheck } else { Reason::HookDone }
     }
 }

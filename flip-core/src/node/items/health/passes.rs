@@ -12,17 +12,17 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::checks::PassesOn;
-use crate::config::translation::Translation;
+use crate::config::index_map::IndexMap;
 use crate::config::{Check, Config};
 use crate::node::items::Items;
-use crate::node::items::base::Base;
+use crate::node::items::base::LowerLayers;
 
 /// What this node has seen of the items whose checks have no `passes_on`.
 #[derive(Debug, Default)]
-pub(crate) struct PassHistory(BTreeMap<ItemRef, Passes>);
+pub(crate) struct PassHistory(BTreeMap<ItemRef, PassPattern>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Passes {
+enum PassPattern {
     /// At most one server passes, and none fails.
     #[default]
     Unknown,
@@ -34,7 +34,7 @@ enum Passes {
     Several,
 }
 
-impl Passes {
+impl PassPattern {
     /// Returns the next state. `switchover` is the longest overlap that a moving role explains.
     fn next(self, passing: usize, failing: usize, switchover: Duration, now: Time) -> Self {
         match self {
@@ -51,7 +51,7 @@ impl Passes {
 
 impl PassHistory {
     /// Continues with another config, and forgets the items whose checks differ there.
-    pub(crate) fn translate(&mut self, to: &Translation, old: &Config, new: &Config) {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) {
         self.0.retain(|at, _| to.item(*at).is_some_and(|now| checks(old, *at).eq(checks(new, now))));
         to.by_item(&mut self.0);
     }
@@ -63,21 +63,23 @@ fn checks(config: &Config, at: ItemRef) -> impl Iterator<Item = &Check> {
 }
 
 /// Returns the checks of an item of which the config does not say whether all servers should pass.
-fn unspecified(config: &Config, at: ItemRef) -> impl Iterator<Item = &Check> {
+fn checks_without_passes_on(config: &Config, at: ItemRef) -> impl Iterator<Item = &Check> {
     checks(config, at).filter(|check| check.expected_passes().is_none())
 }
 
 impl Items {
     /// Notes how many servers pass the checks of each item now.
-    pub(crate) fn note_passes(&mut self, base: &Base) {
+    pub(crate) fn note_passes(&mut self, base: &LowerLayers) {
         let (cx, members) = (&base.cx, &base.members);
         let mut servers = None;
         for at in cx.item_refs() {
             // `fall` runs and the wait for the first one, each with its random tenth.
             let falls = |check: &Check| check.interval.max(check.timeout) * (check.fall + 1) * 11 / 10;
-            let Some(switchover) = unspecified(&cx.config, at).map(falls).max() else { continue };
+            let Some(switchover) = checks_without_passes_on(&cx.config, at).map(falls).max() else {
+                continue;
+            };
             let before = self.passes.0.get(&at).copied().unwrap_or_default();
-            if before == Passes::Several {
+            if before == PassPattern::Several {
                 continue;
             }
             let runs_checks = |server: &usize| {
@@ -98,14 +100,14 @@ impl Items {
     }
 
     /// Returns whether a server may fail an item's checks only because it is a standby.
-    pub(crate) fn may_be_standby(&self, base: &Base, server: usize, at: ItemRef) -> bool {
+    pub(crate) fn may_be_standby(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
         let config = &base.cx.config;
         let is_link = server == config.me && self.links.is_unusable(at);
         let is_for_all = |check: &Check| check.passes_on == Some(PassesOn::All);
         self.fitness_on(base, server, at) == Fitness::Unhealthy
             && !is_link
-            && unspecified(config, at).next().is_some()
+            && checks_without_passes_on(config, at).next().is_some()
             && !checks(config, at).any(is_for_all)
-            && self.passes.0.get(&at) != Some(&Passes::Several)
+            && self.passes.0.get(&at) != Some(&PassPattern::Several)
     }
 }

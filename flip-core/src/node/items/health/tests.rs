@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
-use crate::config::checks::{Encryption, Endpoint, Login, PassesOn, Role};
+use crate::config::checks::{CheckEndpoint, DatabaseLogin, DatabaseTlsMode, PassesOn, PostgresRole};
 use crate::config::{
-    Check, CheckKind, Config, Failback, Interface, IpItem, StartStop, SystemKind, WhenAllFail,
+    Check, CheckKind, Config, Failback, Interface, IpItem, StartStopCommands, SystemKind, WhenAllFail,
 };
 use crate::io::Input;
 use crate::node::Node;
@@ -109,16 +109,16 @@ fn hysteresis_counts_results_in_a_row() {
 
 /// Gives the item a check that asks for the primary of a database.
 fn ask_for_the_primary(config: &mut Config) {
-    let login = Login {
+    let login = DatabaseLogin {
         host: "127.0.0.1".into(),
         port: 5432,
         user: "flip".into(),
         password_file: None,
         database: "postgres".into(),
-        tls: Encryption::Off,
+        tls: DatabaseTlsMode::Off,
         source: None,
     };
-    let kind = CheckKind::Postgres { login, query: "SELECT 1".into(), role: Some(Role::Primary) };
+    let kind = CheckKind::Postgres { login, query: "SELECT 1".into(), role: Some(PostgresRole::Primary) };
     let check = Check { interval: MS(5000), ..testing::check(kind) };
     config.systems[0].items[0].checks = vec![check];
 }
@@ -184,7 +184,7 @@ fn a_check_that_cannot_ask_changes_nothing() {
     });
     assert_eq!(told.count(), 1, "once, not at each run");
     let status = cluster.nodes[0].status(cluster.now);
-    assert_eq!(status.troubles().next().as_deref(), Some("0 is not checked on a: no connection left"));
+    assert_eq!(status.problems().next().as_deref(), Some("0 is not checked on a: no connection left"));
 
     // The same after a restart of the daemon, which finds the item there.
     cluster.nodes[0] = TestCluster::node("abc", 'a', 2, cluster.now, &|_| {});
@@ -273,12 +273,12 @@ fn a_check_of_a_service_that_comes_with_the_item_waits_for_it() {
 /// `host` is what the check asks, and `first` whether its service runs only where the item is.
 fn waits_for_the_item(host: &str, first: bool) {
     let mut cluster = TestCluster::new("abc", |config| {
-        let kind = CheckKind::Tcp(Endpoint { host: host.into(), port: 80 });
+        let kind = CheckKind::Tcp(CheckEndpoint { host: host.into(), port: 80 });
         let item = &mut config.systems[0].items[0];
         item.checks = vec![testing::check(kind)];
         item.ip = Some(IpItem::parse("10.0.0.9", &Interface::Auto).expect("an address"));
         if first {
-            item.first = [StartStop { start: "true".into(), stop: None }].into();
+            item.first = [StartStopCommands { start: "true".into(), stop: None }].into();
         }
     });
     cluster.run(MS(5000));
@@ -346,7 +346,7 @@ fn where_all_fail_nobody_holds_it_unless_the_config_says_keep() {
         } else {
             "0 is active nowhere: unhealthy on a, b and c"
         };
-        assert_eq!(status.troubles().next().as_deref(), Some(trouble));
+        assert_eq!(status.problems().next().as_deref(), Some(trouble));
         // The first server that is healthy gets it.
         cluster.answers[2] = CheckAnswer::Well;
         cluster.run(MS(3000));
@@ -446,7 +446,7 @@ fn so_many_checks_at_once_are_run_a_few_at_a_time() {
     cluster.answers[0] = CheckAnswer::Never;
     cluster.run(MS(1100));
     let most = cluster.nodes[0].parts.items.health.running.len();
-    assert_eq!(most, crate::base::limits::CHECKS_AT_ONCE);
+    assert_eq!(most, crate::base::limits::MAX_CONCURRENT_CHECKS);
     cluster.answers[0] = CheckAnswer::Well;
     cluster.run(MS(4000));
     assert!(cluster.nodes[0].parts.items.health.waiting.is_empty());

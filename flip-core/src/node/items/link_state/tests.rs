@@ -7,19 +7,19 @@ use crate::base::event::ItemState::{Active, Failing, Standby};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{Config, Executable, Interface, IpItem, Isolated};
+use crate::config::{Config, Executable, Interface, IpItem, IsolationPolicy};
 use crate::io::Input;
-use crate::node::items::link_state::{LinkTrouble, LinkTroubles, Turn};
+use crate::node::items::link_state::{ItemLinkFault, LinkFaults, LinkTransition};
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
 const MATURE: Duration = Duration::from_secs(3);
 
 /// Returns a letter for each state: Usable, uNusable, Returning.
-fn letter(ground: &LinkTroubles) -> char {
-    match ground.troubled.get(&ITEM) {
+fn letter(ground: &LinkFaults) -> char {
+    match ground.faults.get(&ITEM) {
         None => 'u',
-        Some(LinkTrouble { returning: false, .. }) => 'n',
-        Some(LinkTrouble { returning: true, .. }) => 'r',
+        Some(ItemLinkFault { recovering: false, .. }) => 'n',
+        Some(ItemLinkFault { recovering: true, .. }) => 'r',
     }
 }
 
@@ -31,21 +31,21 @@ fn every_state_meets_every_word() {
     // The reports before and their times, the report at 5000 ms, the state after it, and its
     // effect.
     type Word = Option<&'static str>;
-    type Row = (&'static [(u64, Word)], Word, char, Turn);
+    type Row = (&'static [(u64, Word)], Word, char, LinkTransition);
     let table: [Row; 6] = [
-        (&[], WELL, 'u', Turn::None),
-        (&[], TROUBLE, 'n', Turn::Lost),
-        (&[(0, TROUBLE)], TROUBLE, 'n', Turn::None),
-        (&[(0, TROUBLE)], WELL, 'r', Turn::Returning),
-        (&[(0, TROUBLE), (4000, WELL)], WELL, 'r', Turn::None),
-        (&[(0, TROUBLE), (4000, WELL)], TROUBLE, 'n', Turn::Lost),
+        (&[], WELL, 'u', LinkTransition::Unchanged),
+        (&[], TROUBLE, 'n', LinkTransition::Lost),
+        (&[(0, TROUBLE)], TROUBLE, 'n', LinkTransition::Unchanged),
+        (&[(0, TROUBLE)], WELL, 'r', LinkTransition::Recovering),
+        (&[(0, TROUBLE), (4000, WELL)], WELL, 'r', LinkTransition::Unchanged),
+        (&[(0, TROUBLE), (4000, WELL)], TROUBLE, 'n', LinkTransition::Lost),
     ];
     for (before, word, state, turn) in table {
-        let mut ground = LinkTroubles::default();
+        let mut ground = LinkFaults::default();
         for (at, word) in before {
-            ground.hear(ITEM, word.map(str::to_owned), t(*at));
+            ground.apply_report(ITEM, word.map(str::to_owned), t(*at));
         }
-        assert_eq!(ground.hear(ITEM, word.map(str::to_owned), t(5000)), turn, "{before:?} {word:?}");
+        assert_eq!(ground.apply_report(ITEM, word.map(str::to_owned), t(5000)), turn, "{before:?} {word:?}");
         assert_eq!(letter(&ground), state, "{before:?} {word:?}");
     }
 }
@@ -53,20 +53,24 @@ fn every_state_meets_every_word() {
 #[test]
 fn it_returns_after_an_uninterrupted_while() {
     let t = Time::from_millis;
-    let mut ground = LinkTroubles::default();
+    let mut ground = LinkFaults::default();
     let trouble = || Some("eth0 is down".to_owned());
-    ground.hear(ITEM, trouble(), t(0));
-    assert_eq!((ground.next(MATURE), ground.settle(MATURE, t(99_999))), (None, vec![]), "it is not well");
-    ground.hear(ITEM, None, t(1000));
-    ground.hear(ITEM, trouble(), t(3900));
-    ground.hear(ITEM, None, t(4000));
+    ground.apply_report(ITEM, trouble(), t(0));
+    assert_eq!(
+        (ground.next_deadline(MATURE), ground.take_recovered(MATURE, t(99_999))),
+        (None, vec![]),
+        "it is not well"
+    );
+    ground.apply_report(ITEM, None, t(1000));
+    ground.apply_report(ITEM, trouble(), t(3900));
+    ground.apply_report(ITEM, None, t(4000));
     // Another report without a problem does not restart the time.
-    ground.hear(ITEM, None, t(6000));
-    assert_eq!(ground.next(MATURE), Some(t(7000)));
-    assert_eq!(ground.settle(MATURE, t(6999)), []);
+    ground.apply_report(ITEM, None, t(6000));
+    assert_eq!(ground.next_deadline(MATURE), Some(t(7000)));
+    assert_eq!(ground.take_recovered(MATURE, t(6999)), []);
     assert_eq!(ground.fitness(ITEM), Fitness::Unproven);
-    assert_eq!(ground.settle(MATURE, t(7000)), [ITEM]);
-    assert_eq!((ground.fitness(ITEM), ground.next(MATURE)), (Fitness::Fit, None));
+    assert_eq!(ground.take_recovered(MATURE, t(7000)), [ITEM]);
+    assert_eq!((ground.fitness(ITEM), ground.next_deadline(MATURE)), (Fitness::Fit, None));
 }
 
 /// Returns a cluster whose first server holds the item, which has no health checks.
@@ -179,7 +183,7 @@ fn who_sees_no_quorum_keeps_what_it_has() {
 fn an_exclusive_item_is_let_go_of_at_once() {
     let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks.clear();
-        config.systems[0].items[0].policy.isolated = Isolated::Drop;
+        config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
     });
     cluster.run(MS(15_000));
     assert_eq!(cluster.holders(), [0]);
@@ -216,7 +220,7 @@ fn items_that_are_not_in_the_config_are_no_matter() {
     for item in [ItemRef { system: 0, item: 9 }, ItemRef { system: 9, item: 0 }] {
         cluster.feed(0, Input::Usable { item, trouble: trouble.clone() });
     }
-    assert!(cluster.nodes[0].parts.items.links.troubled.is_empty());
+    assert!(cluster.nodes[0].parts.items.links.faults.is_empty());
 }
 
 /// A database that becomes a replica of the new holder must not get the clients back before.

@@ -6,9 +6,10 @@ use super::*;
 use crate::linux::interfaces::Mac;
 
 /// `lo`, `eth0` and `eth1`, and `off`, which is switched off.
-fn links() -> Links {
-    let link =
-        |index, name: &str, up| Link::of_kind(index, name, up, index > 1, Some(Mac([2, 0, 0, 0, 0, 1])));
+fn links() -> LinkTable {
+    let link = |index, name: &str, up| {
+        KernelLink::of_kind(index, name, up, index > 1, Some(Mac([2, 0, 0, 0, 0, 1])))
+    };
     [link(1, "lo", true), link(2, "eth0", true), link(3, "eth1", true), link(4, "off", false)]
         .map(|link| (link.index, link))
         .into()
@@ -26,24 +27,30 @@ fn wanted(item: &IpItem) -> Vec<WantedAddress<'_>> {
         .map(|part| WantedAddress {
             net: part.net,
             interface: &part.interface,
-            at: None,
-            known: None,
-            own: None,
+            ifindex: None,
+            installed: None,
+            macvlan: None,
         })
         .collect()
 }
 
 /// Parses existing addresses: `us 10.0.0.1/24@2`, with the index of the link.
-fn bound(text: &str) -> Vec<Bound> {
+fn bound(text: &str) -> Vec<InterfaceAddress> {
     let one = |text: &str| {
         let (maker, place) = text.split_once(' ').unwrap();
         let (net, index) = place.split_once('@').unwrap();
         let maker = match maker {
-            "us" => Maker::Us,
-            "sibling" => Maker::Sibling,
-            _ => Maker::Other,
+            "us" => AddressOwner::ThisDaemon,
+            "sibling" => AddressOwner::SiblingDaemon,
+            _ => AddressOwner::Host,
         };
-        Bound { net: net.parse().unwrap(), index: index.parse().unwrap(), maker, born: 0, failed: false }
+        InterfaceAddress {
+            net: net.parse().unwrap(),
+            ifindex: index.parse().unwrap(),
+            owner: maker,
+            cstamp: 0,
+            dad_failed: false,
+        }
     };
     text.split(", ").filter(|text| !text.is_empty()).map(one).collect()
 }
@@ -53,8 +60,8 @@ fn show(steps: &[PlanStep]) -> String {
         PlanStep::Set { part, net, index } => format!("set {part} {net}@{index}"),
         PlanStep::Delete { part, net, index } => format!("delete {part} {net}@{index}"),
         PlanStep::Announce { part, index } => format!("announce {part}@{index}"),
-        PlanStep::Unlink { index } => format!("unlink {index}"),
-        PlanStep::Link { part, parent } => format!("link {part}@{parent}"),
+        PlanStep::DeleteMacvlan { index } => format!("unlink {index}"),
+        PlanStep::CreateMacvlan { part, parent } => format!("link {part}@{parent}"),
     };
     steps.iter().map(one).collect::<Vec<_>>().join(", ")
 }
@@ -86,7 +93,7 @@ fn taking_an_item() {
         ("10.0.0.1@auto", "other 10.0.0.7/24@3", "set 0 10.0.0.1/32@3, announce 0@3"),
     ] {
         let item = item(item_text);
-        let steps = take(&wanted(&item), &links(), &bound(there));
+        let steps = install_steps(&wanted(&item), &links(), &bound(there));
         assert_eq!(steps.map(|steps| show(&steps)).as_deref(), Ok(expected), "{item_text} where {there}");
     }
 }
@@ -116,7 +123,7 @@ fn an_item_of_which_one_address_has_no_link_is_not_begun() {
         ("10.0.0.1@auto", "other 10.0.0.7/24@4", "interface off is down: bring it up"),
     ] {
         let item = item(item_text);
-        let refusal = take(&wanted(&item), &links(), &bound(there));
+        let refusal = install_steps(&wanted(&item), &links(), &bound(there));
         assert_eq!(refusal.map_err(|r| r.to_string()), Err(expected.to_owned()), "{item_text} where {there}");
     }
 }
@@ -136,7 +143,7 @@ fn auto_is_the_link_with_the_longest_network() {
         // The link has vanished meanwhile.
         ("10.0.0.1", "other 10.0.0.7/24@77", None),
     ] {
-        let found = auto(address.parse().unwrap(), &links(), &bound(there)).ok().map(|link| link.index);
+        let found = auto_link(address.parse().unwrap(), &links(), &bound(there)).ok().map(|link| link.index);
         assert_eq!(found, expected, "{address} where {there}");
     }
 }
@@ -157,8 +164,8 @@ fn an_automatic_place_is_kept() {
         (None, "us 10.0.0.1/32@3, other 10.0.0.7/24@2", Some(2)),
         (None, "other 10.0.0.1/32@3", None),
     ] {
-        let wanted = WantedAddress { net, interface: &auto, at, known: None, own: None };
-        assert_eq!(place(&wanted, &links, &bound(there)), expected, "{at:?} where {there}");
+        let wanted = WantedAddress { net, interface: &auto, ifindex: at, installed: None, macvlan: None };
+        assert_eq!(current_ifindex(&wanted, &links, &bound(there)), expected, "{at:?} where {there}");
     }
 }
 
@@ -179,7 +186,7 @@ fn releasing_an_item() {
         ("10.0.0.1@wan", "us 10.0.0.1/32@2", ""),
     ] {
         let item = item(item_text);
-        let steps = release(wanted(&item).into_iter().enumerate(), &links(), &bound(there));
+        let steps = removal_steps(wanted(&item).into_iter().enumerate(), &links(), &bound(there));
         assert_eq!(show(&steps), expected, "{item_text} where {there}");
     }
 }
@@ -191,21 +198,23 @@ fn what_is_there_is_ours_or_the_hosts() {
         "other 10.0.0.1/24@2, us 10.0.0.1/32@2, sibling 10.0.0.2/32@2, us 10.0.0.3/32@3, us 10.0.0.4/32@2, \
          other 10.0.0.5/32@2",
     );
-    let nothing = There::default();
-    let both = There { ours: Some(there[1]), of_host: Some(there[0]) };
-    let of_host = There { ours: None, of_host: Some(there[5]) };
-    let look = |wanted: Vec<WantedAddress<'_>>, there: &[Bound]| found(wanted.into_iter(), &links(), there);
+    let nothing = AddressMatch::default();
+    let both = AddressMatch { ours: Some(there[1]), host_copy: Some(there[0]) };
+    let of_host = AddressMatch { ours: None, host_copy: Some(there[5]) };
+    let look = |wanted: Vec<WantedAddress<'_>>, there: &[InterfaceAddress]| {
+        match_addresses(wanted.into_iter(), &links(), there)
+    };
     assert_eq!(look(wanted(&item), &there), [both, nothing, nothing, nothing, of_host]);
     // Another program changed an address that this daemon had added, and with it the mark. It still
     // counts as the same one until the kernel creates it again.
     let known = || {
         let mut wanted = wanted(&item);
-        (wanted[4].at, wanted[4].known) = (Some(2), Some((wanted[4].net, 0)));
+        (wanted[4].ifindex, wanted[4].installed) = (Some(2), Some((wanted[4].net, 0)));
         wanted
     };
-    assert_eq!(look(known(), &there)[4], There { ours: Some(there[5]), of_host: None });
-    there[5].born = 7;
-    assert_eq!(look(known(), &there)[4].of_host, Some(there[5]));
+    assert_eq!(look(known(), &there)[4], AddressMatch { ours: Some(there[5]), host_copy: None });
+    there[5].cstamp = 7;
+    assert_eq!(look(known(), &there)[4].host_copy, Some(there[5]));
 }
 
 /// Items are separated by `;`. Addresses that are kept have a `+`.
@@ -242,9 +251,10 @@ fn leftovers_of_an_earlier_life() {
             next - item.parts.len()..next
         });
         let there = bound(there);
-        let sorted = leftovers(&all, ranges, &links(), &there);
-        let show =
-            |(b, kept): &(&Bound, bool)| format!("{}{}@{}", if *kept { '+' } else { '-' }, b.net, b.index);
+        let sorted = classify_leftovers(&all, ranges, &links(), &there);
+        let show = |(b, kept): &(&InterfaceAddress, bool)| {
+            format!("{}{}@{}", if *kept { '+' } else { '-' }, b.net, b.ifindex)
+        };
         assert_eq!(sorted.iter().map(show).collect::<Vec<_>>().join(" "), expected, "{items:?}");
     }
 }
@@ -252,9 +262,9 @@ fn leftovers_of_an_earlier_life() {
 #[test]
 fn links_of_its_own() {
     let mac = Mac([0, 0, 0x5e, 0, 1, 7]);
-    let own = [OwnLink { name: "flip-0".into(), mac }, OwnLink { name: "flip-1".into(), mac }];
+    let own = [MacvlanLink { name: "flip-0".into(), mac }, MacvlanLink { name: "flip-1".into(), mac }];
     let there = |mac, parent, up| {
-        let mut link = Link::of_kind(9, "flip-0", up, true, Some(mac));
+        let mut link = KernelLink::of_kind(9, "flip-0", up, true, Some(mac));
         link.parent = Some(parent);
         link
     };
@@ -274,10 +284,10 @@ fn links_of_its_own() {
     ] {
         let item = item(item_text);
         let mut wanted = wanted(&item);
-        wanted.iter_mut().zip(owns).for_each(|(wanted, at)| wanted.own = Some(&own[*at]));
+        wanted.iter_mut().zip(owns).for_each(|(wanted, at)| wanted.macvlan = Some(&own[*at]));
         let mut links = links();
         links.extend(there.map(|link| (link.index, link)));
-        let steps = own_links(&wanted, &links, &bound(addresses));
+        let steps = macvlan_steps(&wanted, &links, &bound(addresses));
         let told = steps.map_or_else(|refusal| refusal.to_string(), |steps| show(&steps));
         assert_eq!(told, expected, "{item_text} where {addresses}");
     }
@@ -285,20 +295,20 @@ fn links_of_its_own() {
 
 #[test]
 fn an_address_with_a_link_of_its_own_is_on_that_link_alone() {
-    let own = OwnLink { name: "flip-0".into(), mac: Mac([0, 0, 0x5e, 0, 1, 7]) };
+    let own = MacvlanLink { name: "flip-0".into(), mac: Mac([0, 0, 0x5e, 0, 1, 7]) };
     let item = item("10.0.0.1");
-    let wanted = [WantedAddress { own: Some(&own), ..wanted(&item)[0] }];
+    let wanted = [WantedAddress { macvlan: Some(&own), ..wanted(&item)[0] }];
     let there = bound("us 10.0.0.1/32@2, us 10.0.0.1/32@9");
     let mut links = links();
-    let refusal = take(&wanted, &links, &there).unwrap_err();
+    let refusal = install_steps(&wanted, &links, &there).unwrap_err();
     assert_eq!(refusal.to_string(), "no interface flip-0; there are: lo, eth0, eth1, off");
-    assert_eq!(release(wanted.into_iter().enumerate(), &links, &there), []);
-    links.insert(9, Link::of_kind(9, "flip-0", true, true, Some(own.mac)));
-    let steps = take(&wanted, &links, &there).unwrap();
+    assert_eq!(removal_steps(wanted.into_iter().enumerate(), &links, &there), []);
+    links.insert(9, KernelLink::of_kind(9, "flip-0", true, true, Some(own.mac)));
+    let steps = install_steps(&wanted, &links, &there).unwrap();
     assert_eq!(show(&steps), "set 0 10.0.0.1/32@9, announce 0@9");
-    let steps = release(wanted.into_iter().enumerate(), &links, &there);
+    let steps = removal_steps(wanted.into_iter().enumerate(), &links, &there);
     assert_eq!(show(&steps), "delete 0 10.0.0.1/32@9");
     // The same address without an own link, from an earlier life, does not belong to it.
-    let left = leftovers(&wanted, std::iter::once(0..1), &links, &there);
-    assert_eq!(left.iter().map(|(b, kept)| (b.index, *kept)).collect::<Vec<_>>(), [(2, false), (9, true)]);
+    let left = classify_leftovers(&wanted, std::iter::once(0..1), &links, &there);
+    assert_eq!(left.iter().map(|(b, kept)| (b.ifindex, *kept)).collect::<Vec<_>>(), [(2, false), (9, true)]);
 }

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! In an overlapping move the present holder answers, as it should. So it matters whose answer it
-//! is: members send each other their hardware addresses ([`Members`]). As long as some member has
+//! is: members send each other their hardware addresses ([`MemberMacs`]). As long as some member has
 //! not done so, an unknown host may be that member; it is asked for them, and ignored until it is
 //! identified. If that member does not run, a host that does not answer for the member's own address
 //! is another one. A member may also have changed a network card since, so all members that are up
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use flip_core::{Time, limits};
 
-use crate::ip::arp::neighbour::AddressUse;
+use crate::ip::arp::frame_parser::AddressUse;
 use crate::linux::interfaces::Mac;
 
 /// The minimum time between two defences (RFC 5227 §2.4), so that two hosts which both defend an
@@ -36,31 +36,31 @@ use crate::linux::interfaces::Mac;
 pub(super) const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The minimum time between two reports of a conflict for which an item is given up.
-const TELL_INTERVAL: Duration = Duration::from_secs(1);
+const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long after the start an unknown host may be a member that has not sent its hardware
 /// addresses. A member that was not heard by then has no daemon, and none of its addresses are left
 /// either (`on_daemon_death`).
-const GRACE: Duration = Duration::from_secs(60);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long members may take to say whether an unknown hardware address is theirs.
-pub(super) const DOUBT: Duration = Duration::from_secs(1);
+pub(super) const MAC_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long an unknown host may take to answer for the addresses of others.
-const CONTROL: Duration = Duration::from_millis(100);
+const PROXY_ARP_TEST_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long a host that no member knew is not asked about again.
-const CERTAIN: Duration = Duration::from_secs(60);
+const MAC_QUERY_TTL: Duration = Duration::from_secs(60);
 
 /// How long a host is known to answer for every address.
-const PROXY: Duration = Duration::from_secs(3600);
+const PROXY_ARP_TTL: Duration = Duration::from_secs(3600);
 
 /// How many unknown hosts may be asked about at a time. Further ones count as foreign at once.
-const DOUBTS: usize = 16;
+const MAX_MAC_QUERIES: usize = 16;
 
 /// The reaction to a foreign host while the address is held: `conflict` in the config.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Policy {
+pub(crate) enum ConflictPolicy {
     /// Announce again (RFC 5227 §2.4 (c)).
     #[default]
     Defend,
@@ -72,13 +72,13 @@ pub(crate) enum Policy {
 
 /// The owner of a hardware address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Who {
+pub(crate) enum MacOwner {
     /// This host.
-    Own,
+    ThisHost,
     /// A member.
     Member,
     /// A host that answers for every address, and need not have any of them.
-    Proxy,
+    ArpProxy,
     /// Perhaps a member that has not sent its addresses yet, or a proxy.
     Unknown,
     /// No server of this cluster.
@@ -87,14 +87,14 @@ pub(crate) enum Who {
 
 /// The state of one address with regard to foreign hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum AddressGuard {
+pub(super) enum AcdState {
     /// The address is not here, and no probe is running.
     #[default]
     Idle,
     /// Probes were sent. An unknown host may have answered.
     Probing(Option<Mac>),
     /// Probes were sent, and a foreign host has the address.
-    Taken(Mac),
+    InUse(Mac),
     /// The address is here.
     Held {
         /// When we last reacted to a foreign host.
@@ -104,9 +104,9 @@ pub(super) enum AddressGuard {
 
 /// The result of a probe so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ProbeAnswer {
+pub(super) enum ConflictProbeResult {
     /// Nobody answered, or only members.
-    Nobody,
+    NoConflict,
     /// An unknown host answered, which may be a member.
     Unknown(Mac),
     /// A foreign host answered.
@@ -115,7 +115,7 @@ pub(super) enum ProbeAnswer {
 
 /// The reaction to a sighting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Act {
+pub(super) enum ConflictAction {
     /// Nothing.
     Nothing,
     /// Announce the address once, and report the conflict.
@@ -124,25 +124,25 @@ pub(super) enum Act {
     GiveUp,
 }
 
-impl AddressGuard {
+impl AcdState {
     /// Starts a probe, unless the address is here.
-    pub(super) fn ask(&mut self) {
+    pub(super) fn start_probe(&mut self) {
         if !matches!(self, Self::Held { .. }) {
             *self = Self::Probing(None);
         }
     }
 
     /// Returns the result of the probe so far.
-    pub(super) const fn answer(&self) -> ProbeAnswer {
+    pub(super) const fn probe_result(&self) -> ConflictProbeResult {
         match *self {
-            Self::Probing(Some(mac)) => ProbeAnswer::Unknown(mac),
-            Self::Taken(mac) => ProbeAnswer::Foreign(mac),
-            Self::Probing(None) | Self::Idle | Self::Held { .. } => ProbeAnswer::Nobody,
+            Self::Probing(Some(mac)) => ConflictProbeResult::Unknown(mac),
+            Self::InUse(mac) => ConflictProbeResult::Foreign(mac),
+            Self::Probing(None) | Self::Idle | Self::Held { .. } => ConflictProbeResult::NoConflict,
         }
     }
 
     /// Ends a probe.
-    pub(super) fn done(&mut self) {
+    pub(super) fn finish_probe(&mut self) {
         if !matches!(self, Self::Held { .. }) {
             *self = Self::Idle;
         }
@@ -156,39 +156,50 @@ impl AddressGuard {
     }
 
     /// Notes that the address has left.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn release(&mut self) {
         if matches!(self, Self::Held { .. }) {
             *self = Self::Idle;
         }
     }
 
     /// Handles a host that uses the address, or is about to, and returns the reaction.
-    pub(super) fn see(&mut self, what: AddressUse, mac: Mac, who: Who, policy: Policy, now: Time) -> Act {
+    pub(super) fn on_address_use(
+        &mut self,
+        what: AddressUse,
+        mac: Mac,
+        who: MacOwner,
+        policy: ConflictPolicy,
+        now: Time,
+    ) -> ConflictAction {
         match (*self, who) {
-            (_, Who::Foreign) => {}
-            (Self::Probing(_), Who::Unknown) => {
+            (_, MacOwner::Foreign) => {}
+            (Self::Probing(_), MacOwner::Unknown) => {
                 *self = Self::Probing(Some(mac));
-                return Act::Nothing;
+                return ConflictAction::Nothing;
             }
-            (_, Who::Own | Who::Member | Who::Proxy | Who::Unknown) => return Act::Nothing,
+            (_, MacOwner::ThisHost | MacOwner::Member | MacOwner::ArpProxy | MacOwner::Unknown) => {
+                return ConflictAction::Nothing;
+            }
         }
         match (*self, what) {
             // Two hosts that probe at the same time must both give way (RFC 5227 §2.1.1, RFC 4862
             // §5.4.3).
             (Self::Probing(_), AddressUse::Claim | AddressUse::Probe) => {
-                *self = Self::Taken(mac);
-                Act::Nothing
+                *self = Self::InUse(mac);
+                ConflictAction::Nothing
             }
             // The kernel answers probes.
-            (Self::Idle | Self::Taken(_), _) | (Self::Held { .. }, AddressUse::Probe) => Act::Nothing,
+            (Self::Idle | Self::InUse(_), _) | (Self::Held { .. }, AddressUse::Probe) => {
+                ConflictAction::Nothing
+            }
             (Self::Held { acted }, AddressUse::Claim) => {
                 let (pause, act) = match policy {
-                    Policy::Defend => (DEFEND_INTERVAL, Act::Defend),
-                    Policy::Release => (TELL_INTERVAL, Act::GiveUp),
-                    Policy::Ignore => return Act::Nothing,
+                    ConflictPolicy::Defend => (DEFEND_INTERVAL, ConflictAction::Defend),
+                    ConflictPolicy::Release => (CONFLICT_REPORT_INTERVAL, ConflictAction::GiveUp),
+                    ConflictPolicy::Ignore => return ConflictAction::Nothing,
                 };
                 if acted.is_some_and(|acted| now.since(acted) < pause) {
-                    return Act::Nothing;
+                    return ConflictAction::Nothing;
                 }
                 *self = Self::Held { acted: Some(now) };
                 act
@@ -199,166 +210,179 @@ impl AddressGuard {
 
 /// The hardware addresses that other members reported as theirs.
 #[derive(Debug)]
-pub(crate) struct Members {
-    since: Time,
-    told: BTreeMap<usize, BTreeSet<[u8; 6]>>,
+pub(crate) struct MemberMacs {
+    started_at: Time,
+    reported: BTreeMap<usize, BTreeSet<[u8; 6]>>,
     /// Servers that may have addresses of this system and have not reported theirs.
-    silent: BTreeSet<usize>,
+    unreported: BTreeSet<usize>,
     /// Unknown hardware addresses.
-    doubts: BTreeMap<[u8; 6], Doubt>,
+    queries: BTreeMap<[u8; 6], MacQuery>,
     /// Hosts that answer for every address, with the time of the last proof.
     proxies: BTreeMap<[u8; 6], Time>,
     /// Members that may not know this host's current hardware addresses.
-    unaware: BTreeSet<usize>,
+    outdated: BTreeSet<usize>,
 }
 
 /// A host that is to be identified.
 #[derive(Debug)]
-struct Doubt {
-    since: Time,
+struct MacQuery {
+    started_at: Time,
     /// The members that were asked whether it is theirs, and have not answered.
-    waiting: BTreeSet<usize>,
+    awaited_members: BTreeSet<usize>,
     /// The addresses of others about which it was asked, and for which it has not answered.
-    controls: BTreeSet<IpAddr>,
+    proxy_test_addresses: BTreeSet<IpAddr>,
 }
 
-impl Doubt {
+impl MacQuery {
     fn may_be_proxy(&self, now: Time) -> bool {
-        !self.controls.is_empty() && now.since(self.since) < CONTROL
+        !self.proxy_test_addresses.is_empty() && now.since(self.started_at) < PROXY_ARP_TEST_TIMEOUT
     }
 
-    fn is_open(&self, now: Time) -> bool {
-        !self.waiting.is_empty() && now.since(self.since) < DOUBT || self.may_be_proxy(now)
+    fn is_pending(&self, now: Time) -> bool {
+        !self.awaited_members.is_empty() && now.since(self.started_at) < MAC_QUERY_TIMEOUT
+            || self.may_be_proxy(now)
     }
 }
 
 /// How many hardware addresses one member can report: as many as fit into one message.
-pub(super) const MACS: usize = (limits::ASIDE - 1) / 6;
+pub(super) const MAX_REPORTED_MACS: usize = (limits::MAX_USER_MESSAGE_LEN - 1) / 6;
 
-impl Members {
+impl MemberMacs {
     /// Starts without any reports.
     pub(crate) fn new(others: impl IntoIterator<Item = usize>, now: Time) -> Self {
         let (silent, doubts) = (others.into_iter().collect(), BTreeMap::new());
         let (told, proxies) = (BTreeMap::new(), BTreeMap::new());
-        Self { since: now, told, silent, doubts, proxies, unaware: BTreeSet::new() }
+        Self {
+            started_at: now,
+            reported: told,
+            unreported: silent,
+            queries: doubts,
+            proxies,
+            outdated: BTreeSet::new(),
+        }
     }
 
     /// Takes a member's report, which replaces its previous one. Invalid reports are ignored.
     /// Returns whether the member asks for ours in return.
-    pub(super) fn hear(&mut self, server: usize, text: &[u8]) -> bool {
+    pub(super) fn receive_report(&mut self, server: usize, text: &[u8]) -> bool {
         let Some((wants @ (0 | 1), macs)) = text.split_first() else { return false };
-        if !macs.len().is_multiple_of(6) || macs.len() > 6 * MACS {
+        if !macs.len().is_multiple_of(6) || macs.len() > 6 * MAX_REPORTED_MACS {
             return false;
         }
         let macs = macs.chunks_exact(6).filter_map(|mac| mac.try_into().ok()).collect();
-        self.told.insert(server, macs);
-        self.silent.remove(&server);
-        for doubt in self.doubts.values_mut() {
-            doubt.waiting.remove(&server);
+        self.reported.insert(server, macs);
+        self.unreported.remove(&server);
+        for doubt in self.queries.values_mut() {
+            doubt.awaited_members.remove(&server);
         }
         if *wants == 0 {
             // It answers a question, which contained ours.
-            self.unaware.remove(&server);
+            self.outdated.remove(&server);
         }
         *wants == 1
     }
 
     /// Notes members that may not know this host's hardware addresses, because these have changed
     /// or the members have come up again.
-    pub(super) fn tell(&mut self, members: impl IntoIterator<Item = usize>) {
-        self.unaware.extend(members);
+    pub(super) fn mark_outdated(&mut self, members: impl IntoIterator<Item = usize>) {
+        self.outdated.extend(members);
     }
 
     /// Returns the members that are up and still have to learn this host's hardware addresses.
-    pub(super) fn unaware<'a>(&'a self, up: &'a [usize]) -> impl Iterator<Item = usize> + 'a {
-        self.unaware.iter().copied().filter(|server| up.contains(server))
+    pub(super) fn outdated_members<'a>(&'a self, up: &'a [usize]) -> impl Iterator<Item = usize> + 'a {
+        self.outdated.iter().copied().filter(|server| up.contains(server))
     }
 
     /// Returns whether an unknown host may be one of the members that are `up`, with a network card
     /// that it could not report yet, or a proxy. The second value is true if the members have to be
     /// asked, and the host about the addresses `controls`, each of another host.
-    pub(super) fn doubt(
+    pub(super) fn query_owner(
         &mut self,
         mac: Mac,
         up: &[usize],
         controls: &BTreeSet<IpAddr>,
         now: Time,
     ) -> (bool, bool) {
-        self.doubts.retain(|_, doubt| now.since(doubt.since) < CERTAIN);
-        if let Some(doubt) = self.doubts.get(&mac.0) {
-            return (doubt.is_open(now), false);
+        self.queries.retain(|_, doubt| now.since(doubt.started_at) < MAC_QUERY_TTL);
+        if let Some(doubt) = self.queries.get(&mac.0) {
+            return (doubt.is_pending(now), false);
         }
-        let doubt = Doubt { since: now, waiting: up.iter().copied().collect(), controls: controls.clone() };
-        if !doubt.is_open(now) || self.doubts.len() >= DOUBTS {
+        let doubt = MacQuery {
+            started_at: now,
+            awaited_members: up.iter().copied().collect(),
+            proxy_test_addresses: controls.clone(),
+        };
+        if !doubt.is_pending(now) || self.queries.len() >= MAX_MAC_QUERIES {
             return (false, false);
         }
-        self.doubts.insert(mac.0, doubt);
+        self.queries.insert(mac.0, doubt);
         (true, true)
     }
 
     /// Takes a host's answer for an address. Returns true if that shows that it answers for every
     /// address, and this was not known before.
-    pub(crate) fn answers_for(&mut self, mac: Mac, address: IpAddr, now: Time) -> bool {
-        let Some(doubt) = self.doubts.get_mut(&mac.0) else { return false };
-        if !doubt.controls.remove(&address) || !doubt.controls.is_empty() {
+    pub(crate) fn record_proxy_test_reply(&mut self, mac: Mac, address: IpAddr, now: Time) -> bool {
+        let Some(doubt) = self.queries.get_mut(&mac.0) else { return false };
+        if !doubt.proxy_test_addresses.remove(&address) || !doubt.proxy_test_addresses.is_empty() {
             return false;
         }
-        self.doubts.remove(&mac.0);
+        self.queries.remove(&mac.0);
         self.proxies.insert(mac.0, now).is_none()
     }
 
     /// Returns whether a host was asked about one of these addresses, and did not answer for it. Then
     /// it is not the server that has them.
-    pub(super) fn denies(&self, mac: Mac, addresses: &[IpAddr], now: Time) -> bool {
-        let closed = self.doubts.get(&mac.0).filter(|doubt| !doubt.is_open(now));
-        closed.is_some_and(|doubt| addresses.iter().any(|address| doubt.controls.contains(address)))
+    pub(super) fn did_not_answer_for(&self, mac: Mac, addresses: &[IpAddr], now: Time) -> bool {
+        let closed = self.queries.get(&mac.0).filter(|doubt| !doubt.is_pending(now));
+        closed
+            .is_some_and(|doubt| addresses.iter().any(|address| doubt.proxy_test_addresses.contains(address)))
     }
 
     /// Returns whether some host is still being identified.
-    pub(crate) fn any_doubt(&self, now: Time) -> bool {
-        self.doubts.values().any(|doubt| doubt.is_open(now))
+    pub(crate) fn has_pending_query(&self, now: Time) -> bool {
+        self.queries.values().any(|doubt| doubt.is_pending(now))
     }
 
     /// Sets the other servers. New ones have not reported yet.
-    pub(crate) fn set(&mut self, others: impl IntoIterator<Item = usize>) {
+    pub(crate) fn set_members(&mut self, others: impl IntoIterator<Item = usize>) {
         let others: BTreeSet<_> = others.into_iter().collect();
-        self.told.retain(|server, _| others.contains(server));
-        self.unaware.retain(|server| others.contains(server));
-        self.silent = others.into_iter().filter(|server| !self.told.contains_key(server)).collect();
+        self.reported.retain(|server, _| others.contains(server));
+        self.outdated.retain(|server| others.contains(server));
+        self.unreported = others.into_iter().filter(|server| !self.reported.contains_key(server)).collect();
     }
 
     /// Returns the servers that have not reported yet.
-    pub(super) fn silent(&self) -> impl Iterator<Item = usize> {
-        self.silent.iter().copied()
+    pub(super) fn unreported_members(&self) -> impl Iterator<Item = usize> {
+        self.unreported.iter().copied()
     }
 
     /// Returns the number of the member that reported a hardware address.
-    pub(super) fn find(&self, mac: Mac) -> Option<usize> {
-        self.told.iter().find(|(_, macs)| macs.contains(&mac.0)).map(|(server, _)| *server)
+    pub(super) fn member_with(&self, mac: Mac) -> Option<usize> {
+        self.reported.iter().find(|(_, macs)| macs.contains(&mac.0)).map(|(server, _)| *server)
     }
 
     /// Returns the owner of a hardware address; `own` are this host's.
-    pub(super) fn who(&self, mac: Mac, mut own: impl Iterator<Item = Mac>, now: Time) -> Who {
+    pub(super) fn owner_of(&self, mac: Mac, mut own: impl Iterator<Item = Mac>, now: Time) -> MacOwner {
         if own.any(|own| own == mac) {
-            Who::Own
-        } else if self.told.values().any(|macs| macs.contains(&mac.0)) {
-            Who::Member
-        } else if self.proxies.get(&mac.0).is_some_and(|proven| now.since(*proven) < PROXY) {
-            Who::Proxy
-        } else if self.silent.is_empty() || now.since(self.since) >= GRACE {
-            Who::Foreign
+            MacOwner::ThisHost
+        } else if self.reported.values().any(|macs| macs.contains(&mac.0)) {
+            MacOwner::Member
+        } else if self.proxies.get(&mac.0).is_some_and(|proven| now.since(*proven) < PROXY_ARP_TTL) {
+            MacOwner::ArpProxy
+        } else if self.unreported.is_empty() || now.since(self.started_at) >= STARTUP_GRACE_PERIOD {
+            MacOwner::Foreign
         } else {
-            Who::Unknown
+            MacOwner::Unknown
         }
     }
 }
 
 /// Encodes the report of this node's hardware addresses: one byte that is 1 if it asks for those of
 /// the receiver, then six for each. If there are too many, only the first ones are included.
-pub(super) fn tell(macs: impl Iterator<Item = Mac>, wants: bool) -> Vec<u8> {
+pub(super) fn encode_mac_report(macs: impl Iterator<Item = Mac>, wants: bool) -> Vec<u8> {
     let mut told = BTreeSet::new();
     for mac in macs.map(|mac| mac.0).filter(|mac| *mac != [0; 6]) {
-        if told.len() == MACS {
+        if told.len() == MAX_REPORTED_MACS {
             break;
         }
         told.insert(mac);
@@ -368,7 +392,7 @@ pub(super) fn tell(macs: impl Iterator<Item = Mac>, wants: bool) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::Act::{Defend, GiveUp, Nothing};
+    use super::ConflictAction::{Defend, GiveUp, Nothing};
     use super::*;
 
     const FOREIGN: Mac = Mac([2, 0, 0, 0, 0, 9]);
@@ -376,23 +400,23 @@ mod tests {
     #[test]
     fn every_state_meets_every_sighting() {
         let now = Time::from_millis(60_000);
-        let before = |ms: u64| AddressGuard::Held { acted: Some(Time::from_millis(60_000 - ms)) };
-        let fresh = AddressGuard::Held { acted: None };
-        let acted = AddressGuard::Held { acted: Some(now) };
-        let other = AddressGuard::Taken(Mac([2, 0, 0, 0, 0, 8]));
-        use AddressGuard::{Idle, Taken};
-        use Policy::{Defend as D, Release as R};
-        let asked = AddressGuard::Probing(None);
-        let suspects = AddressGuard::Probing(Some(Mac([2, 0, 0, 0, 0, 7])));
+        let before = |ms: u64| AcdState::Held { acted: Some(Time::from_millis(60_000 - ms)) };
+        let fresh = AcdState::Held { acted: None };
+        let acted = AcdState::Held { acted: Some(now) };
+        let other = AcdState::InUse(Mac([2, 0, 0, 0, 0, 8]));
+        use AcdState::{Idle, InUse};
+        use ConflictPolicy::{Defend as D, Release as R};
+        let asked = AcdState::Probing(None);
+        let suspects = AcdState::Probing(Some(Mac([2, 0, 0, 0, 0, 7])));
         use AddressUse::{Claim, Probe};
         let table = [
             (Idle, Claim, D, Idle, Nothing),
             (Idle, Probe, D, Idle, Nothing),
             (Idle, Claim, R, Idle, Nothing),
-            (asked, Claim, D, Taken(FOREIGN), Nothing),
-            (asked, Probe, D, Taken(FOREIGN), Nothing),
-            (asked, Claim, R, Taken(FOREIGN), Nothing),
-            (suspects, Claim, D, Taken(FOREIGN), Nothing),
+            (asked, Claim, D, InUse(FOREIGN), Nothing),
+            (asked, Probe, D, InUse(FOREIGN), Nothing),
+            (asked, Claim, R, InUse(FOREIGN), Nothing),
+            (suspects, Claim, D, InUse(FOREIGN), Nothing),
             (other, Claim, D, other, Nothing),
             (other, Probe, R, other, Nothing),
             (fresh, Claim, D, acted, Defend),
@@ -406,13 +430,13 @@ mod tests {
         ];
         for (state, what, policy, after, act) in table {
             let mut guard = state;
-            let found = guard.see(what, FOREIGN, Who::Foreign, policy, now);
+            let found = guard.on_address_use(what, FOREIGN, MacOwner::Foreign, policy, now);
             assert_eq!((guard, found), (after, act), "{state:?} {what:?} {policy:?}");
-            for who in [Who::Own, Who::Member, Who::Proxy, Who::Unknown] {
+            for who in [MacOwner::ThisHost, MacOwner::Member, MacOwner::ArpProxy, MacOwner::Unknown] {
                 let mut guard = state;
-                assert_eq!(guard.see(what, FOREIGN, who, policy, now), Nothing, "{who:?}");
-                let suspected = matches!(state, AddressGuard::Probing(_)) && who == Who::Unknown;
-                let expected = if suspected { AddressGuard::Probing(Some(FOREIGN)) } else { state };
+                assert_eq!(guard.on_address_use(what, FOREIGN, who, policy, now), Nothing, "{who:?}");
+                let suspected = matches!(state, AcdState::Probing(_)) && who == MacOwner::Unknown;
+                let expected = if suspected { AcdState::Probing(Some(FOREIGN)) } else { state };
                 assert_eq!(guard, expected, "{who:?}");
             }
         }
@@ -420,31 +444,38 @@ mod tests {
 
     #[test]
     fn hooks_change_the_state() {
-        let held = AddressGuard::Held { acted: Some(Time::from_millis(5)) };
-        let fresh = AddressGuard::Held { acted: None };
-        use AddressGuard::{Idle, Probing, Taken};
+        let held = AcdState::Held { acted: Some(Time::from_millis(5)) };
+        let fresh = AcdState::Held { acted: None };
+        use AcdState::{Idle, InUse, Probing};
         // Columns: state, after ask, answer, after done, after hold, after let_go.
         let table = [
-            (Idle, Probing(None), ProbeAnswer::Nobody, Idle, fresh, Idle),
-            (Probing(None), Probing(None), ProbeAnswer::Nobody, Idle, fresh, Probing(None)),
+            (Idle, Probing(None), ConflictProbeResult::NoConflict, Idle, fresh, Idle),
+            (Probing(None), Probing(None), ConflictProbeResult::NoConflict, Idle, fresh, Probing(None)),
             (
                 Probing(Some(FOREIGN)),
                 Probing(None),
-                ProbeAnswer::Unknown(FOREIGN),
+                ConflictProbeResult::Unknown(FOREIGN),
                 Idle,
                 fresh,
                 Probing(Some(FOREIGN)),
             ),
-            (Taken(FOREIGN), Probing(None), ProbeAnswer::Foreign(FOREIGN), Idle, fresh, Taken(FOREIGN)),
-            (held, held, ProbeAnswer::Nobody, held, held, Idle),
+            (
+                InUse(FOREIGN),
+                Probing(None),
+                ConflictProbeResult::Foreign(FOREIGN),
+                Idle,
+                fresh,
+                InUse(FOREIGN),
+            ),
+            (held, held, ConflictProbeResult::NoConflict, held, held, Idle),
         ];
         for (state, asked, answer, done, hold, gone) in table {
             let (mut a, mut b, mut c, mut d) = (state, state, state, state);
-            a.ask();
-            b.done();
+            a.start_probe();
+            b.finish_probe();
             c.hold();
-            d.let_go();
-            assert_eq!((a, state.answer(), b, c, d), (asked, answer, done, hold, gone), "{state:?}");
+            d.release();
+            assert_eq!((a, state.probe_result(), b, c, d), (asked, answer, done, hold, gone), "{state:?}");
         }
     }
 
@@ -453,73 +484,80 @@ mod tests {
         let mac = |n| Mac([2, 0, 0, 0, 0, n]);
         let own = || [mac(1), mac(2)].into_iter();
         let (start, none) = (Time::from_millis(1000), BTreeSet::new());
-        let mut members = Members::new([1, 2], start);
-        assert_eq!(members.who(mac(2), own(), start), Who::Own);
-        assert_eq!(members.who(mac(3), own(), start), Who::Unknown);
-        assert!(members.hear(1, &tell([mac(3), mac(4), Mac([0; 6])].into_iter(), true)), "wants to know");
-        assert_eq!(members.who(mac(4), own(), start), Who::Member);
-        assert_eq!(members.who(FOREIGN, own(), start), Who::Unknown, "it may be the second's");
-        assert_eq!(members.who(FOREIGN, own(), start + GRACE), Who::Foreign, "it would have been heard");
-        for nonsense in [&[][..], &[1; 5], &[1; 12], &[2; 7], &[1; 6 * (MACS + 1) + 1]] {
-            assert!(!members.hear(2, nonsense));
+        let mut members = MemberMacs::new([1, 2], start);
+        assert_eq!(members.owner_of(mac(2), own(), start), MacOwner::ThisHost);
+        assert_eq!(members.owner_of(mac(3), own(), start), MacOwner::Unknown);
+        assert!(
+            members.receive_report(1, &encode_mac_report([mac(3), mac(4), Mac([0; 6])].into_iter(), true)),
+            "wants to know"
+        );
+        assert_eq!(members.owner_of(mac(4), own(), start), MacOwner::Member);
+        assert_eq!(members.owner_of(FOREIGN, own(), start), MacOwner::Unknown, "it may be the second's");
+        assert_eq!(
+            members.owner_of(FOREIGN, own(), start + STARTUP_GRACE_PERIOD),
+            MacOwner::Foreign,
+            "it would have been heard"
+        );
+        for nonsense in [&[][..], &[1; 5], &[1; 12], &[2; 7], &[1; 6 * (MAX_REPORTED_MACS + 1) + 1]] {
+            assert!(!members.receive_report(2, nonsense));
         }
-        assert_eq!(members.silent().collect::<Vec<_>>(), [2]);
-        assert!(!members.hear(2, &tell([mac(5)].into_iter(), false)));
-        assert_eq!(members.silent().count(), 0);
-        assert_eq!(members.who(FOREIGN, own(), start), Who::Foreign);
+        assert_eq!(members.unreported_members().collect::<Vec<_>>(), [2]);
+        assert!(!members.receive_report(2, &encode_mac_report([mac(5)].into_iter(), false)));
+        assert_eq!(members.unreported_members().count(), 0);
+        assert_eq!(members.owner_of(FOREIGN, own(), start), MacOwner::Foreign);
         // A network card was replaced.
-        members.hear(1, &tell([mac(6)].into_iter(), false));
-        let who = |members: &Members, n| members.who(mac(n), own(), start);
-        assert_eq!((who(&members, 6), who(&members, 3)), (Who::Member, Who::Foreign));
-        let many = tell((0..=u8::MAX).rev().map(mac), false);
-        assert_eq!(many.len(), 1 + 6 * MACS);
-        members.hear(2, &many);
-        assert_eq!((who(&members, u8::MAX), who(&members, 7)), (Who::Member, Who::Foreign));
+        members.receive_report(1, &encode_mac_report([mac(6)].into_iter(), false));
+        let who = |members: &MemberMacs, n| members.owner_of(mac(n), own(), start);
+        assert_eq!((who(&members, 6), who(&members, 3)), (MacOwner::Member, MacOwner::Foreign));
+        let many = encode_mac_report((0..=u8::MAX).rev().map(mac), false);
+        assert_eq!(many.len(), 1 + 6 * MAX_REPORTED_MACS);
+        members.receive_report(2, &many);
+        assert_eq!((who(&members, u8::MAX), who(&members, 7)), (MacOwner::Member, MacOwner::Foreign));
         // A member has another card and could not report it: it is asked before the host counts as
         // foreign.
         assert_eq!(
-            members.doubt(FOREIGN, &[], &none, start),
+            members.query_owner(FOREIGN, &[], &none, start),
             (false, false),
             "nobody is up who could answer"
         );
-        assert_eq!(members.doubt(FOREIGN, &[1, 2], &none, start), (true, true));
-        assert_eq!(members.doubt(FOREIGN, &[1, 2], &none, start), (true, false), "they are asked once");
-        members.hear(1, &tell([mac(6)].into_iter(), false));
-        assert!(members.any_doubt(start));
-        members.hear(2, &tell([mac(5)].into_iter(), false));
+        assert_eq!(members.query_owner(FOREIGN, &[1, 2], &none, start), (true, true));
+        assert_eq!(members.query_owner(FOREIGN, &[1, 2], &none, start), (true, false), "they are asked once");
+        members.receive_report(1, &encode_mac_report([mac(6)].into_iter(), false));
+        assert!(members.has_pending_query(start));
+        members.receive_report(2, &encode_mac_report([mac(5)].into_iter(), false));
         assert_eq!(
-            (members.doubt(FOREIGN, &[1, 2], &none, start), members.any_doubt(start)),
+            (members.query_owner(FOREIGN, &[1, 2], &none, start), members.has_pending_query(start)),
             ((false, false), false)
         );
-        assert_eq!(members.doubt(mac(99), &[1], &none, start), (true, true));
+        assert_eq!(members.query_owner(mac(99), &[1], &none, start), (true, true));
         assert_eq!(
-            members.doubt(mac(99), &[1], &none, start + DOUBT),
+            members.query_owner(mac(99), &[1], &none, start + MAC_QUERY_TIMEOUT),
             (false, false),
             "it had the time to answer"
         );
         assert_eq!(
-            members.doubt(FOREIGN, &[1], &none, start + CERTAIN),
+            members.query_owner(FOREIGN, &[1], &none, start + MAC_QUERY_TTL),
             (true, true),
             "cards may have changed since"
         );
-        for n in 0..DOUBTS {
-            members.doubt(mac(u8::try_from(100 + n).unwrap()), &[1], &none, start + CERTAIN);
+        for n in 0..MAX_MAC_QUERIES {
+            members.query_owner(mac(u8::try_from(100 + n).unwrap()), &[1], &none, start + MAC_QUERY_TTL);
         }
         assert_eq!(
-            members.doubt(mac(7), &[1], &none, start + CERTAIN),
+            members.query_owner(mac(7), &[1], &none, start + MAC_QUERY_TTL),
             (false, false),
             "too many to ask for"
         );
         // A member that answers a question knows the addresses that the question contained.
-        members.tell([1, 2]);
-        members.hear(1, &tell(std::iter::empty(), true));
-        members.hear(2, &tell(std::iter::empty(), false));
-        assert_eq!(members.unaware(&[1, 2]).collect::<Vec<_>>(), [1]);
-        assert_eq!(members.unaware(&[2]).count(), 0, "it is not up");
+        members.mark_outdated([1, 2]);
+        members.receive_report(1, &encode_mac_report(std::iter::empty(), true));
+        members.receive_report(2, &encode_mac_report(std::iter::empty(), false));
+        assert_eq!(members.outdated_members(&[1, 2]).collect::<Vec<_>>(), [1]);
+        assert_eq!(members.outdated_members(&[2]).count(), 0, "it is not up");
         // A server without any network card reports as well.
-        let mut members = Members::new([1], start);
-        members.hear(1, &tell(std::iter::empty(), false));
-        assert_eq!(members.silent().count(), 0);
+        let mut members = MemberMacs::new([1], start);
+        members.receive_report(1, &encode_mac_report(std::iter::empty(), false));
+        assert_eq!(members.unreported_members().count(), 0);
     }
 
     /// A gateway answers for every address, another host for its own alone.
@@ -529,24 +567,33 @@ mod tests {
         let now = Time::from_millis(1000);
         let ip = |last: u8| IpAddr::from([192, 0, 2, last]);
         let controls = BTreeSet::from([ip(2), ip(3)]);
-        let mut members = Members::new([], now);
-        let who = |members: &Members, mac, now| members.who(mac, std::iter::empty(), now);
+        let mut members = MemberMacs::new([], now);
+        let who = |members: &MemberMacs, mac, now| members.owner_of(mac, std::iter::empty(), now);
         // Even a server without others has to ask.
         for mac in [proxy, other] {
-            assert_eq!(members.doubt(mac, &[], &controls, now), (true, true));
-            assert!(members.any_doubt(now));
+            assert_eq!(members.query_owner(mac, &[], &controls, now), (true, true));
+            assert!(members.has_pending_query(now));
         }
-        assert!(!members.answers_for(other, ip(2), now) && !members.answers_for(other, ip(7), now));
-        assert!(!members.answers_for(proxy, ip(2), now));
-        assert_eq!(who(&members, proxy, now), Who::Foreign, "one host may have two addresses");
-        assert!(members.answers_for(proxy, ip(3), now), "new");
-        assert_eq!((who(&members, proxy, now), who(&members, other, now)), (Who::Proxy, Who::Foreign));
-        assert_eq!(members.doubt(other, &[], &controls, now + CONTROL), (false, false));
+        assert!(
+            !members.record_proxy_test_reply(other, ip(2), now)
+                && !members.record_proxy_test_reply(other, ip(7), now)
+        );
+        assert!(!members.record_proxy_test_reply(proxy, ip(2), now));
+        assert_eq!(who(&members, proxy, now), MacOwner::Foreign, "one host may have two addresses");
+        assert!(members.record_proxy_test_reply(proxy, ip(3), now), "new");
+        assert_eq!(
+            (who(&members, proxy, now), who(&members, other, now)),
+            (MacOwner::ArpProxy, MacOwner::Foreign)
+        );
+        assert_eq!(members.query_owner(other, &[], &controls, now + PROXY_ARP_TEST_TIMEOUT), (false, false));
         // This is checked again after a while, and reported once.
-        let now = now + PROXY;
-        assert_eq!(who(&members, proxy, now), Who::Foreign);
-        assert_eq!(members.doubt(proxy, &[], &controls, now), (true, true));
-        assert!(!members.answers_for(proxy, ip(2), now) && !members.answers_for(proxy, ip(3), now));
-        assert_eq!(who(&members, proxy, now), Who::Proxy);
+        let now = now + PROXY_ARP_TTL;
+        assert_eq!(who(&members, proxy, now), MacOwner::Foreign);
+        assert_eq!(members.query_owner(proxy, &[], &controls, now), (true, true));
+        assert!(
+            !members.record_proxy_test_reply(proxy, ip(2), now)
+                && !members.record_proxy_test_reply(proxy, ip(3), now)
+        );
+        assert_eq!(who(&members, proxy, now), MacOwner::ArpProxy);
     }
 }

@@ -9,60 +9,68 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::config::{Isolated, PROBE, PROBE_MOST, read_conflict, read_probe};
+use flip_core::config::{DEFAULT_PROBE_MS, IsolationPolicy, MAX_PROBE_MS, read_conflict, read_probe};
 use flip_core::event::Reason;
 
-pub(crate) use self::decision::Who;
-use self::decision::{Act, AddressGuard, Members, Policy, ProbeAnswer};
-use super::announce;
-use super::neighbour::{self, AddressUse, sighting};
-use super::neighbours::is_host_of;
-use crate::ip::{AddressState, Part, World};
+pub(crate) use self::decision::MacOwner;
+use self::decision::{AcdState, ConflictAction, ConflictPolicy, ConflictProbeResult, MemberMacs};
+use super::frame_parser::{self, AddressUse, parse_address_use};
+use super::frames;
+use super::neighbour_cache::is_host_of;
+use crate::ip::{AddressState, IpManager, ItemAddress};
 use crate::linux::clock;
-use crate::linux::interfaces::{Link, Mac};
+use crate::linux::interfaces::{KernelLink, Mac};
 use crate::linux::sys;
 use crate::system::bus::topic;
-use crate::system::{Found, OpenError, Word};
+use crate::system::{OpenError, RespondingHost, SystemReport};
 
 /// How many probes are sent within the wait.
-const PROBES: u32 = 3;
+const PROBE_NUM: u32 = 3;
 
 /// How often the probes are repeated at most while an unknown host that answered may be a member.
-const ROUNDS: u32 = 5;
+const MAX_PROBE_ROUNDS: u32 = 5;
 
 /// How often members that have not sent their hardware addresses are asked for them, if they are
 /// up.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const MAC_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After how many of these rounds all members get ours again: one may have lost them since.
-const TELL_AGAIN: u32 = 60;
+const MAC_REPORT_REFRESH_ROUNDS: u32 = 60;
 
 /// The settings of a system for conflicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Rules {
-    pub(crate) policy: Policy,
+pub(crate) struct ConflictSettings {
+    pub(crate) policy: ConflictPolicy,
     /// How long to wait for answers before an address is taken in a planned move; zero disables
     /// probes.
-    pub(crate) probe: Duration,
+    pub(crate) probe_wait: Duration,
     /// True if an item must never be on two servers. In a planned move nobody has it until it is
     /// here, so there is no time to wait.
-    pub(crate) breaks: bool,
+    pub(crate) is_exclusive: bool,
 }
 
-impl Rules {
+impl ConflictSettings {
     /// Reads `conflict` and `probe`. They do not count for global items: the federation decides on
     /// their site, and two sites may have one for a moment.
     pub(crate) fn read(
         system: &flip_core::config::System,
         item: &flip_core::config::Item,
     ) -> Result<Self, OpenError> {
-        let breaks = item.policy.isolated == Isolated::Drop;
+        let breaks = item.policy.isolated == IsolationPolicy::Drop;
         if system.trial {
-            return Ok(Self { policy: Policy::Ignore, probe: Duration::ZERO, breaks: false });
+            return Ok(Self {
+                policy: ConflictPolicy::Ignore,
+                probe_wait: Duration::ZERO,
+                is_exclusive: false,
+            });
         }
         // The other tool decides which host has it.
         if item.global || system.both {
-            return Ok(Self { policy: Policy::Ignore, probe: Duration::ZERO, breaks });
+            return Ok(Self {
+                policy: ConflictPolicy::Ignore,
+                probe_wait: Duration::ZERO,
+                is_exclusive: breaks,
+            });
         }
         let wrong = |key, what| OpenError::Setting { system: system.name.clone(), key, what };
         let gives_up = system.config.get("conflict").map_or(Ok(false), |value| {
@@ -70,115 +78,131 @@ impl Rules {
                 wrong("conflict", format!("expected \"defend\" or \"release\", found {value}"))
             })
         })?;
-        let probe = system.config.get("probe").map_or(Ok(Duration::from_millis(PROBE)), |value| {
-            read_probe(value).ok_or_else(|| {
-                wrong("probe", format!("expected milliseconds from 0 to {PROBE_MOST}, found {value}"))
-            })
-        })?;
-        let policy = if gives_up { Policy::Release } else { Policy::Defend };
-        Ok(Self { policy, probe, breaks })
+        let probe =
+            system.config.get("probe").map_or(Ok(Duration::from_millis(DEFAULT_PROBE_MS)), |value| {
+                read_probe(value).ok_or_else(|| {
+                    wrong("probe", format!("expected milliseconds from 0 to {MAX_PROBE_MS}, found {value}"))
+                })
+            })?;
+        let policy = if gives_up { ConflictPolicy::Release } else { ConflictPolicy::Defend };
+        Ok(Self { policy, probe_wait: probe, is_exclusive: breaks })
     }
 }
 
 /// The knowledge about other hosts that may use the addresses of this server.
-pub(crate) struct Others {
-    pub(crate) members: Members,
+pub(crate) struct ConflictDetector {
+    pub(crate) member_macs: MemberMacs,
     /// The members' own addresses, by their numbers.
     peers: BTreeMap<usize, Vec<IpAddr>>,
     /// By part.
-    guards: Vec<AddressGuard>,
+    acd_states: Vec<AcdState>,
     /// By item.
-    rules: Vec<Rules>,
+    settings: Vec<ConflictSettings>,
     /// Items and parts by address.
-    places: BTreeMap<IpAddr, Vec<(usize, usize)>>,
+    indexes_by_ip: BTreeMap<IpAddr, Vec<(usize, usize)>>,
     /// Items that were taken although an unknown host answered, which may have been a member.
-    unsure: BTreeSet<usize>,
+    inconclusive: BTreeSet<usize>,
     /// Items whose holder is being looked for, with the member that was found to have each.
-    sought: BTreeMap<usize, Option<Found>>,
+    holder_probes: BTreeMap<usize, Option<RespondingHost>>,
     /// The last report of our hardware addresses to all members.
-    said: Vec<u8>,
+    last_mac_report: Vec<u8>,
     /// The members that were up at the last look.
-    up: Vec<usize>,
+    members_up: Vec<usize>,
 }
 
-impl Others {
+impl ConflictDetector {
     pub(crate) fn new(
         peers: BTreeMap<usize, Vec<IpAddr>>,
-        rules: Vec<Rules>,
+        rules: Vec<ConflictSettings>,
         parts: impl Iterator<Item = (usize, IpAddr)>,
     ) -> Self {
         let mut places: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let mut guards = Vec::new();
         for (part, (item, address)) in parts.enumerate() {
             places.entry(address).or_default().push((item, part));
-            guards.push(AddressGuard::Idle);
+            guards.push(AcdState::Idle);
         }
         let (unsure, sought) = (BTreeSet::new(), BTreeMap::new());
-        let members = Members::new(peers.keys().copied(), clock::now());
-        Self { members, peers, guards, rules, places, unsure, sought, said: Vec::new(), up: Vec::new() }
+        let members = MemberMacs::new(peers.keys().copied(), clock::now());
+        Self {
+            member_macs: members,
+            peers,
+            acd_states: guards,
+            settings: rules,
+            indexes_by_ip: places,
+            inconclusive: unsure,
+            holder_probes: sought,
+            last_mac_report: Vec::new(),
+            members_up: Vec::new(),
+        }
     }
 
     /// Sets the other members, each with its number and its own addresses.
     pub(crate) fn set_peers(&mut self, peers: &[(usize, Vec<IpAddr>)]) {
         self.peers = peers.iter().cloned().collect();
-        self.members.set(self.peers.keys().copied());
+        self.member_macs.set_members(self.peers.keys().copied());
     }
 
     /// Sets the rules and addresses of an item that is new at this position, which is vacant.
-    pub(crate) fn put(&mut self, item: usize, rules: Rules, parts: impl Iterator<Item = (usize, IpAddr)>) {
-        if self.rules.len() <= item {
-            self.rules.resize(item + 1, rules);
+    pub(crate) fn insert_item(
+        &mut self,
+        item: usize,
+        rules: ConflictSettings,
+        parts: impl Iterator<Item = (usize, IpAddr)>,
+    ) {
+        if self.settings.len() <= item {
+            self.settings.resize(item + 1, rules);
         }
-        self.rules[item] = rules;
+        self.settings[item] = rules;
         for (part, address) in parts {
-            if self.guards.len() <= part {
-                self.guards.resize(part + 1, AddressGuard::Idle);
+            if self.acd_states.len() <= part {
+                self.acd_states.resize(part + 1, AcdState::Idle);
             }
-            self.guards[part] = AddressGuard::Idle;
-            self.places.entry(address).or_default().push((item, part));
+            self.acd_states[part] = AcdState::Idle;
+            self.indexes_by_ip.entry(address).or_default().push((item, part));
         }
     }
 
     /// Returns whether an item must never be on two servers, not even for a moment.
-    pub(crate) fn breaks(&self, item: usize) -> bool {
-        self.rules.get(item).is_some_and(|rules| rules.breaks)
+    pub(crate) fn is_exclusive(&self, item: usize) -> bool {
+        self.settings.get(item).is_some_and(|rules| rules.is_exclusive)
     }
 
     /// Changes the rules of an item that stays.
-    pub(crate) fn set_rules(&mut self, item: usize, rules: Rules) {
-        if let Some(known) = self.rules.get_mut(item) {
+    pub(crate) fn set_settings(&mut self, item: usize, rules: ConflictSettings) {
+        if let Some(known) = self.settings.get_mut(item) {
             *known = rules;
         }
     }
 
     /// Removes an item, which has these addresses.
-    pub(crate) fn forget(&mut self, item: usize, addresses: &[IpAddr]) {
-        self.unsure.remove(&item);
-        self.sought.remove(&item);
+    pub(crate) fn remove_item(&mut self, item: usize, addresses: &[IpAddr]) {
+        self.inconclusive.remove(&item);
+        self.holder_probes.remove(&item);
         for address in addresses {
-            let Some(places) = self.places.get_mut(address) else { continue };
+            let Some(places) = self.indexes_by_ip.get_mut(address) else { continue };
             places.retain(|(known, _)| *known != item);
             if places.is_empty() {
-                self.places.remove(address);
+                self.indexes_by_ip.remove(address);
             }
         }
     }
 
     /// Returns the positions of the parts with this address.
-    pub(crate) fn parts_of(&self, address: IpAddr) -> impl Iterator<Item = usize> {
-        self.places.get(&address).into_iter().flatten().map(|(_, part)| *part)
+    pub(crate) fn indexes_of(&self, address: IpAddr) -> impl Iterator<Item = usize> {
+        self.indexes_by_ip.get(&address).into_iter().flatten().map(|(_, part)| *part)
     }
 
     /// Returns all addresses, each once.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.places.keys().copied()
+        self.indexes_by_ip.keys().copied()
     }
 }
 
 /// Returns whether there is time for probes before an address is taken for this reason. There is if
 /// nobody had the address, or if its present holder keeps it until it is here. There is none after
 /// a verdict, or when an address must be put back.
-const fn has_time(reason: Reason, breaks: bool) -> bool {
+const fn has_time_to_probe(reason: Reason, breaks: bool) -> bool {
     match reason {
         Reason::Home | Reason::Confirmed | Reason::Conflict | Reason::HookFailed => true,
         Reason::Leave | Reason::Failback | Reason::Drain | Reason::Inactive => !breaks,
@@ -197,180 +221,184 @@ const fn has_time(reason: Reason, breaks: bool) -> bool {
     }
 }
 
-impl World {
+impl IpManager {
     /// Asks whether a foreign host has one of an item's addresses, before the item is taken.
     ///
     /// # Errors
     /// When one has: a line that names the host.
-    pub(crate) async fn ask_first(self: &Arc<Self>, item: usize, reason: Reason) -> Result<(), String> {
-        let breaks = self.lock().others.rules[item].breaks;
-        if !has_time(reason, breaks) {
+    pub(crate) async fn probe_before_taking(
+        self: &Arc<Self>,
+        item: usize,
+        reason: Reason,
+    ) -> Result<(), String> {
+        let breaks = self.lock().conflicts.settings[item].is_exclusive;
+        if !has_time_to_probe(reason, breaks) {
             return Ok(());
         }
-        let Some(wait) = self.begin_to_ask(item) else { return Ok(()) };
+        let Some(wait) = self.start_probing(item) else { return Ok(()) };
         // In a planned move, the present holder has the same trouble.
         let is_nowhere =
             !matches!(reason, Reason::Leave | Reason::Failback | Reason::Drain | Reason::Inactive);
         if is_nowhere {
             let mut state = self.lock();
-            for part in state.items[item].parts.clone() {
-                self.ask_same_mac(&mut state, part);
+            for part in state.items[item].addresses.clone() {
+                self.probe_duplicate_mac(&mut state, part);
             }
         }
         // Another host may send probes at the same time.
-        let _groups = self.join_groups(item);
+        let _groups = self.join_solicited_node_groups(item);
         // Repeated while a member has yet to say whether it was the one that answered. An item
         // under a lease has less time.
-        let rounds = if breaks { 2 } else { ROUNDS };
-        let deadline = clock::now() + 2 * decision::DOUBT;
+        let rounds = if breaks { 2 } else { MAX_PROBE_ROUNDS };
+        let deadline = clock::now() + 2 * decision::MAC_QUERY_TIMEOUT;
         for round in 1.. {
-            for nth in 0..PROBES {
+            for nth in 0..PROBE_NUM {
                 // The repetitions are left out where many items come at once.
-                if nth == 0 || self.is_quiet() {
+                if nth == 0 || self.has_arp_budget() {
                     self.send_probes(item);
                 }
-                tokio::time::sleep(wait / PROBES).await;
-                let same_mac = || self.same_mac(item).filter(|_| is_nowhere);
-                if let Some(error) = self.foreign(item).or_else(same_mac) {
+                tokio::time::sleep(wait / PROBE_NUM).await;
+                let same_mac = || self.duplicate_mac_error(item).filter(|_| is_nowhere);
+                if let Some(error) = self.take_conflict_error(item).or_else(same_mac) {
                     return Err(error);
                 }
             }
             // Where nobody has the item, a member on a busy host is waited for.
-            let is_patient = is_nowhere && !breaks && clock::now() < deadline && self.awaits_member();
-            if !self.is_unsure(item) || round >= rounds && !is_patient {
+            let is_patient = is_nowhere && !breaks && clock::now() < deadline && self.awaits_mac_report();
+            if !self.is_probe_inconclusive(item) || round >= rounds && !is_patient {
                 break;
             }
-            self.ask_silent();
-            self.begin_to_ask(item);
+            self.request_missing_macs();
+            self.start_probing(item);
         }
-        let unsure = self.is_unsure(item);
+        let unsure = self.is_probe_inconclusive(item);
         let mut state = self.lock();
         if unsure {
-            state.others.unsure.insert(item);
+            state.conflicts.inconclusive.insert(item);
         }
-        for part in state.items[item].parts.clone() {
-            state.others.guards[part].done();
+        for part in state.items[item].addresses.clone() {
+            state.conflicts.acd_states[part].finish_probe();
         }
         Ok(())
     }
 
     /// Asks whether a member that is not heard still answers for its item, which is to be taken
     /// over, and reports the result (rule K6).
-    pub(crate) async fn look_for_holder(self: &Arc<Self>, item: usize) {
+    pub(crate) async fn probe_for_holder(self: &Arc<Self>, item: usize) {
         let wait = {
             let mut state = self.lock();
-            if state.others.sought.contains_key(&item) {
+            if state.conflicts.holder_probes.contains_key(&item) {
                 // The search in progress will report the result.
                 return;
             }
-            state.others.sought.insert(item, None);
-            let wait = state.others.rules[item].probe;
-            if wait.is_zero() { Duration::from_millis(flip_core::config::PROBE) } else { wait }
+            state.conflicts.holder_probes.insert(item, None);
+            let wait = state.conflicts.settings[item].probe_wait;
+            if wait.is_zero() { Duration::from_millis(flip_core::config::DEFAULT_PROBE_MS) } else { wait }
         };
-        let _groups = self.join_groups(item);
+        let _groups = self.join_solicited_node_groups(item);
         let mut found = None;
-        for nth in 1..=2 * PROBES {
+        for nth in 1..=2 * PROBE_NUM {
             self.send_probes(item);
-            tokio::time::sleep(wait / PROBES).await;
+            tokio::time::sleep(wait / PROBE_NUM).await;
             let state = self.lock();
-            found = state.others.sought.get(&item).copied().flatten();
+            found = state.conflicts.holder_probes.get(&item).copied().flatten();
             // A host that may answer for every address is asked again when that is clear.
-            let is_clear = !state.others.members.any_doubt(clock::now());
-            if is_clear && (found.is_some() || nth >= PROBES) {
+            let is_clear = !state.conflicts.member_macs.has_pending_query(clock::now());
+            if is_clear && (found.is_some() || nth >= PROBE_NUM) {
                 break;
             }
         }
         let mut state = self.lock();
         // An item that was removed is missing in the list.
-        if state.others.sought.remove(&item).is_some() {
-            self.drift.say(state.items[item].at, Word::Looked(found));
+        if state.conflicts.holder_probes.remove(&item).is_some() {
+            self.drift.report(state.items[item].item_ref, SystemReport::Looked(found));
         }
     }
 
     /// Sends one probe for an item that is taken without waiting, as soon as the announcements
     /// leave room. The answers are handled like any other sighting.
-    pub(crate) fn ask_beside(&self, item: usize, reason: Reason) {
+    pub(crate) fn probe_after_failover(&self, item: usize, reason: Reason) {
         let mut state = self.lock();
-        if state.others.rules[item].probe > Duration::ZERO && matches!(reason, Reason::Failover) {
-            self.ask_later(&mut state, [item]);
+        if state.conflicts.settings[item].probe_wait > Duration::ZERO && matches!(reason, Reason::Failover) {
+            self.schedule_probes(&mut state, [item]);
         }
     }
 
     /// Schedules one probe for each of these items.
-    fn ask_later(&self, state: &mut AddressState, items: impl IntoIterator<Item = usize>) {
-        state.voice.probes.extend(items);
-        self.wake(state, clock::now());
+    fn schedule_probes(&self, state: &mut AddressState, items: impl IntoIterator<Item = usize>) {
+        state.announcer.pending_probes.extend(items);
+        self.wake_announcer(state, clock::now());
     }
 
     /// Sends the scheduled probes, as long as the port is quiet. Returns when to go on, if some are
     /// left.
-    pub(crate) fn ask_scheduled(&self, state: &mut AddressState, now: Time) -> Option<Time> {
-        while !state.voice.probes.is_empty() {
-            if let Some(until) = state.voice.pacer.quiet_until(now) {
+    pub(crate) fn send_scheduled_probes(&self, state: &mut AddressState, now: Time) -> Option<Time> {
+        while !state.announcer.pending_probes.is_empty() {
+            if let Some(until) = state.announcer.pacer.defer_until(now) {
                 return Some(until);
             }
-            if let Some(item) = state.voice.probes.pop_first() {
-                self.probe(state, item, now);
+            if let Some(item) = state.announcer.pending_probes.pop_first() {
+                self.send_probes_locked(state, item, now);
             }
         }
         None
     }
 
-    fn is_quiet(&self) -> bool {
-        self.lock().voice.pacer.quiet_until(clock::now()).is_none()
+    fn has_arp_budget(&self) -> bool {
+        self.lock().announcer.pacer.defer_until(clock::now()).is_none()
     }
 
     /// Starts the probes of an item, and returns how long to wait for answers; `None` if nothing
     /// has to be asked.
-    fn begin_to_ask(&self, item: usize) -> Option<Duration> {
+    fn start_probing(&self, item: usize) -> Option<Duration> {
         let mut state = self.lock();
-        let wait = state.others.rules[item].probe;
-        let parts = state.items[item].parts.clone();
-        let has_neighbours = |part: &Part| state.talks_by(part).is_some_and(Link::announces);
-        let somebody = state.parts[parts.clone()].iter().any(has_neighbours);
+        let wait = state.conflicts.settings[item].probe_wait;
+        let parts = state.items[item].addresses.clone();
+        let has_neighbours = |part: &ItemAddress| state.arp_link_of(part).is_some_and(KernelLink::has_arp);
+        let somebody = state.addresses[parts.clone()].iter().any(has_neighbours);
         if wait.is_zero() || state.items[item].present || !somebody {
             return None;
         }
         for part in parts {
-            if !state.parts[part].present {
-                state.others.guards[part].ask();
+            if !state.addresses[part].present {
+                state.conflicts.acd_states[part].start_probe();
             }
         }
         Some(wait)
     }
 
     fn send_probes(&self, item: usize) {
-        self.probe(&mut self.lock(), item, clock::now());
+        self.send_probes_locked(&mut self.lock(), item, clock::now());
     }
 
-    fn probe(&self, state: &mut AddressState, item: usize, now: Time) {
+    fn send_probes_locked(&self, state: &mut AddressState, item: usize, now: Time) {
         let mut frames = 0;
-        for part in &state.parts[state.items[item].parts.clone()] {
-            let Some(link) = state.talks_by(part).filter(|link| link.announces()) else { continue };
+        for part in &state.addresses[state.items[item].addresses.clone()] {
+            let Some(link) = state.arp_link_of(part).filter(|link| link.has_arp()) else { continue };
             let Some(mac) = link.mac else { continue };
-            let frame = neighbour::probe(part.net.addr(), mac);
-            if let Err(error) = sys::send_frame(&self.raw, link.index, &frame) {
+            let frame = frame_parser::conflict_probe(part.net.addr(), mac);
+            if let Err(error) = sys::send_frame(&self.packet_socket, link.index, &frame) {
                 tracing::debug!(address = %part.net.addr(), interface = link.name, %error, "probe not sent");
             }
             frames += u32::from(part.net.addr().is_ipv4());
         }
-        state.voice.pacer.heard(frames, now);
+        state.announcer.pacer.record_arp_sent(frames, now);
     }
 
     /// Returns the message about a foreign host that has one of an item's addresses, and ends its
     /// probes in that case.
-    fn foreign(&self, item: usize) -> Option<String> {
+    fn take_conflict_error(&self, item: usize) -> Option<String> {
         let mut state = self.lock();
-        let parts = state.items[item].parts.clone();
-        let found = parts.clone().find_map(|part| match state.others.guards[part].answer() {
-            ProbeAnswer::Foreign(mac) => Some((part, mac)),
-            ProbeAnswer::Nobody | ProbeAnswer::Unknown(_) => None,
+        let parts = state.items[item].addresses.clone();
+        let found = parts.clone().find_map(|part| match state.conflicts.acd_states[part].probe_result() {
+            ConflictProbeResult::Foreign(mac) => Some((part, mac)),
+            ConflictProbeResult::NoConflict | ConflictProbeResult::Unknown(_) => None,
         });
         let (part, mac) = found?;
         for part in parts {
-            state.others.guards[part].done();
+            state.conflicts.acd_states[part].finish_probe();
         }
-        let (address, interface) = (state.parts[part].net.addr(), state.interface_of(part));
+        let (address, interface) = (state.addresses[part].net.addr(), state.interface_name_of(part));
         Some(format!(
             "{address} is in use on {interface} by {mac}, which is not in the cluster: take it off that host, or out of \
              the config"
@@ -378,31 +406,36 @@ impl World {
     }
 
     /// Returns whether a member that is up has yet to report its hardware addresses.
-    fn awaits_member(&self) -> bool {
-        let up = self.up();
-        let members = &self.lock().others.members;
-        members.any_doubt(clock::now()) || members.silent().any(|server| up.contains(&server))
+    fn awaits_mac_report(&self) -> bool {
+        let up = self.peers_up();
+        let members = &self.lock().conflicts.member_macs;
+        members.has_pending_query(clock::now())
+            || members.unreported_members().any(|server| up.contains(&server))
     }
 
-    fn is_unsure(&self, item: usize) -> bool {
+    fn is_probe_inconclusive(&self, item: usize) -> bool {
         let state = self.lock();
-        let unsure = |part: usize| matches!(state.others.guards[part].answer(), ProbeAnswer::Unknown(_));
-        state.items[item].parts.clone().any(unsure)
+        let unsure = |part: usize| {
+            matches!(state.conflicts.acd_states[part].probe_result(), ConflictProbeResult::Unknown(_))
+        };
+        state.items[item].addresses.clone().any(unsure)
     }
 
     /// Handles a frame of another host about one of our addresses, which arrived on this link.
-    pub(crate) fn heard_frame(self: &Arc<Self>, index: u32, frame: &[u8]) {
-        let Some(seen) = sighting(frame) else { return };
-        let up = self.up();
+    pub(crate) fn handle_conflict_frame(self: &Arc<Self>, index: u32, frame: &[u8]) {
+        let Some(seen) = parse_address_use(frame) else { return };
+        let up = self.peers_up();
         let mut state = self.lock();
-        for (item, part) in state.others.places.get(&seen.address).cloned().unwrap_or_default() {
-            if state.talks_by(&state.parts[part]).is_none_or(|link| link.index != index) {
+        for (item, part) in state.conflicts.indexes_by_ip.get(&seen.address).cloned().unwrap_or_default() {
+            if state.arp_link_of(&state.addresses[part]).is_none_or(|link| link.index != index) {
                 continue;
             }
-            match state.saw(item, part, seen, &up, clock::now()) {
+            match state.on_address_use(item, part, seen, &up, clock::now()) {
                 FrameOutcome::Nothing => {}
-                FrameOutcome::Conflict => self.conflict(&mut state, item, part, seen.mac),
-                FrameOutcome::Doubt(controls) => self.identify(&mut state, part, &controls),
+                FrameOutcome::Conflict => self.handle_conflict(&mut state, item, part, seen.mac),
+                FrameOutcome::IdentifySender(controls) => {
+                    self.identify_mac_owner(&mut state, part, &controls)
+                }
             }
         }
     }
@@ -410,223 +443,231 @@ impl World {
     /// Asks whose an unknown hardware address is: the members, because one of them may have a new
     /// card, or had no chance to report it; and the host itself, whether it also answers for these
     /// addresses of others.
-    pub(crate) fn identify(
+    pub(crate) fn identify_mac_owner(
         self: &Arc<Self>,
         state: &mut AddressState,
         part: usize,
         controls: &BTreeSet<IpAddr>,
     ) {
-        let text = decision::tell(state.told_macs(), true);
-        self.say_macs(None, text);
-        self.ask_who_answers(state, part, controls);
+        let text = decision::encode_mac_report(state.macs_to_report(), true);
+        self.send_mac_report(None, text);
+        self.send_resolve_requests(state, part, controls);
     }
 
     /// Asks which hosts on the network of this part answer for these addresses of others.
-    pub(crate) fn ask_who_answers(
+    pub(crate) fn send_resolve_requests(
         self: &Arc<Self>,
         state: &mut AddressState,
         part: usize,
         controls: &BTreeSet<IpAddr>,
     ) {
-        let v6 = state.parts[part].net.addr().is_ipv6();
+        let v6 = state.addresses[part].net.addr().is_ipv6();
         let networks = state.lan_networks();
-        let Some(lan) = state.lan_of(&state.parts[part], &networks) else { return };
-        let (Some(own), Some(mac)) = (state.own_address(lan), state.links.get(&lan.0).and_then(|l| l.mac))
+        let Some(lan) = state.lan_of(&state.addresses[part], &networks) else { return };
+        let (Some(own), Some(mac)) = (state.source_address(lan), state.links.get(&lan.0).and_then(|l| l.mac))
         else {
             return;
         };
-        if controls.is_empty() || !self.listen(state, v6) {
+        if controls.is_empty() || !self.ensure_reply_listener(state, v6) {
             return;
         }
         for control in controls {
             // In the name of the same address, the question would be an announcement.
             let asker = if *control == own { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { own };
-            let Some(frame) = announce::question(*control, asker, mac) else { continue };
-            if let Err(error) = sys::send_frame(&self.raw, lan.0, &frame) {
+            let Some(frame) = frames::resolve_request(*control, asker, mac) else { continue };
+            if let Err(error) = sys::send_frame(&self.packet_socket, lan.0, &frame) {
                 tracing::debug!(address = %control, %error, "cannot ask who answers");
             }
         }
-        state.voice.pacer.heard(u32::try_from(controls.len()).unwrap_or(u32::MAX), clock::now());
+        state
+            .announcer
+            .pacer
+            .record_arp_sent(u32::try_from(controls.len()).unwrap_or(u32::MAX), clock::now());
     }
 
     /// Returns the members that are up and report hardware addresses.
-    pub(crate) fn up(&self) -> Vec<usize> {
-        let peers = self.outside.peers();
-        let mut up = self.outside.bus.as_ref().map_or_else(Vec::new, |bus| bus.members());
+    pub(crate) fn peers_up(&self) -> Vec<usize> {
+        let peers = self.announcer_handle.peer_numbers();
+        let mut up = self.announcer_handle.bus.as_ref().map_or_else(Vec::new, |bus| bus.members());
         up.retain(|server| peers.contains(server));
         up
     }
 
     /// Reacts to a foreign host that uses an address which is here.
-    fn conflict(&self, state: &mut AddressState, item: usize, part: usize, mac: Mac) {
-        let give_up = state.others.rules[item].policy == Policy::Release;
+    fn handle_conflict(&self, state: &mut AddressState, item: usize, part: usize, mac: Mac) {
+        let give_up = state.conflicts.settings[item].policy == ConflictPolicy::Release;
         if !give_up {
             self.defend(state, part);
         }
-        let with = format!("{} at {mac}", state.parts[part].net.addr());
-        self.drift.say(state.items[item].at, Word::Conflict { with, give_up });
+        let with = format!("{} at {mac}", state.addresses[part].net.addr());
+        self.drift.report(state.items[item].item_ref, SystemReport::Conflict { with, give_up });
     }
 
     /// Handles a member's report of its hardware addresses.
-    pub(crate) fn member_says(&self, from: usize, text: &[u8]) {
-        let wants = self.lock().others.members.hear(from, text);
-        self.ask_for_unsure();
+    pub(crate) fn handle_mac_report(&self, from: usize, text: &[u8]) {
+        let wants = self.lock().conflicts.member_macs.receive_report(from, text);
+        self.reprobe_inconclusive();
         if wants {
-            self.tell_members(Some(from), false);
+            self.report_macs(Some(from), false);
         }
     }
 
     /// Probes the items for which it was unclear whether a member answered, once all members have
     /// reported and every host can be identified.
-    fn ask_for_unsure(&self) {
+    fn reprobe_inconclusive(&self) {
         let mut state = self.lock();
-        let members = &state.others.members;
-        if members.silent().next().is_none() && !members.any_doubt(clock::now()) {
-            let unsure = std::mem::take(&mut state.others.unsure);
+        let members = &state.conflicts.member_macs;
+        if members.unreported_members().next().is_none() && !members.has_pending_query(clock::now()) {
+            let unsure = std::mem::take(&mut state.conflicts.inconclusive);
             if !unsure.is_empty() {
-                self.ask_later(&mut state, unsure);
+                self.schedule_probes(&mut state, unsure);
             }
         }
     }
 
     /// Sends our hardware addresses to members that may not know them or have not reported theirs,
     /// and asks for theirs.
-    fn ask_silent(&self) {
-        let up = self.up();
+    fn request_missing_macs(&self) {
+        let up = self.peers_up();
         let to: BTreeSet<_> = {
             let mut state = self.lock();
-            let before = std::mem::replace(&mut state.others.up, up.clone());
-            let members = &mut state.others.members;
+            let before = std::mem::replace(&mut state.conflicts.members_up, up.clone());
+            let members = &mut state.conflicts.member_macs;
             // Reports that were sent while it was unreachable are lost.
-            members.tell(up.iter().copied().filter(|server| !before.contains(server)));
-            members.silent().chain(members.unaware(&up)).collect()
+            members.mark_outdated(up.iter().copied().filter(|server| !before.contains(server)));
+            members.unreported_members().chain(members.outdated_members(&up)).collect()
         };
         for server in to {
-            self.tell_members(Some(server), true);
+            self.report_macs(Some(server), true);
         }
     }
 
     /// Reports our hardware addresses if a card was added or changed: until members know them, they
     /// take its frames for those of a foreign host.
-    pub(crate) fn tell_new_macs(&self, state: &mut AddressState) {
-        let text = decision::tell(state.told_macs(), false);
-        if text != state.others.said {
-            state.others.said.clone_from(&text);
+    pub(crate) fn report_macs_if_changed(&self, state: &mut AddressState) {
+        let text = decision::encode_mac_report(state.macs_to_report(), false);
+        if text != state.conflicts.last_mac_report {
+            state.conflicts.last_mac_report.clone_from(&text);
             // The network may have gone with the previous card, so this is repeated until the
             // members confirm it.
-            state.others.members.tell(self.up());
-            self.say_macs(None, text);
+            state.conflicts.member_macs.mark_outdated(self.peers_up());
+            self.send_mac_report(None, text);
         }
     }
 
     /// Reports this host's hardware addresses to one member, or to all.
-    fn tell_members(&self, to: Option<usize>, wants: bool) {
-        let text = decision::tell(self.lock().told_macs(), wants);
-        self.say_macs(to, text);
+    fn report_macs(&self, to: Option<usize>, wants: bool) {
+        let text = decision::encode_mac_report(self.lock().macs_to_report(), wants);
+        self.send_mac_report(to, text);
     }
 
-    fn say_macs(&self, to: Option<usize>, text: Vec<u8>) {
-        if let Some(bus) = &self.outside.bus {
+    fn send_mac_report(&self, to: Option<usize>, text: Vec<u8>) {
+        if let Some(bus) = &self.announcer_handle.bus {
             // A lost report is repeated after a while.
-            let _ = bus.say(to, topic::MACS, text);
+            let _ = bus.send(to, topic::MACS, text);
         }
     }
 }
 
 impl AddressState {
-    fn macs(&self) -> impl Iterator<Item = Mac> {
+    fn local_macs(&self) -> impl Iterator<Item = Mac> {
         self.links.values().filter_map(|link| link.mac)
     }
 
     /// Returns the hardware addresses to report. A host with many containers has more than fit into
     /// a report, so those that answer for the addresses of items come first.
-    fn told_macs(&self) -> impl Iterator<Item = Mac> {
-        let parts = if self.links.len() > decision::MACS { &self.parts[..] } else { &[] };
-        parts.iter().filter_map(|part| self.talks_by(part)?.mac).chain(self.macs())
+    fn macs_to_report(&self) -> impl Iterator<Item = Mac> {
+        let parts = if self.links.len() > decision::MAX_REPORTED_MACS { &self.addresses[..] } else { &[] };
+        parts.iter().filter_map(|part| self.arp_link_of(part)?.mac).chain(self.local_macs())
     }
 
     /// Returns whose hardware address answers for one of our addresses, while the members `up` are
-    /// up. If nobody was asked yet, the second value has the addresses for [`World::identify`].
-    pub(crate) fn whose(
+    /// up. If nobody was asked yet, the second value has the addresses for [`IpManager::identify_mac_owner`].
+    pub(crate) fn classify_mac(
         &mut self,
         mac: Mac,
         part: usize,
         up: &[usize],
         now: Time,
-    ) -> (Who, Option<BTreeSet<IpAddr>>) {
-        let who = self.others.members.who(mac, self.macs(), now);
-        if !matches!(who, Who::Unknown | Who::Foreign) {
+    ) -> (MacOwner, Option<BTreeSet<IpAddr>>) {
+        let who = self.conflicts.member_macs.owner_of(mac, self.local_macs(), now);
+        if !matches!(who, MacOwner::Unknown | MacOwner::Foreign) {
             return (who, None);
         }
-        let controls = self.addresses_of_others(part, now);
-        let (open, first) = self.others.members.doubt(mac, up, &controls, now);
-        let Others { members, peers, .. } = &self.others;
+        let controls = self.proxy_test_addresses(part, now);
+        let (open, first) = self.conflicts.member_macs.query_owner(mac, up, &controls, now);
+        let ConflictDetector { member_macs: members, peers, .. } = &self.conflicts;
         let is_ruled_out = |server: usize| {
-            !up.contains(&server) && peers.get(&server).is_some_and(|own| members.denies(mac, own, now))
+            !up.contains(&server)
+                && peers.get(&server).is_some_and(|own| members.did_not_answer_for(mac, own, now))
         };
-        let is_foreign = !open && (who == Who::Foreign || members.silent().all(is_ruled_out));
-        (if is_foreign { Who::Foreign } else { Who::Unknown }, first.then_some(controls))
+        let is_foreign =
+            !open && (who == MacOwner::Foreign || members.unreported_members().all(is_ruled_out));
+        (if is_foreign { MacOwner::Foreign } else { MacOwner::Unknown }, first.then_some(controls))
     }
 
     /// Returns two addresses on the network of one of ours that different hosts have, this one
     /// among them if need be. Only a proxy answers for both.
-    fn addresses_of_others(&mut self, part: usize, now: Time) -> BTreeSet<IpAddr> {
+    fn proxy_test_addresses(&mut self, part: usize, now: Time) -> BTreeSet<IpAddr> {
         let networks = self.lan_networks();
-        let Some(lan) = self.lan_of(&self.parts[part], &networks) else { return BTreeSet::new() };
-        let own = self.own_address(lan).filter(|own| own.is_ipv4() && !own.is_unspecified());
+        let Some(lan) = self.lan_of(&self.addresses[part], &networks) else { return BTreeSet::new() };
+        let own = self.source_address(lan).filter(|own| own.is_ipv4() && !own.is_unspecified());
         let is_there = |ip: &IpAddr| is_host_of(&lan.1, *ip);
-        let mut others: Vec<_> = self.servers.iter().copied().filter(is_there).collect();
+        let mut others: Vec<_> = self.peer_ips.iter().copied().filter(is_there).collect();
         // Those of members without a report come first: the answer also tells whether it is one of them.
-        let Others { members, peers, .. } = &self.others;
-        let silent: Vec<_> = members.silent().filter_map(|server| peers.get(&server)).flatten().collect();
+        let ConflictDetector { member_macs: members, peers, .. } = &self.conflicts;
+        let silent: Vec<_> =
+            members.unreported_members().filter_map(|server| peers.get(&server)).flatten().collect();
         others.sort_by_key(|ip| !silent.contains(&ip));
         if others.is_empty() {
             // The servers reach each other by another network, and report their addresses on this
             // one. Each may have several.
-            let told = self.voice.told.current(now).filter(|(ip, _)| is_there(ip));
-            let told: BTreeMap<_, _> = told.filter_map(|(ip, mac)| Some((members.find(mac)?, ip))).collect();
+            let told = self.announcer.reported_neighbours.unexpired(now).filter(|(ip, _)| is_there(ip));
+            let told: BTreeMap<_, _> =
+                told.filter_map(|(ip, mac)| Some((members.member_with(mac)?, ip))).collect();
             others.extend(told.into_values());
         }
         others.into_iter().chain(own).take(2).collect()
     }
 
     /// Handles a sighting while the members `up` are up.
-    fn saw(
+    fn on_address_use(
         &mut self,
         item: usize,
         part: usize,
-        seen: neighbour::Sighting,
+        seen: frame_parser::ObservedAddressUse,
         up: &[usize],
         now: Time,
     ) -> FrameOutcome {
-        let (who, controls) = self.whose(seen.mac, part, up, now);
-        if who == Who::Unknown && self.parts[part].present {
+        let (who, controls) = self.classify_mac(seen.mac, part, up, now);
+        if who == MacOwner::Unknown && self.addresses[part].present {
             // This is checked again when it is identified.
-            self.others.unsure.insert(item);
+            self.conflicts.inconclusive.insert(item);
         }
-        if let Some(found) = self.others.sought.get_mut(&item)
-            && who != Who::Own
-            && seen.what == AddressUse::Claim
+        if let Some(found) = self.conflicts.holder_probes.get_mut(&item)
+            && who != MacOwner::ThisHost
+            && seen.kind == AddressUse::Claim
         {
             // This includes unknown hosts: a member that is cut off, or has not been started yet,
             // cannot report its hardware addresses.
-            let holder = Found { server: self.others.members.find(seen.mac), mac: seen.mac.0 };
-            *found = Some(holder).filter(|_| who != Who::Proxy);
+            let holder =
+                RespondingHost { server: self.conflicts.member_macs.member_with(seen.mac), mac: seen.mac.0 };
+            *found = Some(holder).filter(|_| who != MacOwner::ArpProxy);
         }
-        let guard = &mut self.others.guards[part];
+        let guard = &mut self.conflicts.acd_states[part];
         // If the host has it by other means too, whatever set it up there deals with conflicts.
-        if self.parts[part].present && self.items[item].of_host.is_none() {
+        if self.addresses[part].present && self.items[item].host_copy.is_none() {
             guard.hold();
         } else {
-            guard.let_go();
+            guard.release();
         }
-        let act = guard.see(seen.what, seen.mac, who, self.others.rules[item].policy, now);
+        let act = guard.on_address_use(seen.kind, seen.mac, who, self.conflicts.settings[item].policy, now);
         if let Some(controls) = controls {
-            return FrameOutcome::Doubt(controls);
+            return FrameOutcome::IdentifySender(controls);
         }
         match act {
-            Act::Nothing => FrameOutcome::Nothing,
-            Act::Defend | Act::GiveUp => FrameOutcome::Conflict,
+            ConflictAction::Nothing => FrameOutcome::Nothing,
+            ConflictAction::Defend | ConflictAction::GiveUp => FrameOutcome::Conflict,
         }
     }
 }
@@ -638,14 +679,14 @@ enum FrameOutcome {
     /// A foreign host uses an address that is here.
     Conflict,
     /// It is to be found out who that is, with these addresses of others.
-    Doubt(BTreeSet<IpAddr>),
+    IdentifySender(BTreeSet<IpAddr>),
 }
 
 /// Keeps members informed of this host's hardware addresses until the world is gone. A member that
 /// comes up gets them at once.
-pub(crate) async fn go_on_telling(world: Weak<World>) {
-    let Some(bus) = world.upgrade().and_then(|world| world.outside.bus.clone()) else { return };
-    let mut rounds = tokio::time::interval(ASK_AGAIN);
+pub(crate) async fn run_mac_exchange(world: Weak<IpManager>) {
+    let Some(bus) = world.upgrade().and_then(|world| world.announcer_handle.bus.clone()) else { return };
+    let mut rounds = tokio::time::interval(MAC_REQUEST_INTERVAL);
     let mut round = 0_u32;
     loop {
         let due = tokio::select! {
@@ -653,13 +694,13 @@ pub(crate) async fn go_on_telling(world: Weak<World>) {
             () = bus.members_changed() => false,
         };
         let Some(world) = world.upgrade() else { return };
-        world.ask_silent();
+        world.request_missing_macs();
         if due {
             // A member that was asked may have gone down.
-            world.ask_for_unsure();
+            world.reprobe_inconclusive();
             round = round.wrapping_add(1);
-            if round.is_multiple_of(TELL_AGAIN) {
-                world.tell_members(None, false);
+            if round.is_multiple_of(MAC_REPORT_REFRESH_ROUNDS) {
+                world.report_macs(None, false);
             }
         }
     }

@@ -1,0 +1,147 @@
+//! Commands that look into a cluster: `flip members`, `items`, `events`, `why`, `plan`, `metrics`,
+//! and `flip evict`, which looks before it reports.
+
+mod events;
+mod evict;
+mod lists;
+mod outages;
+mod plan;
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use anyhow::anyhow;
+use flip_core::event::ItemState;
+use flip_core::plan::{Plan, WhatIf};
+use flip_core::status::{HolderStatus, Status};
+use flip_core::why::ItemExplanation;
+use flip_systems::clock;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::cli::{ClientArgs, EventsArgs, HoldsArgs, InspectArgs, OutagesArgs, PlanArgs, WhyArgs};
+use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
+use crate::commands::status::use_colour;
+use crate::shared::explain;
+use crate::shared::outcome::Outcome;
+
+pub use evict::evict;
+
+/// The exit code if this server does not hold the item.
+const EXIT_NOT_HELD: u8 = 1;
+/// The exit code of a plan that leaves an item without a holder.
+const EXIT_UNHELD_ITEMS: u8 = 3;
+
+pub fn members(args: &InspectArgs) -> Outcome {
+    let status: Status = ApiClient::from_args(&args.daemon)?.get("/v1/status")?;
+    if args.json {
+        return print_line(&serde_json::to_string(&status.members)?);
+    }
+    print(&lists::members(&status, use_colour()))
+}
+
+pub fn items(args: &InspectArgs) -> Outcome {
+    let status: Status = ApiClient::from_args(&args.daemon)?.get("/v1/status")?;
+    if args.json {
+        return print_line(&serde_json::to_string(&status.items)?);
+    }
+    print(&lists::items(&status, use_colour()))
+}
+
+pub fn why(args: &WhyArgs) -> Outcome {
+    let client = ApiClient::from_args(&args.daemon)?;
+    let line = client.get_text(&format!("/v1/why/{}", percent_encode(&args.item)))?;
+    if args.json {
+        return print_line(&line);
+    }
+    let why: ItemExplanation = parse_response(&line)?;
+    // A problem of the server may be the reason, so its hints are shown for every item.
+    let status: Status = client.get("/v1/status")?;
+    print(&(explain::render(&why) + &explain::render_hints(&status)))
+}
+
+pub fn holds(args: &HoldsArgs) -> Outcome {
+    let why: ItemExplanation =
+        ApiClient::from_args(&args.daemon)?.get(&format!("/v1/why/{}", percent_encode(&args.item)))?;
+    let here = |holder: &HolderStatus| holder.server == why.node && holder.state == ItemState::Active;
+    Ok(if !why.trial && why.holders.iter().any(here) {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(EXIT_NOT_HELD)
+    })
+}
+
+pub fn plan(args: &PlanArgs) -> Outcome {
+    let mut what_if = Vec::new();
+    what_if.extend(args.down.iter().cloned().map(WhatIf::Down));
+    what_if.extend(args.up.iter().cloned().map(WhatIf::Up));
+    what_if.extend(args.drain.iter().cloned().map(WhatIf::Drain));
+    what_if.extend(args.undrain.iter().cloned().map(WhatIf::Undrain));
+    what_if.extend(args.add.iter().map(|add| WhatIf::AddItem { system: add.0.clone(), name: add.1.clone() }));
+    let question = json!({ "what_if": what_if });
+    let plan: Plan = ApiClient::from_args(&args.daemon)?.send(
+        Method::POST,
+        "/v1/plan",
+        Some(&question),
+        REQUEST_TIMEOUT,
+    )?;
+    if args.json {
+        print_line(&serde_json::to_string(&plan)?)?;
+    } else {
+        print(&plan::render(&plan, use_colour()))?;
+    }
+    Ok(if plan.unheld.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHELD_ITEMS) })
+}
+
+pub fn outages(args: &OutagesArgs) -> Outcome {
+    let since = args.since.map_or(0, |since| clock::wall_millis().saturating_sub(since.millis()));
+    let line = ApiClient::from_args(&args.daemon)?.get_text(&format!("/v1/outages?since_ms={since}"))?;
+    if args.json {
+        return print_line(&line);
+    }
+    print(&outages::render(&parse_response(&line)?, use_colour()))
+}
+
+pub fn events(args: &EventsArgs) -> Outcome {
+    let path = format!("/v1/events?from={}&follow={}", args.from, args.follow);
+    let mut out = io::stdout().lock();
+    for event in ApiClient::from_args(&args.daemon)?.stream(&path)? {
+        if event.kind == "error" {
+            // This event has the reason why the stream ends, in the words of the API.
+            let why: Value = parse_response(&event.data)?;
+            let message = why["error"]["message"].as_str().unwrap_or("the stream ended").to_owned();
+            return Err(ClientError::NoDaemon(anyhow!(message)).into());
+        }
+        if args.json {
+            writeln!(out, "{}", event.data)?;
+        } else {
+            writeln!(out, "{}", events::render(&event.data)?)?;
+        }
+        out.flush()?;
+    }
+    if args.follow {
+        return Err(ClientError::NoDaemon(anyhow!("the daemon has ended, or its answer was cut off")).into());
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub fn metrics(args: &ClientArgs) -> Outcome {
+    print(&ApiClient::from_args(args)?.get_text("/metrics")?)
+}
+
+/// Formats a time of the wall clock: `23:59:59.999Z`.
+pub fn format_time_of_day(wall_ms: u64) -> String {
+    events::format_utc(wall_ms).split_off(11)
+}
+
+fn print_line(line: &str) -> Outcome {
+    writeln!(io::stdout(), "{}", line.trim_end())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print(text: &str) -> Outcome {
+    let mut out = io::stdout().lock();
+    out.write_all(text.as_bytes())?;
+    out.flush()?;
+    Ok(ExitCode::SUCCESS)
+}

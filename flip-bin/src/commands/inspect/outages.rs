@@ -1,0 +1,169 @@
+//! Shows for how long addresses had no host, or two.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+use flip_core::outages::{EvidenceGap, FullOutageReport, Outage, OutageDurations};
+
+use super::events::format_utc;
+use crate::commands::status::{TableCell, header_row, write_table};
+
+/// Formats the report. Ends with a line feed.
+pub fn render(full: &FullOutageReport, colour: bool) -> String {
+    let report = &full.report;
+    let mut out = String::new();
+    let second = |ms: u64| format_utc(ms)[..19].replace('T', " ");
+    // Writing to a string does not fail.
+    let _ = writeln!(
+        out,
+        "{} to {} UTC, as {} recorded it",
+        second(report.from_ms),
+        second(report.to_ms),
+        report.servers.join(", ")
+    );
+    for missing in &report.missing {
+        let _ = writeln!(out, "no record of {missing}");
+    }
+    out.extend(describe_unknown_time(&full.unknown));
+    let trial = report.outages.iter().any(|outage| outage.flip.is_some());
+    out.push('\n');
+    if report.outages.is_empty() {
+        out.push_str(if full.unknown.is_empty() && report.missing.is_empty() {
+            "no outage: each address was on one host all the time\n"
+        } else {
+            "no outage in the time that was recorded\n"
+        });
+        return out;
+    }
+    type Part = fn(OutageDurations) -> u64;
+    let sum = |times: &dyn Fn(&Outage) -> OutageDurations, part: Part| {
+        format_seconds(report.outages.iter().map(|outage| part(times(outage))).sum())
+    };
+    let had = |outage: &Outage| outage.had;
+    let flip = |outage: &Outage| outage.flip.unwrap_or_default();
+    let mut rows = vec![header_row(if trial { &["", "NOW", "FLIP WOULD HAVE HAD"] } else { &["", "TIME"] })];
+    let parts: [(&str, Part); 3] = [
+        ("nobody reached an address", |times| times.nobody_ms),
+        ("two servers had one", |times| times.two_ms),
+        ("some did not reach it", |times| times.partly_ms),
+    ];
+    for (name, part) in parts.into_iter().take(if trial { 3 } else { 2 }) {
+        let mut row = vec![TableCell::plain(name), TableCell::plain(sum(&had, part))];
+        if trial {
+            let unknown = name == parts[2].0;
+            row.push(TableCell::plain(if unknown { "not known".to_owned() } else { sum(&flip, part) }));
+        }
+        rows.push(row);
+    }
+    write_table(&mut out, &rows, colour);
+    out.push('\n');
+    let mut rows = vec![if trial {
+        header_row(&["TIME", "ITEM", "NOW", "FLIP", "SEEN"])
+    } else {
+        header_row(&["TIME", "ITEM", "OUTAGE", "SEEN"])
+    }];
+    for outage in &report.outages {
+        let mut row = vec![
+            TableCell::plain(second(outage.from_ms)),
+            TableCell::plain(&outage.item),
+            TableCell::plain(describe_times(outage.had)),
+        ];
+        if trial {
+            row.push(TableCell::plain(outage.flip.map_or_else(|| "-".to_owned(), describe_times)));
+        }
+        let saw = match (outage.saw.is_empty(), report.missing.is_empty()) {
+            (false, _) => outage.saw.join(", "),
+            (true, true) => "all servers were well".to_owned(),
+            (true, false) => "nothing, in the records that are there".to_owned(),
+        };
+        row.push(TableCell::plain(saw));
+        rows.push(row);
+    }
+    write_table(&mut out, &rows, colour);
+    out
+}
+
+/// Returns a line about the time without evidence, with the items that have the most of it.
+fn describe_unknown_time(times: &[EvidenceGap]) -> Option<String> {
+    const MAX_NAMED_ITEMS: usize = 3;
+    let mut by_item: BTreeMap<&str, u64> = BTreeMap::new();
+    for time in times {
+        *by_item.entry(&time.item).or_default() += time.to_ms.saturating_sub(time.from_ms);
+    }
+    let mut items: Vec<_> = by_item.into_iter().collect();
+    items.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
+    let mut named: Vec<_> = items
+        .iter()
+        .take(MAX_NAMED_ITEMS)
+        .map(|(item, ms)| format!("{} of {item}", format_seconds(*ms)))
+        .collect();
+    named.extend(
+        (items.len() > MAX_NAMED_ITEMS).then(|| format!("and {} more items", items.len() - MAX_NAMED_ITEMS)),
+    );
+    (!named.is_empty()).then(|| format!("unknown, and not counted: {}\n", named.join(", ")))
+}
+
+fn format_seconds(ms: u64) -> String {
+    format!("{}.{} s", ms / 1000, ms % 1000 / 100)
+}
+
+fn describe_times(times: OutageDurations) -> String {
+    let parts = [("nobody", times.nobody_ms), ("two", times.two_ms), ("partly", times.partly_ms)];
+    let parts: Vec<_> = parts
+        .iter()
+        .filter(|(_, ms)| *ms > 0)
+        .map(|(name, ms)| format!("{name} {}", format_seconds(*ms)))
+        .collect();
+    if parts.is_empty() { "fine".to_owned() } else { parts.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use flip_core::outages::OutageReport;
+
+    use super::*;
+
+    #[test]
+    fn a_report_shows_both_tools() {
+        let times = |nobody_ms, two_ms| OutageDurations { nobody_ms, two_ms, partly_ms: 0 };
+        let outage = Outage {
+            item: "ip/SHOP".to_owned(),
+            from_ms: 1_763_769_599_001,
+            had: times(2_400, 0),
+            flip: Some(times(600, 0)),
+            saw: vec!["web1 recorded nothing for 10.0 s".to_owned()],
+        };
+        let mut full = FullOutageReport::default();
+        full.report = OutageReport {
+            from_ms: 1_763_769_000_000,
+            to_ms: 1_763_770_000_000,
+            servers: vec!["web1".to_owned(), "web2".to_owned()],
+            missing: vec!["web3: it does not answer".to_owned()],
+            outages: vec![outage],
+        };
+        assert_eq!(
+            render(&full, false),
+            "\
+2025-11-21 23:50:00 to 2025-11-22 00:06:40 UTC, as web1, web2 recorded it
+no record of web3: it does not answer
+
+                           NOW    FLIP WOULD HAVE HAD
+nobody reached an address  2.4 s  0.6 s
+two servers had one        0.0 s  0.0 s
+some did not reach it      0.0 s  not known
+
+TIME                 ITEM     NOW           FLIP          SEEN
+2025-11-21 23:59:59  ip/SHOP  nobody 2.4 s  nobody 0.6 s  web1 recorded nothing for 10.0 s
+"
+        );
+        full.report.outages[0].saw.clear();
+        assert!(!render(&full, false).contains("were well"), "nothing is known of web3");
+        full.report.outages.clear();
+        full.report.missing.clear();
+        assert!(render(&full, false).ends_with("on one host all the time\n"));
+        full.unknown =
+            serde_json::from_str(r#"[{"item": "ip/SHOP", "from_ms": 1000, "to_ms": 28100}]"#).unwrap();
+        let end = "unknown, and not counted: 27.1 s of ip/SHOP\n\nno outage in the time that was recorded\n";
+        assert!(render(&full, false).ends_with(end), "{}", render(&full, false));
+    }
+}

@@ -1,0 +1,141 @@
+//! `--no-wait`: is the command another server's business?
+//!
+//! A server that died a moment ago still seems to have the item, and then nobody has it until its
+//! lease is over. If all others ended in these seconds, no server would do the job. So another
+//! server has to hold the item for a while, and to live.
+
+use std::time::Duration;
+
+use flip_core::Time;
+use flip_core::event::ItemState;
+use flip_core::status::{MemberState, Status};
+use flip_core::why::ItemExplanation;
+
+use crate::client::{ApiClient, percent_encode};
+
+/// For how long another server has to be heard with the item.
+const HOLDER_CONFIRMATION_PERIOD: Duration = Duration::from_secs(2);
+/// For how long nobody may have the item.
+const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause between two looks.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The answer so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RemoteHolderStatus {
+    /// It may still become this server's.
+    Undecided,
+    /// Another server does it, or did.
+    HeldElsewhere,
+    /// No server does it.
+    Unheld,
+}
+
+/// The knowledge of the daemon.
+#[derive(Debug)]
+struct HolderSnapshot {
+    /// The other server that holds the item.
+    holder: Option<String>,
+    members: Vec<(String, MemberState)>,
+}
+
+pub(super) struct RemoteHolderCheck {
+    client: Option<ApiClient>,
+    started_at: Time,
+    last_poll: Option<Time>,
+    /// The server that had the item, and since when it has been heard with it.
+    holder: Option<(String, Time)>,
+}
+
+impl RemoteHolderCheck {
+    pub(super) const fn new(now: Time) -> Self {
+        Self { client: None, started_at: now, last_poll: None, holder: None }
+    }
+
+    /// Looks again, if it is time.
+    pub(super) fn poll(
+        &mut self,
+        client: impl FnOnce() -> Option<ApiClient>,
+        item: &str,
+        now: Time,
+    ) -> RemoteHolderStatus {
+        if self.last_poll.is_some_and(|looked| now.since(looked) < POLL_INTERVAL) {
+            return RemoteHolderStatus::Undecided;
+        }
+        self.last_poll = Some(now);
+        self.client = self.client.take().or_else(client);
+        self.evaluate(self.client.as_ref().and_then(|client| fetch_snapshot(client, item)), now)
+    }
+
+    fn evaluate(&mut self, sight: Option<HolderSnapshot>, now: Time) -> RemoteHolderStatus {
+        let Some(HolderSnapshot { holder, members }) = sight else { return RemoteHolderStatus::Undecided };
+        if let Some((known, since)) = &mut self.holder {
+            match members.iter().find(|(id, _)| id == known).map(|(_, state)| *state) {
+                // It moves in order, so its server had the time to begin.
+                Some(MemberState::Up) if holder.as_ref() != Some(known) => {
+                    return RemoteHolderStatus::HeldElsewhere;
+                }
+                Some(MemberState::Up) if now.since(*since) >= HOLDER_CONFIRMATION_PERIOD => {
+                    return RemoteHolderStatus::HeldElsewhere;
+                }
+                Some(MemberState::Up) => {}
+                Some(MemberState::Suspect) => *since = now,
+                _ => self.holder = None,
+            }
+        }
+        if self.holder.is_none() {
+            self.holder = holder.map(|holder| (holder, now));
+        }
+        let is_over = self.holder.is_none() && now.since(self.started_at) >= NO_HOLDER_TIMEOUT;
+        if is_over { RemoteHolderStatus::Unheld } else { RemoteHolderStatus::Undecided }
+    }
+}
+
+fn fetch_snapshot(client: &ApiClient, item: &str) -> Option<HolderSnapshot> {
+    let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(item))).ok()?;
+    let status: Status = client.get("/v1/status").ok()?;
+    let holds = why.holders.into_iter().find(|holder| holder.state == ItemState::Active);
+    Some(HolderSnapshot {
+        holder: holds.map(|holder| holder.server).filter(|server| *server != why.node),
+        members: status.members.into_iter().map(|member| (member.id, member.state)).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_is_theirs_only_if_they_live() {
+        use MemberState::{Down, Suspect, Up};
+        use RemoteHolderStatus::{HeldElsewhere, Undecided, Unheld};
+        // The holder, the state of `a`, and the second at which they are seen.
+        let sight = |holder: &str, a| {
+            let members = vec![("a".to_owned(), a), ("b".to_owned(), Up)];
+            Some(HolderSnapshot {
+                holder: Some(holder.to_owned()).filter(|holder| !holder.is_empty()),
+                members,
+            })
+        };
+        let table = [
+            (vec![("a", Up, 0), ("a", Up, 1), ("a", Up, 2)], HeldElsewhere),
+            (vec![("a", Up, 0), ("", Up, 1)], HeldElsewhere),
+            (vec![("a", Up, 0), ("b", Up, 1)], HeldElsewhere),
+            (vec![("a", Up, 0), ("a", Suspect, 1), ("a", Up, 2)], Undecided),
+            (vec![("a", Up, 0), ("a", Suspect, 1), ("", Down, 2), ("", Down, 6)], Undecided),
+            (vec![("a", Up, 0), ("", Down, 1), ("b", Down, 2), ("b", Down, 3)], Undecided),
+            (vec![("a", Up, 0), ("", Down, 1), ("b", Down, 2), ("b", Down, 4)], HeldElsewhere),
+            (vec![("", Down, 0), ("", Down, 59)], Undecided),
+            (vec![("", Down, 0), ("", Down, 60)], Unheld),
+        ];
+        for (seen, expected) in table {
+            let mut elsewhere = RemoteHolderCheck::new(Time::ZERO);
+            let mut last = Undecided;
+            for (holder, state, second) in &seen {
+                assert_eq!(last, Undecided, "{seen:?}");
+                last = elsewhere.evaluate(sight(holder, *state), Time::from_millis(second * 1_000));
+            }
+            assert_eq!(last, expected, "{seen:?}");
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! The results of a simulation, for each kind of fault and each item.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::time::Duration;
+
+use flip_core::config::{Config, IsolationPolicy, SystemKind};
+use flip_core::sim::SimOutcome;
+use serde::Serialize;
+
+pub struct SimulationResults {
+    items: Vec<SimulatedItem>,
+    /// The kinds of faults in the order of the command line; for each item, one sample per seed.
+    samples_by_fault: Vec<(String, Vec<Vec<FaultSample>>)>,
+    violations: BTreeMap<String, String>,
+}
+
+struct SimulatedItem {
+    system: String,
+    name: String,
+    policy: &'static str,
+    /// All of its servers hold it at the same time.
+    replicated: bool,
+}
+
+#[derive(Clone, Copy)]
+struct FaultSample {
+    without_holder: Duration,
+    two_holders: Duration,
+    moves: u64,
+}
+
+impl FaultSample {
+    /// Returns whether the fault affected the item. Many faults hit other servers.
+    fn is_affected(&self) -> bool {
+        self.moves > 0 || !self.without_holder.is_zero() || !self.two_holders.is_zero()
+    }
+}
+
+/// The worst and the median of some figures.
+#[derive(Serialize)]
+struct WorstAndMedian<T> {
+    worst: T,
+    median: T,
+}
+
+#[derive(Serialize)]
+struct SimulationRow<'a> {
+    fault: &'a str,
+    system: &'a str,
+    item: &'a str,
+    isolated: &'static str,
+    /// The number of runs in which the fault affected the item. The other figures are about these
+    /// runs.
+    touched: usize,
+    without_holder_ms: WorstAndMedian<u64>,
+    /// None if all servers of the item hold it at the same time.
+    two_holders_ms: Option<WorstAndMedian<u64>>,
+    moves: WorstAndMedian<u64>,
+}
+
+#[derive(Serialize)]
+struct SimulationReport<'a> {
+    rows: Vec<SimulationRow<'a>>,
+    broken_promises: &'a BTreeMap<String, String>,
+}
+
+impl SimulationResults {
+    pub fn new(config: &Config) -> Self {
+        let policy = |isolated: IsolationPolicy| {
+            let known = IsolationPolicy::NAMES.iter().find(|(_, named)| *named == isolated);
+            known.map_or("keep", |(name, _)| *name)
+        };
+        let items = config.systems.iter().flat_map(|system| {
+            let item = move |item: &flip_core::config::Item| SimulatedItem {
+                system: system.name.clone(),
+                name: item.name.clone(),
+                policy: policy(item.policy.isolated),
+                replicated: system.kind == SystemKind::Replicate,
+            };
+            system.items.iter().map(item)
+        });
+        Self { items: items.collect(), samples_by_fault: Vec::new(), violations: BTreeMap::new() }
+    }
+
+    pub fn add(&mut self, kind: &str, outcome: &SimOutcome) {
+        if self.samples_by_fault.last().is_none_or(|(last, _)| last != kind) {
+            self.samples_by_fault.push((kind.to_owned(), vec![Vec::new(); self.items.len()]));
+        }
+        if let Some((_, samples)) = self.samples_by_fault.last_mut() {
+            for (samples, tally) in samples.iter_mut().zip(&outcome.tallies) {
+                let (none, two) = (tally.longest_none, tally.longest_two);
+                samples.push(FaultSample { without_holder: none, two_holders: two, moves: tally.arrivals });
+            }
+        }
+        if let Some(first) = outcome.violations.first() {
+            let entry = self.violations.entry(format!("{} ({kind})", first.promise));
+            entry.or_insert_with(|| first.what.clone());
+        }
+    }
+
+    /// Returns whether a promise of the config was broken.
+    pub fn has_violations(&self) -> bool {
+        !self.violations.is_empty()
+    }
+
+    fn rows(&self) -> Vec<SimulationRow<'_>> {
+        let mut rows = Vec::new();
+        for (kind, samples) in &self.samples_by_fault {
+            for (item, samples) in self.items.iter().zip(samples) {
+                let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+                let touched: Vec<_> = samples.iter().filter(|sample| sample.is_affected()).collect();
+                rows.push(SimulationRow {
+                    fault: kind,
+                    system: &item.system,
+                    item: &item.name,
+                    isolated: item.policy,
+                    touched: touched.len(),
+                    without_holder_ms: worst_and_median(
+                        touched.iter().map(|sample| ms(sample.without_holder)),
+                    ),
+                    two_holders_ms: (!item.replicated)
+                        .then(|| worst_and_median(touched.iter().map(|sample| ms(sample.two_holders)))),
+                    moves: worst_and_median(touched.iter().map(|sample| sample.moves)),
+                });
+            }
+        }
+        rows
+    }
+
+    pub fn json(&self) -> serde_json::Result<String> {
+        serde_json::to_string(&SimulationReport { rows: self.rows(), broken_promises: &self.violations })
+    }
+
+    pub fn table(&self, seeds: u64) -> String {
+        let rows = self.rows();
+        let width =
+            |least: usize, texts: &mut dyn Iterator<Item = usize>| texts.max().unwrap_or(0).max(least);
+        let item_width = width(4, &mut rows.iter().map(|row| row.system.len() + 1 + row.item.len()));
+        let mut text = format!(
+            "{:<10}  {:<item_width$}  {:<8}  {:>7}  {:>21}  {:>21}  {:>13}\n{:<10}  {:<item_width$}  {:<8}  {:>7}  {:>21}  {:>21}  {:>13}\n",
+            "fault",
+            "item",
+            "isolated",
+            "touched",
+            "no holder, s",
+            "two holders, s",
+            "moves",
+            "",
+            "",
+            "",
+            "",
+            "worst      median",
+            "worst      median",
+            "worst median",
+        );
+        let seconds = |ms: u64| format!("{:.3}", ms as f64 / 1000.0);
+        for row in &rows {
+            let name = format!("{}/{}", row.system, row.item);
+            let none = &row.without_holder_ms;
+            let two = row.two_holders_ms.as_ref();
+            let two = two.map_or(["-".into(), "-".into()], |two| [seconds(two.worst), seconds(two.median)]);
+            let _ = writeln!(
+                text,
+                "{:<10}  {name:<item_width$}  {:<8}  {:>7}  {:>9}  {:>10}  {:>9}  {:>10}  {:>6}  {:>5}",
+                row.fault,
+                row.isolated,
+                row.touched,
+                seconds(none.worst),
+                seconds(none.median),
+                two[0],
+                two[1],
+                row.moves.worst,
+                row.moves.median,
+            );
+        }
+        let _ = write!(
+            text,
+            "{seeds} simulated runs per kind of fault, of which each row counts those that touched its item"
+        );
+        for (promise, what) in &self.violations {
+            let _ = write!(text, "\nbroken promise {promise}: {what}");
+        }
+        text
+    }
+}
+
+fn worst_and_median(figures: impl Iterator<Item = u64>) -> WorstAndMedian<u64> {
+    let mut sorted: Vec<_> = figures.collect();
+    sorted.sort_unstable();
+    WorstAndMedian {
+        worst: sorted.last().copied().unwrap_or(0),
+        median: sorted.get(sorted.len() / 2).copied().unwrap_or(0),
+    }
+}

@@ -1,0 +1,263 @@
+//! Servers that start from yaim.yml meet in etcd, because that file names no other server.
+//!
+//! | entry below the folder of the pool | content |
+//! | --- | --- |
+//! | `flip/cluster` | the key of the cluster, and the server that began it |
+//! | `flip/servers/ID` | the address of a server that joined |
+//!
+//! The first server begins the cluster, and all others join it. The state dir keeps what a server
+//! has learned, so that later starts need no etcd.
+
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow};
+use flip_core::config::{self, ConfigOverrides, ConfigSource, DEFAULT_PORT, EtcdPool};
+use flip_systems::etcd::Etcd;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::state::StateDir;
+use crate::cli::DaemonArgs;
+use crate::import::YaimServer;
+use crate::paths;
+use crate::shared::keys::{self, HexKey};
+
+/// The files in the state dir: the config, the cluster as etcd had it, and the password of etcd.
+const CONFIG_FILE: &str = "yaim.json";
+const CLUSTER_FILE: &str = "etcd-cluster";
+const PASSWORD_FILE: &str = "etcd-password";
+/// The longest file that this module writes.
+const MAX_FILE_BYTES: usize = 1 << 20;
+/// How long to wait for etcd, unless `--join-timeout` says it.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time from one question to the next while etcd does not answer.
+const DISCOVERY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The entry that the first server makes.
+#[derive(Debug, Serialize, Deserialize)]
+struct BootstrapEntry {
+    key: HexKey,
+    server: String,
+    address: SocketAddr,
+}
+
+/// The cluster as a server found it in etcd.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct DiscoveredCluster {
+    key: HexKey,
+    /// Members to join; none if this server begins the cluster.
+    members: Vec<SocketAddr>,
+}
+
+/// Returns a pool with this server's own file of the password. Each server that starts from yaim.yml
+/// has one, and the config of the cluster names that of the server that began it.
+pub fn with_own_password(pool: &Arc<EtcdPool>, dir: &Path) -> Arc<EtcdPool> {
+    let own = dir.join(PASSWORD_FILE);
+    match &pool.login {
+        Some([user, file]) if Path::new(file).ends_with(PASSWORD_FILE) && own.exists() => {
+            let login = Some([user.clone(), own.display().to_string()]);
+            Arc::new(EtcdPool { login, ..EtcdPool::clone(pool) })
+        }
+        _ => Arc::clone(pool),
+    }
+}
+
+/// A server that starts from yaim.yml.
+pub struct EtcdDiscovery {
+    /// Its config, in the words of flip.
+    pub config: PathBuf,
+    dir: PathBuf,
+    /// None if the state dir has what it learned.
+    registration: Option<PendingRegistration>,
+}
+
+struct PendingRegistration {
+    id: String,
+    address: SocketAddr,
+    pool: Arc<EtcdPool>,
+    cluster: DiscoveredCluster,
+}
+
+/// Finds the cluster of a server that starts from yaim.yml, and writes its config into the state
+/// dir. Returns none for every other config.
+///
+/// # Errors
+/// When the file cannot be used, or etcd does not answer in time.
+pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDiscovery>> {
+    let Some(server) = YaimServer::read(file, args.id.as_deref())? else { return Ok(None) };
+    let dir = paths::server_dir(&paths::state_dir(&args.state)?, &server.id);
+    let state = StateDir::open(&dir)?;
+    let password = match &server.password {
+        Some(password) => {
+            state.write(PASSWORD_FILE, password.as_bytes())?;
+            Some(std::path::absolute(dir.join(PASSWORD_FILE))?)
+        }
+        None => None,
+    };
+    let text = |key: &HexKey| server.config(key.clone().into(), password.as_deref());
+    let address = SocketAddr::new(server.ip, DEFAULT_PORT);
+    let stored = state
+        .read(CLUSTER_FILE, MAX_FILE_BYTES)?
+        .map(|bytes| serde_json::from_slice::<DiscoveredCluster>(&bytes));
+    let stored =
+        stored.transpose().with_context(|| format!("cannot read {}", dir.join(CLUSTER_FILE).display()))?;
+    let (found, new) = match stored {
+        Some(found) => (found, None),
+        None => {
+            let key = keys::random()?;
+            let text = text(&key);
+            let source = ConfigSource { file: "yaim.yml", text: &text };
+            let overrides = ConfigOverrides { id: Some(&server.id), ..ConfigOverrides::default() };
+            let loaded = config::load(&source, &overrides).map_err(|problems| {
+                let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
+                anyhow!("{}: {}", file.display(), problems.join("\n"))
+            })?;
+            let pool = loaded.config.pools.first().context("yaim.yml names no etcd")?;
+            let begun = BootstrapEntry { key, server: server.id.clone(), address };
+            let found = find_or_bootstrap(
+                pool,
+                &begun,
+                args.join_timeout.map_or(DISCOVERY_TIMEOUT, Duration::from_secs),
+            )?;
+            let id = server.id.clone();
+            let new = PendingRegistration { id, address, pool: Arc::clone(pool), cluster: found.clone() };
+            (found, Some(new))
+        }
+    };
+    let text = if found.members.is_empty() {
+        text(&found.key)
+    } else {
+        let mut own = json!({
+            "id": server.id,
+            "key": found.key,
+            "bind": server.ip,
+            "join": found.members,
+            "systems": ["ip"],
+        });
+        if server.interface != "auto" {
+            own["interface"] = server.interface.as_str().into();
+        }
+        own.to_string()
+    };
+    state.write(CONFIG_FILE, text.as_bytes())?;
+    Ok(Some(EtcdDiscovery { config: dir.join(CONFIG_FILE), dir, registration: new }))
+}
+
+impl EtcdDiscovery {
+    /// Notes that this server belongs to the cluster: in etcd for servers to come, and in its state
+    /// dir.
+    ///
+    /// # Errors
+    /// When etcd does not answer, or the state dir cannot be written.
+    pub fn register(self) -> anyhow::Result<()> {
+        let Some(PendingRegistration { id, address, pool, cluster: found }) = self.registration else {
+            return Ok(());
+        };
+        if found.members.is_empty() {
+            // A closed standard error is no reason to fail.
+            let _ = writeln!(
+                std::io::stderr(),
+                "server {id} begins a cluster; those that start with the same folder of etcd join it"
+            );
+        } else {
+            let (name, address) = (format!("flip/servers/{id}"), address.to_string());
+            let mut etcd = Etcd::new(pool);
+            let told = async { etcd.set(&name, &address).await };
+            runtime()?.block_on(told).map_err(|why| anyhow!("cannot register this server in etcd: {why}"))?;
+        }
+        StateDir::open(&self.dir)?.write(CLUSTER_FILE, &serde_json::to_vec(&found)?)?;
+        Ok(())
+    }
+}
+
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
+
+/// Asks etcd for the cluster, and begins it if there is none.
+fn find_or_bootstrap(
+    pool: &Arc<EtcdPool>,
+    own: &BootstrapEntry,
+    patience: Duration,
+) -> anyhow::Result<DiscoveredCluster> {
+    let (mut etcd, until) = (Etcd::new(Arc::clone(pool)), Instant::now() + patience);
+    let value = serde_json::to_string(own)?;
+    runtime()?.block_on(async {
+        loop {
+            let answer = async {
+                let begun = etcd.get_or_create("flip/cluster", &value).await?;
+                Ok::<_, String>((begun, etcd.folder("flip/servers").await?))
+            };
+            match answer.await {
+                Ok((begun, joined)) => {
+                    let begun: BootstrapEntry = serde_json::from_str(&begun).with_context(|| {
+                        format!("etcd has no key of a cluster at {}flip/cluster", pool.service)
+                    })?;
+                    let joined = joined.into_iter().filter_map(|(id, at)| Some((id, at.parse().ok()?)));
+                    return Ok(cluster_to_join(begun, joined.collect(), &own.server));
+                }
+                Err(why) if Instant::now() < until => {
+                    // A closed standard error is no reason to fail.
+                    let _ = writeln!(std::io::stderr(), "looking for the other servers: {why}; trying again");
+                    tokio::time::sleep(DISCOVERY_RETRY_INTERVAL).await;
+                }
+                Err(why) => return Err(anyhow!("cannot find the other servers: {why}")),
+            }
+        }
+    })
+}
+
+/// Returns the members that a server can join. The server that began the cluster has none, unless
+/// others joined: then it has lost its disk.
+fn cluster_to_join(
+    begun: BootstrapEntry,
+    mut joined: Vec<(String, SocketAddr)>,
+    me: &str,
+) -> DiscoveredCluster {
+    joined.insert(0, (begun.server, begun.address));
+    joined.retain(|(id, _)| id != me);
+    DiscoveredCluster { key: begun.key, members: joined.into_iter().map(|(_, address)| address).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_server_reads_its_own_password() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = r#"{"key": "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
+            "servers": {"a": {"ip": "10.0.0.1", "systems": ["ip"]}},
+            "cluster": {"system": {"ip": {"config": {"interface": "eth0"}, "pool": {
+                "etcd": "http://10.0.0.5", "user": "yaim", "password_file": "/var/lib/flip/db1/etcd-password"
+            }}}}}"#;
+        let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+        let config = config::load(&ConfigSource { file: "test", text }, &overrides).unwrap().config;
+        let file = || with_own_password(&config.pools[0], dir.path()).login.clone().unwrap()[1].clone();
+        assert_eq!(file(), "/var/lib/flip/db1/etcd-password", "it has none of its own");
+        std::fs::write(dir.path().join(PASSWORD_FILE), "secret").unwrap();
+        assert_eq!(Path::new(&file()), dir.path().join(PASSWORD_FILE));
+    }
+
+    #[test]
+    fn one_server_begins_and_the_others_join() {
+        let begun = || BootstrapEntry {
+            key: "07".repeat(32).try_into().unwrap(),
+            server: "db1".to_owned(),
+            address: "10.0.0.1:2200".parse().unwrap(),
+        };
+        let db2 = ("db2".to_owned(), "10.0.0.2:2200".parse().unwrap());
+        let found = |joined: &[(String, SocketAddr)], me: &str| {
+            let members = cluster_to_join(begun(), joined.to_vec(), me).members;
+            members.iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert!(found(&[], "db1").is_empty(), "it begins");
+        assert_eq!(found(&[], "db2"), ["10.0.0.1:2200"]);
+        assert_eq!(found(std::slice::from_ref(&db2), "db3"), ["10.0.0.1:2200", "10.0.0.2:2200"]);
+        assert_eq!(found(&[db2], "db1"), ["10.0.0.2:2200"], "it has lost its disk");
+    }
+}

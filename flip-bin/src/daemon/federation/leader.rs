@@ -1,0 +1,548 @@
+//! The server that speaks for its site: it has the site's address, and runs the site's node in the
+//! federation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use flip_core::Start;
+use flip_core::Time;
+use flip_core::catalog::{self, Catalog, CatalogKey, Edit, FileLayer, LocalSettings, ResolvedScript};
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, NamedScript, ScriptFileStatus};
+use flip_core::event::{Event, ItemState};
+use flip_core::federation::{SiteMembership, SiteTransition};
+use flip_core::record::Record;
+use flip_core::status::{FederationStatus, MemberState, SiteStatus, Status};
+use flip_core::stored::{StoredFlags, StoredKeys};
+use flip_systems::flip::{NodeExit, Program, ProgramRequest as Asked, StoreCallback};
+use flip_systems::{Flip, Handle, Registry, clock, join};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::{Mutex as Turn, Notify, mpsc};
+
+use super::change::{complete_global_edits, with_default_name};
+use super::global_items::{HANDLERS, register};
+use super::stored_state::{Base64Bytes, StoredSiteState};
+use super::{
+    FederationHandle, FederationRequest, FederationResponse, STEP_TIMEOUT, SiteMessage, submit_edits,
+};
+use crate::daemon::api::ApiState;
+use crate::shared::keys::HexKey;
+
+/// The time between two looks at the state of the site, and at whether this server speaks for it.
+const LEADER_TICK_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause before an item is given to the federation again.
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// How long a lease of global items lasts, in milliseconds: longer than another server of the site
+/// needs to take over as the voice.
+const LEASE_MS: u64 = 15_000;
+
+/// Speaks for the site whenever this server has its address.
+pub async fn run(federation: FederationHandle) {
+    let node = federation.0.node.clone();
+    let mut events = node.events();
+    loop {
+        let Some(has_address) = holds_site_address(&federation, &node).await else { return };
+        if has_address {
+            run_as_leader(&federation, &node).await;
+        }
+        // Another event may be the reason for a change, so a look follows soon in any case.
+        let _ = tokio::time::timeout(LEADER_TICK_INTERVAL, events.recv()).await;
+    }
+}
+
+/// Returns whether this server holds the address of the site; none if the node has ended.
+async fn holds_site_address(federation: &FederationHandle, node: &Handle) -> Option<bool> {
+    let (status, config) = (node.status().await?, node.config());
+    let address = federation.0.settings.address.ip();
+    let items = config.systems.iter().flat_map(|system| system.items.iter().map(move |item| (system, item)));
+    let mut voices = items.filter(|(_, item)| item.ip.as_ref().is_some_and(|ip| ip.has(address)));
+    let me = &config.my().id;
+    Some(voices.any(|(system, item)| {
+        let shown = status.items.iter().find(|shown| shown.system == system.name && shown.item == item.name);
+        shown.is_some_and(|shown| {
+            let mut holders = shown.holders.iter();
+            holders.any(|holder| holder.server == *me && holder.state == ItemState::Active)
+        })
+    }))
+}
+
+/// Runs the node of the site until this server no longer has its address.
+async fn run_as_leader(federation: &FederationHandle, node: &Handle) {
+    tracing::info!("speaks for site {}", federation.0.settings.site);
+    let ends = async {
+        loop {
+            tokio::time::sleep(LEADER_TICK_INTERVAL).await;
+            if holds_site_address(federation, node).await != Some(true) {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = ends => {}
+        () = run_generations(federation, node) => {}
+    }
+    let voice = federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner).take();
+    if let Some(voice) = voice {
+        voice.node().abort();
+        voice.node().ended().await;
+    }
+    tracing::info!("no longer speaks for site {}", federation.0.settings.site);
+}
+
+/// Runs one node after the other: a site gets another one when it joins or leaves a federation.
+async fn run_generations(federation: &FederationHandle, node: &Handle) {
+    let mut said = String::new();
+    loop {
+        if let Err(why) = run_generation(federation, node).await {
+            if why != said {
+                tracing::warn!("cannot speak for site {} yet: {why}", federation.0.settings.site);
+            }
+            said = why;
+            tokio::time::sleep(LEADER_TICK_INTERVAL).await;
+        }
+    }
+}
+
+async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<(), String> {
+    let mut saved = StoredSiteState::load(node).await?;
+    let now = clock::wall_millis();
+    saved.generation = Start::next_generation((saved.generation > 0).then_some(saved.generation), now);
+    let (catalog, local, config) = site_node_config(federation, &saved)?;
+    let mut registry = Registry::default();
+    register(&mut registry, node);
+    let (questions, mut asked) = mpsc::unbounded_channel();
+    let state = Arc::new(SiteStore {
+        node: node.clone(),
+        stored: Mutex::new(saved.clone()),
+        write_lock: Turn::new(()),
+        maybe_removed: AtomicBool::new(false),
+    });
+    let longest = Duration::from_millis(saved.lease_ms);
+    let builder = Flip::builder(Arc::new(config))
+        .registry(registry)
+        .catalog(catalog, local)
+        .generation(saved.generation)
+        .keys(saved.keys.decode().and_then(|bytes| StoredKeys::from_bytes(&bytes).ok()))
+        .marks(saved.marks.decode().and_then(|bytes| StoredFlags::from_bytes(&bytes).ok()))
+        .longest_lease((!longest.is_zero()).then_some(longest))
+        .program(SiteNodeHooks { state: Arc::clone(&state), requests: questions });
+    let flip = builder.start().await.map_err(|error| error.to_string())?;
+    if is_member(&saved.site) {
+        // The clock of the next server that speaks for the site may be behind.
+        let state = Arc::clone(&state);
+        tokio::spawn(async move { state.update(|_| ()).await });
+    }
+    let (own, another) = (flip.handle(), Arc::new(Notify::new()));
+    let voice = Arc::new(SiteLeader {
+        federation: federation.clone(),
+        state,
+        node: own.clone(),
+        restart: Arc::clone(&another),
+        published: Turn::default(),
+        change_lock: Turn::new(()),
+    });
+    *federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&voice));
+    let mut running = tokio::spawn(flip.run());
+    let mut turns = pin!(async {
+        loop {
+            voice.tick().await;
+            tokio::time::sleep(LEADER_TICK_INTERVAL).await;
+        }
+    });
+    loop {
+        tokio::select! {
+            () = &mut turns => {}
+            end = &mut running => return match end {
+                // The federation removed this site.
+                Ok(Ok(NodeExit::Left)) => voice.state.update(StoredSiteState::leave).await,
+                Ok(Ok(NodeExit::Aborted)) => Ok(()),
+                Ok(Err(error)) => Err(error.to_string()),
+                Err(error) => Err(error.to_string()),
+            },
+            () = another.notified() => own.abort(),
+            Some(question) = asked.recv() => {
+                let voice = Arc::clone(&voice);
+                tokio::spawn(async move {
+                    let answer = serde_json::to_string(&voice.handle_message(&question.text).await);
+                    voice.node.answer(&question, answer.unwrap_or_default()).await;
+                });
+            }
+        }
+    }
+}
+
+/// Returns the catalog, the local settings and the config of the site's node.
+fn site_node_config(
+    federation: &FederationHandle,
+    saved: &StoredSiteState,
+) -> Result<(Catalog, LocalSettings, Config), String> {
+    let own = &federation.0.settings;
+    let scripts = HANDLERS.map(|name| NamedScript { name, found: ScriptFileStatus::Body });
+    let known = scripts.iter().map(ResolvedScript::of).collect();
+    let stored = saved.catalog().filter(|_| is_member(&saved.site));
+    let file = if stored.is_some() {
+        FileLayer::default()
+    } else {
+        let text = json!({
+            "id": own.site,
+            "key": String::from(HexKey(federation.0.key.clone())),
+            "profile": "wan",
+            "lease": LEASE_MS,
+            "servers": { &own.site: { "ip": own.address.ip(), "port": own.address.port() } },
+        })
+        .to_string();
+        let source = ConfigSource { file: "federation", text: &text };
+        let overrides = ConfigOverrides { scripts: &scripts, ..ConfigOverrides::default() };
+        let loaded = config::load(&source, &overrides).map_err(|problems| {
+            problems.iter().map(|problem| problem.message.clone()).collect::<Vec<_>>().join("; ")
+        })?;
+        catalog::open(&text, &loaded.config, &scripts).0
+    };
+    let local = LocalSettings::alone(&own.site, federation.0.key.clone()).with_scripts(known);
+    let begun = catalog::load_at_start(&file, &local, stored).map_err(|invalid| invalid.to_string())?;
+    Ok((begun.catalog, local, begun.config))
+}
+
+/// Returns whether a site has a catalog that it shares with others, or will share.
+const fn is_member(site: &SiteMembership) -> bool {
+    matches!(site, SiteMembership::Member | SiteMembership::CandidateReview { .. } | SiteMembership::Leaving)
+}
+
+/// The state of the site, in memory and in the catalog of its cluster.
+struct SiteStore {
+    node: Handle,
+    stored: Mutex<StoredSiteState>,
+    /// One write at a time, so that the last one has everything.
+    write_lock: Turn<()>,
+    /// True if a site with a quorum does not know this one.
+    maybe_removed: AtomicBool,
+}
+
+impl SiteStore {
+    fn get(&self) -> StoredSiteState {
+        self.stored.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    async fn update(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
+        change(&mut self.stored.lock().unwrap_or_else(PoisonError::into_inner));
+        let _turn = self.write_lock.lock().await;
+        let saved = self.get();
+        saved.store(&self.node).await
+    }
+}
+
+/// Stores what the site's node wants to keep.
+struct SiteNodeHooks {
+    state: Arc<SiteStore>,
+    requests: mpsc::UnboundedSender<Asked>,
+}
+
+impl SiteNodeHooks {
+    /// Changes the saved state in the background. A site without a federation has nothing to keep.
+    fn persist(&self, change: impl FnOnce(&mut StoredSiteState) + Send + 'static, done: StoreCallback) {
+        if !is_member(&self.state.get().site) {
+            return done(Ok(()));
+        }
+        let state = Arc::clone(&self.state);
+        tokio::spawn(async move { done(state.update(change).await) });
+    }
+}
+
+impl Program for SiteNodeHooks {
+    fn event(&mut self, event: &Event, _: &Config, _: Time) {
+        if *event == Event::Outside {
+            self.state.maybe_removed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn record(&mut self, _: &Event, record: &Record, _: Time) {
+        tracing::info!("federation: {}", record.line());
+    }
+
+    fn store_generation(&mut self, generation: u64) {
+        self.persist(move |saved| saved.generation = saved.generation.max(generation), Box::new(drop));
+    }
+
+    fn store_lease(&mut self, lease: Duration) {
+        let lease_ms = lease.as_millis() as u64;
+        self.persist(move |saved| saved.lease_ms = lease_ms, Box::new(drop));
+    }
+
+    fn store_keys(&mut self, keys: &StoredKeys) {
+        let keys = Base64Bytes::encode(&keys.to_bytes());
+        self.persist(move |saved| saved.keys = keys, Box::new(drop));
+    }
+
+    fn store_marks(&mut self, marks: &StoredFlags) {
+        let marks = Base64Bytes::encode(&marks.to_bytes());
+        self.persist(move |saved| saved.marks = marks, Box::new(drop));
+    }
+
+    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
+        self.persist(move |saved| saved.write_catalog(&bytes, whole), done);
+    }
+
+    fn is_global(&self) -> bool {
+        true
+    }
+
+    fn asked(&mut self, question: Asked) {
+        // Without a voice, nobody answers.
+        let _ = self.requests.send(question);
+    }
+}
+
+/// This server, while it speaks for its site.
+pub struct SiteLeader {
+    pub(super) federation: FederationHandle,
+    state: Arc<SiteStore>,
+    node: Handle,
+    /// Asks for another node, with the saved state.
+    restart: Arc<Notify>,
+    /// Items that were given to the federation. If somebody removes one there, it stays removed.
+    published: Turn<BTreeSet<(String, String)>>,
+    /// Held by a change of the sites.
+    pub(super) change_lock: Turn<()>,
+}
+
+/// A site to add.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SiteToAdd {
+    name: String,
+    ip: std::net::IpAddr,
+    port: u16,
+}
+
+impl SiteLeader {
+    pub(super) fn node(&self) -> Handle {
+        self.node.clone()
+    }
+
+    /// Takes a step of the site to another state.
+    pub(super) async fn apply_step(&self, step: &SiteTransition) -> Result<(), String> {
+        let before = self.state.get().site;
+        let site = before.clone().after(step, &self.federation.0.settings.site, clock::wall_millis())?;
+        if site == before {
+            return Ok(());
+        }
+        tracing::info!("site {} is {} now", self.federation.0.settings.site, site.name());
+        let founds = before == SiteMembership::Standalone && site == SiteMembership::Member;
+        let catalog = if founds { self.node.catalog().await.ok() } else { None };
+        let change = |saved: &mut StoredSiteState| {
+            saved.site = site;
+            if let Some(catalog) = &catalog {
+                saved.set_catalog(catalog);
+            }
+        };
+        self.state.update(change).await
+    }
+
+    /// Does what the state of the site wants without being asked.
+    async fn tick(&self) {
+        let (site, now) = (self.state.get().site, clock::wall_millis());
+        match &site {
+            SiteMembership::Invited { members, until_ms, .. } if now < *until_ms => {
+                let members = members.clone();
+                let config = self.node.config();
+                // An invited site is let in when the config of the federation names it.
+                let found = join::catalog(&members, &config, Duration::ZERO).await;
+                let own = CatalogKey::Server(self.federation.0.settings.site.clone());
+                if let Some(catalog) = found.ok().filter(|catalog| catalog.value(&own).is_some())
+                    && let Ok(site) =
+                        site.after(&SiteTransition::Admitted, &self.federation.0.settings.site, now)
+                {
+                    let change = |saved: &mut StoredSiteState| {
+                        saved.site = site;
+                        saved.set_catalog(&catalog);
+                    };
+                    if self.state.update(change).await.is_ok() {
+                        tracing::info!("site {} has joined a federation", self.federation.0.settings.site);
+                        self.restart.notify_one();
+                    }
+                }
+            }
+            SiteMembership::CandidateReview { candidate, until_ms } if *until_ms <= now => {
+                // The site that added it may have died.
+                let status = self.node.status().await;
+                let is_lost = status.is_some_and(|status| {
+                    let mut sites = status.members.iter();
+                    sites.any(|site| site.id == *candidate && site.state == MemberState::Unknown)
+                });
+                if is_lost {
+                    let edits = vec![Edit::RemoveServer { id: candidate.clone() }];
+                    // Another site may have done so.
+                    let _ = submit_edits(&self.node, edits, STEP_TIMEOUT).await;
+                }
+                let _ = self.state.update(|saved| saved.site = SiteMembership::Member).await;
+            }
+            SiteMembership::Invited { .. } => {
+                let _ = self.state.update(|saved| saved.site = SiteMembership::Standalone).await;
+            }
+            SiteMembership::Member if self.state.maybe_removed.load(Ordering::Relaxed) => {
+                self.leave_if_removed().await
+            }
+            SiteMembership::Member => self.publish_global_items().await,
+            SiteMembership::Standalone | SiteMembership::CandidateReview { .. } | SiteMembership::Leaving => {
+            }
+        }
+    }
+
+    /// Leaves the federation if another site confirms that its config does not name this one, which
+    /// was off when it was removed.
+    async fn leave_if_removed(&self) {
+        let config = self.node.config();
+        let own = &self.federation.0.settings.site;
+        let others = config.servers.iter().filter(|site| site.id != *own).map(|site| site.addr);
+        let found = join::catalog(&others.collect::<Vec<_>>(), &config, STEP_TIMEOUT).await;
+        let Ok(catalog) = found else { return };
+        self.state.maybe_removed.store(false, Ordering::Relaxed);
+        if catalog.value(&CatalogKey::Server(own.clone())).is_none() {
+            tracing::warn!("site {own} was removed from its federation while it was off");
+            if self.state.update(StoredSiteState::leave).await.is_ok() {
+                self.restart.notify_one();
+            }
+        }
+    }
+
+    /// Gives the federation the global items in the config file of this site, each once.
+    async fn publish_global_items(&self) {
+        let Ok(catalog) = self.state.node.catalog().await else { return };
+        let config = self.node.config();
+        let is_known = |system: &str, name: &str| {
+            let mut systems = config.systems.iter().filter(|known| known.name == system);
+            systems.any(|system| system.items.iter().any(|item| item.name == name))
+        };
+        for (system, value) in catalog.file().global_items() {
+            let value = with_default_name(value);
+            let Some(name) = value["name"].as_str().map(str::to_owned) else { continue };
+            let known = (system.clone(), name);
+            if is_known(&known.0, &known.1) || !self.published.lock().await.insert(known.clone()) {
+                continue;
+            }
+            let edits = complete_global_edits(vec![Edit::SetItem { system, value, new: true }], &config);
+            if let Err(why) = submit_edits(&self.node, edits, STEP_TIMEOUT).await {
+                tracing::warn!("the federation does not take {}/{} yet: {why}", known.0, known.1);
+                tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
+                self.published.lock().await.remove(&known);
+            }
+            // Another one may need the same system, and finds it in the next turn.
+            return;
+        }
+    }
+
+    /// Answers a question of another site, or of another server of this one.
+    async fn handle_message(&self, text: &str) -> Result<Value, String> {
+        match serde_json::from_str(text) {
+            Ok(SiteMessage::Step(step)) => self.apply_step(&step).await.map(|()| Value::Null),
+            Ok(SiteMessage::Request(request)) => {
+                let reply = self.federation.serve_once(self, request).await;
+                serde_json::to_value(reply).map_err(|error| error.to_string())
+            }
+            Err(error) => Err(format!("this release of flip does not understand the question: {error}")),
+        }
+    }
+
+    /// Answers a request of the API.
+    pub async fn serve(&self, request: FederationRequest) -> FederationResponse {
+        let FederationRequest { method, path, body, .. } = &request;
+        match (method.as_str(), path.strip_prefix("/v1/sites")) {
+            ("GET", Some("")) => FederationResponse {
+                status: 200,
+                body: serde_json::to_string(&self.sites().await).unwrap_or_default(),
+            },
+            ("POST", Some("")) => FederationResponse::from_result(match serde_json::from_str(body) {
+                Ok(SiteToAdd { name, ip, port }) => self.add_site(&name, (ip, port).into()).await,
+                Err(error) => Err(error.to_string()),
+            }),
+            ("DELETE", Some(name)) => {
+                FederationResponse::from_result(self.remove_site(name.trim_start_matches('/')).await)
+            }
+            _ => self.forward_to_node(request).await,
+        }
+    }
+
+    /// Passes a request to the API of the site's node.
+    async fn forward_to_node(&self, mut request: FederationRequest) -> FederationResponse {
+        if request.path == "/v1/edit"
+            && let Ok(mut body) = serde_json::from_str::<Value>(&request.body)
+            && let Ok(edits) = Vec::<Edit>::deserialize(&body["edits"])
+        {
+            let site = self.state.get().site.at(clock::wall_millis());
+            let own = &self.federation.0.settings.site;
+            if let Some(why) = edits.iter().find_map(|edit| site.refuses(edit, true, own)) {
+                return FederationResponse::from_result(Err(why));
+            }
+            body["edits"] = json!(complete_global_edits(edits, &self.node.config()));
+            request.body = body.to_string();
+        }
+        ApiState::for_federation(self.node.clone()).handle_forwarded(request).await
+    }
+
+    /// Returns the sites as this one sees them.
+    async fn sites(&self) -> FederationStatus {
+        let (local, site) = (&self.state.node, self.state.get().site.at(clock::wall_millis()));
+        let Some(status) = self.node.status().await else { return FederationStatus::default() };
+        let mut held: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for item in &status.items {
+            let holders = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
+            let name = format!("{}/{}", item.system, item.item);
+            holders.for_each(|holder| held.entry(&holder.server).or_default().push(name.clone()));
+        }
+        let shown = status.members.iter().filter(|member| !member.retired).map(|member| SiteStatus {
+            name: member.id.clone(),
+            address: member.address.clone(),
+            state: member_state_name(member.state).to_owned(),
+            since_ms: member.since_ms,
+            items: held.remove(member.id.as_str()).unwrap_or_default(),
+        });
+        let sites: Vec<_> = shown.collect();
+        FederationStatus {
+            site: self.federation.0.settings.site.clone(),
+            state: site.name().to_owned(),
+            voice: local.config().my().id.clone(),
+            hints: hints(&status),
+            sites,
+        }
+    }
+}
+
+fn member_state_name(state: MemberState) -> &'static str {
+    match state {
+        MemberState::Unknown => "unknown",
+        MemberState::Up => "up",
+        MemberState::Suspect => "suspect",
+        MemberState::Down => "down",
+        MemberState::Left => "left",
+    }
+}
+
+fn hints(status: &Status) -> Vec<String> {
+    let mut hints = Vec::new();
+    if status.members.iter().filter(|site| site.votes && !site.retired).count() == 2 {
+        hints.push(
+            "two sites cannot tell a dead site from a cut line, so neither takes over: add a third one, which may be a \
+             single server without global items"
+                .to_owned(),
+        );
+    }
+    hints.extend(no_majority_hint(status).map(|why| format!("{why}. Until then it takes no global items")));
+    hints
+}
+
+/// Returns what to do if this site sees no majority of the sites.
+pub fn no_majority_hint(status: &Status) -> Option<String> {
+    let away = status.members.iter().filter(|site| site.state != MemberState::Up && !site.retired);
+    let away: Vec<_> = away.map(|site| site.id.as_str()).collect();
+    (!status.has_quorum && !away.is_empty()).then(|| {
+        format!(
+            "this site sees no majority of the sites, because these do not answer: {}. Start them; or, if they are gone \
+             for good, run `flip server remove --global {} --force`",
+            away.join(", "),
+            away.join(" ")
+        )
+    })
+}

@@ -1,0 +1,109 @@
+//! The state of a site and of its node in the federation: notes in the catalog of its cluster.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use flip_core::catalog::{Catalog, Edit, disk};
+use flip_core::federation::SiteMembership;
+use flip_core::limits::MAX_CATALOG_ENTRY_LEN;
+use flip_systems::Handle;
+use serde::{Deserialize, Serialize};
+
+use super::submit_edits;
+
+/// The name of the first note. Others have a number behind it.
+const NOTE_NAME: &str = "federation";
+/// The length of a note. Its key needs some room too.
+const MAX_NOTE_BYTES: usize = MAX_CATALOG_ENTRY_LEN - 1024;
+/// How long the disks of a majority may take.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Everything that the next server needs to speak for the site.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct StoredSiteState {
+    pub site: SiteMembership,
+    /// The largest generation of the site's node.
+    #[serde(default)]
+    pub generation: u64,
+    /// The catalog of the federation, its keys and its flags, as for a disk.
+    #[serde(default)]
+    catalog: String,
+    #[serde(default)]
+    pub keys: Base64Bytes,
+    #[serde(default)]
+    pub marks: Base64Bytes,
+    /// The longest lease that the node may have promised.
+    #[serde(default)]
+    pub lease_ms: u64,
+}
+
+/// Bytes in a JSON text.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Base64Bytes(String);
+
+impl Base64Bytes {
+    pub fn encode(bytes: &[u8]) -> Self {
+        Self(STANDARD.encode(bytes))
+    }
+
+    pub fn decode(&self) -> Option<Vec<u8>> {
+        STANDARD.decode(&self.0).ok().filter(|bytes| !bytes.is_empty())
+    }
+}
+
+impl StoredSiteState {
+    /// Returns the state that the last voice left.
+    pub async fn load(node: &Handle) -> Result<Self, String> {
+        let catalog = node.catalog().await.map_err(|refusal| refusal.to_string())?;
+        let parts = (0..).map_while(|at| catalog.note(&note_name(at)));
+        let text: String = parts.map(|part| part.to_string()).collect();
+        if text.is_empty() {
+            return Ok(Self::default());
+        }
+        serde_json::from_str(&text).map_err(|error| format!("the state of this site is damaged: {error}"))
+    }
+
+    /// Writes the state to the disks of a majority.
+    pub async fn store(&self, node: &Handle) -> Result<(), String> {
+        let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
+        // Base64 and JSON are ASCII, but for names of sites, which are as well.
+        let parts: Vec<_> = text.as_bytes().chunks(MAX_NOTE_BYTES).map(String::from_utf8_lossy).collect();
+        let set = parts.iter().enumerate();
+        let mut edits: Vec<_> = set
+            .map(|(at, part)| Edit::SetNote { name: note_name(at), text: Some(part.to_string()) })
+            .collect();
+        edits.push(Edit::SetNote { name: note_name(parts.len()), text: None });
+        submit_edits(node, edits, STORE_TIMEOUT).await
+    }
+
+    /// Forgets the federation.
+    pub fn leave(&mut self) {
+        *self = Self { generation: self.generation, ..Self::default() };
+    }
+
+    /// Returns the catalog of the federation, if there is one.
+    pub fn catalog(&self) -> Option<Catalog> {
+        let bytes = STANDARD.decode(&self.catalog).ok().filter(|bytes| !bytes.is_empty())?;
+        disk::read(&bytes).ok().map(|(catalog, _)| catalog)
+    }
+
+    pub fn set_catalog(&mut self, catalog: &Catalog) {
+        self.catalog = STANDARD.encode(disk::encode_file(catalog));
+    }
+
+    /// Adds what the node wrote to its catalog.
+    pub fn write_catalog(&mut self, bytes: &[u8], whole: bool) {
+        let mut all = if whole { Vec::new() } else { STANDARD.decode(&self.catalog).unwrap_or_default() };
+        all.extend(bytes);
+        // Without the changes that later ones replaced, it is shorter.
+        match disk::read(&all) {
+            Ok((catalog, _)) => self.set_catalog(&catalog),
+            Err(_) => self.catalog = STANDARD.encode(all),
+        }
+    }
+}
+
+fn note_name(at: usize) -> String {
+    if at == 0 { NOTE_NAME.to_owned() } else { format!("{NOTE_NAME} {at}") }
+}

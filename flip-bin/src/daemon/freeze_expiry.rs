@@ -1,0 +1,87 @@
+//! Ends a freeze of the cluster when its time is over, and says until then that there is one.
+//!
+//! Every daemon does so, because the one that was asked may be gone by then. The first one ends it,
+//! and the others find it ended.
+
+use std::time::Duration;
+
+use flip_core::Command;
+use flip_core::catalog::Edit;
+use flip_core::config::ClusterFreeze;
+use flip_core::event::Event;
+use flip_core::hint::{OperatorHint, StepPrecondition};
+use flip_systems::{Handle, clock};
+use tokio::sync::broadcast::error::RecvError;
+
+use crate::shared::durations::format_minutes;
+
+/// How long the disk may take. After that, it is tried again.
+const UNFREEZE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Watches the config for as long as the node runs.
+pub async fn watch(node: Handle) {
+    let mut events = node.events();
+    loop {
+        let ends = unfreeze_at_expiry(&node);
+        tokio::pin!(ends);
+        loop {
+            tokio::select! {
+                event = events.recv() => match event {
+                    Ok(happened) if matches!(happened.event, Event::ConfigChanged { .. }) => break,
+                    Err(RecvError::Lagged(_)) => break,
+                    Err(RecvError::Closed) => return,
+                    Ok(_) => {}
+                },
+                () = &mut ends => break,
+            }
+        }
+    }
+}
+
+/// Waits until the present freeze is over, and ends it. Waits for ever if there is none to end.
+async fn unfreeze_at_expiry(node: &Handle) {
+    let frozen = node.config().frozen.clone();
+    let Some((since_ms, until_ms)) = frozen.and_then(|frozen| Some((frozen.since_ms, frozen.until_ms?)))
+    else {
+        return std::future::pending().await;
+    };
+    // The wall clock may be set meanwhile, so it is read again from time to time.
+    while let left @ 1.. = until_ms.saturating_sub(clock::wall_millis()) {
+        tokio::time::sleep(Duration::from_millis(left).min(Duration::from_secs(60))).await;
+    }
+    let edits = vec![Edit::Unfreeze { since_ms: Some(since_ms) }];
+    match node.command(Command::Edit { edits, local: true, force: false, timeout: UNFREEZE_TIMEOUT }).await {
+        Ok(_) => tracing::info!("the time of `flip freeze` is over"),
+        Err(why) => {
+            tracing::debug!(%why, "cannot end the freeze now");
+            tokio::time::sleep(UNFREEZE_TIMEOUT).await;
+        }
+    }
+}
+
+/// Returns what everybody has to know about a freeze.
+pub fn hint(frozen: &ClusterFreeze, checks_pause: bool, now_ms: u64) -> OperatorHint {
+    let since = format_minutes(now_ms.saturating_sub(frozen.since_ms));
+    let left = frozen.until_ms.map(|until| until.saturating_sub(now_ms));
+    let checks = if checks_pause { ", and no health check runs" } else { "" };
+    let trouble =
+        format!("frozen by {} {since} ago: items move only if their server fails{checks}", frozen.by);
+    let unfreeze = Command::from_edits(vec![Edit::Unfreeze { since_ms: None }], false);
+    OperatorHint { ends: left.map(Duration::from_millis), ..OperatorHint::new(trouble) }
+        .run(StepPrecondition::Wish("to end it now".into()), unfreeze)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn everybody_reads_by_whom_and_for_how_long() {
+        let frozen = ClusterFreeze { by: "anna on web1".into(), since_ms: 1_000, until_ms: Some(3_601_000) };
+        let text = hint(&frozen, false, 601_000).to_string();
+        let expected = "frozen by anna on web1 10 min ago: items move only if their server fails. To end it now, run \
+                        `flip unfreeze`. It ends by itself within 50 min";
+        assert_eq!(text, expected);
+        assert!(hint(&frozen, true, 601_000).to_string().contains("no health check runs"));
+    }
+}

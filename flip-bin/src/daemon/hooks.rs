@@ -1,0 +1,304 @@
+//! Connects the node with its surroundings: the log, plugins, the state dir, the service manager,
+//! and watchers of the status.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use flip_core::event::Event;
+use flip_core::hint::OperatorHint;
+use flip_core::record::Record;
+use flip_core::status::Status;
+use flip_core::stored::{StoredFlags, StoredKeys};
+use flip_core::{Node, Time};
+use flip_systems::clock;
+use flip_systems::flip::{Program, ProgramRequest, StoreCallback};
+use flip_systems::lua::Plugins;
+use tokio::sync::watch;
+
+use super::address_cache::MemberAddressCache;
+use super::api::StatusSnapshot;
+use super::federation::FederationHandle;
+use super::freeze_expiry;
+use super::host::HostMonitor;
+use super::log::EventLogger;
+use super::outages::OutageRecorder;
+use super::plugin_events::plugin_event;
+use super::pool::PoolProblems;
+use super::privileges::RetainedPrivileges;
+use super::reload::ConfigKeyId;
+use super::shutdown_progress::ShutdownProgress;
+use super::state::{StateDir, StateWriter};
+use super::status_throttle::StatusThrottle;
+use super::write_retry::PendingStateWrites;
+use crate::shared::service::ServiceNotifier;
+
+/// How long the process may take to end, once the node has left.
+const EXIT_MARGIN: Duration = Duration::from_secs(5);
+
+/// The parts that [`DaemonHooks::new`] takes.
+pub struct DaemonServices {
+    pub state: StateDir,
+    pub pending_writes: PendingStateWrites,
+    pub host_monitor: HostMonitor,
+    pub pool_problems: PoolProblems,
+    pub federation: Option<FederationHandle>,
+    pub writer: StateWriter,
+    pub plugins: Option<Arc<Mutex<Plugins>>>,
+    /// How long plugins may take to end.
+    pub plugin_stop_timeout: Duration,
+    pub privileges: RetainedPrivileges,
+    pub service: Option<ServiceNotifier>,
+    pub config_key_id: ConfigKeyId,
+    pub recorder: OutageRecorder,
+    pub address_cache: MemberAddressCache,
+    /// The version of the config file here and that of the cluster, if this one was ignored at the
+    /// start.
+    pub outdated_config_versions: Option<(u64, u64)>,
+}
+
+pub struct DaemonHooks {
+    services: DaemonServices,
+    status_updates: watch::Sender<Option<Arc<StatusSnapshot>>>,
+    /// The status that watchers got last, as [`without_volatile_fields`] leaves it.
+    last_published: Option<Status>,
+    throttle: StatusThrottle,
+    log: EventLogger,
+    /// The config has changed since `missed` was computed.
+    config_changed: bool,
+    /// A server came up, or its address may have changed, since `members` were stored.
+    addresses_changed: bool,
+    /// A hint about privileges that the config needs and the daemon gave up.
+    missing_privileges_hint: Option<String>,
+    /// No health check runs, because somebody froze the cluster so.
+    checks_paused: bool,
+    shutdown_progress: ShutdownProgress,
+}
+
+impl DaemonHooks {
+    /// Also returns a receiver that gets the status after each change.
+    pub fn new(parts: DaemonServices) -> (Self, watch::Receiver<Option<Arc<StatusSnapshot>>>) {
+        let (changes, watched) = watch::channel(None);
+        let (throttle, log) = (StatusThrottle::default(), EventLogger::default());
+        (
+            Self {
+                services: parts,
+                status_updates: changes,
+                last_published: None,
+                throttle,
+                log,
+                config_changed: false,
+                addresses_changed: false,
+                missing_privileges_hint: None,
+                checks_paused: false,
+                shutdown_progress: ShutdownProgress::default(),
+            },
+            watched,
+        )
+    }
+}
+
+impl DaemonHooks {
+    /// Sends the status to watchers if more than ages and counters has changed.
+    fn publish_status(&mut self, node: &Node, now: Time) {
+        let mut status = node.status(now);
+        self.picture(&mut status);
+        let still = without_volatile_fields(status.clone());
+        if self.last_published.as_ref() == Some(&still) {
+            return;
+        }
+        self.last_published = Some(still);
+        self.status_updates.send_replace(Some(StatusSnapshot::new(Arc::new(status))));
+    }
+}
+
+impl DaemonHooks {
+    /// Returns a hint if the config file here is older than the one that the cluster runs. An
+    /// operator may have put it back.
+    fn outdated_config_hint(&self, status: &Status) -> Option<String> {
+        let (own, running) = self.services.outdated_config_versions?;
+        let is_so = status.catalog.as_ref().is_some_and(|catalog| catalog.version == running);
+        is_so.then(|| {
+            format!(
+                "the config file here has version {own}, and the cluster runs version {running}, so it is ignored. If it \
+                 is the right one, write `\"version\": {}` into it and run `flip reload`",
+                running + 1
+            )
+        })
+    }
+}
+
+impl Program for DaemonHooks {
+    fn record(&mut self, event: &Event, record: &Record, now: Time) {
+        if let Some(plugins) = &self.services.plugins
+            && let Some(event) = plugin_event(event, record)
+        {
+            lock(plugins).notify(&event);
+        }
+        self.config_changed |= matches!(event, Event::ConfigChanged { .. });
+        self.services.recorder.handle_event(record);
+        self.addresses_changed |= matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. });
+        self.log.record(record, now);
+    }
+
+    fn told(&mut self, record: &Record, now: Time) {
+        self.log.record(record, now);
+    }
+
+    // A full disk must not cost this server its items: the daemon runs on, and `flip status` says
+    // what is at risk.
+    fn store_generation(&mut self, generation: u64) {
+        self.services.pending_writes.store_generation(&self.services.state, generation);
+    }
+
+    fn store_lease(&mut self, lease: Duration) {
+        self.services.pending_writes.store_lease(&self.services.state, lease);
+    }
+
+    fn commands_run(&mut self) {
+        if let Err(error) = self.services.state.record_commands_running() {
+            tracing::warn!(
+                "{error:#}: if this daemon crashes, do not move items within the length of a lease after its next start"
+            );
+        }
+    }
+
+    fn remembers_leases(&self) -> bool {
+        self.services.pending_writes.remembers_leases()
+    }
+
+    fn store_keys(&mut self, keys: &StoredKeys) {
+        self.services.pending_writes.store_keys(&self.services.state, keys);
+    }
+
+    fn store_marks(&mut self, marks: &StoredFlags) {
+        self.services.writer.store_flags(marks);
+    }
+
+    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
+        self.services.writer.store_catalog(bytes, whole, done);
+    }
+
+    fn asked(&mut self, question: ProgramRequest) {
+        self.services.recorder.handle_request(question);
+    }
+
+    fn due(&self) -> Option<Time> {
+        let service = self.services.service.as_ref().map(ServiceNotifier::next_deadline);
+        let parts = [
+            self.services.pending_writes.next_deadline(),
+            self.throttle.next_deadline(),
+            self.log.next_deadline(),
+            self.shutdown_progress.report_at,
+        ];
+        parts.into_iter().chain([service]).flatten().min()
+    }
+
+    fn picture(&self, status: &mut Status) {
+        status.privileges = Some(self.services.privileges.status.clone());
+        if let Some(id) = &*self.services.config_key_id.lock().unwrap_or_else(PoisonError::into_inner) {
+            status.keys.iter_mut().for_each(|key| key.in_config = key.id == *id);
+        }
+        let hint = |frozen| freeze_expiry::hint(frozen, self.checks_paused, clock::wall_millis());
+        let frozen = status.frozen.as_ref().map(hint);
+        let mut others: Vec<String> = self.missing_privileges_hint.iter().cloned().collect();
+        others.extend(self.outdated_config_hint(status));
+        others.extend(self.services.pending_writes.hints());
+        others.extend(self.services.host_monitor.hints());
+        others.extend(self.services.pool_problems.hints());
+        others.extend(self.services.federation.iter().flat_map(FederationHandle::hints));
+        let others = others.into_iter().map(OperatorHint::new);
+        frozen.into_iter().chain(others).for_each(|hint| status.add_hint(&hint));
+        status.federation = self.services.federation.as_ref().and_then(FederationHandle::sites);
+    }
+
+    /// Feeds the service manager, and sends the status to watchers if it has changed.
+    fn turn(&mut self, node: &Node, now: Time) {
+        if let Some(service) = &mut self.services.service {
+            service.tick(node, now);
+        }
+        self.log.report_suppressed(now);
+        if node.is_leaving() {
+            self.shutdown_progress.tick(node, now);
+        }
+        self.services.pending_writes.retry_if_due(&self.services.state, now);
+        if std::mem::take(&mut self.addresses_changed) {
+            self.services.address_cache.store_resolved_hosts(node.host_answers());
+            if let Some(all) = node.addresses() {
+                self.services.address_cache.store_addresses(all);
+            }
+        }
+        if std::mem::take(&mut self.config_changed) {
+            let missed = self.services.privileges.missing_for(node.config());
+            if let Some(missed) = missed.as_ref().filter(|_| missed != self.missing_privileges_hint) {
+                tracing::warn!("{missed}");
+            }
+            self.missing_privileges_hint = missed;
+            self.checks_paused = node.config().checks_pause;
+        }
+        // The API itself keeps one receiver.
+        if self.status_updates.receiver_count() <= 1 {
+            (self.last_published, self.throttle) = (None, StatusThrottle::default());
+            return;
+        }
+        let began = clock::now();
+        if self.throttle.try_acquire(began) {
+            self.publish_status(node, now);
+            self.throttle.record_cost(began, clock::now());
+        }
+    }
+
+    fn left(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        let limit = self.services.plugin_stop_timeout;
+        Box::pin(async move {
+            if let Some(plugins) = &self.services.plugins {
+                if let Some(service) = &mut self.services.service {
+                    service.extend_timeout(limit + EXIT_MARGIN);
+                }
+                let stopped = lock(plugins).stop();
+                // Plugins that take longer end with the process.
+                let _ = tokio::time::timeout(limit, stopped).await;
+            }
+        })
+    }
+}
+
+fn lock(plugins: &Mutex<Plugins>) -> MutexGuard<'_, Plugins> {
+    // No code panics between two changes that belong together, so the value is still good.
+    plugins.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Clears the parts of a status that change all the time: ages, counters and estimates.
+fn without_volatile_fields(mut status: Status) -> Status {
+    // It may have the seconds that are left until something.
+    status.summary.clear();
+    status.refused.clear();
+    status.sent_datagrams = 0;
+    status.sent_bytes = 0;
+    for member in &mut status.members {
+        member.since_ms = 0;
+        member.loss = 0.0;
+        member.immature_ms = member.immature_ms.map(|_| 0);
+        if let Some(case) = &mut member.case {
+            case.since_ms = 0;
+        }
+    }
+    for site in status.federation.iter_mut().flat_map(|federation| &mut federation.sites) {
+        site.since_ms = 0;
+    }
+    status.hint_details.iter_mut().for_each(|hint| hint.ends_ms = hint.ends_ms.map(|_| 0));
+    for item in &mut status.items {
+        item.lease_ms = item.lease_ms.map(|_| 0);
+        item.older.iter_mut().for_each(|older| older.left_ms = 0);
+        for check in &mut item.checks {
+            (check.since_ms, check.failures, check.error_ms) = (0, 0, None);
+        }
+        if let Some(failure) = &mut item.failure {
+            failure.retry_ms = failure.retry_ms.map(|_| 0);
+        }
+    }
+    for holder in status.items.iter_mut().flat_map(|item| &mut item.holders) {
+        holder.since_ms = 0;
+    }
+    status
+}

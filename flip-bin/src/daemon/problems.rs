@@ -1,0 +1,199 @@
+//! Tells the other servers what is wrong on this one, and everybody when no server could take over.
+//!
+//! ```text
+//!  events ─▶ pause ─▶ status ─┬▶ texts for the other servers, when they change
+//!                             └▶ event `standby` and hints with commands, when they last for a while
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use flip_core::config::{Check, Config};
+use flip_core::event::ItemState;
+use flip_core::record::Record;
+use flip_core::status::{ExposureCause, PROBLEMS_FACT, Status};
+use flip_systems::lua::Host;
+use flip_systems::{Handle, clock};
+use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::shared::programs::missing_programs;
+
+/// The shortest time between two looks at the status.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The part of the time that looks may take.
+const BACKOFF_FACTOR: u32 = 30;
+/// How long nobody can take over before there is an event. A handover is shorter.
+const REPORT_DELAY: Duration = Duration::from_secs(10);
+/// The length of one text, and of all together, in bytes. Scripts share the space.
+const MAX_PROBLEM_BYTES: usize = 120;
+const MAX_TOTAL_PROBLEM_BYTES: usize = 400;
+
+/// Runs until the node ends.
+pub async fn watch(node: Handle) {
+    let mut events = node.events();
+    let mut told = BTreeMap::new();
+    let (mut standby, mut hints) = (StandbyMonitor::default(), PersistentHints::default());
+    loop {
+        let (began, config) = (clock::now(), node.config());
+        let Some(status) = node.status().await else { return };
+        let took = clock::now().since(began);
+        let programs = tokio::task::spawn_blocking({
+            let config = config.clone();
+            move || missing_programs(&config)
+        });
+        let mut troubles = item_problems(&status, &config);
+        troubles.extend(programs.await.unwrap_or_default());
+        let troubles = truncate_problems(troubles);
+        if troubles != told {
+            // Texts can always be written as JSON.
+            let text = serde_json::to_string(&troubles).ok().filter(|_| !troubles.is_empty());
+            // If scripts need all the space, the others show no reasons.
+            if let Err(error) = node.set_fact(PROBLEMS_FACT.to_owned(), text).await {
+                tracing::debug!(%error, "cannot tell the other servers what is wrong here");
+            }
+            told = troubles;
+        }
+        hints.update(&status, Instant::now()).iter().for_each(|hint| tracing::warn!("{hint}"));
+        if let Some(record) = standby.update(&status, Instant::now()) {
+            node.report(record).await;
+        }
+        sleep_until(Instant::now() + MIN_CHECK_INTERVAL.max(took * BACKOFF_FACTOR)).await;
+        // Events that came meanwhile are one reason to look.
+        let mut seen = false;
+        while let Ok(_) | Err(TryRecvError::Lagged(_)) = events.try_recv() {
+            seen = true;
+        }
+        if seen {
+            continue;
+        }
+        let next = events.recv();
+        let event = match [standby.next_deadline(), hints.next_deadline()].into_iter().flatten().min() {
+            Some(due) => timeout_at(due, next).await.unwrap_or(Err(RecvError::Lagged(0))),
+            None => next.await,
+        };
+        if matches!(event, Err(RecvError::Closed)) {
+            return;
+        }
+    }
+}
+
+/// The events about items that no server could take over.
+#[derive(Default)]
+struct StandbyMonitor {
+    /// The last event, empty if all is well.
+    reported: String,
+    /// The text that would be right now, and since when.
+    current: Option<(String, Instant)>,
+}
+
+impl StandbyMonitor {
+    fn next_deadline(&self) -> Option<Instant> {
+        self.current
+            .as_ref()
+            .filter(|(text, _)| *text != self.reported)
+            .map(|(_, since)| *since + REPORT_DELAY)
+    }
+
+    /// Returns the event that is due.
+    fn update(&mut self, status: &Status, now: Instant) -> Option<Record> {
+        // Without a quorum, an event of its own says so.
+        let exposed = status.exposed.as_ref()?.iter().filter(|exposed| exposed.by != ExposureCause::Config);
+        let trouble = exposed.clone().any(|exposed| exposed.by == ExposureCause::Trouble);
+        let text = exposed.map(|exposed| exposed.text.as_str()).collect::<Vec<_>>().join("; ");
+        if self.current.as_ref().is_none_or(|(before, _)| *before != text) {
+            self.current = Some((text.clone(), now));
+        }
+        self.next_deadline().filter(|due| *due <= now)?;
+        self.reported.clone_from(&text);
+        Some(Record::standby(text, trouble))
+    }
+}
+
+/// The hints with a command to type, and since when each has been there. Somebody who reads the log
+/// the next day also wants to know what would have helped.
+#[derive(Default)]
+struct PersistentHints(BTreeMap<String, (Instant, bool)>);
+
+impl PersistentHints {
+    fn next_deadline(&self) -> Option<Instant> {
+        self.0.values().filter(|(_, said)| !said).map(|(since, _)| *since + REPORT_DELAY).min()
+    }
+
+    /// Returns the hints that have lasted long enough, once each.
+    fn update(&mut self, status: &Status, now: Instant) -> Vec<String> {
+        let hints = status.hints.iter().zip(&status.hint_details);
+        let hints = hints.filter(|(_, hint)| hint.steps.iter().any(|step| step.command.is_some()));
+        let hints = hints.map(|(text, _)| (text.clone(), *self.0.get(text).unwrap_or(&(now, false))));
+        self.0 = hints.collect();
+        let due = self.0.iter_mut().filter(|(_, (since, said))| !said && *since + REPORT_DELAY <= now);
+        due.map(|(text, (_, said))| (text.clone(), *said = true).0).collect()
+    }
+}
+
+/// Returns why items cannot be here, by system or `system/item`, and which other hosts disturb
+/// those that are.
+fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
+    let mut systems: BTreeMap<&str, BTreeMap<String, Vec<&str>>> = BTreeMap::new();
+    let mut conflicts = BTreeMap::new();
+    for item in &status.items {
+        if let Some(conflict) = item.conflict() {
+            conflicts.insert(format!("{}/{}", item.system, item.item), conflict);
+        }
+        let failing = item.holders.iter().any(|h| h.server == status.node && h.state == ItemState::Failing);
+        let Some(why) = item.local_problem().filter(|_| failing) else { continue };
+        let spec = config.systems.iter().find(|system| system.name == item.system);
+        let own = spec.and_then(|system| system.items.iter().find(|one| one.name == item.item));
+        let mut checks =
+            spec.iter().flat_map(|system| &system.checks).chain(own.iter().flat_map(|i| &i.checks));
+        // The standby of a database is well.
+        if !checks.any(Check::looks_for_role) {
+            systems.entry(&item.system).or_default().entry(why).or_default().push(&item.item);
+        }
+    }
+    let mut troubles = conflicts;
+    for (system, reasons) in systems {
+        let alone = reasons.len() == 1;
+        for (why, items) in reasons {
+            let keys =
+                items.iter().map(|item| if alone { system.to_owned() } else { format!("{system}/{item}") });
+            troubles.extend(keys.collect::<BTreeSet<_>>().into_iter().map(|key| (key, why.clone())));
+        }
+    }
+    troubles
+}
+
+/// Shortens the texts, and leaves out the last ones if there are too many.
+fn truncate_problems(troubles: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut bytes = 0;
+    let short = troubles.into_iter().map(|(key, why)| (key, truncate_text(why)));
+    short
+        .take_while(|(key, why)| {
+            bytes += key.len() + why.len() + 6;
+            bytes <= MAX_TOTAL_PROBLEM_BYTES
+        })
+        .collect()
+}
+
+fn truncate_text(mut text: String) -> String {
+    if text.len() > MAX_PROBLEM_BYTES {
+        let ends = text.char_indices().map(|(at, letter)| at + letter.len_utf8());
+        text.truncate(ends.take_while(|end| *end <= MAX_PROBLEM_BYTES - '…'.len_utf8()).last().unwrap_or(0));
+        text.push('…');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts_stay_within_the_space_of_facts() {
+        let many = (0..50).map(|n| (format!("ip/{n:02}"), "x".repeat(300))).collect();
+        let kept = truncate_problems(many);
+        assert_eq!(kept.keys().collect::<Vec<_>>(), ["ip/00", "ip/01", "ip/02"]);
+        assert!(kept.values().all(|why| why.len() <= MAX_PROBLEM_BYTES && why.ends_with('…')));
+        assert_eq!(truncate_text("ä".repeat(100)).chars().last(), Some('…'));
+    }
+}

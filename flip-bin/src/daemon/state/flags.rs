@@ -1,0 +1,60 @@
+//! Stores which servers are drained and which items are unclean, in case all daemons restart at
+//! once.
+
+use std::path::Path;
+
+use flip_core::stored::{MAX_FLAGS_FILE_LEN, StoredFlags};
+
+use super::StateDir;
+
+const FILE_NAME: &str = "marks";
+
+/// Replaces the stored marks durably. If that fails, the other servers still know them.
+pub(super) fn write(dir: &Path, marks: &StoredFlags) {
+    if let Err(error) = super::write_atomically(dir, FILE_NAME, &marks.to_bytes()) {
+        tracing::error!(
+            file = %dir.join(FILE_NAME).display(), %error,
+            "cannot store which servers are drained and which items are unclean: make room, or a restart \
+             of all servers at once forgets it"
+        );
+    }
+}
+
+impl StateDir {
+    /// Reads the marks that an earlier life stored. A damaged file is renamed: the others know its
+    /// content.
+    pub fn load_flags(&self) -> anyhow::Result<Option<StoredFlags>> {
+        let Some(bytes) = self.read(FILE_NAME, MAX_FLAGS_FILE_LEN)? else { return Ok(None) };
+        match StoredFlags::from_bytes(&bytes) {
+            Ok(marks) => Ok(Some(marks)),
+            Err(error) => {
+                let aside = self.quarantine(FILE_NAME);
+                tracing::warn!(
+                    file = %self.dir.join(FILE_NAME).display(), set_aside = %aside.display(),
+                    "the stored marks are {error}: the other servers know which servers are drained and \
+                     which items are unclean"
+                );
+                Ok(None)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marks_are_kept_and_damage_is_set_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = StateDir::open(dir.path()).unwrap();
+        assert_eq!(state.load_flags().unwrap(), None);
+        let marks = StoredFlags::default();
+        write(dir.path(), &marks);
+        assert_eq!(state.load_flags().unwrap(), Some(marks));
+        std::fs::write(dir.path().join(FILE_NAME), "flip marks 1\nx").unwrap();
+        assert_eq!(state.load_flags().unwrap(), None);
+        assert_eq!(std::fs::read_to_string(dir.path().join("marks.damaged.1")).unwrap(), "flip marks 1\nx");
+        assert_eq!(state.load_flags().unwrap(), None, "once");
+    }
+}

@@ -1,0 +1,186 @@
+//! Writes again what the state dir did not accept, until it does, and tells the operator what is at
+//! risk.
+//!
+//! A full disk costs this server none of its items, and does not keep its daemon from starting.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use flip_core::Time;
+use flip_core::config::{Config, IsolationPolicy};
+use flip_core::stored::StoredKeys;
+use flip_systems::clock;
+
+use super::state::StateDir;
+
+/// The pause before failed writes are repeated.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The data that is still to be written, each with the error of the last attempt.
+#[derive(Default)]
+pub struct PendingStateWrites {
+    generation: Option<(u64, String)>,
+    lease: Option<(Duration, String)>,
+    keys: Option<(StoredKeys, String)>,
+    /// The disk has no length of leases that covers the promises of this life.
+    lease_not_persisted: bool,
+    /// The errors that the log already has.
+    logged_errors: BTreeSet<String>,
+    retry_at: Option<Time>,
+}
+
+impl PendingStateWrites {
+    /// Stores the generation of a life that begins. If that fails, the disk must at least know how
+    /// long the promises of this life last, because the next one has to wait until they have ended
+    /// (rule R4).
+    pub fn start(state: &StateDir, generation: u64, stored: Option<Duration>, config: &Config) -> Self {
+        let mut disk = Self::default();
+        disk.store_generation(state, generation);
+        let is_drop = |item: &flip_core::config::Item| item.policy.isolated == IsolationPolicy::Drop;
+        let leases = config.systems.iter().flat_map(|system| &system.items).any(is_drop);
+        if disk.generation.is_some() && leases && stored.is_none_or(|stored| stored < config.lease) {
+            disk.store_lease(state, config.lease);
+            disk.lease_not_persisted = disk.lease.is_some();
+        }
+        disk
+    }
+
+    pub fn store_generation(&mut self, state: &StateDir, generation: u64) {
+        let stored = state.store_generation(generation);
+        self.generation = self.record_failure(stored).map(|error| (generation, error));
+    }
+
+    pub fn store_lease(&mut self, state: &StateDir, lease: Duration) {
+        let stored = state.store_lease(lease);
+        self.lease = self.record_failure(stored).map(|error| (lease, error));
+        self.lease_not_persisted &= self.lease.is_some();
+    }
+
+    pub fn store_keys(&mut self, state: &StateDir, keys: &StoredKeys) {
+        let stored = state.store_keys(keys);
+        self.keys = self.record_failure(stored).map(|error| (keys.clone(), error));
+    }
+
+    /// Notes a failed write, and returns its error.
+    fn record_failure(&mut self, stored: anyhow::Result<()>) -> Option<String> {
+        let error = format!("{:#}", stored.err()?);
+        if self.logged_errors.insert(error.clone()) {
+            tracing::error!(
+                "{error}; running on, and trying again every {} s",
+                WRITE_RETRY_INTERVAL.as_secs()
+            );
+        }
+        self.retry_at = Some(clock::now() + WRITE_RETRY_INTERVAL);
+        Some(error)
+    }
+
+    /// Returns whether the next life will know how long the promises of this one last.
+    pub const fn remembers_leases(&self) -> bool {
+        !self.lease_not_persisted
+    }
+
+    /// Returns when failed writes are repeated.
+    pub const fn next_deadline(&self) -> Option<Time> {
+        self.retry_at
+    }
+
+    /// Repeats failed writes when they are due.
+    pub fn retry_if_due(&mut self, state: &StateDir, now: Time) {
+        if self.retry_at.is_none_or(|next| next > now) {
+            return;
+        }
+        self.retry_at = None;
+        if let Some((generation, _)) = self.generation {
+            self.store_generation(state, generation);
+        }
+        if let Some((lease, _)) = self.lease {
+            self.store_lease(state, lease);
+        }
+        if let Some((keys, _)) = self.keys.take() {
+            self.store_keys(state, &keys);
+        }
+        if self.retry_at.is_none() {
+            tracing::info!("the state dir can be written again");
+            self.logged_errors.clear();
+        }
+    }
+
+    /// Returns hints for `flip status` about data that is at risk while the disk is full.
+    pub fn hints(&self) -> impl Iterator<Item = String> + '_ {
+        let generation = self.generation.as_ref().map(|(_, error)| {
+            format!(
+                "{error}: make room; until then the next start relies on the clock, so do not set it back"
+            )
+        });
+        let lease = self.lease.as_ref().map(|(lease, error)| {
+            if self.lease_not_persisted {
+                format!(
+                    "{error}: make room; until then this server grants no leases for \"drop\" items"
+                )
+            } else {
+                format!(
+                    "{error}: make room; until then do not start this server with a `lease` below {} ms, or two servers \
+                     may hold a \"drop\" item",
+                    lease.as_millis()
+                )
+            }
+        });
+        let keys = self.keys.as_ref().map(|(_, error)| {
+            format!("{error}: make room; until then this server forgets the new key if it is restarted")
+        });
+        [generation, lease, keys].into_iter().flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flip_core::config::{ConfigOverrides, ConfigSource, load};
+
+    use super::*;
+
+    fn config(isolated: &str) -> Config {
+        let text = format!(
+            r#"{{"servers": {{"a": {{"ip": "127.0.0.1", "systems": ["x"]}}}},
+                "cluster": {{"system": {{"x": {{"alive": "memory_up", "down": "memory_down", "isolated": "{isolated}", "data": ["1"]}}}}}}}}"#
+        );
+        load(
+            &ConfigSource { file: "x", text: &text },
+            &ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() },
+        )
+        .unwrap()
+        .config
+    }
+
+    /// Folders in place of the new files stand for a full disk: they stop root as well.
+    #[test]
+    fn a_start_without_room_promises_what_the_disk_knows_of() {
+        let long = Duration::from_secs(60);
+        for (isolated, stored, remembers) in [
+            ("keep", None, true),
+            ("drop", None, false),
+            ("drop", Some(long), true),
+            ("drop", Some(long / 100), false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let state = StateDir::open(dir.path()).unwrap();
+            for name in ["generation.new", "lease.new"] {
+                std::fs::create_dir(dir.path().join(name)).unwrap();
+            }
+            let mut disk = PendingStateWrites::start(&state, 7, stored, &config(isolated));
+            assert_eq!(disk.remembers_leases(), remembers, "{isolated} {stored:?}");
+            let hints: Vec<_> = disk.hints().collect();
+            assert!(hints[0].contains("the next start relies on the clock"), "{hints:?}");
+            assert_eq!(hints.len(), if remembers { 1 } else { 2 }, "{hints:?}");
+            // There is room again.
+            for name in ["generation.new", "lease.new"] {
+                std::fs::remove_dir(dir.path().join(name)).unwrap();
+            }
+            let due = disk.next_deadline().unwrap();
+            disk.retry_if_due(&state, due);
+            assert_eq!(
+                (disk.remembers_leases(), disk.hints().count(), disk.next_deadline()),
+                (true, 0, None)
+            );
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Why flip does without a setting of keepalived, in words for a comment beside the item.
+
+const VRRP: &str = "settings of VRRP, which flip does not use";
+const KEY: &str = "flip seals its packets with the key in `key_file` instead";
+const MAIL: &str = "flip sends no mail; let a program in `notify` do it";
+const SPEED: &str = "how soon a dead server is replaced is set for all items, by `profile`";
+const LOG: &str = "flip has its own log, `flip status` and `flip events`";
+const RIGHTS: &str = "flip starts programs with the rights of its daemon";
+const PROCESS: &str = "about the process of keepalived; the service file of flip is the place for that";
+const LVS: &str = "for virtual servers, which flip does not have";
+const LINK: &str =
+    "flip always watches the interface of an address, and moves its item when the link is dead";
+const ANNOUNCE: &str = "`announce` says when flip announces an address; it has no setting for this";
+const ACCEPT: &str = "flip's addresses always accept packets";
+const MAC: &str = "`mac` gives an item its own hardware address; it has no setting for this";
+const NETWORK: &str = "belongs into the network configuration of the host";
+const FIFO: &str =
+    "flip has no FIFO; `notify` starts a program, and `flip events --follow` prints every event";
+const TRACK: &str =
+    "flip cannot follow this; write a program for `checks` that ends with 0 while all is well";
+
+const KEYWORDS_BY_REASON: &[(&str, &[&str])] = &[
+    (
+        VRRP,
+        &[
+            "virtual_router_id",
+            "version",
+            "vrrp_version",
+            "vrrp_strict",
+            "strict_mode",
+            "skip_check_adv_addr",
+            "vrrp_skip_check_adv_addr",
+            "check_unicast_src",
+            "vrrp_check_unicast_src",
+            "old_unicast_checksum",
+            "v3_checksum_as_v2",
+            "unicast_ttl",
+            "mcast_dst_ip",
+            "vrrp_mcast_group4",
+            "vrrp_mcast_group6",
+            "native_ipv6",
+            "lower_prio_no_advert",
+            "higher_prio_send_advert",
+            "vrrp_lower_prio_no_advert",
+            "vrrp_higher_prio_send_advert",
+            "timer_expired_backup",
+            "unicast_fault_no_peer",
+            "mcast_src_ip",
+            "unicast_src_ip",
+            "unicast_peer",
+            "preempt",
+            "vrrp_iptables",
+            "vrrp_nftables",
+            "nftables",
+            "vrrp_ipsets",
+            "iptables",
+            "nftables_priority",
+            "kernel_rx_buf_size",
+            "debug",
+            "no_virtual_ipaddress",
+            "vrrp_owner_ignore_adverts",
+            "nftables_counters",
+            "nftables_ifindex",
+            "vrrp_rx_bufs_policy",
+            "vrrp_rx_bufs_multiplier",
+            "track_src_ip",
+        ],
+    ),
+    (KEY, &["authentication", "auth_hmac", "auth_type", "auth_pass"]),
+    (
+        MAIL,
+        &[
+            "notification_email",
+            "notification_email_from",
+            "smtp_server",
+            "smtp_connect_timeout",
+            "smtp_helo_name",
+            "smtp_alert",
+            "smtp_alert_vrrp",
+            "smtp_alert_checker",
+            "no_email_faults",
+            "no_checker_emails",
+            "email_faults",
+            "lvs_id",
+            "smtp_alert_file",
+            "helo_name",
+        ],
+    ),
+    (SPEED, &["advert_int", "down_timer_adverts"]),
+    (
+        LOG,
+        &[
+            "enable_snmp_keepalived",
+            "enable_snmp_vrrp",
+            "enable_snmp_checker",
+            "enable_snmp_rfc",
+            "enable_traps",
+            "enable_snmp_rfcv2",
+            "enable_snmp_rfcv3",
+            "snmp_socket",
+            "enable_dbus",
+            "dbus_service_name",
+            "log_unknown_vrids",
+            "dynamic_interfaces",
+            "json_version",
+            "enable_json",
+        ],
+    ),
+    (RIGHTS, &["script_user", "enable_script_security", "script_security", "max_auto_priority", "user"]),
+    (
+        PROCESS,
+        &[
+            "process_names",
+            "vrrp_process_name",
+            "checker_process_name",
+            "bfd_process_name",
+            "vrrp_priority",
+            "vrrp_no_swap",
+            "vrrp_rt_priority",
+            "vrrp_cpu_affinity",
+            "vrrp_rlimit_rttime",
+            "vrrp_rlimit_rtime",
+            "checker_priority",
+            "checker_no_swap",
+            "checker_rt_priority",
+            "umask",
+            "tmp_config_directory",
+            "use_pid_dir",
+            "instance",
+            "reload_repeat",
+            "reload_time_file",
+            "config_copy_directory",
+            "reload_file",
+            "min_auto_priority_delay",
+            "child_wait_time",
+            "startup_script",
+            "shutdown_script",
+            "startup_script_timeout",
+            "shutdown_script_timeout",
+            "random_seed",
+            "disable_local_igmp",
+            "include_check",
+        ],
+    ),
+    (
+        LVS,
+        &[
+            "lvs_sync_daemon",
+            "lvs_sync_daemon_interface",
+            "lvs_timeouts",
+            "lvs_flush",
+            "lvs_flush_on_stop",
+            "lvs_flush_onstop",
+            "rs_init_notifies",
+            "lvs_netlink_cmd_rcv_bufs",
+            "vs_group",
+            "checker_log_all_failures",
+            "lvs_sync_daemon_inteface",
+            "ssl",
+        ],
+    ),
+    (LINK, &["linkbeat_use_polling", "linkbeat_interfaces", "track_group", "dont_track_primary"]),
+    (
+        ANNOUNCE,
+        &[
+            "garp_lower_prio_delay",
+            "garp_lower_prio_repeat",
+            "garp_master_refresh_repeat",
+            "garp_extra_if",
+            "vrrp_garp_lower_prio_delay",
+            "vrrp_garp_lower_prio_repeat",
+            "vrrp_garp_master_refresh_repeat",
+            "vrrp_garp_extra_if",
+            "vrrp_gna_interval",
+            "gna_interval",
+            "vrrp_min_garp",
+            "garp_group",
+        ],
+    ),
+    (ACCEPT, &["accept", "no_accept"]),
+    (MAC, &["vmac_xmit_base", "use_vmac_addr", "use_ipvlan", "vmac_prefix", "vmac_addr_prefix"]),
+    (NETWORK, &["promote_secondaries", "vrf", "static_routes", "static_rules"]),
+    (
+        FIFO,
+        &[
+            "notify_fifo",
+            "notify_fifo_script",
+            "vrrp_notify_fifo",
+            "vrrp_notify_fifo_script",
+            "lvs_notify_fifo",
+            "lvs_notify_fifo_script",
+            "notify_priority_changes",
+            "vrrp_notify_priority_changes",
+            "fifo_write_vrrp_states_on_reload",
+        ],
+    ),
+    (TRACK, &["track_file", "track_bfd", "vrrp_track_file", "bfd_instance", "vrrp_bfd"]),
+    ("flip tells this by the event `released`", &["notify_stop", "notify_deleted"]),
+    (
+        "after two servers had an item, the one that keeps it runs its `alive` again",
+        &["notify_master_rx_lower_pri"],
+    ),
+    (
+        "start flip in this namespace itself",
+        &["net_namespace", "net_namespace_ipvs", "namespace_with_ipsets"],
+    ),
+    (
+        "instances of a group are one item here, which fails with any of their checks",
+        &["global_tracking", "sync_group_tracking_weight"],
+    ),
+];
+
+/// Returns whether one comment for all items is enough, because the setting is in most files.
+pub fn is_common(reason: &str) -> bool {
+    [VRRP, KEY, SPEED, MAIL, ACCEPT].contains(&reason)
+}
+
+/// Returns why flip does without a setting. Unknown ones may be new, or misspelt.
+pub fn reason(word: &str) -> &'static str {
+    let process =
+        ["_rcv_bufs", "_rcv_bufs_force", "_rlimit_rtime", "_rlimit_rttime", "_cpu_affinity", "_rt_priority"];
+    if process.iter().any(|end| word.ends_with(end)) || word.starts_with("bfd_") && word != "bfd_instance" {
+        return PROCESS;
+    }
+    let known = KEYWORDS_BY_REASON.iter().find(|(_, words)| words.contains(&word));
+    known.map_or("not known to `flip import`; see whether you need it", |(reason, _)| reason)
+}

@@ -1,0 +1,43 @@
+//! The items that are left on a server that is to be empty.
+
+use flip_core::event::ItemState;
+use flip_core::status::Status;
+
+/// Returns whether a server in this state has the item, or a part of it.
+pub const fn holds(state: ItemState) -> bool {
+    matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing)
+}
+
+/// The items that are left on a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemainingItems {
+    /// Items that will move to another server, as `SYSTEM/ITEM`.
+    pub moving: Vec<String>,
+    /// Names of items that no other server may hold.
+    pub staying: Vec<String>,
+    /// Names of items that may still be there.
+    pub unclean: Vec<String>,
+}
+
+impl RemainingItems {
+    /// Returns the items that `server` still has.
+    pub fn of(status: &Status, server: &str) -> Self {
+        let mut left = Self { moving: Vec::new(), staying: Vec::new(), unclean: Vec::new() };
+        for item in &status.items {
+            let holder = item.holders.iter().find(|holder| holder.server == server);
+            // A server that does not answer may still have what it had.
+            let silent = item.silent_on.iter().any(|silent| silent == server).then_some(ItemState::Active);
+            let Some(state) = holder.map(|holder| holder.state).or(silent) else { continue };
+            if state == ItemState::Unclean {
+                left.unclean.push(item.item.clone());
+            } else if holds(state) {
+                if item.wanted.iter().all(|wanted| wanted == server) {
+                    left.staying.push(item.item.clone());
+                } else {
+                    left.moving.push(format!("{}/{}", item.system, item.item));
+                }
+            }
+        }
+        left
+    }
+}

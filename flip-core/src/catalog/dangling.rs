@@ -1,0 +1,269 @@
+//! Names that lead nowhere: entries may name servers and systems that are gone. Such a name matches
+//! nothing, and the config warns of it. Earlier releases refuse a config that has one, so a change
+//! that removes something also takes its name out of all other entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Map, Value};
+
+use super::change::CatalogTransaction;
+use super::compose::EffectiveEntries;
+use super::entry::{CatalogKey, LamportStamp};
+use super::file;
+use super::store::Catalog;
+use crate::base::limits;
+
+/// The servers and systems of a catalog, and the servers that have just gone.
+struct DefinedNames {
+    /// The systems of each server.
+    servers: BTreeMap<String, BTreeSet<String>>,
+    systems: BTreeSet<String>,
+    removed_servers: BTreeSet<String>,
+}
+
+impl DefinedNames {
+    fn takes_part(&self, id: &Value, system: &str) -> bool {
+        id.as_str().and_then(|id| self.servers.get(id)).is_some_and(|systems| systems.contains(system))
+    }
+
+    fn was_server(&self, id: &Value) -> bool {
+        id.as_str().is_some_and(|id| self.servers.contains_key(id) || self.removed_servers.contains(id))
+    }
+}
+
+impl Catalog {
+    /// Returns the ids of all servers.
+    pub(crate) fn server_ids(&self) -> Vec<String> {
+        self.effective().servers.into_iter().map(|(id, _)| id).collect()
+    }
+}
+
+impl CatalogTransaction {
+    /// Takes the names of servers and systems that are gone out of the entries that a request has
+    /// not written itself. `before` are the servers before it, and its changes begin at `own`.
+    /// Returns the changed entries.
+    pub(crate) fn remove_dangling_references(
+        &mut self,
+        catalog: &mut Catalog,
+        before: &[String],
+        own: usize,
+        stamp: LamportStamp,
+    ) -> Vec<CatalogKey> {
+        let written: BTreeSet<CatalogKey> = self.keys().skip(own).cloned().collect();
+        let effective = catalog.effective();
+        let servers = effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
+        let systems = effective.systems.iter().map(|system| system.name.clone()).collect();
+        let mut names = DefinedNames { servers, systems, removed_servers: BTreeSet::new() };
+        names.removed_servers =
+            before.iter().filter(|id| !names.servers.contains_key(*id)).cloned().collect();
+        let mut changed = Vec::new();
+        for (key, text) in entries_with_references(&effective) {
+            if written.contains(&key) && key != CatalogKey::Cluster {
+                continue;
+            }
+            let Ok(mut value) = serde_json::from_str(&text) else { continue };
+            if clean_entry(&key, &mut value, &names, &effective) {
+                self.set(catalog, key.clone(), file::canonical_json(&value).into(), stamp);
+                changed.push(key);
+            }
+        }
+        changed
+    }
+}
+
+/// Returns the entries that may name servers or systems.
+fn entries_with_references(effective: &EffectiveEntries) -> Vec<(CatalogKey, String)> {
+    let mut all = vec![(CatalogKey::Cluster, effective.cluster.to_string())];
+    all.extend(
+        effective.servers.iter().map(|(id, value)| (CatalogKey::Server(id.clone()), value.to_string())),
+    );
+    for system in &effective.systems {
+        all.push((CatalogKey::System(system.name.clone()), system.value.to_string()));
+        let names = |value: &str| {
+            value.starts_with('[') || value.contains("\"prefer\"") || value.contains("\"servers\"")
+        };
+        let items = system.items.iter().filter(|(_, value)| names(value));
+        all.extend(
+            items.map(|(name, value)| {
+                (CatalogKey::Item(system.name.clone(), name.clone()), value.to_string())
+            }),
+        );
+    }
+    all
+}
+
+/// Takes the names that lead nowhere out of one entry. Returns whether there were any.
+fn clean_entry(
+    key: &CatalogKey,
+    value: &mut Value,
+    names: &DefinedNames,
+    effective: &EffectiveEntries,
+) -> bool {
+    match (key, value) {
+        (CatalogKey::Cluster, Value::Object(settings)) => clean_settings(settings, names),
+        (CatalogKey::Server(_), Value::Object(server)) => {
+            let known = |name: &Value| name.as_str().is_some_and(|name| names.systems.contains(name));
+            let systems = retain_references(server, "systems", known);
+            retain_references(server, "system", known) || systems
+        }
+        (CatalogKey::System(name), Value::Object(system)) => {
+            retain_references(system, "servers", |id| names.takes_part(id, name))
+        }
+        (CatalogKey::Item(system, _), Value::Object(item)) => {
+            let settings = effective.systems.iter().find(|known| known.name == *system);
+            let settings = settings.and_then(|system| serde_json::from_str(&system.value).ok());
+            clean_item(item, system, file::is_ip(system, &settings.unwrap_or(Value::Null)), names)
+        }
+        // A group may begin with the id of its home.
+        (CatalogKey::Item(..), Value::Array(group)) => {
+            let before = group.len();
+            group.retain(|part| part.as_str().is_none_or(|part| !names.removed_servers.contains(part)));
+            group.len() < before
+        }
+        _ => false,
+    }
+}
+
+fn clean_settings(settings: &mut Map<String, Value>, names: &DefinedNames) -> bool {
+    let known = |id: &Value| id.as_str().is_some_and(|id| names.servers.contains_key(id));
+    let mut differs = retain_references(settings, "voters", known);
+    if settings.get("voters").is_some_and(|voters| voters == &Value::Array(Vec::new())) {
+        settings.shift_remove("voters");
+        differs = true;
+    }
+    let voters = match settings.get("voters").and_then(Value::as_array) {
+        Some(voters) => voters.len(),
+        None if names.servers.len() <= limits::MAX_ALL_VOTING_SERVERS => names.servers.len(),
+        None => limits::LARGE_CLUSTER_VOTERS,
+    };
+    let quorum = settings.get("quorum").and_then(Value::as_u64);
+    if quorum.is_some_and(|quorum| usize::try_from(quorum).is_ok_and(|quorum| quorum > voters)) {
+        settings.shift_remove("quorum");
+        differs = true;
+    }
+    differs
+}
+
+fn clean_item(item: &mut Map<String, Value>, system: &str, is_ip: bool, names: &DefinedNames) -> bool {
+    // In a system without addresses, the key may be a setting for the item's hooks.
+    let is_list = match item.get("servers") {
+        Some(Value::Array(ids)) => ids.iter().all(|id| names.was_server(id)),
+        Some(id) => names.was_server(id),
+        None => false,
+    };
+    let mut differs =
+        (is_ip || is_list) && retain_references(item, "servers", |id| names.takes_part(id, system));
+    let servers = item.get("servers").cloned();
+    let allowed = |id: &Value| match &servers {
+        Some(Value::Array(ids)) if is_ip || is_list => ids.contains(id),
+        Some(only) if is_ip || is_list => only == id,
+        Some(_) | None => true,
+    };
+    differs |= retain_references(item, "prefer", |id| names.takes_part(id, system) && allowed(id));
+    if item.get("prefer").is_some_and(|prefer| prefer == &Value::Array(Vec::new())) {
+        item.shift_remove("prefer");
+    }
+    differs
+}
+
+/// Keeps the names under a key that lead somewhere: one text, or an array of them. Returns whether
+/// others were there.
+fn retain_references(entry: &mut Map<String, Value>, key: &str, leads: impl Fn(&Value) -> bool) -> bool {
+    match entry.get_mut(key) {
+        Some(Value::Array(names)) => {
+            let before = names.len();
+            names.retain(leads);
+            names.len() < before
+        }
+        Some(name @ Value::String(_)) if !leads(name) => {
+            *name = Value::Array(Vec::new());
+            true
+        }
+        Some(_) | None => false,
+    }
+}
+
+fn systems_of(server: &str) -> BTreeSet<String> {
+    let server: Value = serde_json::from_str(server).unwrap_or(Value::Null);
+    let given = ["systems", "system"].into_iter().filter_map(|key| server.get(key));
+    let names = given.flat_map(|value| match value {
+        Value::Array(names) => names.iter().filter_map(Value::as_str).collect(),
+        other => other.as_str().into_iter().collect::<Vec<_>>(),
+    });
+    names.map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::{Catalog, ComposedConfig, FileLayer, LocalSettings};
+    use crate::config::ClusterKey;
+
+    const FILE: &str = r#"{"quorum": 2, "servers": {
+            "a": {"ip": "10.0.0.1", "systems": ["ip", "job"]}, "b": {"ip": "10.0.0.2", "systems": ["ip"]},
+            "c": {"ip": "10.0.0.3", "systems": "ip"}},
+        "cluster": {"system": {
+            "ip": {"config": {"interface": "eth0"}, "servers": ["a", "b", "c"], "data": [
+                "10.0.1.1",
+                {"ip": "10.0.1.2", "prefer": "b"},
+                {"ip": "10.0.1.3", "prefer": ["b", "a"]},
+                {"ip": "10.0.1.4", "servers": ["b"]},
+                {"ip": "10.0.1.5", "servers": ["a", "b"], "prefer": ["b"]},
+                ["b", "10.0.1.6"]]},
+            "job": {"alive": "memory_up", "down": "memory_down", "data": [
+                {"name": "x", "servers": ["a", "b"]},
+                {"name": "y", "servers": "blade"}]}}}}"#;
+
+    /// What is removed goes out of all entries that name it, so that every release can read them.
+    #[test]
+    fn what_is_gone_is_named_nowhere() {
+        let item = |system: &str, name: &str| CatalogKey::Item(system.into(), name.into());
+        for (edits, expected) in [
+            (
+                r#"[{"remove_server": {"id": "b"}}]"#,
+                vec![
+                    (item("ip", "10.0.1.2"), r#"{"ip":"10.0.1.2"}"#),
+                    (item("ip", "10.0.1.3"), r#"{"ip":"10.0.1.3","prefer":["a"]}"#),
+                    (item("ip", "10.0.1.4"), r#"{"ip":"10.0.1.4","servers":[]}"#),
+                    (item("ip", "10.0.1.5"), r#"{"ip":"10.0.1.5","servers":["a"]}"#),
+                    (item("ip", "10.0.1.6"), r#"["10.0.1.6"]"#),
+                    (item("job", "x"), r#"{"name":"x","servers":["a"]}"#),
+                    (item("job", "y"), r#"{"name":"y","servers":"blade"}"#),
+                    (
+                        CatalogKey::System("ip".into()),
+                        r#"{"config":{"interface":"eth0"},"servers":["a","c"]}"#,
+                    ),
+                    (CatalogKey::Cluster, r#"{"cluster":{},"quorum":2}"#),
+                ],
+            ),
+            (
+                r#"[{"remove_server": {"id": "b"}}, {"remove_server": {"id": "c"}}]"#,
+                vec![(CatalogKey::Cluster, r#"{"cluster":{}}"#)],
+            ),
+            (
+                r#"[{"change_server": {"id": "b", "change": {"votes": false}}},
+                    {"change_server": {"id": "c", "change": {"votes": false}}}, {"remove_server": {"id": "a"}}]"#,
+                vec![(CatalogKey::Cluster, r#"{"cluster":{}}"#)],
+            ),
+            (
+                r#"[{"remove_system": {"name": "ip"}}]"#,
+                vec![(CatalogKey::Server("c".into()), r#"{"ip":"10.0.0.3","systems":[]}"#)],
+            ),
+        ] {
+            let file = serde_json::from_str(FILE).expect("JSON");
+            let mut catalog = Catalog::new(FileLayer::new(1, &file).expect("a file"));
+            let all: Vec<crate::catalog::Edit> = serde_json::from_str(edits).expect("edits");
+            for edit in &all {
+                let stamp = catalog.next_stamp(1);
+                CatalogTransaction::default().apply(&mut catalog, edit, stamp).expect("an edit");
+            }
+            for (key, value) in expected {
+                assert_eq!(catalog.value(&key).as_deref(), Some(value), "{edits}: {key}");
+            }
+            let composed = ComposedConfig::new(&catalog, &LocalSettings::alone("c", ClusterKey([1; 32])));
+            let composed = composed.expect("a config");
+            let strays: Vec<_> = composed.warnings().iter().filter(|warned| warned.is_dangling).collect();
+            assert!(strays.is_empty(), "{edits}: {strays:?}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The catalog and config of a server at its start, from its own file and its disk.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::change::CatalogTransaction;
+use super::compose::{self, InvalidCatalog};
+use super::file::{FileLayer, LocalSettings};
+use super::store::Catalog;
+use super::votes::VoterSnapshot;
+use crate::base::id::ShortId;
+use crate::config::{Config, IsolationPolicy};
+
+/// Everything that a server starts with.
+#[derive(Clone, Debug)]
+pub struct StartupState {
+    /// The catalog, for `Node::set_catalog`.
+    pub catalog: Catalog,
+    /// The config to run.
+    pub config: Config,
+    /// Notes for the operator, one line each.
+    pub notes: Vec<String>,
+}
+
+impl StartupState {
+    /// Lets the server listen at an address that its host has: the one in the cluster's config, that
+    /// of its `own` file, or that of its `last` life. The config of the other servers follows when
+    /// they hear it. `is_here` tells which addresses the host has.
+    pub fn listen(
+        &mut self,
+        local: &mut LocalSettings,
+        own: SocketAddr,
+        last: Option<SocketAddr>,
+        is_here: impl Fn(SocketAddr) -> bool,
+    ) {
+        let (me, known) = (self.config.me, self.config.my().addr);
+        // The address of a host name is the one that was found on this host, and not in the config.
+        if self.config.my().host.is_some() {
+            return;
+        }
+        let mut all = [known, own].into_iter().chain(last);
+        let Some(addr) = all.find(|addr| !addr.ip().is_unspecified() && is_here(*addr)) else { return };
+        let before = if addr == known { last } else { Some(known) };
+        local.address_change = before.filter(|before| *before != addr).map(|before| (before, addr));
+        if addr != known {
+            self.config.servers[me].addr = addr;
+            self.notes.push(format!(
+                "the cluster's config has {known} for {}, which is not an address of this host: it listens at \
+                 {addr}",
+                local.id
+            ));
+        }
+    }
+}
+
+/// Returns whether a server is outside of its cluster: neither its own file nor its stored catalog
+/// names it, because it was removed.
+#[must_use]
+pub fn is_removed_from_cluster(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> bool {
+    let mut catalog = stored.clone();
+    if !file.is_empty() && file.rank() >= catalog.file().rank() {
+        catalog.set_file(file.clone());
+    }
+    !catalog.effective().servers.iter().any(|(id, _)| *id == local.id)
+}
+
+/// Merges the server's own file with the stored catalog. The file layer with the higher version
+/// counts. If the versions are equal, the server's own file counts, because an operator may just
+/// have changed it.
+///
+/// # Errors
+/// If neither the catalog nor the file alone makes a valid config for this server.
+pub fn load_at_start(
+    file: &FileLayer,
+    local: &LocalSettings,
+    stored: Option<Catalog>,
+) -> Result<StartupState, InvalidCatalog> {
+    let mut notes = Vec::new();
+    let mut catalog = stored.unwrap_or_default();
+    catalog.set_file_tentatively(catalog.file().localized(local));
+    let mut before = None;
+    if !file.is_empty() {
+        let here = catalog.file();
+        if file.rank() < here.rank() {
+            notes.push(format!(
+                "the config file has version {}, and the cluster runs version {}: the file is ignored",
+                file.version, here.version
+            ));
+        } else if file != here {
+            before = compose::config(&catalog, local).ok();
+            let voted = VoterSnapshot::of(&catalog);
+            catalog.set_file(file.clone());
+            let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
+            CatalogTransaction::default().preserve_voters(&mut catalog, &voted, stamp);
+        }
+    }
+    match compose::config(&catalog, local) {
+        Ok(config) if config.me < config.servers.len() => {
+            notes.extend(before.and_then(|before| multi_voter_change_warning(&before, &config)));
+            Ok(StartupState { catalog, config, notes })
+        }
+        Ok(_) => {
+            let why = format!(
+                "server {id} was removed from the cluster; to use it again, run `flip server add {id} \
+                 ADDRESS` on another server, or delete its state dir and join again",
+                id = local.id
+            );
+            Err(InvalidCatalog(vec![why]))
+        }
+        Err(invalid) => {
+            let config = compose::config(&Catalog::new(file.clone()), local).map_err(|_| invalid.clone())?;
+            notes.push(format!(
+                "cannot use the stored config of the cluster, so only the config file applies: {invalid}"
+            ));
+            Ok(StartupState { catalog, config, notes })
+        }
+    }
+}
+
+/// Returns a warning if a file changes more than one vote at once, because nobody was asked for
+/// consent (rule R9).
+fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String> {
+    let voters = |config: &Config| -> BTreeSet<String> {
+        config.voters.iter().map(|voter| config.servers[*voter].id.clone()).collect()
+    };
+    let (old, new) = (voters(before), voters(after));
+    let others: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();
+    let items = after.systems.iter().flat_map(|system| &system.items);
+    let item = items.into_iter().find(|item| item.policy.isolated == IsolationPolicy::Drop)?;
+    (others.len() > 1).then(|| {
+        format!(
+            "the config file changes several voters at once ({}), and {} is \"drop\": if the network splits \
+             before all servers have this file, both sides may hold it; `flip server add` and `flip server \
+             remove` change one voter at a time",
+            others.join(", "),
+            item.name,
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ClusterKey;
+
+    /// A slip in the config, or a host that has moved, keeps no server from running.
+    #[test]
+    fn a_server_listens_where_its_host_is() {
+        let [old, new, last]: [SocketAddr; 3] =
+            ["10.0.0.1:2200", "10.0.0.2:2200", "10.0.0.3:7"].map(|addr| addr.parse().expect("an address"));
+        let file = |ip: &str| {
+            let text = format!(r#"{{"servers": {{"a": {{"ip": "{ip}"}}}}}}"#);
+            FileLayer::new(1, &serde_json::from_str(&text).expect("JSON")).expect("a file")
+        };
+        for (here, expected) in
+            [(&[old, new, last][..], old), (&[new, last], new), (&[last], last), (&[], old)]
+        {
+            let mut local = LocalSettings::alone("a", ClusterKey([1; 32]));
+            let mut begun = load_at_start(&file("10.0.0.1"), &local, None).expect("a config");
+            begun.listen(&mut local, new, Some(last), |addr| here.contains(&addr));
+            assert_eq!(begun.config.my().addr, expected, "{here:?}");
+            assert_eq!(begun.notes.len(), usize::from(expected != old), "{:?}", begun.notes);
+            // It stays there while others edit the cluster, until somebody changes its address.
+            let composed = |catalog: &Catalog| compose::config(catalog, &local).expect("a config").my().addr;
+            assert_eq!(composed(&begun.catalog), expected);
+            assert_eq!(composed(&Catalog::new(file("10.0.0.9"))).to_string(), "10.0.0.9:2200");
+        }
+    }
+
+    #[test]
+    fn a_file_that_changes_several_votes_of_leased_items_is_spoken_of() {
+        let file = |version, servers: &str, isolated: &str| {
+            let servers: Vec<_> =
+                servers.chars().map(|id| format!(r#""{id}": {{"ip": "10.0.0.{}"}}"#, id as u32)).collect();
+            let text = format!(
+                r#"{{"servers": {{{}}}, "cluster": {{"system": {{"ip": {{"alive": "memory_up", "down": "memory_down",
+                    "isolated": "{isolated}", "data": ["x"]}}}}}}}}"#,
+                servers.join(", ")
+            );
+            FileLayer::new(version, &serde_json::from_str(&text).expect("JSON")).expect("a file")
+        };
+        let local = LocalSettings::alone("a", ClusterKey([1; 32]));
+        let notes = |new: &FileLayer| {
+            let stored = Catalog::new(file(1, "abcde", "drop"));
+            load_at_start(new, &local, Some(stored)).expect("a config").notes.join("\n")
+        };
+        assert_eq!(notes(&file(2, "abcd", "drop")), "", "one less");
+        assert_eq!(notes(&file(2, "abcdefgh", "drop")), "", "those that are new have no vote yet");
+        assert!(notes(&file(2, "ab", "drop")).contains("several voters at once (c, d, e), and x is"));
+        assert_eq!(notes(&file(2, "ab", "keep")), "");
+        assert_eq!(notes(&file(1, "abcde", "drop")), "", "the same");
+    }
+}

@@ -1,0 +1,270 @@
+//! The limits for the placement of an item: the keys `prefer`, `servers` and `apart`.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use jsonc_parser::ast::Value;
+
+use super::nearest::nearest;
+use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
+use super::problem::Problems;
+use super::raw::{Fields, JsonNode, abbreviate, format_names};
+use super::source::LocatedValue;
+use super::{Item, SystemKind, bounds, handlers, ip, parse_vip};
+use crate::base::id::ItemId;
+
+/// The limits for the placement of an item, beside its home.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementConstraints {
+    /// Positions of the servers that may hold it (`servers`), ascending; none for all servers of
+    /// its system.
+    pub servers: Option<Vec<usize>>,
+    /// Positions of the servers that get it when its home may not have it, in this order: all but
+    /// the first of `prefer`.
+    pub next: Vec<usize>,
+    /// Items of its system that are never on one server with it (`apart`).
+    pub apart: Vec<ItemId>,
+}
+
+impl Item {
+    /// Returns whether the config lets a server of the item's system hold it.
+    #[must_use]
+    pub fn may_be_on(&self, server: usize) -> bool {
+        let servers = self.placing.as_ref().and_then(|placing| placing.servers.as_ref());
+        servers.is_none_or(|servers| servers.binary_search(&server).is_ok())
+    }
+
+    /// Returns these servers without those that may not hold the item. The position of a server is
+    /// its place in the row.
+    pub(crate) fn filter_allowed(&self, servers: &[bool]) -> Vec<bool> {
+        servers.iter().enumerate().map(|(server, is_in)| *is_in && self.may_be_on(server)).collect()
+    }
+}
+
+/// The keys as written.
+#[derive(Debug, Default)]
+pub(super) struct ParsedConstraints {
+    /// Ids of servers. The first one is the home.
+    pub(in crate::config) prefer: Vec<LocatedValue<String>>,
+    pub(in crate::config) servers: Option<Vec<LocatedValue<String>>>,
+    pub(in crate::config) apart: Vec<LocatedValue<String>>,
+}
+
+/// Reads the keys of an item with addresses.
+pub(super) fn read(fields: &Fields, problems: &mut Problems) -> ParsedConstraints {
+    let apart = fields.get("apart").map(|node| read_names(node, "the name of an item", problems));
+    ParsedConstraints {
+        prefer: read_prefer(fields, problems),
+        servers: fields.get("servers").map(|node| read_names(node, "the id of a server", problems)),
+        apart: apart.unwrap_or_default(),
+    }
+}
+
+/// Reads the keys of an item without addresses. Earlier releases passed `servers` and `apart` to
+/// its hooks, with any value.
+pub(super) fn read_for_named_item(fields: &Fields, problems: &mut Problems) -> ParsedConstraints {
+    let is_text = |value: &Value| matches!(value, Value::StringLit(_));
+    let is_list = |node: &&JsonNode| match node.value {
+        Value::Array(array) => !array.elements.is_empty() && array.elements.iter().all(is_text),
+        value => is_text(value),
+    };
+    let mut texts = |key| Some(read_names(fields.get(key).filter(is_list)?, "a text", problems));
+    let (servers, apart) = (texts("servers"), texts("apart").unwrap_or_default());
+    ParsedConstraints { prefer: read_prefer(fields, problems), servers, apart }
+}
+
+fn read_prefer(fields: &Fields, problems: &mut Problems) -> Vec<LocatedValue<String>> {
+    fields.get("prefer").map(|node| read_names(node, "the id of a server", problems)).unwrap_or_default()
+}
+
+/// Reads one name, or an array of them.
+pub(super) fn read_names(node: &JsonNode, what: &str, problems: &mut Problems) -> Vec<LocatedValue<String>> {
+    let elements = match node.value {
+        Value::Array(_) => node.elements(what, problems).unwrap_or_default(),
+        _ => vec![node.clone()],
+    };
+    if elements.len() > bounds::NAMES_PER_KEY {
+        let message = format!("found {} names, expected at most {}", elements.len(), bounds::NAMES_PER_KEY);
+        problems.error(&node.at, message);
+        return Vec::new();
+    }
+    elements.iter().filter_map(|element| element.text(what, problems)).collect()
+}
+
+/// Finds the servers and items that the items of one system name.
+pub(super) struct ConstraintResolver<'w> {
+    written: &'w ParsedConfig,
+    system: &'w ParsedSystem,
+    /// For each server, whether it takes part in the system.
+    members: &'w [bool],
+    /// The limits that the system sets for items without limits of their own.
+    system_constraints: Option<Arc<PlacementConstraints>>,
+    /// The names of the items, by name and address.
+    item_names: OnceCell<BTreeMap<String, &'w str>>,
+}
+
+impl<'w> ConstraintResolver<'w> {
+    pub(super) fn new(
+        written: &'w ParsedConfig,
+        system: &'w ParsedSystem,
+        members: &'w [bool],
+        problems: &mut Problems,
+    ) -> Self {
+        let mut resolver =
+            Self { written, system, members, system_constraints: None, item_names: OnceCell::new() };
+        let servers = system.servers.as_ref().map(|ids| resolver.resolve_servers(ids, problems));
+        resolver.system_constraints = servers.map(|servers| {
+            Arc::new(PlacementConstraints { servers: Some(servers), ..PlacementConstraints::default() })
+        });
+        resolver
+    }
+
+    /// Returns the home that an item names, and its limits.
+    pub(super) fn resolve(
+        &self,
+        item: &ParsedItem,
+        problems: &mut Problems,
+    ) -> (Option<usize>, Option<Arc<PlacementConstraints>>) {
+        let given = &item.constraints;
+        let own = given.servers.as_ref().filter(|_| self.is_server_constrained(item));
+        if let (Some(ids), None) = (&given.servers, own)
+            && ids.iter().all(|id| self.is_server(id))
+        {
+            let message =
+                "`servers` is a setting for the item's script here, and does not limit its placement";
+            let help = "to limit that, add `servers` to the system as well";
+            problems.warning(&ids[0].at, message, help);
+        }
+        let servers = match own {
+            Some(ids) => Some(self.resolve_servers(ids, problems)),
+            None => self.system_constraints.as_ref().and_then(|placing| placing.servers.clone()),
+        };
+        let allowed = |server: &usize| servers.as_ref().is_none_or(|servers| servers.contains(server));
+        let mut prefer = Vec::new();
+        for id in &given.prefer {
+            let Some(server) = self.resolve_member(id, "that is its home", problems) else { continue };
+            if !allowed(&server) {
+                let message =
+                    format!("server `{}` is preferred, and is not in `servers`", abbreviate(&id.value));
+                problems.dangling_reference(&id.at, message, "add it there, or prefer another one");
+            } else if !prefer.contains(&server) {
+                prefer.push(server);
+            }
+        }
+        if let Some(first) = given.prefer.first().filter(|_| self.system.kind == SystemKind::Replicate) {
+            let name = abbreviate(&self.system.name.value);
+            let message = format!("a home has no effect in system `{name}`: every server holds every item");
+            problems.warning(&first.at, message, "remove it, or set `type` to \"shard\"");
+        }
+        let home = prefer.first().copied();
+        let next = prefer.split_off(prefer.len().min(1));
+        let apart = self.resolve_anti_affinity(item, problems);
+        let limits = match (&own, next.is_empty() && apart.is_empty()) {
+            (None, true) => self.system_constraints.clone(),
+            (..) => Some(Arc::new(PlacementConstraints { servers, next, apart })),
+        };
+        (home, limits)
+    }
+
+    /// Returns whether the key `servers` of an item says where it may be. Scripts had settings of that
+    /// name before flip had the key, so there it counts only if their system has the key too.
+    pub(super) fn is_server_constrained(&self, item: &ParsedItem) -> bool {
+        let Some(ids) = &item.constraints.servers else { return false };
+        let is_asked_for =
+            self.system.servers.is_some() || !handlers::is_user_defined(&handlers::alive_name(self.system));
+        ip::is_ip(self.system) || is_asked_for && ids.iter().all(|id| self.is_server(id))
+    }
+
+    fn is_server(&self, id: &LocatedValue<String>) -> bool {
+        self.written.servers.iter().any(|server| server.id.value == id.value)
+    }
+
+    fn resolve_servers(&self, ids: &[LocatedValue<String>], problems: &mut Problems) -> Vec<usize> {
+        let mut servers: Vec<_> =
+            ids.iter().filter_map(|id| self.resolve_member(id, "that may hold it", problems)).collect();
+        servers.sort_unstable();
+        servers.dedup();
+        servers
+    }
+
+    /// Returns the position of a server that takes part in the system.
+    fn resolve_member(
+        &self,
+        id: &LocatedValue<String>,
+        role: &str,
+        problems: &mut Problems,
+    ) -> Option<usize> {
+        let known = || self.written.servers.iter().map(|server| server.id.value.as_str());
+        let Some(index) = known().position(|known| known == id.value) else {
+            let in_list = ip::is_ip(self.system)
+                && id.at.path.ends_with(']')
+                && id.at.path.contains(".data[")
+                && !id.at.path.contains(".prefer")
+                && !id.at.path.contains(".servers");
+            let what = if in_list { "an address, or the id of the server" } else { "the id of the server" };
+            let help = match nearest(&id.value, known()) {
+                Some(near) => format!("did you mean \"{near}\"?"),
+                None => format!("the servers are {}", format_names(known())),
+            };
+            let message = format!("found \"{}\", expected {what} {role}", abbreviate(&id.value));
+            if in_list {
+                // It may be an address with a slip.
+                problems.error_with_help(&id.at, message, help);
+            } else {
+                problems.dangling_reference(&id.at, message, help);
+            }
+            return None;
+        };
+        if !self.members.get(index).is_some_and(|member| *member) {
+            let name = abbreviate(&self.system.name.value);
+            let verb = if role.ends_with("home") { "is preferred" } else { "is in `servers`" };
+            let message =
+                format!("server `{}` {verb}, and takes no part in system `{name}`", abbreviate(&id.value));
+            let help = format!("add \"{name}\" to its `systems`, or name a server that has it");
+            problems.dangling_reference(&id.at, message, help);
+            return None;
+        }
+        Some(index)
+    }
+
+    fn resolve_anti_affinity(&self, item: &ParsedItem, problems: &mut Problems) -> Vec<ItemId> {
+        let mut apart = Vec::with_capacity(item.constraints.apart.len());
+        for name in &item.constraints.apart {
+            let items = self.item_names.get_or_init(|| index_item_names(self.system));
+            let known = items.get(&name.value).or_else(|| {
+                let address = parse_vip(&name.value).ok()?.addr();
+                items.get(&address.to_string())
+            });
+            if known.is_none() {
+                let message = format!(
+                    "system `{}` has no item \"{}\", so nothing is kept apart from it",
+                    abbreviate(&self.system.name.value),
+                    abbreviate(&name.value)
+                );
+                problems.warning(&name.at, message, "name an item of the same system as in `flip status`");
+            } else if known.is_some_and(|known| *known == item.name.value) {
+                let message = "the item is to be apart from itself; expected another item";
+                problems.dangling_reference(&name.at, message, "remove it");
+                continue;
+            }
+            if known.is_none() && handlers::is_user_defined(&handlers::alive_name(self.system)) {
+                continue;
+            }
+            let known = known.map_or(name.value.as_str(), |known| known);
+            apart.push(ItemId::of(&self.system.name.value, known));
+        }
+        apart
+    }
+}
+
+/// Returns the name of each item, by its name and by its addresses.
+fn index_item_names(system: &ParsedSystem) -> BTreeMap<String, &str> {
+    let mut all = BTreeMap::new();
+    for item in &system.items {
+        let name = item.name.value.as_str();
+        all.extend(item.addresses.iter().map(|part| (part.net.addr().to_string(), name)));
+        all.insert(name.to_owned(), name);
+    }
+    all
+}

@@ -1,0 +1,126 @@
+//! Translates positions in one config to positions in the next.
+//!
+//! Each `translate` function takes its type apart and names every field, also those without a
+//! position. So a new field does not compile before somebody has decided what becomes of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::ItemRef;
+use crate::config::{Config, item_positions};
+
+/// The new position for each old one; none if the new config does not have it.
+#[derive(Debug)]
+pub struct IndexMap {
+    servers: Vec<Option<usize>>,
+    systems: Vec<Option<usize>>,
+    items: Vec<Vec<Option<ItemRef>>>,
+    /// Number of servers in the new config, and number of those that are not retired.
+    server_counts: (usize, usize),
+}
+
+impl IndexMap {
+    /// Returns the translation from `old` to `new`. Servers and items are found by their ids, and
+    /// systems by their names.
+    #[must_use]
+    pub fn new(old: &Config, new: &Config) -> Self {
+        let server = |before: &crate::config::Server| new.servers.with_id(&before.id);
+        let systems: Vec<_> = (old.systems.iter())
+            .map(|before| new.systems.iter().position(|after| after.name == before.name))
+            .collect();
+        // The id of an item contains its system, so only that system is searched.
+        let items = old.systems.iter().zip(&systems).map(|(before, system)| {
+            let Some(system) = *system else { return vec![None; before.items.len()] };
+            let places = item_positions(&before.items, &new.systems[system].items).into_iter();
+            places.map(|item| item.map(|item| ItemRef { system, item })).collect()
+        });
+        let items = items.collect();
+        Self {
+            servers: old.servers.iter().map(server).collect(),
+            systems,
+            items,
+            server_counts: (new.servers.len(), new.named_servers()),
+        }
+    }
+
+    /// Returns the new position of a server.
+    #[must_use]
+    pub fn server(&self, before: usize) -> Option<usize> {
+        self.servers.get(before).copied().flatten()
+    }
+
+    /// Returns the new position of a system.
+    #[must_use]
+    pub fn system(&self, before: usize) -> Option<usize> {
+        self.systems.get(before).copied().flatten()
+    }
+
+    /// Returns the new place of an item.
+    #[must_use]
+    pub fn item(&self, before: ItemRef) -> Option<ItemRef> {
+        self.items.get(before.system)?.get(before.item).copied().flatten()
+    }
+
+    /// Returns the number of servers in the new config.
+    #[must_use]
+    pub const fn servers(&self) -> usize {
+        self.server_counts.0
+    }
+
+    /// Returns the number of servers that the new config names. The others are retired.
+    #[must_use]
+    pub const fn named_servers(&self) -> usize {
+        self.server_counts.1
+    }
+
+    /// Translates the keys of a table by server.
+    pub fn by_server<V>(&self, table: &mut BTreeMap<usize, V>) {
+        rekey(table, |server| self.server(server));
+    }
+
+    /// Translates a set of servers.
+    pub fn set_of_servers(&self, set: &mut BTreeSet<usize>) {
+        *set = std::mem::take(set).into_iter().filter_map(|server| self.server(server)).collect();
+    }
+
+    /// Translates the keys of a table by item.
+    pub fn by_item<V>(&self, table: &mut BTreeMap<ItemRef, V>) {
+        rekey(table, |item| self.item(item));
+    }
+
+    /// Translates a row with one entry for each server. New servers get a fresh entry.
+    pub fn row_of_servers<V>(&self, row: &mut Vec<V>, fresh: impl FnMut() -> V) {
+        let servers = std::mem::take(row).into_iter().zip(&self.servers);
+        *row = vec_from_positions(
+            self.servers(),
+            servers.filter_map(|(entry, at)| Some(((*at)?, entry))),
+            fresh,
+        );
+    }
+}
+
+/// Changes the keys of a table, and drops the entries that get none.
+pub fn rekey<K: Ord, V>(table: &mut BTreeMap<K, V>, key: impl Fn(K) -> Option<K>) {
+    *table = std::mem::take(table).into_iter().filter_map(|(at, entry)| Some((key(at)?, entry))).collect();
+}
+
+/// Translates a row with one entry for each item. `at` maps an old position to the new one, and
+/// new items get none.
+pub fn reindex_item_vec<V>(row: &mut Vec<Option<V>>, len: usize, at: impl Fn(usize) -> Option<usize>) {
+    let entries = std::mem::take(row).into_iter().enumerate();
+    *row = vec_from_positions(len, entries.filter_map(|(before, entry)| Some((at(before)?, entry))), || None);
+}
+
+/// Returns a row of `len` entries: these at their positions, and fresh ones elsewhere.
+pub fn vec_from_positions<V>(
+    len: usize,
+    entries: impl IntoIterator<Item = (usize, V)>,
+    mut fresh: impl FnMut() -> V,
+) -> Vec<V> {
+    let mut row: Vec<Option<V>> = std::iter::repeat_with(|| None).take(len).collect();
+    for (at, entry) in entries {
+        if let Some(place) = row.get_mut(at) {
+            *place = Some(entry);
+        }
+    }
+    row.into_iter().map(|entry| entry.unwrap_or_else(&mut fresh)).collect()
+}

@@ -1,0 +1,112 @@
+//! The price of fast timings: the time until a dead server's items answer again, against the
+//! silence that a live server may afford and the number of datagrams.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::{Config, ReleaseMechanism, System, Timing};
+
+/// The gains and costs of a cluster's timings. `sim::DetectionBench` measures the same values.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct TimingTradeoff {
+    /// A server that is stopped, starved or cut off for less than this keeps its items.
+    pub forgives: Duration,
+    /// Median time for which no server holds a dead server's items.
+    pub outage: Duration,
+    /// The same for addresses that are `drop`, if there are any. It is longer, because their lease
+    /// has to end first.
+    pub leased: Option<Duration>,
+    /// Number of datagrams that each server sends per second while nothing happens.
+    pub datagrams: f64,
+}
+
+impl Timing {
+    /// Returns the median time until a dead server is declared down, without loss.
+    #[must_use]
+    pub fn detection(&self, servers: usize) -> Duration {
+        // With turns, the first turn that the dead server misses opens the case. Otherwise a random
+        // ping finds it.
+        let missed = if self.probes_everybody(servers) { 0.85 / servers.max(1) as f64 } else { 0.7 };
+        self.ping_timeout + self.probe_interval.mul_f64(missed) + Duration::from_millis(3)
+    }
+
+    /// Returns the number of datagrams that each server sends per second while nothing happens.
+    #[must_use]
+    pub fn datagrams(&self, servers: usize) -> f64 {
+        let others = servers.saturating_sub(1) as f64;
+        let interval = self.probe_interval.as_secs_f64();
+        if self.probes_everybody(servers) { others / interval + 0.5 } else { 5.0 / interval }
+    }
+
+    /// Returns whether all servers ping each other, in turns.
+    #[must_use]
+    pub const fn probes_everybody(&self, servers: usize) -> bool {
+        self.pings_per_interval + 1 >= servers
+    }
+}
+
+impl Config {
+    /// Returns the gains and costs of this config's timings.
+    #[must_use]
+    pub fn trade(&self) -> TimingTradeoff {
+        let servers = self.named_servers();
+        let outage = self.timing.detection(servers);
+        let leased = |system: &System| system.release == ReleaseMechanism::Kernel && system.has_leases();
+        let leased = self.systems.iter().any(leased);
+        TimingTradeoff {
+            forgives: self.timing.ping_timeout,
+            outage,
+            leased: leased.then(|| outage.max(self.lease)),
+            datagrams: self.timing.datagrams(servers),
+        }
+    }
+}
+
+/// Formats a time: `120 ms` or `1.2 s`.
+fn format_duration(span: Duration) -> String {
+    match span.as_millis() {
+        ms @ ..100 => format!("{ms} ms"),
+        ms @ 100..1000 => format!("{} ms", (ms + 5) / 10 * 10),
+        ms => format!("{:.1} s", ms as f64 / 1000.0),
+    }
+}
+
+impl fmt::Display for TimingTradeoff {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "a server that is away for {} or longer loses its items; those of a dead one answer again after about {}",
+            format_duration(self.forgives),
+            format_duration(self.outage),
+        )?;
+        if let Some(leased) = self.leased {
+            write!(f, ", those with \"drop\" after {}", format_duration(leased))?;
+        }
+        write!(f, "; each server sends about {:.0} datagrams a second", self.datagrams)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{IsolationPolicy, Profile};
+    use crate::testing;
+
+    #[test]
+    fn it_is_said_in_one_line() {
+        let mut config = testing::config("abc", "a");
+        config.timing = Profile::Balanced.timing(3);
+        let said = "a server that is away for 500 ms or longer loses its items; those of a dead one answer again after about \
+                    580 ms; each server sends about 8 datagrams a second";
+        assert_eq!(config.trade().to_string(), said);
+        config.systems[0].release = ReleaseMechanism::Kernel;
+        config.systems[0].items = testing::items(1);
+        config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
+        config.lease = Duration::from_millis(1500);
+        assert!(
+            config.trade().to_string().contains(", those with \"drop\" after 1.5 s;"),
+            "{}",
+            config.trade()
+        );
+    }
+}

@@ -1,0 +1,168 @@
+//! Where the other servers are. The config says where to look first. What counts is where a server
+//! was found: its host may have moved, or its daemon may still listen at the address that it had
+//! before the config changed.
+//!
+//! ```text
+//!  the config's address ──► a challenge for another address comes back from there, and no daemon ──►
+//!                           with that id is up at the known one                     found there
+//! ```
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde_json::Value;
+
+use crate::catalog::Edit;
+use crate::config::Config;
+use crate::config::index_map::IndexMap;
+use crate::io::Command;
+use crate::node::channel::ctx::Ctx;
+use crate::report::hint::{HintStep, OperatorHint, StepPrecondition};
+use crate::wire::message::{self, Hello, Message};
+use crate::wire::seal::WIRE_VERSION;
+
+/// The servers that are not where the config says.
+#[derive(Debug, Default)]
+pub(crate) struct PeerAddresses {
+    observed: BTreeMap<usize, ObservedAddress>,
+    /// Other addresses at which members may be.
+    pub(crate) seed_addresses: Vec<SocketAddr>,
+}
+
+/// The place of one server.
+#[derive(Clone, Copy, Debug)]
+struct ObservedAddress {
+    addr: SocketAddr,
+    /// True if this node heard the server at the known address before it came here, so that the
+    /// config has to follow. Otherwise the config may have been changed, and the server has to be
+    /// restarted.
+    moved: bool,
+    /// True if somebody was told that it has moved.
+    reported: bool,
+}
+
+impl PeerAddresses {
+    /// Continues with another config. A server that `is_heard` stays where it is.
+    pub(crate) fn reindex(
+        &mut self,
+        to: &IndexMap,
+        (old, new): (&Config, &Config),
+        is_heard: impl Fn(usize) -> bool,
+    ) {
+        let was =
+            |server: usize| self.observed.get(&server).map_or(old.servers[server].addr, |place| place.addr);
+        let heard = (0..old.servers.len()).filter(|server| *server != old.me && is_heard(*server));
+        let stays = heard.filter_map(|server| {
+            let (now, at) = (to.server(server)?, was(server));
+            let addr = new.servers[now].addr;
+            let before = self.observed.get(&server).filter(|_| old.servers[server].addr == addr);
+            let fresh = ObservedAddress { addr: at, moved: false, reported: false };
+            (at != addr && !at.ip().is_unspecified()).then(|| (now, before.copied().unwrap_or(fresh)))
+        });
+        self.observed = stays.collect();
+    }
+}
+
+impl Ctx {
+    /// Returns the address at which this node listens.
+    pub(crate) fn local_addr(&self) -> SocketAddr {
+        self.channel.seals.filter().local_addr()
+    }
+
+    /// Returns the address at which a server was found, or is looked for.
+    pub(crate) fn addr_of(&self, server: usize) -> SocketAddr {
+        if server == self.config.me {
+            return self.local_addr();
+        }
+        let found = self.channel.addresses.observed.get(&server);
+        found.map_or(self.config.servers[server].addr, |place| place.addr)
+    }
+
+    /// Returns the other server at an address.
+    pub(crate) fn server_at(&self, addr: SocketAddr) -> Option<usize> {
+        let mut found = self.channel.addresses.observed.iter();
+        let found = found.find(|(_, place)| place.addr == addr).map(|(server, _)| *server);
+        let named = || self.config.servers.with_addr(addr).filter(|server| self.addr_of(*server) == addr);
+        found.or_else(named).filter(|server| *server != self.config.me)
+    }
+
+    /// Returns whether a server is known to have this address, or a member may have it.
+    pub(crate) fn may_be_at(&self, server: usize, addr: SocketAddr) -> bool {
+        self.config.servers[server].has_address(addr)
+            || self.channel.addresses.seed_addresses.contains(&addr)
+            || self.addr_of(server).ip().is_unspecified()
+    }
+
+    /// Returns whether this node has an address for each other server. Without one, nobody was
+    /// asked, so silence says nothing.
+    pub(crate) fn knows_all_addresses(&self) -> bool {
+        let mut lost = self.config.servers.unresolved();
+        lost.all(|server| server == self.config.me || !self.addr_of(server).ip().is_unspecified())
+    }
+
+    /// Notes that a server was found at an address.
+    pub(crate) fn record_address(&mut self, server: usize, at: SocketAddr) {
+        self.channel.refused.seen_at_other_address.remove(&server);
+        if at == self.config.servers[server].addr {
+            self.channel.addresses.observed.remove(&server);
+        } else {
+            // A host name stays in the config. Whoever runs the DNS changes its address.
+            let is_named = self.config.servers[server].host.is_some();
+            let moved = self.channel.sessions.is_live(server) && !is_named;
+            let place = ObservedAddress { addr: at, moved, reported: false };
+            self.channel.addresses.observed.insert(server, place);
+        }
+    }
+
+    /// Returns the new address of a server that has moved, once.
+    pub(crate) fn take_address_change(&mut self, server: usize) -> Option<SocketAddr> {
+        let place = self.channel.addresses.observed.get_mut(&server).filter(|place| place.moved)?;
+        (!std::mem::replace(&mut place.reported, true)).then_some(place.addr)
+    }
+
+    /// Greets whoever is at the other addresses where the `missing` servers may be.
+    pub(crate) fn greet_other_addresses(&mut self, missing: &[usize]) {
+        let moved = missing.iter().filter(|server| self.channel.addresses.observed.contains_key(*server));
+        let mut all: Vec<_> = moved.map(|server| self.config.servers[*server].addr).collect();
+        all.extend(missing.iter().flat_map(|server| self.config.servers[*server].other_addresses()));
+        all.extend(&self.channel.addresses.seed_addresses);
+        for to in all {
+            if to != self.local_addr() && self.server_at(to).is_none() {
+                let hello = Hello { challenge: [0; 8], proof: [0; 8], wire: self.channel.seals.newest() };
+                let mut body = Vec::new();
+                Message::Hello(hello).encode(&mut body);
+                message::pad(&mut body);
+                let (random, key) = (self.random_number(), self.channel.seals.ring().active());
+                let data = self.channel.seals.seal(to, WIRE_VERSION, key, &body, random);
+                self.send_datagram(to, data);
+            }
+        }
+    }
+
+    /// Returns a hint for each server, this one too, that is not where the config says.
+    pub(crate) fn address_hints(&self) -> Vec<OperatorHint> {
+        let hint = |server: usize, at: SocketAddr| {
+            let (id, addr) = (&self.config.servers[server].id, self.config.servers[server].addr);
+            let has_moved = at.ip() != addr.ip();
+            let change = [("ip", Value::from(at.ip().to_string())), ("port", at.port().into())];
+            let change = change.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+            let edit = Edit::ChangeServer { id: id.clone(), change };
+            let hint =
+                OperatorHint::new(format!("server {id} listens at {at}, and the config has {addr} for it"));
+            let correct = Command::from_edits(vec![edit], false);
+            if has_moved {
+                hint.run(StepPrecondition::Moved(id.clone(), at), correct)
+                    .act(format!("if {addr} is right, give its host that address, and restart the daemon"))
+            } else {
+                hint.step(HintStep::Restart(id.clone()))
+                    .run(StepPrecondition::Wish(format!("if {at} is right")), correct)
+            }
+        };
+        let is_written = |server: usize| self.config.servers[server].host.is_none();
+        let own = (self.local_addr() != self.config.my().addr && is_written(self.config.me))
+            .then(|| hint(self.config.me, self.local_addr()));
+        let others = self.channel.addresses.observed.iter();
+        let others = others.filter(|(server, place)| !place.moved && is_written(**server));
+        own.into_iter().chain(others.map(|(server, place)| hint(*server, place.addr))).collect()
+    }
+}

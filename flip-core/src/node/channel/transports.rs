@@ -1,0 +1,136 @@
+//! The state of the paths to other servers: which protocols pass. A firewall may let only one of
+//! them through, and a tunnel may lose full packets.
+//! [`membership::transports`](crate::node::membership::transports) tries the paths and reports what is blocked.
+
+use std::collections::BTreeMap;
+
+use crate::base::event::Transport;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::Ctx;
+
+/// Number of equal results in a row after which they are more than a short disturbance.
+const CONFIRMATION_COUNT: u32 = 2;
+
+/// Length in bytes from which an exchange needed at least one full packet.
+pub(crate) const FULL_PACKET_LEN: usize = 1_500;
+
+/// The paths that are in doubt, by server.
+#[derive(Debug, Default)]
+pub(crate) struct PeerTransports(pub(crate) BTreeMap<usize, TransportState>);
+
+/// The protocols between this node and one server.
+#[derive(Debug, Default)]
+pub(crate) struct TransportState {
+    /// The result of the last streams, and how many in a row had it.
+    pub(crate) tcp: Option<(StreamOutcome, u32)>,
+    pub(crate) last_attempt: Option<Time>,
+    /// The problem that was last reported to the operator.
+    pub(crate) reported: Option<Transport>,
+}
+
+/// The result of a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamOutcome {
+    /// The server accepted the connection, and answered or closed it.
+    Passes,
+    /// A connection was made, but the exchange did not finish.
+    Stuck,
+    Fails,
+}
+
+impl TransportState {
+    /// Notes the result of a stream. `fresh` is false if the stream may have begun while the
+    /// network was away: then earlier results do not count together with it.
+    pub(crate) fn record_result(&mut self, tcp: StreamOutcome, fresh: bool) {
+        let before = self.tcp.filter(|(before, _)| *before == tcp && fresh);
+        self.tcp = Some((tcp, before.map_or(1, |(_, count)| count.saturating_add(1))));
+    }
+
+    /// Notes that a stream passed. That counts against UDP only if no datagram is heard meanwhile.
+    pub(crate) fn record_success(&mut self, is_heard: bool) {
+        if is_heard {
+            self.tcp = None;
+        } else {
+            self.record_result(StreamOutcome::Passes, true);
+        }
+    }
+
+    /// Returns whether it is time for the next try.
+    pub(crate) fn is_due(&self, now: Time) -> bool {
+        let sure = self.tcp.is_some_and(|(_, count)| count >= CONFIRMATION_COUNT);
+        let pause = limits::PATH_RETRY_BACKOFF[usize::from(sure)];
+        self.last_attempt.is_none_or(|tried| now.since(tried) >= pause)
+    }
+
+    /// Returns which protocol is blocked. `heard` is true if datagrams of the server arrive.
+    pub(crate) fn blocked(&self, heard: bool) -> Option<Transport> {
+        match (self.tcp?, heard) {
+            ((StreamOutcome::Fails, CONFIRMATION_COUNT..), true) => Some(Transport::Tcp),
+            ((StreamOutcome::Stuck, CONFIRMATION_COUNT..), true) => Some(Transport::LongPackets),
+            ((StreamOutcome::Passes, CONFIRMATION_COUNT..), false) => Some(Transport::UdpOrRefused),
+            _ => None,
+        }
+    }
+}
+
+impl PeerTransports {
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self(paths) = self;
+        to.by_server(paths);
+    }
+}
+
+impl Ctx {
+    /// Returns whether to try a stream for a long message. While streams fail, only one in a while
+    /// is tried.
+    pub(crate) fn may_stream(&mut self, server: usize) -> bool {
+        let Some(ways) = self.channel.transports.0.get_mut(&server) else { return true };
+        let fails = ways.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
+        let may = !fails || ways.is_due(self.now);
+        if may {
+            ways.last_attempt = Some(self.now);
+        }
+        may
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_blocked_takes_two_tries_and_what_is_heard() {
+        let ways = |tcp, count| {
+            let mut ways = TransportState::default();
+            (0..count).for_each(|_| ways.record_result(tcp, true));
+            ways
+        };
+        // The result of the streams, how many in a row had it, and what is blocked: first if
+        // datagrams arrive, then if they do not.
+        let table = [
+            (StreamOutcome::Fails, 1, None, None),
+            (StreamOutcome::Fails, 2, Some(Transport::Tcp), None),
+            (StreamOutcome::Stuck, 1, None, None),
+            (StreamOutcome::Stuck, 3, Some(Transport::LongPackets), None),
+            (StreamOutcome::Passes, 1, None, None),
+            (StreamOutcome::Passes, 2, None, Some(Transport::UdpOrRefused)),
+        ];
+        for (tcp, count, heard, unheard) in table {
+            let ways = ways(tcp, count);
+            assert_eq!((ways.blocked(true), ways.blocked(false)), (heard, unheard), "{tcp:?} {count}");
+        }
+        let mut well = TransportState::default();
+        (0..5).for_each(|_| well.record_success(true));
+        assert_eq!(well.blocked(false), None, "they passed before the silence");
+        let mut changed = ways(StreamOutcome::Fails, 5);
+        changed.record_result(StreamOutcome::Passes, true);
+        assert_eq!(changed.blocked(true), None, "one that passes ends it");
+        let mut away = ways(StreamOutcome::Fails, 1);
+        (0..3).for_each(|_| away.record_result(StreamOutcome::Fails, false));
+        assert_eq!(away.blocked(true), None, "they began while the network was away");
+        away.record_result(StreamOutcome::Fails, true);
+        assert_eq!(away.blocked(true), Some(Transport::Tcp));
+    }
+}

@@ -1,0 +1,145 @@
+//! Counts for metrics. They are cheap, because metrics are collected often.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::base::id::{ItemId, ShortId};
+use crate::base::time::Time;
+use crate::node::explain::Observer;
+use crate::node::membership::cases::Case;
+use crate::report::status::{ExposureCause, MemberState};
+use crate::rules::view::Liveness;
+
+/// The number of everything, in the view of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Gauges {
+    /// The state of each server, in listed order.
+    pub members: Vec<MemberState>,
+    /// For each server, in listed order: the number of items in each state there, except for
+    /// standby.
+    pub items: Vec<BTreeMap<ItemState, usize>>,
+    /// Number of items in the config.
+    pub all_items: usize,
+    /// Number of items that no host has, as far as servers that are up state it. Those that a host
+    /// has outside of flip do not count, nor do items of a trial here and below.
+    pub unheld: usize,
+    /// Number of items that more than one server holds, though only one should.
+    pub held_twice: usize,
+    /// Number of items that are unclean on a server.
+    pub unclean: usize,
+    /// Number of items that no server could take if their holder died, by the kind of the reasons.
+    pub exposed: BTreeMap<ExposureCause, usize>,
+    /// Number of open cases.
+    pub cases: usize,
+    /// Number of ballots that count in them.
+    pub ballots: usize,
+    /// Number of servers that are drained.
+    pub drained: usize,
+    /// Number of members that run another config.
+    pub config_differs: usize,
+    /// Number of leases that this node holds.
+    pub leases: usize,
+    /// Number of open connections that this node still serves for items that have moved.
+    pub older_connections: u32,
+}
+
+impl Observer<'_> {
+    /// Returns for how long the digest of some member that is up has differed from this node's;
+    /// zero if all agree.
+    pub(crate) fn diverged_for(&self, now: Time) -> Duration {
+        let up = |server: &ShortId| {
+            self.base.cx.config.server_index(*server).is_some_and(|at| self.base.members.view.is_up(at))
+        };
+        let since =
+            self.base.cx.history.diverged.iter().filter(|(server, _)| up(server)).map(|(_, since)| *since);
+        since.min().map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Returns the state of a server in the view of this node.
+    pub(crate) fn member_state(&self, server: usize) -> MemberState {
+        match self.base.members.view.get(server).life {
+            Liveness::Unknown => MemberState::Unknown,
+            // A server is suspect after a whole window without an answer, not after one lost ping.
+            Liveness::Up if self.base.members.cases.get(&server).is_some_and(Case::is_silent) => {
+                MemberState::Suspect
+            }
+            Liveness::Up => MemberState::Up,
+            Liveness::Down => MemberState::Down,
+            Liveness::Left => MemberState::Left,
+        }
+    }
+
+    /// Returns how many of everything there are.
+    pub(crate) fn gauges(&self, now: Time) -> Gauges {
+        let servers = 0..self.base.cx.config.servers.len();
+        // The items of each server are in order, so it is fast to sort them all.
+        let mut active = Vec::new();
+        let mut items = Vec::new();
+        for server in servers.clone() {
+            let mut states = BTreeMap::<_, usize>::new();
+            let mut add = |item, state| {
+                *states.entry(state).or_default() += 1;
+                if state == ItemState::Active {
+                    active.push(item);
+                }
+            };
+            if server == self.base.cx.config.me {
+                self.items.table.held_states(&self.base.cx.config).for_each(|(item, state)| add(item, state));
+            } else if self.base.members.view.is_up(server) {
+                let stated = self.base.gossip.facts.of(server);
+                if stated.generation == self.base.members.view.get(server).generation {
+                    stated.held.iter().for_each(|(item, (state, _))| add(*item, *state));
+                }
+            }
+            items.push(states);
+        }
+        active.sort();
+        let twice: Vec<ItemId> =
+            active.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
+        let is_in = |item: ItemId, list: &[ItemId]| list.binary_search(&item).is_ok();
+        let mut census = Gauges {
+            members: servers.clone().map(|server| self.member_state(server)).collect(),
+            items,
+            cases: self.base.members.cases.len(),
+            ballots: self
+                .base
+                .members
+                .cases
+                .keys()
+                .map(|server| self.base.members.down_ballots(&self.base.cx, *server, now).len())
+                .sum(),
+            drained: servers.filter(|server| self.base.gossip.is_drained(&self.base.cx, *server)).count(),
+            config_differs: self.base.members.servers_with_reported_skew().count(),
+            leases: self.base.leases.held_count(),
+            older_connections: {
+                let all = self.base.gossip.draining_connections.values().flatten();
+                all.filter(|(server, ..)| *server == self.base.cx.config.my().short)
+                    .map(|(_, many, _)| many)
+                    .sum()
+            },
+            exposed: self.exposed_items(now).into_iter().flatten().fold(
+                BTreeMap::new(),
+                |mut all, exposed| {
+                    *all.entry(exposed.by).or_default() += exposed.items.len();
+                    all
+                },
+            ),
+            ..Gauges::default()
+        };
+        for at in self.base.cx.item_refs() {
+            let item = self.base.cx.item_id(at);
+            let everywhere =
+                self.base.cx.config.systems[at.system].kind == crate::config::SystemKind::Replicate;
+            census.all_items += 1;
+            if self.base.cx.config.systems[at.system].trial {
+                continue;
+            }
+            census.unheld +=
+                usize::from(!is_in(item, &active) && self.items.external_owner(self.base, at).is_none());
+            census.held_twice += usize::from(!everywhere && is_in(item, &twice));
+            census.unclean += usize::from(self.base.gossip.unclean_on(&self.base.cx, item).is_some());
+        }
+        census
+    }
+}

@@ -1,0 +1,366 @@
+//! Exchanges facts about items: each server states its own, and digests show which were lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+
+use crate::base::coverage::reached;
+use crate::base::event::ItemState;
+use crate::base::fitness::Fitness;
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::SystemKind;
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::history::PastMove;
+use crate::node::gossip::Gossip;
+use crate::node::membership::Membership;
+use crate::report::why::MoveKind;
+use crate::rules::facts::MemberFacts;
+use crate::wire::message::{FullState, Message, StateDigest};
+
+impl Gossip {
+    /// Returns another server that states that it holds an item which only one server may hold.
+    pub(crate) fn other_holder(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<usize> {
+        self.other_holders(cx, members, at).first().copied()
+    }
+
+    /// Returns all such servers.
+    pub(crate) fn other_holders(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Vec<usize> {
+        let spec = &cx.config.systems[at.system];
+        let id = spec.items[at.item].id;
+        let holds = |server: &usize| {
+            members.view.is_up(*server) && self.has_published_state(members, *server, id, ItemState::Active)
+        };
+        if spec.kind == SystemKind::Shard { cx.others().filter(holds).collect() } else { Vec::new() }
+    }
+
+    /// Returns the state of an item on a server and when it began, as the server states it in its
+    /// current generation. Facts of earlier generations are void: a server that died and came back
+    /// holds nothing.
+    pub(crate) fn published_state(
+        &self,
+        members: &Membership,
+        server: usize,
+        item: ItemId,
+    ) -> Option<(ItemState, Time)> {
+        let stated = self.facts.of(server);
+        let current = stated.generation == members.view.get(server).generation;
+        stated.held.get(&item).copied().filter(|_| current)
+    }
+
+    pub(crate) fn has_published_state(
+        &self,
+        members: &Membership,
+        server: usize,
+        item: ItemId,
+        state: ItemState,
+    ) -> bool {
+        self.published_state(members, server, item).is_some_and(|(stated, _)| stated == state)
+    }
+
+    /// Records for the operator which items a server held when it was declared down.
+    pub(crate) fn record_lost_items(&mut self, cx: &mut Ctx, server: usize, at: Time) {
+        let held = self.facts.of(server).held.iter();
+        let there = |state: &ItemState| !matches!(state, ItemState::Standby | ItemState::Failing);
+        let held = held.filter(|(_, (state, _))| there(state)).map(|(item, _)| *item);
+        let server = cx.config.servers[server].short;
+        for item in held {
+            cx.history.record_move(PastMove { item, server, kind: MoveKind::Died, trigger: None, at });
+        }
+    }
+
+    /// Tries the paths to other servers again that failed or are in doubt, and reports changes.
+    pub(crate) fn run_path_timer(&mut self, cx: &mut Ctx, members: &mut Membership) {
+        let Some(doubtful) = members.probe_transports(cx) else { return };
+        for server in doubtful {
+            let state = self.full_state_message(cx, members, true, cx.now);
+            cx.send_long_request(server, &state, true);
+        }
+        members.report_all_transports(cx);
+    }
+
+    /// Sends this node's facts to all servers that are up, and schedules the next repetition.
+    pub(crate) fn send_facts_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
+        let facts = self.facts.to_wire(cx.config.me, cx.now, false);
+        for server in members.up_others(cx) {
+            cx.send(server, &Message::Facts(facts.clone()));
+        }
+        if self.sync.facts_retransmits_left > 0 {
+            let pause = if self.sync.facts_retransmits_left == 2 { 30 } else { 120 };
+            self.sync.facts_retransmits_left -= 1;
+            cx.timers.set(NodeTimer::Facts, cx.now + Duration::from_millis(pause));
+        }
+    }
+
+    /// Sends this node's facts to one server, if it has stated any.
+    pub(crate) fn send_facts(&mut self, cx: &mut Ctx, to: usize) {
+        if self.facts.of(cx.config.me).seq > 0 {
+            let facts = self.facts.to_wire(cx.config.me, cx.now, false);
+            cx.send(to, &Message::Facts(facts));
+        }
+    }
+
+    /// Handles a server's own facts. If their list was too long for the datagram, requests the
+    /// whole state.
+    pub(crate) fn on_facts(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        server: usize,
+        facts: &crate::wire::message::FactsMessage,
+    ) {
+        if facts.held.is_none() {
+            if self.note_facts_version(server, facts.generation, facts.seq, cx.now) {
+                self.request_state(cx, members, server);
+            }
+            return;
+        }
+        self.merge_facts(cx, server, facts);
+    }
+
+    /// Merges the facts of a server if they are newer, and notes what the items have to know of.
+    pub(crate) fn merge_facts(
+        &mut self,
+        cx: &mut Ctx,
+        server: usize,
+        facts: &crate::wire::message::FactsMessage,
+    ) {
+        let departed = self.facts.of(server).departing;
+        let host_had = self.facts.of(server).host_has.clone();
+        let before = (self.facts.of(server).generation, self.facts.of(server).unfit.clone());
+        let Some(changes) = self.facts.update(server, facts, cx.now) else { return };
+        self.note_facts_received(server, cx.now);
+        // A successor may have confirmed an item that this node was keeping until then.
+        cx.changes.step_all_items = true;
+        let stated = self.facts.of(server);
+        let may_differ = cx.has_health_checks || !stated.unfit.is_empty();
+        let unfit_changed = before.1 != stated.unfit || may_differ && before.0 != stated.generation;
+        let mut failing_changed = departed != facts.departing || unfit_changed || host_had != stated.host_has;
+        for (id, before, after) in &changes {
+            failing_changed |= [before, after].contains(&&Some(ItemState::Failing));
+            // A server that was about to take the item may have announced it meanwhile, even if its
+            // facts about that were overtaken by newer ones.
+            let was_there =
+                matches!(before, Some(ItemState::Acquiring | ItemState::Active | ItemState::Releasing));
+            let is_there = matches!(after, Some(ItemState::Active | ItemState::Releasing));
+            if was_there && !is_there {
+                // The other server released the item. Neighbours that still send to it must learn
+                // the present holder.
+                cx.changes.released.push(*id);
+            }
+        }
+        cx.changes.fitness_changed |= unfit_changed;
+        cx.changes.fact_changes.push((server, changes));
+        if failing_changed {
+            cx.changes.needs_placement = true;
+        }
+    }
+
+    /// Compares the sequence number of a server's newest facts, from a ping or a pong, with the
+    /// facts that are here. Requests them if they were lost.
+    pub(crate) fn compare_facts(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        server: usize,
+        generation: u64,
+        seq: u32,
+    ) {
+        if !self.note_facts_version(server, generation, seq, cx.now) {
+            return;
+        }
+        let pause = Duration::from_millis(20);
+        if self.sync.facts_requested_at.get(&server).is_none_or(|asked| cx.now.since(*asked) >= pause) {
+            self.sync.facts_requested_at.insert(server, cx.now);
+            reached!("facts: asked for again");
+            cx.send(server, &Message::FactsWanted);
+            // Datagrams of that length may get lost on this path.
+            if self
+                .facts_missing_for(server, cx.now)
+                .is_some_and(|span| span >= limits::STREAM_FALLBACK_DELAY)
+            {
+                self.request_state(cx, members, server);
+            }
+        }
+    }
+
+    /// Sends a digest to all servers that are up, so that they learn which config this node runs.
+    pub(crate) fn send_digest_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
+        let digest = self.digest(cx, members, cx.config.me);
+        for server in members.up_others(cx) {
+            let content = members.content_hash_for(cx, server);
+            cx.send(server, &Message::Digest(StateDigest { content, ..digest }));
+        }
+    }
+
+    /// Returns hashes of everything that this node knows, for another server.
+    pub(crate) fn digest(&self, cx: &Ctx, members: &Membership, to: usize) -> StateDigest {
+        StateDigest {
+            members: members.view.digest(),
+            facts: self.facts.digest(),
+            electorate: cx.voters_hash,
+            content: members.content_hash_for(cx, to),
+            marks: self.flags.digest(),
+        }
+    }
+
+    /// Compares a server's digest with this node's. Reports a different config, and requests the
+    /// whole state if anything else differs. `changing` is true while a change of the config is on
+    /// its way between the two.
+    pub(crate) fn on_digest(
+        &mut self,
+        cx: &mut Ctx,
+        members: &mut Membership,
+        server: usize,
+        digest: StateDigest,
+        changing: bool,
+    ) {
+        let own = self.digest(cx, members, server);
+        let said = (digest.electorate, digest.content);
+        members.on_config_hashes(cx, server, said, changing);
+        let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
+        cx.history.record_digest_comparison(cx.config.servers[server].short, differs, cx.now);
+        if differs {
+            self.request_state(cx, members, server);
+        }
+    }
+
+    /// Exchanges the whole state with a server. Does nothing if the last exchange with any server
+    /// began less than half a digest interval ago.
+    pub(crate) fn request_state(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
+        let pause = cx.config.timing.digest_interval / 2;
+        if self.sync.state_requested_at.is_some_and(|last| cx.now.since(last) < pause) {
+            return;
+        }
+        self.sync.state_requested_at = Some(cx.now);
+        self.sync.state_requested_from = Some(server);
+        let state = self.full_state_message(cx, members, true, cx.now);
+        cx.send_long_request(server, &state, true);
+    }
+
+    /// Repeats a request for the state at once: `server` may have refused the last one because it
+    /// did not know this session.
+    pub(crate) fn retry_state_request(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
+        if self.sync.state_requested_from == Some(server) {
+            self.sync.state_requested_at = None;
+            self.request_state(cx, members, server);
+        }
+    }
+
+    /// Returns everything that this node knows. `answer` asks the receiver for its own state.
+    pub(crate) fn full_state_message(
+        &self,
+        cx: &Ctx,
+        members: &Membership,
+        answer: bool,
+        now: Time,
+    ) -> Message {
+        let servers = 0..cx.config.servers.len();
+        Message::State(FullState {
+            answer,
+            generation: cx.generation,
+            members: servers.clone().map(|server| members.member_record(cx, server, now)).collect(),
+            facts: servers
+                .filter(|server| self.facts.of(*server).generation > 0)
+                .map(|server| (cx.config.servers[server].short.0, self.facts.to_wire(server, now, true)))
+                .collect(),
+            marks: self.all_flags(),
+        })
+    }
+
+    /// States which items this node holds, for which it is not fit, and which its host has by
+    /// itself.
+    pub(crate) fn publish_own_facts(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        held: BTreeMap<ItemId, (ItemState, Time)>,
+        unfit: BTreeMap<ItemId, Fitness>,
+        host_has: BTreeSet<ItemId>,
+    ) {
+        let me = cx.config.me;
+        let (generation, seq) = (cx.generation, self.facts.of(me).seq + 1);
+        let departing = members.leaving.is_some();
+        cx.facts_seq = seq;
+        self.facts.put(me, MemberFacts { generation, seq, departing, held, unfit, host_has });
+        self.sync.facts_retransmits_left = 2;
+        self.send_facts_to_all(cx, members);
+    }
+
+    /// Returns the server that gets a digest now, and schedules the next one. If SWIM probes the
+    /// servers, the digest goes along with its next datagram instead.
+    pub(crate) fn on_digest_timer(&mut self, cx: &mut Ctx, members: &Membership) -> Option<usize> {
+        let jitter = cx.rng.random_range(0.8..1.2);
+        cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval.mul_f64(jitter));
+        if members.is_full_mesh(cx) {
+            return members.up_others(cx).choose(&mut cx.rng).copied();
+        }
+        // SWIM sends something to a random member several times a second.
+        self.sync.digest_due = true;
+        None
+    }
+
+    /// Returns true if a digest is due and can go along with a datagram to this member. It then
+    /// counts as sent.
+    pub(crate) fn take_piggyback_digest(&mut self, members: &Membership, to: usize) -> bool {
+        members.view.is_up(to) && std::mem::take(&mut self.sync.digest_due)
+    }
+
+    /// Sends a server the digest of what this node knows, and the versions of the script facts.
+    pub(crate) fn send_digest(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
+        let digest = Message::Digest(self.digest(cx, members, to));
+        cx.send(to, &digest);
+        self.send_script_versions(cx, to);
+    }
+}
+
+/// The state of the exchange with the other servers.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct SyncState {
+    /// Number of times that the newest facts are still to be sent again.
+    facts_retransmits_left: u32,
+    /// True if another server was up since this generation began.
+    contacted: bool,
+    /// When a full state was last requested.
+    state_requested_at: Option<Time>,
+    /// The server that has not answered that request yet.
+    state_requested_from: Option<usize>,
+    /// True if a digest waits for a datagram to go along with.
+    digest_due: bool,
+    /// When lost facts were last requested, by server.
+    facts_requested_at: BTreeMap<usize, Time>,
+}
+
+impl SyncState {
+    /// Notes that a server has sent its state.
+    pub(crate) fn on_state_response(&mut self, server: usize) {
+        self.state_requested_from.take_if(|asked| *asked == server);
+    }
+
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self {
+            facts_retransmits_left: _,
+            contacted: _,
+            state_requested_at: _,
+            state_requested_from: asked,
+            digest_due: _,
+            facts_requested_at: facts_asked,
+        } = self;
+        *asked = asked.and_then(|server| to.server(server));
+        to.by_server(facts_asked);
+    }
+
+    /// Returns true on the first call in each generation.
+    pub(crate) fn take_first_contact(&mut self) -> bool {
+        !std::mem::replace(&mut self.contacted, true)
+    }
+
+    /// Begins another generation, whose first contact is still to come.
+    pub(crate) fn reset_first_contact(&mut self) {
+        self.contacted = false;
+    }
+}

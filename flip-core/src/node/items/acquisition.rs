@@ -1,0 +1,98 @@
+//! The reasons for which a server does not take an item yet. The questions change nothing, so that
+//! `flip why` can ask them too.
+
+use crate::base::coverage::reached;
+use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::IsolationPolicy;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::holder_probe::HolderProbeStep;
+
+/// The reason for which this node does not take an item yet that belongs here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TakeWait {
+    /// The newest facts of this server are missing, and it may have the item.
+    MissingFacts(usize),
+    /// This server has the item by another config, and is heard, but no quorum is in sight.
+    Holder(usize),
+    /// This server has the item by another config, and keeps it.
+    OtherConfig(usize),
+    /// This server has the item, and has to prove that it is alive.
+    HolderPong(usize),
+    /// Another host may answer for the item.
+    Probe(HolderProbeStep),
+    /// The lease is missing, or too short.
+    Lease,
+}
+
+impl Items {
+    /// Returns what this node waits for before it takes an item; none if it may take it now.
+    pub(crate) fn take_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
+        let leased = base.cx.isolation_policy(at) == IsolationPolicy::Drop;
+        // After a failed hook, all but the network was asked. And a lease already says that nobody
+        // else has the item.
+        let retried = self.item_state(at).0 == ItemState::Acquiring;
+        if !leased && !retried {
+            if let Some(server) = self.possible_unknown_holder(base, at, now) {
+                return Some(TakeWait::MissingFacts(server));
+            }
+            if let Some(wait) = self.holder_wait(base, at, now) {
+                return Some(wait);
+            }
+        }
+        if let Some(step) = self.holder_probe_wait(base, at, now) {
+            return Some(TakeWait::Probe(step));
+        }
+        (leased && !base.leases.may_take(&base.cx, &base.members, at, now)).then_some(TakeWait::Lease)
+    }
+
+    /// Returns what this node waits for before it takes an item from its present holder in a
+    /// planned move. A node that was cut off a moment ago still sees a quorum. So the holder first
+    /// has to answer a ping that was sent after the move was decided.
+    fn holder_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
+        let keeps = |holder: &usize| base.gossip.may_keep(&base.cx, &base.members, *holder);
+        let holders = base.gossip.other_holders(&base.cx, &base.members, at);
+        let holder = holders.iter().find(|holder| keeps(holder)).or(holders.first()).copied()?;
+        if !base.members.has_quorum {
+            let holds_on = base.members.is_responsive(holder) && keeps(&holder);
+            return holds_on.then_some(TakeWait::Holder(holder));
+        }
+        let since = self.table.at(at).acquisition.wanted_since.unwrap_or(now);
+        let proven = base.members.last_proven_alive(holder).filter(|proven| *proven >= since);
+        if proven.is_some() && keeps(&holder) {
+            return Some(TakeWait::OtherConfig(holder));
+        }
+        // `since` may belong to an earlier move that was put off, so the answer has to be recent
+        // too.
+        let lately = now - (base.cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
+        let answers = proven.is_some_and(|proven| proven >= lately) && since < now;
+        (!answers).then_some(TakeWait::HolderPong(holder))
+    }
+
+    /// Asks for what this node waits for, and schedules the next step of the item.
+    pub(crate) fn wait_to_take(&mut self, base: &mut LowerLayers, at: ItemRef, wait: TakeWait) {
+        match wait {
+            TakeWait::MissingFacts(_) => {
+                reached!("word: nothing is taken beside a server whose word is missing");
+                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
+            }
+            TakeWait::Holder(_) => {}
+            TakeWait::OtherConfig(holder) => {
+                self.table.at_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
+                // The holder reports a change of its config, but the report may be lost.
+                base.members.probe_config(&mut base.cx, holder);
+                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + limits::CONFIG_SKEW_DELAY);
+            }
+            TakeWait::HolderPong(holder) => {
+                let since = *self.table.at_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
+                base.members.ping_holder(&mut base.cx, at, holder, since);
+            }
+            TakeWait::Probe(step) => self.run_holder_probe(base, at, step),
+            TakeWait::Lease => base.leases.request_lease(&mut base.cx, at),
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Placement of the items: over the live servers or, without a quorum, over those in reach.
+
+use std::collections::BTreeMap;
+
+use crate::base::event::ItemState;
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::config::IsolationPolicy;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::host_items::HostItemOwners;
+use crate::placement::Holders;
+use crate::placement::eligible::{EligibilitySource, SystemRules};
+use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
+use crate::rules::facts::ItemStateChanges;
+
+impl Items {
+    /// Begins to take in a list of members. Placement is computed only once, at its end.
+    pub(crate) fn start_member_batch(&mut self) {
+        self.table.member_batch = Some(false);
+    }
+
+    /// Ends the list of members, and computes placement if one of them has come up.
+    pub(crate) fn finish_member_batch(&mut self, base: &mut LowerLayers) {
+        if self.table.member_batch.take() == Some(true) {
+            self.reannounce_all(base);
+            self.compute_placement(base);
+        }
+    }
+
+    /// Announces all items again and computes placement, because a member is up: it may be a
+    /// neighbour of items, and a place for them.
+    pub(crate) fn member_joined(&mut self, base: &mut LowerLayers) {
+        if let Some(needed) = &mut self.table.member_batch {
+            *needed = true;
+            return;
+        }
+        self.reannounce_all(base);
+        self.compute_placement(base);
+    }
+
+    /// Computes placement from the present view.
+    pub(crate) fn compute_placement(&mut self, base: &mut LowerLayers) {
+        base.cx.timers.cancel(NodeTimer::DeferredPlacement);
+        self.table.stale = false;
+        let live = base.members.usable_servers(&base.cx, true);
+        for system in 0..base.cx.config.systems.len() {
+            let placed = self.place_over(base, system, &live);
+            let before = std::mem::replace(&mut self.table.placement[system], placed);
+            self.note_previous_owners(base, system, &before);
+        }
+        self.on_reachability_changed();
+        self.schedule_stay_check(base);
+        self.note_passes(base);
+        #[cfg(any(test, feature = "harness"))]
+        self.compare_with_plan(base);
+    }
+
+    /// Asserts that `flip plan` places the items as this node has just done. A plan supposes that
+    /// flip may have all of them, so systems with items of hosts are left out.
+    #[cfg(any(test, feature = "harness"))]
+    fn compare_with_plan(&self, base: &LowerLayers) {
+        if base.cx.config.item_count() > 100 {
+            return;
+        }
+        let planned = crate::placement::plan::place(&base.cx.config, self.cluster_state(base, base.cx.now));
+        let of_hosts = self.host_item_owners(base);
+        for (system, planned) in planned.into_iter().enumerate() {
+            let spec = &base.cx.config.systems[system];
+            let is_of_host = |item: &crate::config::Item| of_hosts.has(item.id);
+            if spec.trial || !spec.items.iter().any(is_of_host) {
+                assert_eq!(self.table.placement[system], planned, "flip plan places {} otherwise", spec.name);
+            }
+        }
+    }
+
+    /// Schedules a step of every item, because the servers in reach may have changed.
+    pub(crate) fn on_reachability_changed(&mut self) {
+        self.same_config_placement.clear();
+        self.reachable.stale = true;
+        self.table.schedule_all();
+    }
+
+    /// Returns whether an item may be taken without a quorum in sight. A node that has just started
+    /// waits first: another daemon may have its id, or the holder may not have answered yet.
+    pub(crate) fn may_take_without_quorum(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
+        base.members.is_discovery_done(&base.cx, now) && base.cx.isolation_policy(at) == IsolationPolicy::Take
+    }
+
+    /// Places the items over the servers in reach, if no quorum is in sight and those servers have
+    /// changed.
+    pub(crate) fn place_over_reachable(&mut self, base: &mut LowerLayers) {
+        if base.members.has_quorum {
+            self.reachable.servers.clear();
+            return;
+        }
+        let there = base.members.usable_servers(&base.cx, false);
+        if there == self.reachable.servers && !std::mem::take(&mut self.reachable.stale) {
+            return;
+        }
+        self.reachable.placement =
+            (0..base.cx.config.systems.len()).map(|system| self.place_over(base, system, &there)).collect();
+        self.reachable.servers = there;
+    }
+
+    /// Returns the servers to which an item belongs now. Without a quorum in sight, an item that
+    /// may be taken all the same is placed over the servers in reach.
+    pub(crate) fn assigned_holders(&self, base: &LowerLayers, at: ItemRef) -> &Holders {
+        if !base.members.has_quorum
+            && base.cx.isolation_policy(at) == IsolationPolicy::Take
+            && let Some(placed) =
+                self.reachable.placement.get(at.system).and_then(|system| system.get(at.item))
+        {
+            return placed;
+        }
+        self.table.holders(at)
+    }
+
+    /// Places a system over the `usable` servers, by the rules for who may get items.
+    pub(crate) fn place_over(&self, base: &mut LowerLayers, system: usize, usable: &[bool]) -> Vec<Holders> {
+        if base.cx.config.systems[system].items.is_empty() {
+            return Vec::new();
+        }
+        let rules = self.rules_over(base, system, usable, base.cx.now);
+        let (placed, next) =
+            (rules.place(base.members.uses_steady_placement(&base.cx)), rules.next_hold_down_end);
+        if let Some(next) = next {
+            base.cx.timers.set_earlier(NodeTimer::HoldDownEnd, next);
+        }
+        placed
+    }
+
+    /// Returns the rules for the holders of a system's items, over the `usable` servers.
+    pub(crate) fn rules_over<'a>(
+        &'a self,
+        base: &'a LowerLayers,
+        system: usize,
+        usable: &'a [bool],
+        now: Time,
+    ) -> SystemRules<'a, NodeEligibilitySource<'a>> {
+        let look = NodeEligibilitySource {
+            items: self,
+            base,
+            usable,
+            host_owners: self.host_item_owners(base),
+            now,
+        };
+        SystemRules::new(&base.cx.config, system, look)
+    }
+
+    /// Returns whether a server has got an item that belongs elsewhere, as far as this node knew.
+    /// The item may stay there, so placement has to be computed again.
+    pub(crate) fn has_misplaced_item(
+        &self,
+        base: &LowerLayers,
+        server: usize,
+        changes: &ItemStateChanges,
+    ) -> bool {
+        changes.iter().any(|(id, _, state)| {
+            matches!(state, Some(ItemState::Active | ItemState::Acquiring))
+                && base.cx.find_item(*id).is_some_and(|at| !self.table.holders(at).contains(&server))
+        })
+    }
+
+    /// Returns what this node knows of the cluster, as far as placement depends on it.
+    pub(crate) fn cluster_state(&self, base: &LowerLayers, now: Time) -> ClusterState {
+        let servers = 0..base.cx.config.servers.len();
+        let standing = |server: usize| ServerCondition {
+            live: base.members.view.is_live(server),
+            drained: base.gossip.is_drained(&base.cx, server),
+            inactive: base.gossip.is_inactive(&base.members, server),
+            leaving: base.gossip.is_departing(&base.cx, &base.members, server),
+            mature: base.members.hold_down_end(&base.cx, server, now) <= now,
+        };
+        let mut items = BTreeMap::<_, ItemCondition>::new();
+        for server in servers.clone() {
+            let stated = base.gossip.facts.of(server);
+            if stated.generation != base.members.view.get(server).generation {
+                continue;
+            }
+            for (item, (state, _)) in &stated.held {
+                let known = items.entry(*item).or_default();
+                match state {
+                    ItemState::Failing => known.failing.insert(server),
+                    ItemState::Active | ItemState::Acquiring if server != base.cx.config.me => {
+                        known.holds.insert(server)
+                    }
+                    _ => continue,
+                };
+            }
+            if server != base.cx.config.me {
+                for (item, fitness) in &stated.unfit {
+                    items.entry(*item).or_default().unfit.insert(server, *fitness);
+                }
+            }
+        }
+        // This node also knows what it has not stated yet.
+        for (item, fitness) in self.unfit(base) {
+            items.entry(item).or_default().unfit.insert(base.cx.config.me, fitness);
+        }
+        for (item, (state, _)) in self.table.held(&base.cx.config) {
+            if matches!(state, ItemState::Active | ItemState::Acquiring) {
+                items.entry(item).or_default().holds.insert(base.cx.config.me);
+            }
+        }
+        for at in base.cx.item_refs() {
+            let item = base.cx.item_id(at);
+            if base.gossip.unclean_on(&base.cx, item).is_some() {
+                items.entry(item).or_default().unclean = true;
+            }
+        }
+        ClusterState {
+            now,
+            mature: servers.clone().map(|server| base.members.hold_down_end(&base.cx, server, now)).collect(),
+            steady: base.members.uses_steady_placement(&base.cx),
+            present: ClusterSnapshot { servers: servers.map(standing).collect(), items },
+        }
+    }
+}
+
+/// The knowledge of a node of the cluster when it places items over the `usable` servers.
+pub(crate) struct NodeEligibilitySource<'a> {
+    items: &'a Items,
+    base: &'a LowerLayers,
+    usable: &'a [bool],
+    host_owners: HostItemOwners,
+    now: Time,
+}
+
+impl EligibilitySource for NodeEligibilitySource<'_> {
+    fn now(&self) -> Time {
+        self.now
+    }
+
+    fn hold_down_end(&self, server: usize) -> Option<Time> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let ready = self.usable[server] && !gossip.must_release_all(cx, members, server);
+        ready.then(|| members.hold_down_end(cx, server, self.now))
+    }
+
+    fn is_any_unfit(&self) -> bool {
+        self.items.is_any_unfit(self.base)
+    }
+
+    fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
+        self.items.fitness_on(self.base, server, at)
+    }
+
+    fn is_failing(&self, server: usize, at: ItemRef) -> bool {
+        self.base.gossip.has_published_state(
+            &self.base.members,
+            server,
+            self.base.cx.item_id(at),
+            ItemState::Failing,
+        )
+    }
+
+    fn holds(&self, server: usize, at: ItemRef) -> bool {
+        self.items.holds_or_acquires(self.base, server, at)
+    }
+
+    fn is_barred(&self, server: usize, at: ItemRef) -> bool {
+        let (id, spec) = (self.base.cx.item_id(at), &self.base.cx.config.systems[at.system]);
+        self.base.gossip.unclean_on(&self.base.cx, id).is_some()
+            || !spec.trial && self.host_owners.excludes(spec.kind, server, id)
+    }
+}
+
+/// The placement over the servers in reach. It counts only while no quorum is in sight.
+#[derive(Debug, Default)]
+pub(crate) struct ReachablePlacement {
+    /// Whether each server is in reach. Empty while a quorum is in sight.
+    servers: Vec<bool>,
+    placement: Vec<Vec<Holders>>,
+    stale: bool,
+}
+
+impl ReachablePlacement {
+    /// Forgets the placement. It is computed again when it is needed.
+    pub(crate) fn invalidate(&mut self) {
+        *self = Self { stale: true, ..Self::default() };
+    }
+}

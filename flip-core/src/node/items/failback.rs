@@ -1,0 +1,141 @@
+//! Items that do not return to their home by themselves (`failback`). The server that has taken one
+//! records in the catalog that it stays there, so that all servers place it there, even after a
+//! restart.
+//!
+//! ```text
+//!             its home fails                 this server holds it
+//!  at home ───────────────────▶ elsewhere ──────────────────────────▶ stays here
+//!     ▲                                                                  │
+//!     └──────────────────────────────────────────────────────────────────┘
+//!        this server fails and its home takes it, an operator runs `flip move ITEM home`,
+//!        or its home has been fit to hold it for the time of `failback`
+//! ```
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::{Failback, SystemKind};
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+
+/// Pause before a record, so that items that come together are recorded together.
+const STAY_BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// Pause before a record is repeated that had no effect, because the disk was full or another
+/// server recorded something else.
+const STAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Since when the home of each item that stays here could have had it back.
+#[derive(Debug, Default)]
+pub(crate) struct FailbackTimers(BTreeMap<ItemId, Time>);
+
+/// An item, and the server where it stays from now on; none if it is at home.
+pub(crate) type StayUpdate = (ItemRef, Option<usize>);
+
+impl Items {
+    /// Schedules a check of which items stay here, because items may have moved.
+    pub(crate) fn schedule_stay_check(&mut self, base: &mut LowerLayers) {
+        if self.sticky_items(base).next().is_some() {
+            base.cx.timers.set_earlier(NodeTimer::Stay, base.cx.now + STAY_BATCH_DELAY);
+        }
+    }
+
+    /// Schedules the same check for an item that has come here. It looks at no other item, because
+    /// many may come at once.
+    pub(crate) fn schedule_stay_check_for(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        if self.is_sticky(base, at) {
+            base.cx.timers.set_earlier(NodeTimer::Stay, base.cx.now + STAY_BATCH_DELAY);
+        }
+    }
+
+    /// Returns the items that do not return to their home by themselves.
+    pub(crate) fn sticky_items(&self, base: &LowerLayers) -> impl Iterator<Item = ItemRef> {
+        base.cx.item_refs().filter(|at| self.is_sticky(base, *at))
+    }
+
+    pub(crate) fn is_sticky(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let system = &base.cx.config.systems[at.system];
+        let item = &system.items[at.item];
+        system.kind == SystemKind::Shard && item.policy.failback != Failback::Auto && !item.retired
+    }
+
+    /// Returns the items here whose record in the catalog has to change.
+    pub(crate) fn collect_stay_updates(&mut self, base: &mut LowerLayers) -> Vec<StayUpdate> {
+        if !base.members.has_quorum || base.members.leaving.is_some() || base.members.is_removed() {
+            return Vec::new();
+        }
+        let here: Vec<_> = self.sticky_items(base).filter(|at| self.is_settled_here(base, *at)).collect();
+        let since = std::mem::take(&mut self.failback.0);
+        let live = base.members.usable_servers(&base.cx, true);
+        let (mut said, mut next) = (Vec::new(), None);
+        for at in here {
+            if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
+                // In a planned move, the former holder releases the item a moment later.
+                next = next.into_iter().chain([base.cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL]).min();
+                continue;
+            }
+            let (id, me) = (base.cx.item_id(at), base.cx.config.me);
+            let spec = &base.cx.config.systems[at.system].items[at.item];
+            let (stay, failback) = (spec.stay, spec.policy.failback);
+            let Some(home) = self.table.home(at) else { continue };
+            let mut wanted = (home != me).then_some(me);
+            if let (Failback::After(time), Some(_)) = (failback, wanted)
+                && self.rules_over(base, at.system, &live, base.cx.now).eligible(at.item)[home]
+            {
+                let since = *since.get(&id).unwrap_or(&base.cx.now);
+                self.failback.0.insert(id, since);
+                if base.cx.now.since(since) >= time {
+                    wanted = None;
+                } else {
+                    next = next.into_iter().chain([since + time]).min();
+                }
+            }
+            if stay != wanted {
+                said.push((at, wanted));
+            }
+        }
+        if !said.is_empty() {
+            next = next.into_iter().chain([base.cx.now + STAY_RETRY_INTERVAL]).min();
+        }
+        if let Some(next) = next {
+            base.cx.timers.set_earlier(NodeTimer::Stay, next);
+        }
+        said
+    }
+
+    /// Returns whether an item is here and belongs here.
+    pub(crate) fn is_settled_here(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.item_state(at).0 == ItemState::Active && *self.assigned_holders(base, at) == [base.cx.config.me]
+    }
+
+    /// Returns whether placement puts an item on the server where it stays.
+    pub(crate) fn is_at_recorded_stay(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let stay = base.cx.config.systems[at.system].items[at.item].stay;
+        stay.is_some_and(|server| *self.assigned_holders(base, at) == [server])
+    }
+
+    /// Returns whether an item belongs to a server that is not its home and will stay there, but
+    /// the catalog does not say so yet. Until then, its home would get it back.
+    pub(crate) fn has_unrecorded_stay(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.is_sticky(base, at)
+            && !self.is_at_recorded_stay(base, at)
+            && self.assigned_holders(base, at).iter().any(|holder| Some(*holder) != self.table.home(at))
+    }
+
+    /// Returns how much longer an item stays here before it goes home; none if time does not decide
+    /// that.
+    pub(crate) fn failback_remaining(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<Duration> {
+        let Failback::After(time) = base.cx.config.systems[at.system].items[at.item].policy.failback else {
+            return None;
+        };
+        Some((*self.failback.0.get(&base.cx.item_id(at))? + time).since(now))
+    }
+}

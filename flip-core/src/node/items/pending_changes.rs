@@ -1,0 +1,119 @@
+//! Changes in the parts below the items, and their effects on the items.
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::membership::leaving::LeaveState;
+
+impl Items {
+    /// Takes in the changes that the parts below the items have reported.
+    pub(crate) fn apply_pending_changes(&mut self, base: &mut LowerLayers) {
+        let news = std::mem::take(&mut base.cx.changes);
+        for (server, changes) in &news.fact_changes {
+            self.record_peer_moves(base, *server, changes);
+        }
+        for item in news.reannounce {
+            self.reannounce(base, item);
+        }
+        for item in news.released {
+            self.reannounce(base, item);
+            base.leases.expedite_claim(&mut base.cx, item);
+        }
+        let misplaced =
+            news.fact_changes.iter().any(|(server, changes)| self.has_misplaced_item(base, *server, changes));
+        for (server, changes) in news.fact_changes {
+            for (id, _, state) in changes {
+                if let (Some(ItemState::Active), Some(at)) = (state, base.cx.find_item(id)) {
+                    self.table.at_mut(at).was_held = true;
+                }
+            }
+            self.note_duplicates_on(base, server);
+        }
+        for item in news.confirmed {
+            self.on_release_confirmed(base, item);
+        }
+        for server in news.servers_down {
+            let heard = base.members.last_heard(server).unwrap_or(base.cx.now);
+            base.gossip.record_lost_items(&mut base.cx, server, heard);
+        }
+        if news.reachability_changed {
+            self.on_reachability_changed();
+        }
+        if news.peer_config_changed {
+            self.same_config_placement.clear();
+            self.table.schedule_all();
+        }
+        if news.step_all_items {
+            self.table.schedule_all();
+        }
+        if news.server_came_up {
+            self.member_joined(base);
+        }
+        if news.fitness_changed {
+            self.recheck_roles(base);
+        }
+        if news.reannounce_all {
+            self.reannounce_all(base);
+        }
+        if news.quorum_gained {
+            self.suspect_former_host_items();
+            self.schedule_stay_check(base);
+        }
+        if news.needs_placement || misplaced || news.cases_settled && self.table.is_stale() {
+            self.compute_placement(base);
+        }
+        if let Some(until) = news.placement_deadline {
+            self.table.set_stale();
+            base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, until);
+        }
+        if let Some(over) = news.declared_down {
+            self.start_generation(base, over);
+        }
+    }
+
+    /// Begins the departure of this node: it first hands over its items, then says goodbye.
+    pub(crate) fn leave(&mut self, base: &mut LowerLayers) {
+        if base.members.leaving.is_some() {
+            return;
+        }
+        base.members.leaving = Some(LeaveState { since: base.cx.now, ..LeaveState::default() });
+        base.cx.timers.set(NodeTimer::Handover, base.cx.now + limits::HANDOVER_TIMEOUT);
+        self.publish_facts(base);
+        self.compute_placement(base);
+        for server in base.cx.others() {
+            base.members.drop_case(&mut base.cx, server);
+        }
+    }
+
+    /// Begins the next generation of this node after a quorum declared `over` down. It starts with
+    /// the same items, and asks the other servers what became of them.
+    fn start_generation(&mut self, base: &mut LowerLayers, over: u64) {
+        base.members.start_generation(&mut base.cx, over);
+        base.gossip.sync.reset_first_contact();
+        self.publish_facts(base);
+        base.gossip.republish_script_facts(&mut base.cx, &base.members);
+        // A server that was declared down is not ready for items, and others have taken its own.
+        self.compute_placement(base);
+        // They may also have released them again, and neighbours still send there.
+        self.reannounce_all(base);
+        base.members.ping_all(&mut base.cx);
+    }
+
+    /// Ends the unclean state of an item, because it is certain that the item is gone from here.
+    pub(crate) fn on_release_confirmed(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        if self.item_state(at).0 == ItemState::Unclean {
+            self.set_state(base, at, ItemState::Standby, Reason::Confirmed);
+            base.leases.release_lease(&mut base.cx, at);
+        }
+    }
+
+    /// States to all servers which items this node has, and for which ones it is unfit.
+    pub(crate) fn publish_facts(&mut self, base: &mut LowerLayers) {
+        let held = self.table.held(&base.cx.config);
+        let (unfit, host_has) = (self.unfit(base), self.host_items.ids());
+        base.gossip.publish_own_facts(&mut base.cx, &base.members, held, unfit, host_has);
+    }
+}

@@ -1,0 +1,210 @@
+//! Turns: if all servers probe each other, each pair of them takes turns.
+//!
+//! ```text
+//!  own ping leaves       ─▶ the peer's turn, an interval later; if it fails, this node pings
+//!  ping of the peer      ─▶ own turn, an interval later
+//!  two within half of it ─▶ the peer may not hear this node: own turn at once
+//! ```
+//!
+//! A ping proves to its receiver that the sender is alive, and the pong proves the same in the
+//! other direction. So one ping in each interval is enough for both. A peer that takes no turns (an
+//! older release) pings in every interval, and is pinged in every second one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::time::Time;
+use crate::config::index_map::IndexMap;
+
+/// Shortest and longest delay of a peer's ping after which this node pings instead.
+const MARGIN_BOUNDS: (Duration, Duration) = (Duration::from_micros(1500), Duration::from_millis(10));
+
+/// The turns of one node with all others.
+#[derive(Debug, Default)]
+pub(crate) struct ProbeSchedule {
+    peers: BTreeMap<usize, PeerProbeState>,
+}
+
+/// The turns with one peer.
+#[derive(Clone, Copy, Debug)]
+struct PeerProbeState {
+    /// When one of the two last pinged the other.
+    last_ping: Time,
+    /// When the newest ping of the peer arrived.
+    last_received: Option<Time>,
+    /// When the oldest own ping left whose answer has not been checked yet.
+    oldest_unchecked: Option<Time>,
+}
+
+/// The pace between two servers, as one of them knows it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProbeTiming {
+    /// Time between two pings, whichever of the two sends them.
+    pub(crate) interval: Duration,
+    /// Time between a ping and its pong.
+    pub(crate) round_trip: Duration,
+    /// True if this node comes before the peer in the list of servers. If both ping at once, its
+    /// next ping comes first.
+    pub(crate) goes_first: bool,
+}
+
+impl ProbeTiming {
+    /// Returns how late a ping of the peer may be.
+    fn margin(self) -> Duration {
+        let (least, most) = MARGIN_BOUNDS;
+        (self.interval / 16).clamp(least, most) + self.round_trip.min(self.interval / 4)
+    }
+}
+
+impl ProbeSchedule {
+    /// Notes that one of the two pings the other.
+    fn record_ping(&mut self, server: usize, now: Time) -> &mut PeerProbeState {
+        let peer = self.peers.entry(server).or_insert(PeerProbeState {
+            last_ping: now,
+            last_received: None,
+            oldest_unchecked: None,
+        });
+        peer.last_ping = now;
+        peer
+    }
+
+    /// Notes that this node pings a peer. Returns when it pings again if the peer does not take its
+    /// turn, and whether the check of the answer has to be planned.
+    pub(crate) fn on_ping_sent(&mut self, server: usize, pace: ProbeTiming, now: Time) -> (Time, bool) {
+        let peer = self.record_ping(server, now);
+        let is_first = peer.oldest_unchecked.is_none();
+        peer.oldest_unchecked.get_or_insert(now);
+        let patience = if pace.goes_first { pace.margin() * 2 } else { pace.margin() };
+        (now + pace.interval + patience, is_first)
+    }
+
+    /// Returns when the oldest ping left whose answer has to be checked, and counts it as checked.
+    pub(crate) fn take_unchecked(&mut self, server: usize) -> Option<Time> {
+        self.peers.get_mut(&server)?.oldest_unchecked.take()
+    }
+
+    /// Notes that a peer answered a ping that left at `sent`. Returns true if that makes the
+    /// planned check of its answer needless.
+    pub(crate) fn on_pong(&mut self, server: usize, sent: Time) -> bool {
+        self.peers
+            .get_mut(&server)
+            .is_some_and(|peer| peer.oldest_unchecked.take_if(|asked| *asked <= sent).is_some())
+    }
+
+    /// Notes that a peer pings this node. `proven` is the time of the newest ping of this node that
+    /// the peer answered. Returns when it is this node's turn.
+    pub(crate) fn on_ping_received(
+        &mut self,
+        server: usize,
+        pace: ProbeTiming,
+        proven: Option<Time>,
+        now: Time,
+    ) -> Option<Time> {
+        let ProbeTiming { interval, goes_first: first, .. } = pace;
+        let peer = self.record_ping(server, now);
+        let before = peer.last_received.replace(now);
+        let (proven, asked) = (proven?, peer.oldest_unchecked.is_some());
+        let patience = if first { Duration::ZERO } else { pace.margin() / 2 };
+        let due = now + interval + patience - self.stagger_offset(server, interval, now);
+        if asked {
+            // If each ping was answered by another ping at once, that would never end.
+            return Some(due);
+        }
+        if before.is_some_and(|before| now.since(before) < interval / 2) && now.since(proven) > interval / 2 {
+            return Some(now);
+        }
+        // A peer that pings but does not answer proves little.
+        Some(due.min(proven + interval * 2 + pace.margin() * 3).max(now))
+    }
+
+    /// Returns how much earlier than an interval after this ping the next one leaves. The turns
+    /// with all peers spread over the interval, so that the first ping which a dead peer does not
+    /// answer leaves earlier.
+    fn stagger_offset(&self, server: usize, interval: Duration, now: Time) -> Duration {
+        let others = self.peers.iter().filter(|(other, _)| **other != server);
+        // The times since the last turns with the other peers, within an interval.
+        let before = others.map(|(_, peer)| now.since(peer.last_ping)).filter(|ago| *ago < interval);
+        let (nearest, farthest) =
+            before.fold((interval, Duration::ZERO), |(near, far), ago| (near.min(ago), far.max(ago)));
+        // The peer whose turn was longest ago comes next.
+        let next = interval - farthest;
+        (nearest.saturating_sub(next * 2) / 4).min(interval / 16)
+    }
+
+    /// Continues with another config.
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self { peers } = self;
+        to.by_server(peers);
+    }
+
+    /// Cancels the checks of all answers after a stall. Returns the peers that had one.
+    pub(crate) fn clear_unchecked(&mut self) -> impl Iterator<Item = usize> + '_ {
+        self.peers.iter_mut().filter_map(|(server, peer)| peer.oldest_unchecked.take().map(|_| *server))
+    }
+
+    /// Forgets all turns.
+    pub(crate) fn clear(&mut self) {
+        self.peers.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const I: Duration = Duration::from_millis(200);
+
+    const fn pace(first: bool) -> ProbeTiming {
+        ProbeTiming { interval: I, round_trip: Duration::from_millis(1), goes_first: first }
+    }
+
+    fn at(millis: u64) -> Time {
+        Time::from_millis(millis)
+    }
+
+    /// Simulates two servers whose datagrams take a millisecond, and lists who pings in two
+    /// seconds.
+    #[test]
+    fn two_servers_need_one_ping_in_an_interval() {
+        let mut both = [ProbeSchedule::default(), ProbeSchedule::default()];
+        let mut due = [at(1000), at(1000)];
+        let mut proven = [at(900); 2];
+        let mut pings = Vec::new();
+        for now in (1000..3000).map(at) {
+            for me in 0..2 {
+                if due[me] > now {
+                    continue;
+                }
+                pings.push(me);
+                due[me] = both[me].on_ping_sent(1 - me, pace(me == 0), now).0;
+                both[me].take_unchecked(1 - me);
+                proven[me] = now;
+                let (other, arrived) = (1 - me, now + Duration::from_millis(1));
+                due[other] =
+                    both[other].on_ping_received(me, pace(other == 0), Some(proven[other]), arrived).unwrap();
+            }
+        }
+        assert!((10..=12).contains(&pings.len()), "{pings:?}");
+        assert!(pings[2..].windows(2).all(|two| two[0] != two[1]), "they take turns: {pings:?}");
+    }
+
+    #[test]
+    fn who_pings_again_so_soon_may_not_hear_and_is_pinged_at_once() {
+        let mut turns = ProbeSchedule::default();
+        let proven = Some(at(1000));
+        assert!(turns.on_ping_received(1, pace(true), proven, at(1200)) > Some(at(1350)));
+        assert_eq!(turns.on_ping_received(1, pace(true), proven, at(1250)), Some(at(1250)));
+        turns.on_ping_sent(1, pace(true), at(1250));
+        let next = turns.on_ping_received(1, pace(true), proven, at(1260));
+        assert!(next > Some(at(1400)), "once: the answer is still to come");
+    }
+
+    #[test]
+    fn who_only_pings_is_pinged_after_two_intervals() {
+        let mut turns = ProbeSchedule::default();
+        for now in [1100, 1300, 1500] {
+            let next = turns.on_ping_received(1, pace(false), Some(at(1000)), at(now)).unwrap();
+            assert!(next <= at(1450).max(at(now)), "{now}: {next}");
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! Finds out which protocols pass between this node and each server, and reports what is blocked. A
+//! firewall may let only one of them through, and a tunnel may lose full packets. Without a report,
+//! both look like other problems.
+//!
+//! TCP is judged by the exchanges that need it, and is tried again after a failure. UDP is judged
+//! by the datagrams that arrive. A server that is never heard may be down, have another address, or
+//! be behind a firewall. If its daemon accepts a TCP connection, datagrams go there by TCP too. If
+//! it answers them, a firewall blocks UDP; if not, it may also refuse this node.
+
+use std::net::SocketAddr;
+
+use crate::base::coverage::reached;
+use crate::base::event::{Event, Transport};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::io::StreamFault;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::paths::DeadPath;
+use crate::node::channel::transports::{FULL_PACKET_LEN, StreamOutcome, TransportState};
+use crate::node::membership::Membership;
+use crate::report::hint::{OperatorHint, join_names, pluralize};
+use crate::rules::loss::PingPurpose;
+use crate::rules::view::Liveness;
+use crate::wire::message::{FullState, Message};
+
+impl Membership {
+    /// Notes that a stream to a server has brought an answer of `bytes` bytes.
+    pub(crate) fn on_stream_succeeded(&mut self, cx: &mut Ctx, server: usize, bytes: usize) {
+        let is_heard = self.is_up_and_responsive(server);
+        let Some(ways) = cx.channel.transports.0.get_mut(&server) else { return };
+        // Short exchanges pass even if full packets do not.
+        if ways.tcp.is_none_or(|(tcp, _)| tcp != StreamOutcome::Stuck) || bytes >= FULL_PACKET_LEN {
+            ways.record_success(is_heard);
+            self.report_transports(cx, server);
+        }
+    }
+
+    /// Notes that an [`Output::Stream`] brought no answer. Long messages to this server continue in
+    /// pieces.
+    pub(crate) fn on_stream_failed(&mut self, cx: &mut Ctx, to: SocketAddr, fault: &StreamFault) {
+        let Some(server) = cx.server_at(to) else { return };
+        let closed = *fault == StreamFault::Closed;
+        let fresh = self
+            .records
+            .get(server)
+            .contact_restored_at
+            .is_none_or(|back| cx.now.since(back) >= limits::STREAM_TIMEOUT)
+            && !self.has_recent_stall(cx.now);
+        let is_heard = self.is_up_and_responsive(server);
+        let ways = cx.channel.transports.0.entry(server).or_default();
+        ways.last_attempt.get_or_insert(cx.now);
+        match fault {
+            StreamFault::Closed if ways.tcp.is_some_and(|(tcp, _)| tcp == StreamOutcome::Stuck) => {}
+            StreamFault::Closed => ways.record_success(is_heard),
+            StreamFault::Stuck => ways.record_result(StreamOutcome::Stuck, fresh),
+            StreamFault::Unreachable(_) => ways.record_result(StreamOutcome::Fails, fresh),
+        }
+        cx.on_stream_unanswered(server, closed);
+        self.report_transports(cx, server);
+        cx.timers.set_earlier(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
+    }
+
+    /// Notes that a server is heard again after a silence. What TCP did in that time, or with
+    /// streams that began in it, says nothing about the time since, nor about the next silence.
+    pub(crate) fn on_contact_restored(&mut self, cx: &mut Ctx, server: usize) {
+        self.records.get_mut(server).contact_restored_at = Some(cx.now);
+        if let Some(ways) = cx.channel.transports.0.get_mut(&server) {
+            ways.tcp = None;
+        }
+    }
+
+    /// Forgets the state of the path to a server that is up. Results from the time before say
+    /// nothing.
+    pub(crate) fn reset_transports(&mut self, cx: &mut Ctx, server: usize) {
+        if cx.channel.paths.has_stream(cx.addr_of(server)) {
+            return;
+        }
+        if let Some(ways) = cx.channel.transports.0.get_mut(&server) {
+            ways.tcp = None;
+            self.report_transports(cx, server);
+            cx.channel.transports.0.remove(&server);
+        }
+    }
+
+    /// Tries TCP to servers that are not heard. Returns the servers that are heard, but need
+    /// another try because streams to them failed.
+    pub(crate) fn probe_transports(&mut self, cx: &mut Ctx) -> Option<Vec<usize>> {
+        cx.timers.set(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
+        let all_well = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.0.is_empty();
+        if all_well || self.leaving.is_some() || self.is_removed() {
+            return None;
+        }
+        let unheard = |server: &usize| {
+            !self.is_up_and_responsive(*server)
+                && self.view.get(*server).life != Liveness::Left
+                && !cx.config.servers[*server].retired
+                && cx.channel.transports.0.get(server).is_none_or(|ways| ways.is_due(cx.now))
+        };
+        let mut unheard: Vec<_> = cx.others().filter(unheard).collect();
+        unheard.sort_by_key(|server| cx.channel.transports.0.get(server).and_then(|ways| ways.last_attempt));
+        unheard.truncate(limits::MAX_PATH_PROBES_PER_TURN);
+        for server in unheard {
+            cx.channel.transports.0.entry(server).or_default().last_attempt = Some(cx.now);
+            let (members, facts, marks) = (Vec::new(), Vec::new(), Vec::new());
+            let nothing = FullState { answer: false, generation: cx.generation, members, facts, marks };
+            let mut body = Vec::new();
+            Message::State(nothing).encode(&mut body);
+            let data = cx.seal(server, &body);
+            cx.open_stream(server, data);
+        }
+        let fails = |(server, ways): (&usize, &TransportState)| {
+            let fails = ways.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
+            (fails && self.is_up_and_responsive(*server) && ways.is_due(cx.now)).then_some(*server)
+        };
+        Some(cx.channel.transports.0.iter().filter_map(fails).collect())
+    }
+
+    /// Reports all paths whose state has changed.
+    pub(crate) fn report_all_transports(&mut self, cx: &mut Ctx) {
+        let known: Vec<_> = cx.channel.transports.0.keys().copied().collect();
+        known.into_iter().for_each(|server| self.report_transports(cx, server));
+    }
+
+    /// Returns whether a server is up and answers datagrams.
+    pub(crate) fn is_up_and_responsive(&self, server: usize) -> bool {
+        self.view.is_up(server) && self.is_responsive(server)
+    }
+
+    /// Returns which protocol is blocked between this node and a server.
+    pub(crate) fn blocked_transport(&self, cx: &Ctx, server: usize) -> Option<Transport> {
+        if let Some(blocked) = cx.channel.paths.blocked(cx.addr_of(server), cx.now) {
+            return Some(blocked);
+        }
+        let heard = self.is_up_and_responsive(server);
+        // TCP uses the first network, whose failure has a hint of its own.
+        if heard && cx.channel.paths.uses_secondary(cx.addr_of(server)) {
+            return None;
+        }
+        // The loss has a hint of its own, and explains all the rest.
+        if heard && self.pings.loss(server) >= limits::HIGH_LOSS_THRESHOLD {
+            return None;
+        }
+        // Refused datagrams have hints of their own.
+        let refused = !heard
+            && (cx.channel.refused.has_any_from(server) || self.view.get(server).life == Liveness::Left);
+        cx.channel.transports.0.get(&server)?.blocked(heard).filter(|_| !refused)
+    }
+
+    /// Returns the same in one line for the operator, with its remedy.
+    pub(crate) fn describe_blocked_transport(&self, cx: &Ctx, server: usize) -> Option<String> {
+        Some(self.blocked_transport(cx, server)?.blocked(&cx.config.servers[server].id, cx.addr_of(server)))
+    }
+
+    pub(crate) fn transport_hints(&self, cx: &Ctx) -> impl Iterator<Item = String> {
+        let is_well = cx.channel.transports.0.is_empty() && cx.channel.paths.is_empty();
+        cx.others().filter(move |_| !is_well).filter_map(|server| self.describe_blocked_transport(cx, server))
+    }
+
+    /// Returns a hint for each server on whose path many packets get lost.
+    pub(crate) fn loss_hints(&self, cx: &Ctx) -> Vec<OperatorHint> {
+        // The estimate still counts what was lost while the server was away.
+        let is_settled = |server| cx.now.since(self.view.get(server).since) >= limits::STALL_RECOVERY_PERIOD;
+        let much = |(server, loss): &(usize, f64)| {
+            *loss >= limits::HIGH_LOSS_THRESHOLD && self.is_up_and_responsive(*server) && is_settled(*server)
+        };
+        let hint = |(server, loss): (usize, f64)| {
+            let (me, id) = (&cx.config.my().id, &cx.config.servers[server].id);
+            OperatorHint::new(format!("{:.0} % of the packets between {me} and {id} get lost", loss * 100.0))
+                .act("look at the cable, the switch port and the load of the line")
+        };
+        self.pings.losses().filter(much).map(hint).collect()
+    }
+
+    /// Returns a hint for each server that answers others, but not this one.
+    pub(crate) fn partial_partition_hints(&self, cx: &Ctx, now: Time) -> Vec<OperatorHint> {
+        let me = &cx.config.my().id;
+        let hint = |server: &usize| {
+            let by = self.heard_by(cx, *server, now);
+            // A blocked protocol has a hint of its own.
+            if by.is_empty() || self.blocked_transport(cx, *server).is_some() {
+                return None;
+            }
+            let id = &cx.config.servers[*server].id;
+            let hear = pluralize(by.len(), "hears", "hear");
+            let trouble =
+                format!("{id} does not answer this server, but {} {hear} it", join_names(&cx.ids(&by)));
+            Some(OperatorHint::new(trouble).act(format!("mend the path between {me} and {id}")))
+        };
+        self.cases.keys().filter_map(hint).collect()
+    }
+
+    /// Returns a hint for each network that carries nothing between this node and a server.
+    pub(crate) fn dead_path_hints(&self, cx: &Ctx) -> Vec<String> {
+        let hint = |dead: DeadPath| {
+            let server = &cx.config.servers[cx.server_at(dead.server)?].id;
+            let (at, first) = (dead.address.ip(), dead.server.ip());
+            let what = match dead.one_way {
+                true => format!("{server} does not hear this server at {at}, though it is heard from there"),
+                false => format!("nothing comes from {server} at {at}"),
+            };
+            let rest = if at == first { "its other address" } else { "its first address" };
+            Some(format!("{what}: {rest} carries everything. Mend that network before the other one fails"))
+        };
+        cx.channel.paths.dead_paths(cx.now).into_iter().filter_map(hint).collect()
+    }
+
+    /// Reports the path to a server if it has become blocked, or passes again.
+    pub(crate) fn report_transports(&mut self, cx: &mut Ctx, server: usize) {
+        let blocked = self.blocked_transport(cx, server);
+        // This node may have missed the datagrams. They go by TCP too, until it can tell.
+        if blocked.is_some() && self.has_recent_stall(cx.now) {
+            if matches!(blocked, Some(Transport::Udp | Transport::UdpOrRefused))
+                && !cx.channel.paths.has_stream(cx.addr_of(server))
+            {
+                cx.open_stream_path(server);
+                self.ping(cx, server, PingPurpose::Probe);
+            }
+            return;
+        }
+        let Some(ways) = cx.channel.transports.0.get_mut(&server) else { return };
+        let told = std::mem::replace(&mut ways.reported, blocked);
+        if told == blocked {
+            return;
+        }
+        if let (Some(transport), None) = (told, blocked) {
+            cx.event(Event::Transport { server, transport, blocked: false });
+        }
+        if let Some(transport) = blocked {
+            reached!("path: one protocol is blocked");
+            if matches!(transport, Transport::Udp | Transport::UdpOrRefused) {
+                cx.open_stream_path(server);
+                self.ping(cx, server, PingPurpose::Probe);
+            }
+            cx.event(Event::Transport { server, transport, blocked: true });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::Input;
+    use crate::report::why::WaitReason;
+    use crate::testing::cluster::{MS, TestCluster};
+
+    /// The operator looks for a dead server otherwise, and drains a server that cannot hand over.
+    #[test]
+    fn who_answers_others_is_named_with_them() {
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.systems[0].items[0].checks.clear();
+            config.systems[0].items[0].prefer = Some(1);
+        });
+        cluster.run(MS(2000));
+        cluster.apart = Some([0, 1]);
+        let hints = |cluster: &TestCluster, node: usize| cluster.nodes[node].status(cluster.now).hints;
+        for _ in 0..100 {
+            cluster.run(MS(100));
+            assert_eq!(hints(&cluster, 2), [""; 0]);
+        }
+        let path = |one, other| {
+            format!(
+                "{other} does not answer this server, but c hears it. Mend the path between {one} and {other}"
+            )
+        };
+        assert_eq!(hints(&cluster, 0), [path("a", "b")]);
+        assert_eq!(hints(&cluster, 1), [path("b", "a")]);
+        let name = cluster.nodes[0].config().systems[0].items[0].name.clone();
+        let waits = cluster.nodes[0].explain(&name, cluster.now).unwrap().waits;
+        let expected =
+            |wait: &WaitReason| matches!(wait, WaitReason::Case { heard_by, .. } if heard_by[..] == ["c"]);
+        assert!(waits.iter().any(expected), "{waits:?}");
+        cluster.apart = None;
+        cluster.run(MS(2000));
+        assert_eq!(hints(&cluster, 0), [""; 0]);
+    }
+
+    /// On a busy host, everything is late. That looks like a firewall, a wrong MTU or a dead
+    /// switch.
+    #[test]
+    fn a_server_that_was_starved_blames_no_network() {
+        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+        cluster.run(MS(20_000));
+        let to = cluster.nodes[0].parts.base.cx.addr_of(1);
+        let fail = |cluster: &mut TestCluster| {
+            (0..3).for_each(|_| cluster.feed(0, Input::StreamFailed { to, fault: StreamFault::Stuck }));
+        };
+        let hints = |cluster: &TestCluster| cluster.nodes[0].status(cluster.now).hints;
+        let starve = |cluster: &mut TestCluster| {
+            cluster.freeze(0);
+            cluster.run(MS(400));
+            cluster.thaw(0);
+            cluster.run(MS(3000));
+        };
+        starve(&mut cluster);
+        fail(&mut cluster);
+        assert_eq!(hints(&cluster), [""; 0], "the exchanges were late");
+        cluster.run(limits::STALL_RECOVERY_PERIOD);
+        fail(&mut cluster);
+        assert!(hints(&cluster)[0].starts_with("full TCP packets vanish"), "{:?}", hints(&cluster));
+        starve(&mut cluster);
+        let busy = |hints: &[String]| hints.len() == 1 && hints[0].contains("too busy a moment ago");
+        assert!(busy(&hints(&cluster)), "{:?}", hints(&cluster));
+        let blamed = |(_, event): &(usize, Event)| matches!(event, Event::Transport { .. });
+        assert_eq!(cluster.events.iter().filter(|event| blamed(event)).count(), 1, "{:?}", cluster.events);
+    }
+
+    /// A cable was out. Streams from that time fail after it is back, when datagrams arrive again.
+    #[test]
+    fn streams_that_fail_with_the_network_blame_no_firewall() {
+        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+        cluster.run(MS(20_000));
+        let to = cluster.nodes[0].parts.base.cx.addr_of(1);
+        let fail = |cluster: &mut TestCluster| {
+            let fault = StreamFault::Unreachable("no route to host".to_owned());
+            cluster.feed(0, Input::StreamFailed { to, fault });
+        };
+        let blocked = |cluster: &TestCluster| {
+            let base = &cluster.nodes[0].parts.base;
+            assert!(base.members.is_up_and_responsive(1));
+            base.members.blocked_transport(&base.cx, 1)
+        };
+        cluster.cut[0] = true;
+        cluster.run(MS(10_000));
+        assert!(!cluster.nodes[0].parts.base.members.is_up_and_responsive(1));
+        (0..3).for_each(|_| fail(&mut cluster));
+        cluster.cut[0] = false;
+        cluster.run(MS(2_000));
+        assert_eq!(blocked(&cluster), None, "they failed while nothing passed");
+        (0..3).for_each(|_| fail(&mut cluster));
+        assert_eq!(blocked(&cluster), None, "they began while nothing passed");
+        cluster.run(limits::STREAM_TIMEOUT);
+        fail(&mut cluster);
+        assert_eq!(blocked(&cluster), Some(Transport::Tcp), "only TCP fails now");
+    }
+}

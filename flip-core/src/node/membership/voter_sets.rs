@@ -1,0 +1,41 @@
+//! The voters of earlier configs: a verdict that they agreed on stays valid.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use crate::base::id::ShortId;
+use crate::base::limits;
+use crate::config::Config;
+
+/// The servers that vote, and how many of them are a quorum.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct VoterSet {
+    pub(crate) voters: BTreeSet<ShortId>,
+    pub(crate) quorum: usize,
+}
+
+impl VoterSet {
+    pub(crate) fn of(config: &Config) -> Self {
+        let voters = config.voters.iter().map(|voter| config.servers[*voter].short).collect();
+        Self { voters, quorum: config.quorum }
+    }
+}
+
+/// The electorates of this process's earlier configs, oldest first, each with its `voters_hash`.
+#[derive(Debug, Default)]
+pub(crate) struct FormerVoterSets(VecDeque<(u32, VoterSet)>);
+
+impl FormerVoterSets {
+    /// Returns the former electorate with this `voters_hash`.
+    pub(crate) fn get(&self, hash: u32) -> Option<&VoterSet> {
+        self.0.iter().find(|(known, _)| *known == hash).map(|(_, electorate)| electorate)
+    }
+
+    /// Adds the electorate of the config that has just been replaced.
+    pub(crate) fn add(&mut self, hash: u32, electorate: VoterSet) {
+        self.0.retain(|(known, _)| *known != hash);
+        if self.0.len() >= limits::VOTER_SET_HISTORY_LEN {
+            self.0.pop_front();
+        }
+        self.0.push_back((hash, electorate));
+    }
+}

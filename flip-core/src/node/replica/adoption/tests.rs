@@ -1,0 +1,970 @@
+//! Tests with nodes whose configs change while they run.
+
+mod skew;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::base::event::{Event, ItemState, Reason};
+use crate::base::time::Time;
+use crate::config::{
+    Check, CheckKind, Config, Interface, IpItem, IsolationPolicy, Item, ReleaseMechanism, System,
+};
+use crate::io::{Command, HookAction, HookCall, Input, Lifetime, Output};
+use crate::node::{Node, Start};
+use crate::rules::view::Liveness;
+use crate::testing;
+
+const MS: fn(u64) -> Duration = Duration::from_millis;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A hook as its driver saw it: the node, the action, the item and the reason.
+type Ran = (usize, HookAction, String, Reason);
+
+/// Nodes that get each other's datagrams and streams at once. The driver of each node reads
+/// positions by the last config that the node put out.
+struct AdoptionNet {
+    nodes: Vec<Node>,
+    configs: Vec<Arc<Config>>,
+    by_addr: BTreeMap<SocketAddr, usize>,
+    /// Nodes that neither hear nor wake.
+    gone: BTreeSet<usize>,
+    /// True if no node hears another one.
+    cut: bool,
+    now: Time,
+    /// Hooks that wait for [`Net::release_hooks`]; none if hooks end at once.
+    held_up: Option<Vec<(usize, HookCall, String)>>,
+    hooks: Vec<Ran>,
+    /// The holders of each item.
+    here: BTreeMap<String, BTreeSet<usize>>,
+    /// Items that their last holder released.
+    emptied: BTreeSet<String>,
+    /// Items that had two holders at once, and for how long.
+    overlaps: BTreeMap<String, Duration>,
+    events: Vec<(usize, Event)>,
+    left: BTreeSet<usize>,
+    /// The lifetimes that active addresses got, in seconds.
+    lifetimes: Vec<u32>,
+}
+
+/// Returns a config with these servers and items. The address of a server does not depend on its
+/// place in `ids`.
+fn config(ids: &str, me: char, items: &[&str]) -> Config {
+    let ids = if ids.contains(me) { ids.to_owned() } else { format!("{ids}{me}") };
+    let mut config = testing::config(&ids, &me.to_string());
+    for server in config.servers.iter_mut() {
+        let letter = server.id.bytes().next().expect("a letter");
+        server.addr.set_port(2200 + u16::from(letter - b'a'));
+    }
+    config.systems[0].items = items.iter().map(|name| Item::plain("test", name)).collect();
+    config
+}
+
+/// Returns such a config for the server `me`, which it does not name.
+fn without(ids: &str, me: char, items: &[&str]) -> Config {
+    let first = ids.chars().next().expect("a server");
+    let config = config(ids, first, items);
+    assert!(!ids.contains(me));
+    Config { me: config.servers.len(), ..config }
+}
+
+impl AdoptionNet {
+    /// Starts a node for each server of `ids`. `change` adjusts their configs.
+    fn new(ids: &str, items: &[&str], change: impl Fn(&mut Config)) -> Self {
+        let mut net = Self {
+            nodes: Vec::new(),
+            configs: Vec::new(),
+            by_addr: BTreeMap::new(),
+            gone: BTreeSet::new(),
+            cut: false,
+            now: Time::from_millis(1000),
+            held_up: None,
+            hooks: Vec::new(),
+            here: BTreeMap::new(),
+            emptied: BTreeSet::new(),
+            overlaps: BTreeMap::new(),
+            events: Vec::new(),
+            left: BTreeSet::new(),
+            lifetimes: Vec::new(),
+        };
+        for me in ids.chars() {
+            let mut config = config(ids, me, items);
+            change(&mut config);
+            net.start(config);
+        }
+        net
+    }
+
+    /// Starts another node.
+    fn start(&mut self, config: Config) {
+        let config = Arc::new(config);
+        let index = self.nodes.len();
+        let start = Start { generation: 1, seed: [u8::try_from(index).expect("few"); 32], keys: None };
+        self.nodes.push(Node::new(Arc::clone(&config), start, self.now));
+        self.by_addr.insert(config.my().addr, index);
+        self.configs.push(config);
+        self.feed(index, Input::Timeout);
+    }
+
+    fn feed(&mut self, node: usize, input: Input<'_>) {
+        self.nodes[node].handle(input, self.now);
+        self.deliver(node);
+    }
+
+    fn adopt(&mut self, node: usize, config: Config) {
+        self.nodes[node].adopt(Arc::new(config), self.now);
+        self.deliver(node);
+    }
+
+    fn receiver(&self, addr: SocketAddr) -> Option<usize> {
+        self.by_addr.get(&addr).copied().filter(|at| !self.cut && !self.gone.contains(at))
+    }
+
+    /// Delivers all outputs of a node, and everything that follows from them.
+    fn deliver(&mut self, node: usize) {
+        let mut busy = VecDeque::from([node]);
+        while let Some(from) = busy.pop_front() {
+            while let Some(output) = self.nodes[from].poll_output() {
+                match output {
+                    Output::Datagram { to, data } => {
+                        let addr = self.configs[from].my().addr;
+                        if let Some(to) = self.receiver(to) {
+                            self.nodes[to].handle(Input::Datagram { from: addr, data: &data }, self.now);
+                            busy.push_back(to);
+                        }
+                    }
+                    Output::Stream { to, data } => {
+                        let Some(to) = self.receiver(to) else { continue };
+                        self.nodes[to].handle(Input::StreamRequest { conn: 7, data: &data }, self.now);
+                        busy.push_back(to);
+                        // This keeps its other messages in order.
+                        self.deliver_stream(from, to);
+                    }
+                    Output::Hook(call) => {
+                        let item = &self.configs[from].systems[call.item.system].items[call.item.item];
+                        self.hooks.push((from, call.action, item.name.clone(), call.reason));
+                        match &mut self.held_up {
+                            Some(waiting) => waiting.push((from, call, item.name.clone())),
+                            None => {
+                                let name = item.name.clone();
+                                self.end(from, &call, &name);
+                                busy.push_back(from);
+                            }
+                        }
+                    }
+                    Output::Refresh(call) => {
+                        self.lifetimes.push(call.lifetime.seconds);
+                        self.nodes[from].handle(Input::Refreshed { id: call.id, gone: Vec::new() }, self.now);
+                        busy.push_back(from);
+                    }
+                    Output::Config(config) => self.configs[from] = config,
+                    Output::Event(event) => self.events.push((from, event)),
+                    Output::Left => {
+                        self.left.insert(from);
+                        self.gone.insert(from);
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Brings the answer to a stream's request to its asker, and delivers the other outputs.
+    fn deliver_stream(&mut self, asker: usize, to: usize) {
+        let mut others = Vec::new();
+        while let Some(output) = self.nodes[to].poll_output() {
+            match output {
+                Output::StreamReply { data, .. } => {
+                    self.nodes[asker].handle(Input::StreamReply { data: &data }, self.now);
+                }
+                Output::Datagram { to: addr, data } => others.push((addr, data)),
+                Output::Event(event) => self.events.push((to, event)),
+                Output::Hook(call) => {
+                    let item = &self.configs[to].systems[call.item.system].items[call.item.item];
+                    let name = item.name.clone();
+                    self.hooks.push((to, call.action, name.clone(), call.reason));
+                    self.end(to, &call, &name);
+                }
+                Output::Config(config) => self.configs[to] = config,
+                _ => {}
+            }
+        }
+        let addr = self.configs[to].my().addr;
+        for (receiver, data) in others {
+            let Some(receiver) = self.receiver(receiver) else { continue };
+            self.nodes[receiver].handle(Input::Datagram { from: addr, data: &data }, self.now);
+            self.deliver(receiver);
+        }
+    }
+
+    /// Ends a hook successfully.
+    fn end(&mut self, node: usize, call: &HookCall, name: &str) {
+        let holders = self.here.entry(name.to_owned()).or_default();
+        match call.action {
+            HookAction::Alive => {
+                holders.insert(node);
+            }
+            HookAction::Down => {
+                if holders.remove(&node) && holders.is_empty() {
+                    self.emptied.insert(name.to_owned());
+                }
+            }
+            HookAction::Announce => {}
+        }
+        self.nodes[node].handle(Input::HookDone { hook: call.id, result: Ok(()) }, self.now);
+    }
+
+    /// Ends all hooks that wait. Later ones end at once.
+    fn release_hooks(&mut self) {
+        for (node, call, name) in self.held_up.take().unwrap_or_default() {
+            self.end(node, &call, &name);
+            self.deliver(node);
+        }
+    }
+
+    /// Lets time pass, and wakes each node when it wants to.
+    fn run(&mut self, span: Duration) {
+        let end = self.now + span;
+        loop {
+            let awake = (0..self.nodes.len()).filter(|node| !self.gone.contains(node));
+            let next = awake.filter_map(|node| Some((self.nodes[node].poll_timeout()?, node))).min();
+            let Some((at, node)) = next.filter(|(at, _)| *at <= end) else { break };
+            self.pass(at);
+            self.feed(node, Input::Timeout);
+        }
+        self.pass(end);
+    }
+
+    /// Sets the clock, and adds up how long items had two holders.
+    fn pass(&mut self, at: Time) {
+        let at = at.max(self.now);
+        for (name, holders) in &self.here {
+            if holders.len() > 1 {
+                *self.overlaps.entry(name.clone()).or_default() += at.since(self.now);
+            }
+        }
+        self.now = at;
+    }
+
+    /// Returns the hooks since the last call, without announcements, because every new member
+    /// causes some.
+    fn ran(&mut self) -> Vec<Ran> {
+        let all = std::mem::take(&mut self.hooks);
+        all.into_iter().filter(|(_, action, ..)| *action != HookAction::Announce).collect()
+    }
+
+    fn holders(&self, item: &str) -> Vec<usize> {
+        self.here.get(item).into_iter().flatten().copied().collect()
+    }
+
+    /// Returns the servers and items in the config that a node works with. Retired ones have a
+    /// cross.
+    fn names(&self, node: usize) -> (String, Vec<String>) {
+        let config = &self.configs[node];
+        let cross = |retired: bool| if retired { "+" } else { "" };
+        let servers = config.servers.iter().map(|server| format!("{}{}", server.id, cross(server.retired)));
+        let items = config.systems.iter().flat_map(|system| &system.items);
+        let items = items.map(|item| format!("{}{}", item.name, cross(item.retired)));
+        (servers.collect(), items.collect())
+    }
+
+    fn lives(&self, node: usize) -> Vec<Liveness> {
+        self.nodes[node].view().iter().map(|record| record.life).collect()
+    }
+
+    /// Returns the states of the items on this node, by name.
+    fn states(&self, node: usize) -> BTreeMap<String, ItemState> {
+        let status = self.nodes[node].status(self.now);
+        let own = |item: &crate::report::status::ItemStatus| {
+            let here = item.holders.iter().find(|holder| holder.server == self.configs[node].my().id);
+            here.map(|holder| (item.item.clone(), holder.state))
+        };
+        status.items.iter().filter_map(own).collect()
+    }
+}
+
+fn alive(node: usize, item: &str, reason: Reason) -> Ran {
+    (node, HookAction::Alive, item.to_owned(), reason)
+}
+
+fn down(node: usize, item: &str, reason: Reason) -> Ran {
+    (node, HookAction::Down, item.to_owned(), reason)
+}
+
+#[test]
+fn an_item_comes_and_the_others_are_not_touched() {
+    let mut net = AdoptionNet::new("ab", &["x", "y"], |_| {});
+    net.run(SECOND);
+    net.ran();
+    net.events.clear();
+    net.adopt(0, config("ab", 'a', &["x", "y", "z"]));
+    net.run(MS(300));
+    net.adopt(1, config("ab", 'b', &["x", "y", "z"]));
+    net.run(SECOND);
+    assert_eq!(net.ran(), [alive(0, "z", Reason::Home)]);
+    let what = "item test/z added".to_owned();
+    let told: Vec<_> =
+        net.events.iter().filter(|(_, event)| matches!(event, Event::ConfigChanged { .. })).collect();
+    assert_eq!(
+        told,
+        [&(0, Event::ConfigChanged { what: what.clone() }), &(1, Event::ConfigChanged { what })]
+    );
+    assert_eq!((net.holders("x"), net.holders("y"), net.holders("z")), (vec![0], vec![1], vec![0]));
+    assert!(net.nodes.iter().all(|node| node.status(net.now).healthy()));
+}
+
+#[test]
+fn an_item_that_is_held_goes_once_and_is_forgotten() {
+    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    net.run(SECOND);
+    net.ran();
+    // The first change is on another server. It keeps the item, because the holder states it.
+    net.adopt(0, config("abc", 'a', &["x", "z"]));
+    assert_eq!(net.names(0).1, ["x", "z", "y+"]);
+    net.held_up = Some(Vec::new());
+    net.adopt(1, config("abc", 'b', &["x", "z"]));
+    net.adopt(2, config("abc", 'c', &["x", "z"]));
+    net.run(MS(200));
+    assert_eq!(net.names(2).1, ["x", "z", "y+"]);
+    assert!(net.ran().contains(&down(1, "y", Reason::Removed)));
+    net.release_hooks();
+    net.run(12 * SECOND);
+    for node in 0..3 {
+        assert_eq!(net.names(node).1, ["x", "z"], "{node}");
+        assert!(net.nodes[node].status(net.now).healthy());
+    }
+
+    // The list is shorter, so the third item is the second one.
+    assert_eq!((net.holders("x"), net.holders("y"), net.holders("z")), (vec![0], vec![], vec![1]));
+    assert!(!net.ran().iter().any(|(.., name, _)| name == "y"), "it went once");
+}
+
+#[test]
+fn what_is_taken_out_and_put_back_at_once_stays() {
+    let mut net = AdoptionNet::new("ab", &["x"], |_| {});
+    net.run(SECOND);
+    net.ran();
+    net.held_up = Some(Vec::new());
+    net.adopt(0, config("ab", 'a', &["y"]));
+    // The item is wanted again while its down hook runs.
+    assert!(net.ran().contains(&down(0, "x", Reason::Removed)));
+    net.adopt(0, config("ab", 'a', &["y", "x"]));
+    net.adopt(1, config("ab", 'b', &["y", "x"]));
+    net.release_hooks();
+    net.run(12 * SECOND);
+    assert_eq!((net.holders("x"), net.holders("y")), (vec![1], vec![0]));
+    assert_eq!(net.names(0).1, ["y", "x"]);
+    // One item leaves in the same change in which another one comes.
+    net.ran();
+    for (node, me) in ['a', 'b'].into_iter().enumerate() {
+        net.adopt(node, config("ab", me, &["z", "x"]));
+    }
+    net.run(SECOND);
+    let ran = net.ran();
+    assert_eq!(ran, [alive(0, "z", Reason::Home), down(0, "y", Reason::Removed)]);
+}
+
+/// Another order of systems, servers and items changes nothing.
+#[test]
+fn another_order_touches_nothing() {
+    let prefer = |config: &mut Config| {
+        config.systems.push(System { name: "second".into(), ..config.systems[0].clone() });
+        config.systems[1].items = vec![Item::plain("second", "s"), Item::plain("second", "t")];
+        for server in config.servers.iter_mut() {
+            server.systems = vec![0, 1];
+        }
+        for (at, item) in config.systems.iter_mut().flat_map(|system| &mut system.items).enumerate() {
+            item.prefer = Some(at % 3);
+        }
+    };
+    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], prefer);
+    net.run(2 * SECOND);
+    net.ran();
+    net.events.clear();
+    let before: Vec<_> = (0..3).map(|node| sorted(&net, node)).collect();
+    let mut random = StdRng::seed_from_u64(5);
+    for _ in 0..20 {
+        let seed = random.random();
+        for node in 0..3 {
+            let mut config = (*net.configs[node]).clone();
+            shuffle(&mut config, seed);
+            net.adopt(node, config);
+            net.run(MS(random.random_range(0..400)));
+        }
+    }
+    net.run(5 * SECOND);
+    assert_eq!(net.hooks, [], "not even announced");
+    let quiet = |event: &Event| matches!(event, Event::ConfigChanged { .. } | Event::ConfigDiffers { .. });
+    assert_eq!(net.events.iter().find(|(_, event)| !quiet(event)), None);
+    let after: Vec<_> = (0..3).map(|node| sorted(&net, node)).collect();
+    assert_eq!(before, after);
+}
+
+/// Puts everything into another order, which depends only on the seed.
+fn shuffle(config: &mut Config, seed: u64) {
+    let mut random = StdRng::seed_from_u64(seed);
+    let me = config.my().id.clone();
+    let mut ids: Vec<_> = config.servers.iter().map(|server| server.id.clone()).collect();
+    ids.sort();
+    ids.shuffle(&mut random);
+    let place = |id: &String| ids.iter().position(|known| known == id).expect("known");
+    let before: Vec<_> = config.servers.iter().map(|server| server.id.clone()).collect();
+    let moved = |at: usize| place(&before[at]);
+    config.servers.sort_by_key(|server| place(&server.id));
+    config.me = place(&me);
+    config.voters = config.voters.iter().map(|voter| moved(*voter)).collect();
+    config.voters.sort_unstable();
+    for item in config.systems.iter_mut().flat_map(|system| &mut system.items) {
+        item.prefer = item.prefer.map(moved);
+    }
+    let mut names: Vec<_> = config.systems.iter().map(|system| system.name.clone()).collect();
+    names.sort();
+    names.shuffle(&mut random);
+    let system = |name: &String| names.iter().position(|known| known == name).expect("known");
+    let before: Vec<_> = config.systems.iter().map(|system| system.name.clone()).collect();
+    config.systems.sort_by_key(|spec| system(&spec.name));
+    for server in config.servers.iter_mut() {
+        server.systems = server.systems.iter().map(|at| system(&before[*at])).collect();
+        server.systems.sort_unstable();
+    }
+    for spec in &mut config.systems {
+        spec.items.sort_by(|a, b| a.name.cmp(&b.name));
+        spec.items.shuffle(&mut random);
+    }
+}
+
+/// Returns the status in a fixed order, without the parts that change with time.
+fn sorted(net: &AdoptionNet, node: usize) -> (Vec<String>, Vec<String>) {
+    let status = net.nodes[node].status(net.now);
+    let mut members: Vec<_> = status
+        .members
+        .iter()
+        .map(|member| format!("{} {} {:?} {}", member.id, member.address, member.state, member.generation))
+        .collect();
+    let mut items: Vec<_> = status
+        .items
+        .iter()
+        .map(|item| {
+            let held = item.holders.iter().map(|holder| (&holder.server, holder.state));
+            format!("{} {} {:?} {:?}", item.system, item.item, item.wanted, held.collect::<Vec<_>>())
+        })
+        .collect();
+    members.sort();
+    items.sort();
+    (members, items)
+}
+
+#[test]
+fn what_hooks_see_of_an_item_goes_as_it_was_and_comes_as_it_is() {
+    let mut net = AdoptionNet::new("ab", &["x", "y", "z"], |_| {});
+    net.run(SECOND);
+    net.ran();
+    let own = || Some(serde_json::Map::from_iter([("port".to_owned(), 7.into())]));
+    let changed = |me| {
+        let mut config = config("ab", me, &["x", "y", "z"]);
+        config.systems[0].items[0].own = own();
+        config
+    };
+    net.held_up = Some(Vec::new());
+    net.adopt(0, changed('a'));
+    net.adopt(1, changed('b'));
+    assert_eq!(net.ran(), [down(0, "x", Reason::Redefined)]);
+    assert_eq!(net.configs[0].systems[0].items[0].own, None, "its down hook sees what it was");
+    assert_eq!(net.configs[1].systems[0].items[0].own, own(), "nothing is here that could be otherwise");
+    net.release_hooks();
+    net.run(SECOND);
+    assert_eq!(net.ran(), [alive(0, "x", Reason::Failback)]);
+    assert_eq!(net.configs[0].systems[0].items[0].own, own());
+    assert_eq!(net.holders("x"), [0]);
+
+    // A setting of the whole system changes all items that are here. New items wait until those are
+    // released.
+    let with = |me, items: &[&str]| {
+        let mut config = config("ab", me, items);
+        config.systems[0].items[0].own = own();
+        config.systems[0].config.insert("dir".into(), "/srv".into());
+        config
+    };
+    net.held_up = Some(Vec::new());
+    net.adopt(0, with('a', &["x", "y", "z", "q", "r"]));
+    let mut ran = net.ran();
+    ran.sort_by(|a, b| a.2.cmp(&b.2));
+    assert_eq!(ran, [down(0, "x", Reason::Redefined), down(0, "z", Reason::Redefined)]);
+    assert!(net.configs[0].systems[0].config.is_empty());
+    net.adopt(1, with('b', &["x", "y", "z", "q", "r"]));
+    net.release_hooks();
+    net.run(12 * SECOND);
+    assert!(net.configs.iter().all(|config| config.systems[0].config.contains_key("dir")));
+    let mut ran: Vec<_> = net.ran().into_iter().map(|(node, action, name, _)| (node, action, name)).collect();
+    ran.sort_by(|a, b| (a.0, &a.2).cmp(&(b.0, &b.2)));
+    let came = |node, name: &str| (node, HookAction::Alive, name.to_owned());
+    let went = |node, name: &str| (node, HookAction::Down, name.to_owned());
+    assert_eq!(ran, [came(0, "r"), came(0, "x"), came(0, "z"), came(1, "q"), went(1, "y"), came(1, "y")]);
+    assert!(net.nodes.iter().all(|node| node.status(net.now).healthy()));
+}
+
+/// A new `on_daemon_death` applies to addresses that are up, with and without a limit.
+#[test]
+fn addresses_that_are_up_hear_how_long_they_outlive_their_daemon() {
+    let with = |orphan| {
+        move |config: &mut Config| {
+            (config.systems[0].release, config.systems[0].orphan) = (ReleaseMechanism::Kernel, orphan);
+        }
+    };
+    let mut net = AdoptionNet::new("abc", &["x"], with(None));
+    net.run(3 * SECOND);
+    assert_eq!((net.holders("x"), &net.lifetimes[..]), (vec![0], &[][..]));
+    for (orphan, seconds) in [(Some(60 * SECOND), 60), (None, Lifetime::FOREVER)] {
+        let mut changed = config("abc", 'a', &["x"]);
+        with(orphan)(&mut changed);
+        net.adopt(0, changed);
+        net.run(SECOND);
+        assert_eq!(net.lifetimes.last(), Some(&seconds));
+    }
+}
+
+/// Two hosts with one hardware address answer alike, so a dead daemon must not leave one behind.
+#[test]
+fn an_address_with_its_own_hardware_address_outlives_its_daemon_for_a_moment_only() {
+    let with = |mac| {
+        move |config: &mut Config| {
+            let mut ip = IpItem::parse("10.0.0.9", &Interface::Auto).expect("an address");
+            ip.parts[0].mac = mac;
+            let system = &mut config.systems[0];
+            (system.release, system.orphan) = (ReleaseMechanism::Kernel, Some(60 * SECOND));
+            system.items[0].ip = Some(ip);
+            config.lease = MS(1600);
+        }
+    };
+    for (mac, seconds) in [(None, 60), (Some([0, 0, 0x5e, 0, 1, 7]), 2)] {
+        let mut net = AdoptionNet::new("abc", &["x"], with(mac));
+        net.run(30 * SECOND);
+        assert_eq!((net.holders("x"), net.lifetimes.last()), (vec![0], Some(&seconds)));
+        assert!(net.lifetimes.iter().all(|given| *given == seconds), "{:?}", net.lifetimes);
+    }
+}
+
+#[test]
+fn a_server_comes_and_gets_its_share() {
+    let mut net = AdoptionNet::new("ab", &["x", "y", "z"], |_| {});
+    net.run(SECOND);
+    net.ran();
+    net.adopt(0, config("abc", 'a', &["x", "y", "z"]));
+    net.run(MS(100));
+    net.adopt(1, config("abc", 'b', &["x", "y", "z"]));
+    net.start(config("abc", 'c', &["x", "y", "z"]));
+    net.run(12 * SECOND);
+    assert_eq!(net.holders("z"), [2]);
+    let ran: Vec<_> = net.ran().into_iter().map(|(node, action, name, _)| (node, action, name)).collect();
+    assert_eq!(ran, [(2, HookAction::Alive, "z".to_owned()), (0, HookAction::Down, "z".to_owned())]);
+    for node in 0..3 {
+        assert_eq!(net.lives(node), [Liveness::Up; 3]);
+        assert!(net.nodes[node].status(net.now).healthy());
+    }
+}
+
+#[test]
+fn a_server_goes_with_its_items_handed_over() {
+    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    net.run(SECOND);
+    net.ran();
+    let items = &["x", "y", "z"];
+    net.adopt(0, config("ab", 'a', items));
+    assert_eq!(net.names(0).0, "abc+");
+    net.run(3 * SECOND);
+    // The third server does not know of its removal yet, so it keeps its items.
+    net.adopt(1, config("ab", 'b', items));
+    net.run(3 * SECOND);
+    assert_eq!(net.ran(), []);
+    assert_eq!(net.names(1).0, "abc+");
+    net.adopt(2, without("ab", 'c', items));
+    assert!(net.events.contains(&(2, Event::Outcast)));
+    net.run(3 * SECOND);
+    assert_eq!(net.left, BTreeSet::from([2]));
+    assert_eq!(net.holders("z"), [0]);
+    let ran: Vec<_> = net.ran().into_iter().map(|(node, action, name, _)| (node, action, name)).collect();
+    assert_eq!(
+        ran,
+        [(0, HookAction::Alive, "z".to_owned()), (2, HookAction::Down, "z".to_owned())],
+        "the successor comes before it goes"
+    );
+    for node in 0..2 {
+        assert_eq!(net.names(node).0, "ab");
+        assert_eq!(net.lives(node), [Liveness::Up; 2]);
+        assert!(net.nodes[node].status(net.now).healthy());
+    }
+}
+
+#[test]
+fn a_server_that_goes_and_is_silent_is_given_up() {
+    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    net.run(SECOND);
+    net.ran();
+    net.gone.insert(2);
+    for (node, me) in ['a', 'b'].into_iter().enumerate() {
+        net.adopt(node, config("ab", me, &["x", "y", "z"]));
+    }
+    assert!(net.names(0).0 == "abc+" && net.ran().is_empty(), "what it has counts as held");
+    let patience = net.nodes[0].parts.base.cx.startup_grace() + net.configs[0].timing.ping_timeout;
+    net.run(patience + SECOND);
+    assert_eq!((net.names(0).0.as_str(), net.names(1).0.as_str()), ("ab", "ab"));
+    assert_eq!(net.ran(), [alive(0, "z", Reason::Failback)]);
+}
+
+#[test]
+fn a_change_during_a_case_does_not_stop_it() {
+    let mut net = AdoptionNet::new("abcd", &["x", "y", "z", "w"], |_| {});
+    net.run(SECOND);
+    net.gone.insert(3);
+    while net.nodes[0].parts.base.members.cases.is_empty() {
+        net.run(MS(5));
+    }
+    net.ran();
+    for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+        // The accused server has another position in this config.
+        net.adopt(node, config("dabc", me, &["v", "x", "y", "z", "w"]));
+    }
+    assert_eq!(net.nodes[0].parts.base.members.cases.keys().copied().collect::<Vec<_>>(), [0]);
+    net.run(SECOND);
+    for node in 0..3 {
+        assert_eq!(net.lives(node), [Liveness::Down, Liveness::Up, Liveness::Up, Liveness::Up]);
+    }
+
+    // Its items are taken over, and every item has one holder in the end.
+    net.run(12 * SECOND);
+    net.here.values_mut().for_each(|holders| {
+        holders.remove(&3);
+    });
+    for item in ["v", "x", "y", "z", "w"] {
+        assert_eq!(net.holders(item).len(), 1, "{item}");
+    }
+}
+
+#[test]
+fn a_hook_that_runs_ends_and_then_the_item_goes() {
+    let mut net = AdoptionNet::new("ab", &[], |_| {});
+    net.run(SECOND);
+    net.held_up = Some(Vec::new());
+    net.adopt(0, config("ab", 'a', &["x"]));
+    net.adopt(1, config("ab", 'b', &["x"]));
+    assert_eq!(net.ran(), [alive(0, "x", Reason::Home)]);
+    net.adopt(0, config("ab", 'a', &[]));
+    net.adopt(1, config("ab", 'b', &[]));
+    net.run(MS(100));
+    assert_eq!(net.names(0).1, ["x+"]);
+    assert_eq!(net.ran(), []);
+    net.release_hooks();
+    assert_eq!(net.ran(), [down(0, "x", Reason::Removed)]);
+    net.run(MS(500));
+    assert!(net.names(0).1.is_empty() && net.names(1).1.is_empty());
+}
+
+#[test]
+fn a_drain_and_a_departure_outlive_a_change() {
+    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    net.run(SECOND);
+    net.feed(0, Input::Command { asker: 1, command: Command::Drain { server: "b".into() } });
+    net.run(SECOND);
+    assert!(net.holders("y") != [1]);
+    net.ran();
+    for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+        let mut config = config("cba", me, &["x", "y", "z", "w"]);
+        for (item, home) in config.systems[0].items.iter_mut().zip([2, 1, 0, 1]) {
+            item.prefer = Some(home);
+        }
+        net.adopt(node, config);
+    }
+    net.run(2 * SECOND);
+    assert!(
+        net.nodes.iter().all(|node| node.parts.base.gossip.is_drained(&node.parts.base.cx, 1)),
+        "b stands where it stood"
+    );
+    assert!(net.holders("w") != [1] && net.holders("w").len() == 1);
+    net.held_up = Some(Vec::new());
+    net.feed(0, Input::Leave);
+    for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+        net.adopt(node, config("abc", me, &["x", "y", "z", "w", "v"]));
+    }
+    net.release_hooks();
+    net.run(5 * SECOND);
+    assert_eq!(net.left, BTreeSet::from([0]));
+    for item in ["x", "y", "z", "w", "v"] {
+        assert_eq!(net.holders(item), [2], "{item}");
+    }
+}
+
+fn dropped(config: &mut Config) {
+    config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Drop);
+}
+
+/// R9: after a change of the voters, no server gets a new lease for a while, and every holder keeps
+/// its own.
+#[test]
+fn with_other_voters_leases_go_on_and_new_ones_wait() {
+    let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
+    net.run(8 * SECOND);
+    assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
+    net.ran();
+    let with = |me| {
+        let mut config = config("abcd", me, &["x", "y", "z"]);
+        dropped(&mut config);
+        config.systems[0].items[2].prefer = Some(2);
+        config
+    };
+    for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+        net.adopt(node, with(me));
+        net.run(MS(50));
+    }
+    net.start(with('d'));
+    let began = net.now;
+    while net.holders("z").is_empty() {
+        net.run(MS(50));
+        assert!(net.now.since(began) < 10 * SECOND);
+    }
+    let waited = net.now.since(began);
+    let quarantine = crate::rules::lease::quarantine_duration(net.configs[0].lease);
+    assert!(waited > quarantine - MS(300) && waited < quarantine + SECOND, "{waited:?} {quarantine:?}");
+    assert_eq!(net.ran(), [alive(2, "z", Reason::Home)], "nothing else moved");
+    assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
+}
+
+/// A planned move waits until the next holder can get its lease.
+#[test]
+fn no_leased_item_is_released_while_other_voters_grant_nothing() {
+    let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
+    net.run(8 * SECOND);
+    assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
+    // Without b, x belongs on c. The last server changes a moment later.
+    for (node, me) in [(0, 'a'), (2, 'c')] {
+        let mut config = config("ac", me, &["x", "y"]);
+        dropped(&mut config);
+        config.systems[0].items[0].prefer = Some(1);
+        net.adopt(node, config);
+        net.run(MS(300));
+    }
+    let began = net.now;
+    let mut missed = Duration::ZERO;
+    while net.holders("x") != [2] {
+        missed += if net.holders("x").is_empty() { MS(10) } else { Duration::ZERO };
+        net.run(MS(10));
+        assert!(net.now.since(began) < 15 * SECOND);
+    }
+    assert!(missed < MS(200), "{missed:?}");
+}
+
+/// A server gets another name: the new one is in the config, at the same address, before any daemon
+/// runs under it.
+#[test]
+fn a_server_with_a_new_name_keeps_its_items_until_others_have_them() {
+    let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
+    net.run(SECOND);
+    assert_eq!(net.holders("x"), [0]);
+    let renamed = |mut config: Config| {
+        let new = config.servers.iter().position(|server| server.id == "d").expect("it is named");
+        config.servers[new].addr.set_port(2200);
+        config
+    };
+    net.emptied.clear();
+    for (node, me) in [(1, 'b'), (2, 'c')] {
+        net.adopt(node, renamed(config("dbc", me, &["x", "y", "z"])));
+    }
+    net.adopt(0, renamed(without("dbc", 'a', &["x", "y", "z"])));
+    net.run(10 * SECOND);
+    assert_eq!(net.left, BTreeSet::from([0]));
+    assert!(net.holders("x") == [1] || net.holders("x") == [2], "{:?}", net.holders("x"));
+    assert!(net.emptied.is_empty(), "{:?}", net.emptied);
+    assert!(!net.events.iter().any(|(_, event)| matches!(event, Event::DuplicateId { .. })));
+}
+
+/// A cloud routes an address to the host that asked last.
+#[test]
+fn after_two_had_an_item_the_script_of_the_one_that_keeps_it_runs_again() {
+    let ran = |alive: &str| {
+        let mut net = AdoptionNet::new("ab", &["x"], |config| {
+            config.systems[0].alive = alive.to_owned();
+            config.systems[0].items[0].policy.isolated = IsolationPolicy::Take;
+        });
+        net.run(SECOND);
+        net.ran();
+        net.cut = true;
+        net.run(5 * SECOND);
+        net.cut = false;
+        net.run(5 * SECOND);
+        assert_eq!(net.holders("x"), [0]);
+        let split: Vec<_> = net.ran().into_iter().map(|(node, action, ..)| (node, action)).collect();
+        let kept = |net: &mut AdoptionNet| {
+            let events = std::mem::take(&mut net.events).into_iter();
+            let kept = events.filter(|(_, event)| matches!(event, Event::Kept { .. }));
+            kept.map(|(node, _)| node).collect::<Vec<_>>()
+        };
+        assert_eq!(kept(&mut net), [0]);
+        // A planned move runs each hook once.
+        net.feed(0, Input::Command { asker: 1, command: Command::Drain { server: "a".to_owned() } });
+        net.run(5 * SECOND);
+        let moved: Vec<_> = net.ran().into_iter().map(|(node, action, ..)| (node, action)).collect();
+        assert_eq!(moved, [(1, HookAction::Alive), (0, HookAction::Down)]);
+        assert_eq!(kept(&mut net), [] as [usize; 0]);
+        split
+    };
+    let taken = [(1, HookAction::Alive), (1, HookAction::Down)];
+    assert_eq!(ran("memory_up"), taken);
+    assert_eq!(ran("elastic_ip"), [taken[0], taken[1], (0, HookAction::Alive)]);
+}
+
+/// Leases are renewed in time, even if the next ones are much longer or shorter.
+#[test]
+fn other_lengths_of_leases_move_nothing() {
+    let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
+    net.run(8 * SECOND);
+    net.ran();
+    for seconds in [60, 3, 30, 4] {
+        for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+            let mut config = config("abc", me, &["x", "y"]);
+            dropped(&mut config);
+            config.lease = seconds * SECOND;
+            net.adopt(node, config);
+            net.run(MS(50));
+        }
+        net.run(10 * SECOND);
+        assert_eq!(net.ran(), [], "{seconds} s");
+    }
+}
+
+/// A leased item that leaves the config is released first, so that it can come back at once.
+#[test]
+fn a_leased_item_is_released_before_it_is_forgotten() {
+    let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
+    net.run(8 * SECOND);
+    net.ran();
+    let with = |me, items: &[&str]| {
+        let mut config = config("abc", me, items);
+        dropped(&mut config);
+        config
+    };
+    for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+        net.adopt(node, with(me, &["x"]));
+    }
+    net.run(SECOND);
+    assert_eq!(net.ran(), [down(1, "y", Reason::Removed)]);
+    for node in 0..3 {
+        assert_eq!(net.names(node).1, ["x"]);
+    }
+    for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+        net.adopt(node, with(me, &["x", "y"]));
+    }
+    net.run(SECOND);
+    assert_eq!(net.ran(), [alive(1, "y", Reason::Home)], "no promise of it is left");
+}
+
+/// If the policy for isolation changes, items stay, and only their leases begin or end.
+#[test]
+fn another_way_in_isolation_moves_nothing() {
+    for release in [ReleaseMechanism::Hook, ReleaseMechanism::Kernel] {
+        let with = |me, isolated| {
+            let mut config = config("abc", me, &["x", "y"]);
+            config.systems[0].release = release;
+            config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = isolated);
+            config
+        };
+        let mut net = AdoptionNet::new("abc", &["x", "y"], |config| config.systems[0].release = release);
+        // One second after the start, voters promise nothing yet.
+        for (wait, isolated) in [
+            (SECOND, IsolationPolicy::Drop),
+            (10 * SECOND, IsolationPolicy::Keep),
+            (10 * SECOND, IsolationPolicy::Drop),
+            (10 * SECOND, IsolationPolicy::Take),
+        ] {
+            net.run(wait);
+            net.ran();
+            for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+                net.adopt(node, with(me, isolated));
+                net.run(MS(300));
+            }
+            net.run(10 * SECOND);
+            assert_eq!(net.ran(), [], "{release:?} {isolated:?}");
+            assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
+            let lease = net.nodes[0].status(net.now).items[0].lease_ms;
+            assert_eq!(lease.is_some_and(|left| left > 0), isolated == IsolationPolicy::Drop, "{lease:?}");
+        }
+    }
+}
+
+/// An item that has just become "drop" is released if no majority grants a lease.
+#[test]
+fn what_becomes_drop_where_nobody_grants_a_lease_goes() {
+    let mut net = AdoptionNet::new("abc", &["x", "y"], |_| {});
+    net.run(8 * SECOND);
+    net.ran();
+    net.cut = true;
+    let mut changed = config("abc", 'a', &["x", "y"]);
+    dropped(&mut changed);
+    net.adopt(0, changed);
+    net.run(2 * SECOND);
+    assert_eq!(net.ran(), [down(0, "x", Reason::LeaseLost)], "as soon as it sees no quorum");
+}
+
+#[test]
+fn checks_that_stay_the_same_go_on_and_others_begin() {
+    let check = |name: &str| -> Check { testing::check(CheckKind::Lua { script: name.into() }) };
+    let mut net = AdoptionNet::new("ab", &["x", "y"], |config| {
+        config.systems[0].items[0].checks = vec![check("one")];
+    });
+    net.run(SECOND);
+    let probes = |net: &AdoptionNet| -> Vec<_> { net.nodes[0].status(net.now).items };
+    for (node, me) in ['a', 'b'].into_iter().enumerate() {
+        let mut config = config("ab", me, &["y", "x"]);
+        config.systems[0].items[1].checks = vec![check("two"), check("one")];
+        config.systems[0].items.iter_mut().zip([1, 0]).for_each(|(item, home)| item.prefer = Some(home));
+        net.adopt(node, config);
+    }
+    let items = probes(&net);
+    let since: Vec<_> = items[1].checks.iter().map(|check| check.since_ms).collect();
+    assert!(since[0] == 0 && since[1] >= 1000, "{since:?}");
+    net.run(SECOND);
+    assert_eq!(
+        net.nodes[0].parts.items.health_of(crate::base::id::ItemRef { system: 0, item: 1 }).count(),
+        2
+    );
+}
+
+/// A whole system is added, and then removed with its items.
+#[test]
+fn a_system_comes_and_goes() {
+    let mut net = AdoptionNet::new("ab", &["x"], |_| {});
+    net.run(SECOND);
+    net.ran();
+    let with = |me, second: bool| {
+        let mut config = config("ab", me, &["x"]);
+        if second {
+            let items = vec![Item::plain("second", "s"), Item::plain("second", "t")];
+            config.systems.insert(0, System { name: "second".into(), items, ..config.systems[0].clone() });
+            config.servers.iter_mut().for_each(|server| server.systems = vec![0, 1]);
+        }
+        config
+    };
+    for (node, me) in ['a', 'b'].into_iter().enumerate() {
+        net.adopt(node, with(me, true));
+    }
+    net.run(SECOND);
+    assert_eq!(net.ran(), [alive(0, "s", Reason::Home), alive(1, "t", Reason::Home)]);
+    net.held_up = Some(Vec::new());
+    for (node, me) in ['a', 'b'].into_iter().enumerate() {
+        net.adopt(node, with(me, false));
+    }
+    assert_eq!(net.ran(), [down(0, "s", Reason::Removed), down(1, "t", Reason::Removed)]);
+    let names: Vec<_> = net.configs[0].systems.iter().map(|system| system.name.as_str()).collect();
+    assert_eq!(names, ["test", "second"]);
+    assert!(net.configs[0].my().systems == [0, 1], "whoever has something of it takes part in it");
+    net.release_hooks();
+    net.run(SECOND);
+    assert!(net.configs.iter().all(|config| config.systems.len() == 1 && config.my().systems == [0]));
+    assert_eq!(net.states(0), BTreeMap::from([("x".to_owned(), ItemState::Active)]));
+    assert_eq!(net.overlaps, BTreeMap::new());
+}

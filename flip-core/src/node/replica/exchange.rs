@@ -1,0 +1,511 @@
+//! The comparison of two replicas. Servers send each other briefs of their catalogs. If two of them
+//! differ, each server fetches the records in the differing buckets, by stream and in pages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::base::event::Event;
+use crate::base::id::ShortId;
+use crate::base::time::Time;
+use crate::base::{limits, quorum};
+use crate::catalog::disk::size_of_entry;
+use crate::catalog::{BUCKETS, Catalog, CatalogDigest, CatalogEntry, CatalogKey, FileLayer, bucket};
+use crate::node::channel::ctx::Ctx;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::{Replica, ReplicaManager};
+use crate::wire::message::{CatalogExchange, EntriesAck, EntriesPush, Message};
+
+/// Time after which a question without an answer is asked again.
+const PULL_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Number of times that a question is asked.
+const MAX_PULL_ATTEMPTS: u32 = 4;
+
+/// Pause before a comparison begins.
+const PULL_DELAY: Duration = Duration::from_millis(30);
+
+/// Longest time that a comparison waits for the disk.
+const PULL_DISK_BUSY_DELAY: Duration = Duration::from_secs(1);
+
+/// Shortest pause between the beginnings of two comparisons.
+const MIN_PULL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The bucket and key after which a page begins; none for the first page.
+type PageCursor = Option<(u16, Option<CatalogKey>)>;
+
+/// The comparisons that are under way or due.
+#[derive(Default)]
+pub(crate) struct PullSchedule {
+    in_flight: Option<PullRequest>,
+    /// When the last comparison began.
+    last_started: Option<Time>,
+    /// Servers to compare with, and when.
+    scheduled: BTreeMap<ShortId, Time>,
+    /// Servers whose last comparison brought no new record, with the hashes of the records here and
+    /// there. A removal that only one of the two has forgotten remains a difference until both may
+    /// forget it.
+    fruitless: BTreeMap<ShortId, (u64, u64)>,
+    /// True if comparisons go through all records, because this disk is old and may have some that
+    /// were removed.
+    needs_full_sync: bool,
+    /// The number of questions so far.
+    request_count: u64,
+    /// For each server, an entry that it has and that cannot be merged here, because it is older
+    /// than the floor.
+    pub(super) unmergeable: BTreeMap<ShortId, CatalogKey>,
+}
+
+/// A question that waits for its answer.
+struct PullRequest {
+    server: ShortId,
+    /// The value of [`CatalogExchange::asker`] in the question and its answer. Only this tells whether an
+    /// answer is a difference or a full list, and which page of it.
+    id: u64,
+    after: PageCursor,
+    /// Some if the comparison goes through all records.
+    full: Option<FullSyncProgress>,
+    sent_at: Time,
+    tries: u32,
+}
+
+/// The pages so far of the list of all records of another server.
+struct FullSyncProgress {
+    keys: BTreeSet<CatalogKey>,
+    /// The lowest floor of these pages; zero if one came from an incomplete catalog.
+    floor: u64,
+}
+
+impl PullSchedule {
+    /// Returns when the next question is due. While the disk is busy, a new comparison waits,
+    /// because it would bring the same records again.
+    pub(crate) fn due(&self, busy: bool) -> Option<Time> {
+        match &self.in_flight {
+            Some(asked) => Some(asked.sent_at + PULL_TIMEOUT),
+            None => {
+                let first = self.scheduled.values().min().map(|at| *at + disk_busy_delay(busy))?;
+                Some(self.last_started.map_or(first, |last| first.max(last + MIN_PULL_INTERVAL)))
+            }
+        }
+    }
+
+    /// Returns whether only a part of the pages of an answer is here.
+    pub(crate) fn is_between_pages(&self) -> bool {
+        self.in_flight.as_ref().is_some_and(|asked| asked.after.is_some())
+    }
+}
+
+/// Returns how long a comparison waits for the disk.
+const fn disk_busy_delay(busy: bool) -> Duration {
+    if busy { PULL_DISK_BUSY_DELAY } else { Duration::ZERO }
+}
+
+impl ReplicaManager {
+    /// Returns the brief as a message; none in a node without a catalog.
+    pub(crate) fn digest_message(&self) -> Option<Message> {
+        self.catalog_digest().map(Message::Catalog)
+    }
+
+    /// Sends the brief to all servers that are up, unless the cluster is too large for that.
+    pub(crate) fn broadcast_digest(&mut self, base: &mut LowerLayers) {
+        let Some(brief) = self.digest_message() else { return };
+        // In a large cluster, the brief travels with the digests.
+        if base.members.is_full_mesh(&base.cx) {
+            for server in base.members.up_others(&base.cx) {
+                base.cx.send(server, &brief);
+            }
+        }
+    }
+
+    /// Compares another server's catalog with this one, and asks for its records if they differ.
+    pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, brief: CatalogDigest) {
+        self.record_address_changes(base, server);
+        let short = base.cx.config.servers[server].short;
+        let Some(replica) = &mut self.replica else { return };
+        let own = replica.catalog.digest();
+        let ranks = (replica.catalog.file().rank(), (brief.version, brief.file != 0));
+        let mut events = Vec::new();
+        if ranks.0 == ranks.1 && own.file != brief.file {
+            if replica.catalog.record_file_conflict(short, brief.file) {
+                replica.conflict_count += 1;
+                events.push(Event::CatalogConflict { server, version: brief.version });
+            }
+        } else {
+            replica.catalog.clear_file_conflict(short);
+        }
+        let is_same = own.records == brief.records;
+        replica.has_synced |= is_same && brief.complete;
+        if replica.catalog.is_complete() && brief.floor > replica.known_count() {
+            // All servers knew everything up to the floor, and this disk does not. So it is older,
+            // like that of a machine that went back to a snapshot.
+            replica.set_complete(false);
+            replica.pulls.needs_full_sync = true;
+            // An answer on its way would be a difference, which does not show what was removed.
+            replica.pulls.in_flight.take_if(|asked| asked.full.is_none());
+        }
+        // If nobody has ever changed anything, nothing can be missing.
+        let untouched = replica.catalog.is_empty() && own.floor.max(brief.floor) == 0;
+        if own.records == brief.records && (untouched || !brief.complete) {
+            replica.matching_incomplete.insert(short);
+            if replica.matching_incomplete.len() + 1 >= quorum::majority(self.adoption.wanted.servers.len()) {
+                replica.set_complete(true);
+            }
+        } else {
+            replica.matching_incomplete.remove(&short);
+        }
+        if brief.floor > own.floor && replica.catalog.is_complete() {
+            if is_same || replica.catalog.has_history_up_to(brief.floor) {
+                // The sender has seen that all servers know everything up to its floor.
+                replica.catalog.raise_floor(brief.floor);
+            } else {
+                // This catalog began anew when a majority had lost its disks.
+                replica.set_complete(false);
+            }
+        }
+        let (newer, mut stored) = (ranks.1 > ranks.0, false);
+        let idle = replica.pulls.fruitless.get(&short) == Some(&(own.records, brief.records));
+        let has_list = replica.pulls.needs_full_sync && brief.complete;
+        let worth_asking =
+            newer || has_list || !is_same && !idle || replica.catalog.should_fetch_file_of(short);
+        if own.records == brief.records && ranks.0 == ranks.1 {
+            replica.out_of_sync.remove(&short);
+            replica.pulls.scheduled.remove(&short);
+            replica.pulls.unmergeable.remove(&short);
+            if own.file == brief.file {
+                replica.in_sync.insert(short);
+                stored = brief.complete;
+            }
+            self.purge_tombstones(base);
+        } else if own.records != brief.records || newer {
+            replica.out_of_sync.insert(short);
+        }
+        let Some(replica) = &mut self.replica else { return };
+        // The number of voters may have gone down since the last comparison.
+        replica.record_synced_from(BTreeMap::new(), &self.adoption.wanted);
+        // A server that lost its catalog needs many others, and their briefs would come one by one.
+        let bereft = !replica.catalog.is_complete() && brief.complete;
+        let others = if bereft { base.members.up_others(&base.cx) } else { Vec::new() };
+        if bereft || worth_asking {
+            let others = others.into_iter().map(|other| base.cx.config.servers[other].short);
+            let Some(replica) = &mut self.replica else { return };
+            let unheard = others.filter(|other| !replica.synced_from.contains_key(other));
+            for server in unheard.chain(worth_asking.then_some(short)) {
+                // The difference may already be on its way.
+                replica.pulls.scheduled.entry(server).or_insert(base.cx.now + PULL_DELAY);
+            }
+            self.drive_pull(base);
+            self.schedule_catalog_timer(base);
+        }
+        for event in events {
+            base.cx.event(event);
+        }
+        if stored {
+            self.schedule_promotion(base, server);
+        }
+        if self.replica.as_ref().is_some_and(|replica| replica.completeness_unsaved) {
+            self.write_next(base);
+        }
+    }
+
+    /// Notes that a server runs in a new process. It may have lost its disk, so nothing is
+    /// forgotten that it may have to learn, until it has sent its brief.
+    pub(crate) fn clear_in_sync(&mut self, cx: &Ctx, server: usize) {
+        if let Some(replica) = &mut self.replica {
+            replica.in_sync.remove(&cx.config.servers[server].short);
+        }
+    }
+
+    /// Forgets removals when all configured servers have the same catalog.
+    pub(crate) fn purge_tombstones(&mut self, base: &mut LowerLayers) {
+        let servers = &self.adoption.wanted.servers;
+        let me = base.cx.config.my().short;
+        let Some(replica) = &mut self.replica else { return };
+        if let Some(floor) = replica.catalog.to_forget()
+            && replica.storing.is_none()
+            && servers.iter().all(|server| server.short == me || replica.in_sync.contains(&server.short))
+        {
+            replica.catalog.raise_floor(floor);
+            self.broadcast_digest(base);
+        }
+    }
+
+    /// Asks the next server for its records, or repeats a question, if that is due.
+    pub(crate) fn drive_pull(&mut self, base: &mut LowerLayers) {
+        let Some(replica) = &mut self.replica else { return };
+        let patience = disk_busy_delay(replica.is_busy());
+        let pulls = &mut replica.pulls;
+        if let Some(asked) = &mut pulls.in_flight {
+            if base.cx.now < asked.sent_at + PULL_TIMEOUT {
+                return;
+            }
+            let server =
+                base.cx.config.server_index(asked.server).filter(|server| base.members.view.is_up(*server));
+            if let Some(server) = server.filter(|_| asked.tries < MAX_PULL_ATTEMPTS) {
+                return self.send_pull(base, server);
+            }
+            // The next brief of that server shows whether a difference is left.
+            pulls.scheduled.remove(&asked.server);
+            pulls.in_flight = None;
+        }
+        // The longest wait comes first, because some servers may differ again and again.
+        let due = pulls
+            .scheduled
+            .iter()
+            .filter(|(_, at)| **at + patience <= base.cx.now)
+            .min_by_key(|(_, at)| **at);
+        let Some(server) = due.map(|(server, _)| *server) else {
+            return;
+        };
+        if pulls.last_started.is_some_and(|last| base.cx.now < last + MIN_PULL_INTERVAL) {
+            return;
+        }
+        pulls.scheduled.remove(&server);
+        pulls.last_started = Some(base.cx.now);
+        if let Some(server) =
+            base.cx.config.server_index(server).filter(|server| base.members.view.is_up(*server))
+        {
+            let full =
+                pulls.needs_full_sync.then(|| FullSyncProgress { keys: BTreeSet::new(), floor: u64::MAX });
+            self.pull(base, server, None, full);
+        }
+    }
+
+    /// Asks a server for the page after this bucket and key: of all its records if `full` is some,
+    /// otherwise of those that differ.
+    fn pull(
+        &mut self,
+        base: &mut LowerLayers,
+        server: usize,
+        after: PageCursor,
+        full: Option<FullSyncProgress>,
+    ) {
+        let Some(Replica { pulls, .. }) = &mut self.replica else { return };
+        pulls.request_count += 1;
+        // The session is random, so no answer to an earlier process fits.
+        let id = base.cx.channel.seals.session().wrapping_add(pulls.request_count);
+        let short = base.cx.config.servers[server].short;
+        pulls.in_flight =
+            Some(PullRequest { server: short, id, after, full, sent_at: base.cx.now, tries: 0 });
+        self.send_pull(base, server);
+    }
+
+    /// Sends the question that waits for its answer.
+    fn send_pull(&mut self, base: &mut LowerLayers, server: usize) {
+        let Some(replica) = &mut self.replica else { return };
+        let Some(asked) = &mut replica.pulls.in_flight else { return };
+        asked.sent_at = base.cx.now;
+        asked.tries += 1;
+        let mut question = CatalogExchange {
+            asker: asked.id,
+            ..CatalogExchange::question(&replica.catalog, asked.after.clone())
+        };
+        if asked.full.is_some() {
+            // Compared with nothing, every record differs.
+            question.sums.fill(0);
+        }
+        base.cx.send_long_request(server, &Message::Exchange(question), true);
+        self.schedule_catalog_timer(base);
+    }
+
+    /// Sends a push that is too long for a datagram.
+    pub(crate) fn push_by_stream(
+        &mut self,
+        base: &mut LowerLayers,
+        server: usize,
+        push: u64,
+        entries: &[CatalogEntry],
+    ) {
+        let Some(brief) = self.catalog_digest() else { return };
+        // If it is also too long for a frame, the brief makes the other server fetch the records.
+        let size: usize = entries.iter().map(size_of_entry).sum();
+        if size > 2 * limits::MAX_CATALOG_PAGE_LEN {
+            base.cx.send(server, &Message::Catalog(brief));
+            return;
+        }
+        let entries = entries.to_vec();
+        let exchange =
+            CatalogExchange { brief, sums: Vec::new(), after: None, file: None, entries, push, asker: 0 };
+        base.cx.send_long_request(server, &Message::Exchange(exchange), false);
+    }
+
+    /// Answers a question for records that differ, or takes in entries to store.
+    pub(crate) fn on_exchange_request(
+        &mut self,
+        base: &mut LowerLayers,
+        conn: u64,
+        server: usize,
+        exchange: CatalogExchange,
+    ) {
+        if exchange.push > 0 {
+            let entries = EntriesPush { push: exchange.push, entries: exchange.entries };
+            return self.on_entries(base, server, entries);
+        }
+        let Some(replica) = &self.replica else { return };
+        if exchange.sums.len() != BUCKETS {
+            return;
+        }
+        let answer = Message::Exchange(replica.build_page(&exchange));
+        base.cx.send_long_response(conn, server, &answer);
+        self.on_catalog_digest(base, server, exchange.brief);
+    }
+
+    /// Takes in a page of another server's records. Returns true if nothing waits for the disk.
+    pub(crate) fn on_exchange_reply(
+        &mut self,
+        base: &mut LowerLayers,
+        server: usize,
+        exchange: CatalogExchange,
+    ) -> bool {
+        let short = base.cx.config.servers[server].short;
+        let Some(replica) = &mut self.replica else { return false };
+        let is_answered = |asked: &mut PullRequest| asked.server == short && asked.id == exchange.asker;
+        let Some(mut asked) = replica.pulls.in_flight.take_if(is_answered) else { return false };
+        if exchange.entries.iter().any(|entry| !Catalog::is_sound(entry)) {
+            return false;
+        }
+        let file = exchange.file.and_then(|(version, text)| FileLayer::from_text(version, &text));
+        let file = file.map(|file| file.localized(&replica.local));
+        match file {
+            Some(file) if file.rank() > replica.catalog.file().rank() => {
+                replica.queued.file = Some((file, short));
+            }
+            file => replica.catalog.record_file_of(short, file),
+        }
+        // Only in a complete catalog is a missing record one that was removed.
+        let floor = if exchange.brief.complete { exchange.brief.floor } else { 0 };
+        if let Some(full) = &mut asked.full {
+            full.keys.extend(exchange.entries.iter().map(|(key, _)| key.clone()));
+            full.floor = full.floor.min(floor);
+            if exchange.after.is_none() && exchange.brief.complete && full.floor == floor {
+                replica.pulls.needs_full_sync = false;
+                replica.purge_removed(floor, &full.keys);
+            }
+        }
+        let catalog = &replica.catalog;
+        if asked.after.is_none() {
+            replica.pulls.unmergeable.remove(&short);
+        }
+        let is_refused = |(key, record): &&CatalogEntry| {
+            let is_settled = record.value.is_some() && record.bound.is_none() && record.stamp.count <= floor;
+            is_settled
+                && floor >= catalog.floor()
+                && catalog.get(key).is_none()
+                && !catalog.wants(key, record)
+        };
+        if let Some((key, _)) = exchange.entries.iter().find(is_refused) {
+            replica.pulls.unmergeable.insert(short, key.clone());
+        }
+        let known = replica.queued.entries.len();
+        let new = exchange.entries.into_iter().filter(|(key, record)| catalog.wants(key, record));
+        replica.queued.entries.extend(new);
+        if exchange.after.is_none() && replica.queued.entries.len() == known {
+            replica.pulls.fruitless.insert(short, (catalog.digest().records, exchange.brief.records));
+        }
+        if exchange.after.is_none() && exchange.brief.complete {
+            replica.queued.synced_from.insert(short, exchange.brief.floor);
+        }
+        match exchange.after {
+            Some(after) => self.pull(base, server, Some(after), asked.full),
+            // The next brief shows whether a difference is left.
+            None => self.schedule_catalog_timer(base),
+        }
+        self.write_next(base);
+        self.replica.as_ref().is_some_and(|replica| !replica.is_busy())
+    }
+
+    /// Takes in entries that this server has to store and acknowledge.
+    pub(crate) fn on_entries(&mut self, base: &mut LowerLayers, server: usize, entries: EntriesPush) {
+        let short = base.cx.config.servers[server].short;
+        let Some(replica) = &mut self.replica else { return };
+        if !entries.entries.iter().all(Catalog::is_sound) {
+            return;
+        }
+        let (catalog, push) = (&replica.catalog, entries.push);
+        let is_beaten = |(key, record): &&CatalogEntry| {
+            !catalog.wants(key, record) && catalog.get(key).is_none_or(|known| known.value != record.value)
+        };
+        // Homes follow from other edits. If another edit set some of them at the same time, the
+        // rest of this one still counts, unless it contains nothing but those.
+        let lost: Vec<_> = entries.entries.iter().filter(is_beaten).collect();
+        let is_home = |(key, _): &&CatalogEntry| matches!(key, CatalogKey::Home(..));
+        let beaten = !lost.is_empty() && (lost.len() == entries.entries.len() || !lost.iter().all(is_home));
+        let new: Vec<_> =
+            entries.entries.into_iter().filter(|(key, record)| catalog.wants(key, record)).collect();
+        if beaten || new.is_empty() {
+            let count = catalog.count();
+            replica.queued.entries.extend(new);
+            if beaten {
+                base.cx.send(server, &Message::Kept(EntriesAck { push, count, beaten, runs: true }));
+            } else {
+                self.acknowledge(base, vec![(short, push)], count);
+            }
+        } else {
+            let storing = replica.storing.as_ref();
+            let on_its_way = storing.is_some_and(|batch| batch.acks.contains(&(short, push)));
+            if !on_its_way && !replica.queued.acks.contains(&(short, push)) {
+                replica.queued.entries.extend(new);
+                replica.queued.acks.push((short, push));
+            }
+        }
+        self.write_next(base);
+    }
+}
+
+impl Replica {
+    /// Returns whether a page of another catalog shows an edit that removed this server, and that
+    /// this catalog has missed.
+    pub(crate) fn was_removed(&self, id: &str, page: &CatalogExchange) -> bool {
+        let key = CatalogKey::Server(id.to_owned());
+        match page.entries.iter().find(|(entry, _)| *entry == key) {
+            Some((key, record)) => record.value.is_none() && self.catalog.wants(key, record),
+            // The removal is forgotten, but not that it is older than the floor.
+            None => {
+                let own = self.catalog.get(&key).filter(|own| own.value.is_some());
+                page.brief.complete && own.is_some_and(|own| own.stamp.count <= page.brief.floor)
+            }
+        }
+    }
+
+    /// Returns the records that the asker does not have, up to the length of a page.
+    pub(crate) fn build_page(&self, question: &CatalogExchange) -> CatalogExchange {
+        let file = self.catalog.file();
+        let asked = &question.brief;
+        // With a file of the same version, the asker only tells its operator how the two differ.
+        let is_news = file.rank() >= (asked.version, asked.file != 0) && file.hash != asked.file;
+        let mut answer = CatalogExchange {
+            brief: self.catalog.digest(),
+            sums: Vec::new(),
+            after: None,
+            file: (is_news && question.after.is_none()).then(|| (file.version, file.text.to_string())),
+            entries: Vec::new(),
+            push: 0,
+            asker: question.asker,
+        };
+        // The file takes a part of the frame.
+        let most = limits::MAX_CATALOG_RESPONSE_LEN - answer.file.as_ref().map_or(0, |(_, text)| text.len());
+        let (first, mut after) = match &question.after {
+            Some((bucket, key)) => (*bucket, key.clone()),
+            None => (0, None),
+        };
+        let mut size = 0;
+        let differs = (first..).take(BUCKETS.saturating_sub(usize::from(first))).filter(|bucket| {
+            // A bucket that was begun is finished, even if its sums agree by now.
+            let at = usize::from(*bucket);
+            self.catalog.sums()[at] != question.sums[at] || *bucket == first && question.after.is_some()
+        });
+        for number in differs {
+            for (key, record) in self.catalog.bucket_from(number, after.take().as_ref()) {
+                let entry = (key.clone(), record.clone());
+                // The receiver limits the decoded length, so that is what counts here.
+                size += size_of_entry(&entry) + size_of::<CatalogEntry>();
+                if size > most
+                    && let Some((last, _)) = answer.entries.last()
+                {
+                    answer.after = Some((bucket(last.hash()), Some(CatalogKey::clone(last))));
+                    return answer;
+                }
+                answer.entries.push(entry);
+            }
+        }
+        answer
+    }
+}

@@ -1,0 +1,103 @@
+//! Hints about the catalog for the operator.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+
+use crate::base::id::ShortId;
+use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
+use crate::io::Command;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::report::hint::{OperatorHint, StepPrecondition};
+
+/// Number of hints of one kind that are shown one by one.
+const MAX_HINTS_PER_KIND: usize = 5;
+
+/// Says which servers have which file of one version, and what this server's would change on the
+/// others if it had a higher one.
+fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ShortId) -> String) -> OperatorHint {
+    let version = catalog.file().version;
+    let mut by_hash: BTreeMap<u64, (Vec<String>, Option<EntryChanges>)> = BTreeMap::new();
+    by_hash.entry(catalog.file().hash).or_default().0.push(me.to_owned());
+    for (server, other) in catalog.file_conflicts() {
+        let (ids, changes) = by_hash.entry(other.hash).or_default();
+        ids.push(name(server));
+        if changes.is_none() {
+            *changes = other.file.as_ref().map(|file| catalog.changes_to(file));
+        }
+    }
+    let files: Vec<_> =
+        by_hash.iter().map(|(hash, (ids, _))| format!("{} ({hash:016x})", ids.join(", "))).collect();
+    let mut trouble = format!("config files of version {version} differ: {}", files.join(" and "));
+    let known = by_hash.values().filter_map(|(ids, changes)| Some((ids, changes.as_ref()?)));
+    let changes = describe_changes_by_server(known);
+    if !changes.is_empty() {
+        trouble += &format!(". With \"version\": {}, that of {me} would, {changes}", version + 1);
+    }
+    let hint = OperatorHint::new(trouble).act("raise `version` in the right one and run `flip reload` there");
+    let has_interface = by_hash.values().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface));
+    if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
+}
+
+impl ReplicaManager {
+    /// Returns the problems of the catalog that need an operator.
+    pub(crate) fn catalog_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
+        let Some(replica) = &self.replica else { return Vec::new() };
+        let mut hints = Vec::new();
+        let name = |short: &ShortId| {
+            let at = base.cx.config.server_index(*short);
+            at.map_or_else(|| format!("{short:?}"), |at| base.cx.config.servers[at].id.clone())
+        };
+        if !replica.catalog.file_conflicts().is_empty() {
+            hints.push(file_conflict_hint(&replica.catalog, &base.cx.config.my().id, name));
+        }
+        let mut refused = replica.pulls.unmergeable.iter();
+        if let Some((server, key)) =
+            refused.find(|(server, _)| base.cx.config.server_index(**server).is_some())
+        {
+            let server = name(server);
+            let trouble =
+                format!("{key} is missing here, but {server} has it, and flip cannot tell who is right");
+            hints
+                .push(OperatorHint::new(trouble).act(format!("add it again here, or remove it on {server}")));
+        }
+        hints.extend(replica.config_error.iter().map(|why| {
+            OperatorHint::new(format!(
+                "cannot apply the latest changes here: {why}; still running the previous config"
+            ))
+            .act("if a script is missing, put it there and run `flip reload`")
+        }));
+        hints.extend(
+            base.cx
+                .item_refs()
+                .filter(|at| base.cx.has_no_eligible_server(*at))
+                .take(MAX_HINTS_PER_KIND)
+                .map(|at| {
+                    let system = &base.cx.config.systems[at.system];
+                    let (system, item) = (system.name.clone(), system.items[at.item].name.clone());
+                    let command = |edit| Command::from_edits(vec![edit], false);
+                    let change = Map::from_iter([("servers".to_owned(), Value::Null)]);
+                    let (all, none) = (
+                        Edit::ChangeItem { system: system.clone(), item: item.clone(), change },
+                        Edit::RemoveItem { system: system.clone(), item: item.clone() },
+                    );
+                    OperatorHint::new(format!(
+                "no server may hold {item}, by its `servers` or because none takes part in system {system}"
+            ))
+            .run(StepPrecondition::Wish("to let all servers of the system have it".into()), command(all))
+            .run(StepPrecondition::Wish("to remove it".into()), command(none))
+                }),
+        );
+        let strays =
+            || replica.composed.iter().flat_map(|it| it.warnings()).filter(|warned| warned.is_dangling);
+        hints.extend(strays().take(MAX_HINTS_PER_KIND).map(|warned| OperatorHint::new(warned.text.clone())));
+        if let Some(more @ 1..) = strays().count().checked_sub(MAX_HINTS_PER_KIND) {
+            hints.push(OperatorHint::new(format!("{more} more names lead nowhere: see `flip check`")));
+        }
+        hints.extend(
+            replica.write_error.iter().map(|why| OperatorHint::new(format!("edits are refused: {why}"))),
+        );
+        hints
+    }
+}

@@ -1,0 +1,326 @@
+//! Servers that join: a server that has the cluster's key may ask any member to let it in. The
+//! member makes the edit and sends the catalog.
+//!
+//! A question changes nothing until its sender has returned a challenge. The challenge depends on
+//! this process, the attempt and the time, so this node need not remember it. An attempt makes only
+//! one edit, however often its question is repeated.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use rand::RngExt;
+use serde_json::{Map, Value};
+
+use crate::base::coverage::reached;
+use crate::base::event::Event;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::catalog::{self, Catalog, CatalogKey, Edit, VOTES};
+use crate::config::DEFAULT_PORT;
+use crate::io::{Command, Output};
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::wire::join::{
+    JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
+};
+use crate::wire::message::CatalogExchange;
+
+/// The first asker number for servers that join. Lower numbers belong to the driver.
+const FIRST_JOIN_REQUESTER: u64 = 1 << 63;
+
+/// The asker of an edit that this node makes for itself. Nobody waits for its answer.
+pub(crate) const NO_REQUESTER: u64 = u64::MAX;
+
+/// Length of a period. A challenge is valid in the one in which it was made, and in the next.
+const CHALLENGE_PERIOD: Duration = Duration::from_secs(30);
+
+/// The attempts to join that this node knows.
+#[derive(Default)]
+pub(crate) struct JoinTable {
+    /// The secret behind the challenges. It is drawn when the first one is needed.
+    secret: Option<[u8; 32]>,
+    attempts: BTreeMap<[u8; 16], JoinProgress>,
+    queries: BTreeMap<[u8; 16], PendingProgramQuery>,
+    /// Questions that the program has not taken yet, with their ids.
+    pub(crate) new_queries: VecDeque<(u64, String)>,
+    last_id: u64,
+}
+
+/// A question to the program that runs this node.
+struct PendingProgramQuery {
+    since: Time,
+    id: u64,
+    answer: Option<String>,
+}
+
+struct JoinProgress {
+    since: Time,
+    id: String,
+    addr: String,
+    requester: u64,
+    /// The result; none while the edit is being made.
+    result: Option<Result<(), String>>,
+}
+
+impl ReplicaManager {
+    /// Answers a frame of a server that is not in the cluster. A frame that does not open gets no
+    /// answer.
+    pub(crate) fn on_join(&mut self, base: &mut LowerLayers, items: &mut Items, conn: u64, frame: &[u8]) {
+        let ring = base.cx.channel.seals.ring().clone();
+        let opened =
+            open::<JoinRequestFrame>(ring.keys(), &base.cx.config.cluster_id, JoinDirection::Question, frame);
+        let Some((key, JoinRequestFrame { attempt, challenge, wish })) = opened else { return };
+        let epoch = base.cx.now.as_nanos() / CHALLENGE_PERIOD.as_nanos() as u64;
+        let valid = [epoch, epoch.saturating_sub(1)].map(|epoch| self.join_challenge(base, attempt, epoch));
+        // Without a valid challenge, the question may be a recording.
+        let said = match wish {
+            _ if !valid.contains(&challenge) => JoinResponse::Challenge(valid[0]),
+            JoinRequest::Enter { id, entry } => self.admit_server(base, attempt, id, &entry),
+            JoinRequest::Page(after) => self.page_for_non_member(after),
+            JoinRequest::Known { id, let_go } => self.answer_membership_query(base, items, &id, let_go),
+            JoinRequest::Ask(text) => self.query_program(base, attempt, text),
+        };
+        let random = base.cx.rng.random();
+        let answer = JoinResponseFrame { attempt, said };
+        let data = seal(key, &base.cx.config.cluster_id, JoinDirection::Answer, &answer, random);
+        base.cx.outputs.push_back(Output::StreamReply { conn, data });
+    }
+
+    /// Hands a question to the program, once, or returns its answer.
+    fn query_program(&mut self, base: &mut LowerLayers, attempt: [u8; 16], text: String) -> JoinResponse {
+        self.joins.queries.retain(|_, asked| base.cx.now.since(asked.since) <= CHALLENGE_PERIOD * 3);
+        if let Some(asked) = self.joins.queries.get(&attempt) {
+            return asked.answer.clone().map_or(JoinResponse::Wait, JoinResponse::Answered);
+        }
+        if self.joins.queries.len() >= limits::MAX_CONCURRENT_JOINS {
+            return JoinResponse::Refused { why: "too many requests at once".into(), again: true };
+        }
+        self.joins.last_id += 1;
+        let id = self.joins.last_id;
+        self.joins.queries.insert(attempt, PendingProgramQuery { since: base.cx.now, id, answer: None });
+        self.joins.new_queries.push_back((id, text));
+        JoinResponse::Wait
+    }
+
+    /// Keeps the answer of the program until it is fetched.
+    pub(crate) fn on_program_response(&mut self, id: u64, answer: String) {
+        if let Some(asked) = self.joins.queries.values_mut().find(|asked| asked.id == id) {
+            asked.answer = Some(answer);
+        }
+    }
+
+    /// Returns the challenge for an attempt in this period.
+    pub(crate) fn join_challenge(
+        &mut self,
+        base: &mut LowerLayers,
+        attempt: [u8; 16],
+        epoch: u64,
+    ) -> [u8; 16] {
+        let secret = *self.joins.secret.get_or_insert_with(|| base.cx.rng.random());
+        let mut hasher = blake3::Hasher::new_keyed(&secret);
+        hasher.update(&attempt);
+        hasher.update(&epoch.to_be_bytes());
+        let hash = hasher.finalize();
+        std::array::from_fn(|at| hash.as_bytes()[at])
+    }
+
+    /// Lets a server into the cluster, or returns how far its attempt has come.
+    pub(crate) fn admit_server(
+        &mut self,
+        base: &mut LowerLayers,
+        attempt: [u8; 16],
+        id: String,
+        entry: &str,
+    ) -> JoinResponse {
+        let over = |since: Time| base.cx.now.since(since) > CHALLENGE_PERIOD * 3;
+        self.joins.attempts.retain(|_, attempt| attempt.result.is_none() || !over(attempt.since));
+        if let Some(attempt) = self.joins.attempts.get(&attempt) {
+            return match &attempt.result {
+                None => JoinResponse::Wait,
+                Some(Ok(())) => JoinResponse::Entered,
+                Some(Err(why)) => JoinResponse::Refused { why: why.clone(), again: true },
+            };
+        }
+        let refused = |why: String, again| JoinResponse::Refused { why, again };
+        let Ok(Value::Object(value)) = serde_json::from_str(entry) else {
+            return refused("the request has no entry of a server".into(), false);
+        };
+        let Some(addr) = entry_address(&value) else {
+            return refused("the request names no address of a server".into(), false);
+        };
+        let servers = &self.adoption.wanted.servers;
+        if let Some(known) = servers.iter().find(|server| server.id == id && !server.retired) {
+            // An operator added the server, or it has lost its state dir.
+            if known.addr == addr {
+                return JoinResponse::Entered;
+            }
+            let running = base.cx.config.servers.with_id(&id);
+            if let Some(again) = running.and_then(|server| base.members.may_be_up(&base.cx, server)) {
+                let why = format!(
+                    "the cluster has a server {id} at {}, and not at {addr}: it is up there, so choose another id, or stop \
+                     that one first",
+                    known.addr
+                );
+                return refused(why, again);
+            }
+            // The others find it where it is, and the host name stays in the config.
+            if known.host.is_some() {
+                return JoinResponse::Entered;
+            }
+        }
+        if let Some(other) = servers.iter().find(|server| server.addr == addr && !server.retired) {
+            return refused(format!("server {} of the cluster has the address {addr}", other.id), false);
+        }
+        if self.joins.attempts.len() >= limits::MAX_CONCURRENT_JOINS {
+            return refused("too many servers join at once".into(), true);
+        }
+        let moves = servers.iter().any(|server| server.id == id && !server.retired);
+        self.joins.last_id += 1;
+        let asker = FIRST_JOIN_REQUESTER + self.joins.last_id;
+        let edits = if moves {
+            // The other settings of the server stay.
+            let change = value.into_iter().filter(|(key, _)| key == "ip" || key == "port").collect();
+            vec![Edit::ChangeServer { id: id.clone(), change }]
+        } else {
+            self.join_edits(base, &id, value)
+        };
+        let begun =
+            JoinProgress { since: base.cx.now, id, addr: addr.to_string(), requester: asker, result: None };
+        self.joins.attempts.insert(attempt, begun);
+        let command = Command::Edit { edits, local: false, force: false, timeout: limits::PROPOSAL_TTL };
+        self.on_edit_command(base, asker, &command, false);
+        JoinResponse::Wait
+    }
+
+    /// Writes into the catalog where this server is, or another one, if it has moved. So all others
+    /// look for it there.
+    pub(crate) fn record_address_changes(&mut self, base: &mut LowerLayers, server: usize) {
+        let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
+            return;
+        };
+        if !base.members.has_quorum {
+            return;
+        }
+        let is_at = |server: usize, at: SocketAddr| {
+            let entry = replica.catalog.value(&CatalogKey::Server(base.cx.config.servers[server].id.clone()));
+            entry.and_then(|entry| entry_address(&serde_json::from_str(&entry).ok()?)) == Some(at)
+        };
+        let (me, here) = (base.cx.config.me, base.cx.local_addr());
+        // Files of one version may differ, and each server knows only its own.
+        let own = base.members.removal.address_changed
+            && (!is_at(me, here) || !replica.catalog.file_conflicts().is_empty());
+        let other = if base.cx.is_voter() { base.cx.take_address_change(server) } else { None };
+        let mut edits = Vec::new();
+        for (server, at) in own.then_some((me, here)).into_iter().chain(other.map(|at| (server, at))) {
+            let id = base.cx.config.servers[server].id.clone();
+            let done = format!("the address of {id} in the config is {at} now");
+            let (by, from) = (format!("server {id}"), at.to_string());
+            base.cx.event(Event::Asked { by, from, what: "move".into(), result: Ok(done) });
+            let change = [("ip", Value::from(at.ip().to_string())), ("port", at.port().into())];
+            let change = change.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+            edits.push(Edit::ChangeServer { id, change });
+        }
+        if !edits.is_empty() {
+            base.members.removal.address_changed &= !own;
+            let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
+            self.on_edit_command(base, NO_REQUESTER, &command, false);
+        }
+    }
+
+    /// Returns the edits that enter a joining server. Unless its file decides whether it votes, it
+    /// does so while fewer than three others do and the config file does not list them. So servers
+    /// that come and go do not cost the others their quorum.
+    pub(crate) fn join_edits(
+        &self,
+        base: &LowerLayers,
+        id: &str,
+        mut value: Map<String, Value>,
+    ) -> Vec<Edit> {
+        let mut edits = Vec::new();
+        if !value.contains_key(VOTES) {
+            let listed = self.replica.as_ref().is_some_and(|replica| replica.file().lists_voters());
+            let voters = self.adoption.wanted.voters.len() + base.cx.pending_voters.len();
+            let votes = !listed && voters < limits::AUTO_VOTER_TARGET;
+            value.insert(VOTES.into(), votes.into());
+            if !listed && !votes {
+                edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
+            }
+        }
+        edits.insert(0, Edit::SetServer { id: id.to_owned(), value, new: true });
+        edits
+    }
+
+    /// Answers an edit. Each edit gets one answer.
+    pub(crate) fn answer_edit(&mut self, base: &mut LowerLayers, asker: u64, result: Result<String, String>) {
+        if asker >= FIRST_JOIN_REQUESTER {
+            self.on_join_done(base, asker, result);
+        } else {
+            base.cx.complete_command(asker, result);
+        }
+    }
+
+    /// Answers an edit that is in effect but was not stored by a majority in time.
+    pub(crate) fn answer_late(&mut self, base: &mut LowerLayers, asker: u64, how_far: String) {
+        if asker >= FIRST_JOIN_REQUESTER {
+            self.on_join_done(base, asker, Err(how_far));
+        } else {
+            base.cx.outputs.push_back(Output::Late { asker, how_far });
+        }
+    }
+
+    /// Notes the result of the edit for an attempt to join.
+    pub(crate) fn on_join_done(
+        &mut self,
+        base: &mut LowerLayers,
+        asker: u64,
+        result: Result<String, String>,
+    ) {
+        let Some(attempt) = self.joins.attempts.values_mut().find(|attempt| attempt.requester == asker)
+        else {
+            return;
+        };
+        attempt.result = Some(result.clone().map(drop));
+        let (by, from) = (format!("server {}", attempt.id), attempt.addr.clone());
+        base.cx.event(Event::Asked { by, from, what: "join".into(), result });
+    }
+
+    /// Returns a page of the catalog for a server that is not in the cluster yet.
+    pub(crate) fn page_for_non_member(&self, after: Option<(u16, Option<CatalogKey>)>) -> JoinResponse {
+        let Some(replica) = &self.replica else {
+            return JoinResponse::Refused {
+                why: "this server has no catalog to give; ask another".into(),
+                again: false,
+            };
+        };
+        // Compared with an empty catalog, every record differs.
+        JoinResponse::Page(replica.build_page(&CatalogExchange::question(&Catalog::default(), after)))
+    }
+
+    /// Tells a server whether the config still names it. If it has just released items (`let_go`),
+    /// this node announces its own items again.
+    pub(crate) fn answer_membership_query(
+        &mut self,
+        base: &LowerLayers,
+        items: &mut Items,
+        id: &str,
+        let_go: bool,
+    ) -> JoinResponse {
+        if self.adoption.wanted.servers.iter().any(|server| server.id == id && !server.retired) {
+            return JoinResponse::Entered;
+        }
+        if let_go {
+            reached!("outside: a stranger let go of items");
+            items.reannounce_all(base);
+        }
+        JoinResponse::Unknown { quorum: base.members.has_quorum && base.members.leaving.is_none() }
+    }
+}
+
+/// Returns the address in the entry of a server.
+fn entry_address(entry: &Map<String, Value>) -> Option<SocketAddr> {
+    let ip: IpAddr = entry.get("ip")?.as_str()?.parse().ok()?;
+    let port = entry.get("port").map_or(Some(DEFAULT_PORT), |port| u16::try_from(port.as_u64()?).ok())?;
+    Some(SocketAddr::new(ip, port))
+}

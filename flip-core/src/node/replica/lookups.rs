@@ -1,0 +1,225 @@
+//! Lookups of the host names in the config. The driver does them
+//! ([`Node::poll_lookup`](crate::node::Node::poll_lookup)), and this decides when.
+//!
+//! ```text
+//!  start, or a server does not answer ──► lookup ──► other addresses: a config with them
+//!                   ▲                                │
+//!                   └───── after a growing pause ────┘ while the server does not answer
+//! ```
+//!
+//! Nothing waits for a lookup. A failed one changes nothing: the last answer stays in use. But a
+//! server that was never found was never asked either, so its silence says nothing, and this node
+//! takes no items alone ([`Ctx::knows_all_addresses`](crate::node::channel::ctx::Ctx::knows_all_addresses)).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::catalog::Edit;
+use crate::config::{self, Config, HostName, ResolvedHosts, is_host_name};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::{ReplicaManager, RequestedChange};
+use crate::report::hint::{OperatorHint, join_names, pluralize};
+
+/// The pause after the first lookup of a name.
+const INITIAL_LOOKUP_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The answers for the host names in the config, and the lookups of them.
+pub(crate) struct HostLookups {
+    pub(crate) answers: ResolvedHosts,
+    by_name: BTreeMap<Arc<str>, NameLookup>,
+    /// Names that the driver has not taken yet.
+    pub(crate) queued: VecDeque<String>,
+}
+
+impl HostLookups {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self { answers: ResolvedHosts::in_config(config), by_name: BTreeMap::new(), queued: VecDeque::new() }
+    }
+}
+
+/// The lookups of one name.
+struct NameLookup {
+    in_flight: bool,
+    /// True if this generation of the node got an answer.
+    resolved: bool,
+    /// Why the last lookup failed.
+    last_error: Option<String>,
+    /// When the next one may begin, and the pause after it.
+    next_at: Time,
+    backoff: Duration,
+}
+
+impl Default for NameLookup {
+    fn default() -> Self {
+        Self {
+            in_flight: false,
+            resolved: false,
+            last_error: None,
+            next_at: Time::ZERO,
+            backoff: INITIAL_LOOKUP_BACKOFF,
+        }
+    }
+}
+
+impl ReplicaManager {
+    /// Begins the lookups that are due. This server's own name is left out: it was looked up before
+    /// the node started to listen.
+    pub(crate) fn start_due_lookups(&mut self, base: &LowerLayers) {
+        let (cx, members) = (&base.cx, &base.members);
+        let own = cx.config.servers.get(cx.config.me).and_then(|me| me.host.as_ref());
+        let mut names: BTreeMap<Arc<str>, bool> = BTreeMap::new();
+        for (server, host) in
+            cx.config.hosts().filter(|(_, host)| Some(&host.name) != own.map(|own| &own.name))
+        {
+            let answers = members.view.is_up(server) && members.is_responsive(server);
+            let is_there = cx.config.servers[server].has_address(cx.addr_of(server));
+            *names.entry(Arc::clone(&host.name)).or_default() |= !answers || !is_there;
+        }
+        let HostLookups { by_name, queued: new, .. } = &mut self.lookups;
+        by_name.retain(|name, _| names.contains_key(name));
+        let mut running = by_name.values().filter(|lookup| lookup.in_flight).count();
+        for (name, is_missed) in names {
+            let lookup = by_name.entry(Arc::clone(&name)).or_default();
+            if lookup.resolved && !is_missed {
+                (lookup.next_at, lookup.backoff) = (cx.now, INITIAL_LOOKUP_BACKOFF);
+            } else if !lookup.in_flight
+                && lookup.next_at <= cx.now
+                && running < limits::MAX_CONCURRENT_LOOKUPS
+            {
+                lookup.in_flight = true;
+                running += 1;
+                new.push_back(name.to_string());
+            }
+        }
+    }
+
+    /// Returns a config from outside with the addresses to which its host names lead here.
+    pub(crate) fn with_resolved_hosts(&self, config: Arc<Config>) -> Arc<Config> {
+        if config.hosts().next().is_none() {
+            return config;
+        }
+        let mut config = Config::clone(&config);
+        self.lookups.answers.apply(&mut config);
+        Arc::new(config)
+    }
+
+    /// Takes in the result of a lookup. Returns the config with the new addresses, if there are
+    /// any.
+    pub(crate) fn on_lookup_result(
+        &mut self,
+        base: &LowerLayers,
+        name: &str,
+        result: Result<Vec<IpAddr>, String>,
+    ) -> Option<Arc<Config>> {
+        let HostLookups { answers, by_name, .. } = &mut self.lookups;
+        let lookup = by_name.get_mut(name)?;
+        lookup.in_flight = false;
+        lookup.next_at = base.cx.now + lookup.backoff;
+        lookup.backoff = (lookup.backoff * 2).min(limits::MAX_LOOKUP_BACKOFF);
+        let found = match result {
+            Ok(found) if found.is_empty() => Err("it has no address".to_owned()),
+            result => result,
+        };
+        let found = match found {
+            Ok(found) => found,
+            Err(why) => {
+                lookup.last_error = Some(why);
+                return None;
+            }
+        };
+        (lookup.resolved, lookup.last_error) = (true, None);
+        if !answers.set(name, found) {
+            return None;
+        }
+        let mut wanted = Config::clone(&self.adoption.wanted);
+        answers.retain_configured(&wanted);
+        answers.apply(&mut wanted);
+        let present = self.replica.as_mut().and_then(|replica| replica.set_resolved_hosts(answers));
+        Some(present.unwrap_or_else(|| Arc::new(wanted)))
+    }
+
+    /// Returns the host names that lead nowhere or to the wrong place, if that matters now or at
+    /// the next start.
+    pub(crate) fn lookup_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
+        let (cx, members) = (&base.cx, &base.members);
+        let hint = |(server, host): (usize, &HostName)| {
+            let (spec, place, name) = (&cx.config.servers[server], cx.addr_of(server), &host.name);
+            let is_up = members.view.is_up(server);
+            if server == cx.config.me || is_up && spec.has_address(place) {
+                return None;
+            }
+            let id = &spec.id;
+            let fault = self.lookups.by_name.get(name).and_then(|lookup| lookup.last_error.as_ref());
+            let failed = || {
+                let help =
+                    format!("correct {name} in DNS or in /etc/hosts, or give server {id} an address as `ip`");
+                fault.map(|why| (format!("cannot find {name} of server {id}: {why}"), help))
+            };
+            let trouble = self.lookups.answers.problem(&cx.config, server).or_else(failed);
+            if is_up && spec.is_resolved() {
+                let what =
+                    format!("server {id} is at {}, and {name} leads to {}", place.ip(), spec.addr.ip());
+                return Some(OperatorHint::new(what).act(format!("correct {name} in DNS or in /etc/hosts")));
+            }
+            let (what, help) = trouble?;
+            let then = if is_up {
+                format!("; it found this server by itself, and is at {}", place.ip())
+            } else if spec.is_resolved() {
+                format!("; its last address {} stays in use", spec.addr.ip())
+            } else if !members.has_quorum {
+                "; until it is found, this server takes no items alone".to_owned()
+            } else {
+                String::new()
+            };
+            let hint = OperatorHint::new(what + &then).act(help);
+            Some(if is_up {
+                hint
+            } else {
+                hint.with_removal_step(std::slice::from_ref(id), !members.has_quorum)
+            })
+        };
+        cx.config.hosts().filter_map(hint).collect()
+    }
+}
+
+/// Returns why a change cannot bring in host names; none if it can. A server with an older release
+/// does not read such an entry, and after its next start it would run its config file alone.
+pub(super) fn host_names_unsupported(
+    base: &LowerLayers,
+    wanted: &Config,
+    what: &RequestedChange,
+) -> Option<String> {
+    let is_new = |ip: Option<&Value>| {
+        let name = ip.and_then(Value::as_str).filter(|ip| is_host_name(ip))?;
+        (!wanted.hosts().any(|(_, host)| *host.name == *name)).then(|| name.to_owned())
+    };
+    let name = match what {
+        RequestedChange::Edits(edits) => edits.iter().find_map(|edit| match edit {
+            Edit::SetServer { value: entry, .. } | Edit::ChangeServer { change: entry, .. } => {
+                is_new(entry.get("ip"))
+            }
+            _ => None,
+        }),
+        RequestedChange::File(text, _) => config::to_json(text).and_then(|file| {
+            let servers = file.get("servers")?.as_object()?;
+            servers.values().find_map(|server| is_new(server.get("ip")))
+        }),
+        RequestedChange::Stays(_) => None,
+    }?;
+    let up = base.members.up_others(&base.cx).into_iter();
+    let older: Vec<_> = up.filter(|server| base.members.runs_older_release(*server)).collect();
+    (!older.is_empty()).then(|| {
+        format!(
+            "nothing was changed: {} {} an older release, which cannot look up {name}; upgrade first, or give the \
+             address",
+            join_names(&base.cx.ids(&older)),
+            pluralize(older.len(), "runs", "run"),
+        )
+    })
+}

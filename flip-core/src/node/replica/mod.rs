@@ -1,0 +1,633 @@
+//! The node's replica of the catalog: which changes it takes in, when they count, and which servers
+//! have them.
+//!
+//! ```text
+//!  edits, files ───┐             ┌─ refused: Done                     ┌─► the node runs it
+//!  others' entries ┴─► a batch ──┴─► StoreCatalog ─► Stored ─► merged ┼─► sent to the others; Done
+//!                      (one at a time)                                │   when a majority has it
+//!                                                                     └─► Kept, to the sender
+//! ```
+//!
+//! No change counts or is acknowledged here before it is on this node's disk. Changes that come
+//! while a batch is being written wait for the next one, so all of them cost one write and one new
+//! config. The node runs the stored catalog at once. It waits for a pause only if there are many
+//! items and some of them change shortly after others.
+
+pub(crate) mod adoption;
+pub(crate) mod edits;
+pub(crate) mod exchange;
+pub(crate) mod hints;
+pub(crate) mod join;
+pub(crate) mod lookups;
+mod privileges;
+#[cfg(test)]
+pub(crate) mod tests;
+pub(crate) mod voters;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::event::Event;
+use crate::base::id::ShortId;
+use crate::base::time::Time;
+use crate::base::{limits, quorum};
+use crate::catalog::{
+    self, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord, ComposedConfig, Edit, FileLayer,
+    LocalSettings, ResolvedScript,
+};
+use crate::config::privileges::PrivilegePlan;
+use crate::config::{Config, ResolvedHosts};
+use crate::io::Output;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::adoption::ConfigAdoption;
+use crate::node::replica::exchange::PullSchedule;
+use crate::node::replica::join::JoinTable;
+use crate::node::replica::lookups::HostLookups;
+
+/// The composition of the cluster: the catalog, the config that follows from it, and servers that
+/// join.
+pub(crate) struct ReplicaManager {
+    pub(crate) adoption: ConfigAdoption,
+    /// None in a node without a catalog.
+    pub(crate) replica: Option<Replica>,
+    pub(crate) joins: JoinTable,
+    pub(crate) lookups: HostLookups,
+    /// True if this server had a vote when it started. Otherwise it has accepted no change of the
+    /// voters lately.
+    was_voter_at_start: bool,
+    /// The list of voters at the start, if this server was the only one: for no other list can it
+    /// have accepted a change before.
+    sole_voter_hash: Option<u32>,
+}
+
+/// The replica and everything that is being stored or sent.
+pub(crate) struct Replica {
+    /// The catalog on this node's disk.
+    pub(crate) catalog: Catalog,
+    /// The settings in this server's own file that apply only to itself.
+    local: LocalSettings,
+    queued: QueuedChanges,
+    storing: Option<WriteBatch>,
+    /// The number of the next batch or push. Later generations of this server do not use it again.
+    next_id: u64,
+    /// True if the next write must replace the file on disk, because it may be damaged.
+    file_may_be_damaged: bool,
+    /// True if it must, because the file has records that were forgotten.
+    needs_compaction: bool,
+    /// Bytes that were appended since the whole file was written.
+    appended_bytes: usize,
+    /// The reason why the last write failed.
+    pub(crate) write_error: Option<String>,
+    /// The reason why the node does not run the catalog on its disk.
+    pub(crate) config_error: Option<String>,
+    pub(crate) pushes: BTreeMap<u64, EntryPush>,
+    /// True from the end of a write until its edits are pushed.
+    push_pending: bool,
+    pulls: PullSchedule,
+    /// Servers that were seen to have the same catalog since it last changed.
+    in_sync: BTreeSet<ShortId>,
+    /// Servers whose last brief showed another catalog.
+    out_of_sync: BTreeSet<ShortId>,
+    /// When a brief of the present catalog goes to all servers.
+    digest_due: Option<Time>,
+    /// The last config that was composed from the catalog.
+    composed: Option<ComposedConfig>,
+    /// True if the node does not run the catalog on its disk yet.
+    apply_pending: bool,
+    /// How urgently it has to.
+    urgency: ApplyUrgency,
+    /// When it last began to run another config.
+    last_applied: Option<Time>,
+    /// True if the disk does not say yet whether it counts when others ask for a majority
+    /// ([`Catalog::is_complete`]).
+    completeness_unsaved: bool,
+    /// This server's generation.
+    generation: u64,
+    /// True if everything was here that another server with a complete catalog had, at some time
+    /// since this one started.
+    has_synced: bool,
+    /// The counter up to which the disk knew everything at the start.
+    count_at_start: u64,
+    /// Servers whose last brief showed the same records, and that do not know either whether any
+    /// are missing.
+    matching_incomplete: BTreeSet<ShortId>,
+    /// Servers with a complete catalog from which this one got everything while its own may have
+    /// gaps, with their floors.
+    synced_from: BTreeMap<ShortId, u64>,
+    /// How often another server had a file of the same version with different content.
+    pub(crate) conflict_count: u64,
+    voter_changes: voters::VoterChanges,
+    /// The privileges that this program kept when it started; none if it gave up nothing.
+    retained_privileges: Option<PrivilegePlan>,
+}
+
+/// How urgently the node has to run the catalog on its disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ApplyUrgency {
+    /// Only items changed. The node waits for a pause, and for pages that are on their way.
+    #[default]
+    Debounced,
+    /// The node waits only for such pages.
+    AfterPull,
+    /// The node waits for nothing. This server changed more than items, and the new config decides
+    /// which voters have to store that.
+    Immediate,
+}
+
+/// Changes that wait for the disk.
+#[derive(Default)]
+pub(crate) struct QueuedChanges {
+    entries: Vec<CatalogEntry>,
+    file: Option<(FileLayer, ShortId)>,
+    /// Servers with a complete catalog from which this one has everything once these changes are
+    /// stored, with their floors.
+    synced_from: BTreeMap<ShortId, u64>,
+    acks: Vec<(ShortId, u64)>,
+    requests: VecDeque<EditRequest>,
+}
+
+/// A request to change the catalog.
+pub(crate) struct EditRequest {
+    requester: u64,
+    change: RequestedChange,
+    local: bool,
+    force: bool,
+    deadline: Time,
+    /// True if the voters have agreed to this change of the voters.
+    voters_agreed: bool,
+}
+
+enum RequestedChange {
+    Edits(Vec<Edit>),
+    /// By system and item, the id of the server where it stays; none if it goes home.
+    Stays(Vec<(String, String, Option<String>)>),
+    File(String, Vec<ResolvedScript>),
+}
+
+/// An asker that waits for an answer: its number, whether this disk is enough, its deadline, and a
+/// description of the change.
+type EditWaiter = (u64, bool, Time, String);
+
+/// The changes that are being written to disk.
+struct WriteBatch {
+    id: u64,
+    entries: Vec<CatalogEntry>,
+    /// Those entries that this node made.
+    own_entries: Vec<CatalogEntry>,
+    file: Option<FileLayer>,
+    /// The server that sent the file; none if it is this server's own.
+    file_sender: Option<ShortId>,
+    local: Option<LocalSettings>,
+    synced_from: BTreeMap<ShortId, u64>,
+    acks: Vec<(ShortId, u64)>,
+    waiters: Vec<EditWaiter>,
+    /// True if the disk learns by this batch whether it is complete.
+    saves_completeness: bool,
+    /// The config that follows, if the batch contains requests to this node.
+    composed: Option<ComposedConfig>,
+    /// The previous voters, if the batch changes them.
+    former_voters: Option<BTreeSet<ShortId>>,
+}
+
+/// A batch that is on disk, as far as other servers and the askers have to learn of it.
+pub(crate) struct WrittenBatch {
+    acks: Vec<(ShortId, u64)>,
+    own_entries: Vec<CatalogEntry>,
+    waiters: Vec<EditWaiter>,
+    former_voters: Option<BTreeSet<ShortId>>,
+    count: u64,
+    /// True if the node may run the resulting config without a pause.
+    pub(crate) apply_now: bool,
+}
+
+/// Entries that this node made and that the other servers have to store.
+pub(crate) struct EntryPush {
+    entries: Vec<CatalogEntry>,
+    acked_by: BTreeSet<ShortId>,
+    /// Servers that have stored them but cannot make a config from the catalog.
+    not_applied_by: BTreeSet<ShortId>,
+    /// The previous voters, if they changed. A majority of them must have the entries as well.
+    former_voters: Option<BTreeSet<ShortId>>,
+    waiters: Vec<(u64, Time, String)>,
+    /// How often the push was sent, and when it is sent again.
+    attempts: u32,
+    retransmit_at: Time,
+}
+
+/// Changes within this time share one brief.
+const DIGEST_DELAY: Duration = Duration::from_millis(100);
+
+/// First pause before a push is sent again. It grows with each repetition.
+const PUSH_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Number of times that a push is sent.
+const MAX_PUSH_ATTEMPTS: u32 = 8;
+
+impl ReplicaManager {
+    pub(crate) fn new(config: Arc<Config>) -> Self {
+        let voted = config.voters.contains(&config.me);
+        let alone = (config.voters == [config.me]).then(|| config.voters_hash());
+        let (joins, lookups) = (JoinTable::default(), HostLookups::new(&config));
+        Self {
+            adoption: ConfigAdoption::new(config),
+            replica: None,
+            joins,
+            lookups,
+            was_voter_at_start: voted,
+            sole_voter_hash: alone,
+        }
+    }
+
+    pub(crate) fn catalog_digest(&self) -> Option<CatalogDigest> {
+        self.replica.as_ref().map(|replica| replica.catalog.digest())
+    }
+
+    /// Returns whether the catalog of this member differs, so that its other config may only mean
+    /// that a change is on its way.
+    pub(crate) fn catalog_differs(&self, cx: &Ctx, server: usize) -> bool {
+        let short = cx.config.servers[server].short;
+        self.replica.as_ref().is_some_and(|replica| replica.out_of_sync.contains(&short))
+    }
+
+    /// Returns whether an edit that is stored here still waits for other servers.
+    pub(crate) fn awaits_majority(&self) -> bool {
+        let has_askers = |push: &EntryPush| !push.waiters.is_empty();
+        self.replica
+            .as_ref()
+            .is_some_and(|replica| replica.push_pending || replica.pushes.values().any(has_askers))
+    }
+
+    /// Begins to write the changes that wait, unless a write is under way.
+    pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
+        let Some(mut replica) = self.replica.take() else { return };
+        if replica.storing.is_none() {
+            let answers = replica.start_batch(&self.adoption.wanted);
+            for (asker, result) in answers {
+                self.answer_edit(base, asker, result);
+            }
+            if let Some((id, bytes, whole)) = replica.next_write() {
+                base.cx.outputs.push_back(Output::StoreCatalog { id, bytes, whole });
+            }
+        }
+        // If nothing has to be written, the entries of the others are on disk already.
+        let idle = replica.storing.is_none();
+        let acks = if idle { std::mem::take(&mut replica.queued.acks) } else { Vec::new() };
+        let count = replica.catalog.count();
+        self.replica = Some(replica);
+        self.acknowledge(base, acks, count);
+        self.propose(base);
+    }
+
+    /// Merges the batch that has been written. If the write failed, refuses its edits and returns
+    /// none.
+    pub(crate) fn on_stored(
+        &mut self,
+        base: &mut LowerLayers,
+        id: u64,
+        result: Result<(), String>,
+    ) -> Option<WrittenBatch> {
+        let replica = self.replica.as_mut()?;
+        let mut batch = replica.storing.take_if(|batch| batch.id == id)?;
+        if let Err(why) = result {
+            // A part of the batch may be on disk.
+            replica.file_may_be_damaged = true;
+            let line = format!("cannot write to the state dir: {why}; nothing was changed");
+            let news = replica.write_error.as_deref() != Some(&line);
+            replica.write_error = Some(line.clone());
+            if news {
+                base.cx.event(Event::CatalogNotStored { why });
+            }
+            for (asker, ..) in batch.waiters {
+                self.answer_edit(base, asker, Err(line.clone()));
+            }
+            self.write_next(base);
+            // This comes with the next write, which something else has to begin: a disk that takes
+            // nothing would fail again at once.
+            if let Some(replica) = &mut self.replica {
+                replica.completeness_unsaved |= batch.saves_completeness;
+            }
+            return None;
+        }
+        replica.write_error = None;
+        replica.push_pending = true;
+        replica.file_may_be_damaged = false;
+        if !batch.entries.is_empty() || batch.file.is_some() {
+            replica.in_sync.clear();
+            replica.matching_incomplete.clear();
+            replica.digest_due.get_or_insert(base.cx.now + DIGEST_DELAY);
+        }
+        let adopted = batch.file.as_ref().map(|file| (file.version, replica.catalog.ended_by(file.version)));
+        replica.track_config_change(&mut batch);
+        if let Some(file) = batch.file {
+            replica.catalog.set_file(file);
+        }
+        for (key, record) in batch.entries {
+            if !replica.catalog.merge(key.clone(), record)
+                && let Some(composed) = &mut replica.composed
+            {
+                // The floor has risen since, so the record is not merged and must not take effect.
+                composed.outdate([key]);
+            }
+        }
+        if let Some(local) = batch.local {
+            replica.local = local;
+        }
+        replica.record_synced_from(batch.synced_from, &self.adoption.wanted);
+        let count = replica.catalog.count();
+        if let Some((version, ended)) = adopted {
+            let from = batch.file_sender.and_then(|from| base.cx.config.server_index(from));
+            let ended = ended.iter().map(ToString::to_string).collect();
+            base.cx.event(Event::CatalogFile { version, from, ended });
+        }
+        let few = base.cx.config.item_count() <= limits::MAX_SMALL_CONFIG_ITEMS;
+        let at_once = few || self.replica.as_ref().is_some_and(|it| it.urgency > ApplyUrgency::Debounced);
+        let (acks, own, askers, former) = (batch.acks, batch.own_entries, batch.waiters, batch.former_voters);
+        Some(WrittenBatch {
+            acks,
+            own_entries: own,
+            waiters: askers,
+            former_voters: former,
+            count,
+            apply_now: at_once,
+        })
+    }
+
+    /// Sends a stored batch to the others, after the config that follows from it took effect.
+    pub(crate) fn replicate_batch(&mut self, base: &mut LowerLayers, written: WrittenBatch) {
+        if let Some(replica) = &mut self.replica {
+            replica.push_pending = false;
+        }
+        self.acknowledge(base, written.acks, written.count);
+        self.push_own_entries(base, written.own_entries, written.waiters, written.former_voters);
+        self.drive_pull(base);
+        self.schedule_catalog_timer(base);
+        self.write_next(base);
+    }
+
+    /// Returns the config that follows from the catalog, once the node has to run it. This is the
+    /// only place where the catalog changes the running config. It waits for pages that are on
+    /// their way, and for a pause after the last change of items, so that edits in a row do not
+    /// each cost a new config.
+    pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
+        let pause = self.min_apply_interval(base);
+        let replica = self.replica.as_mut()?;
+        if replica.apply_due(pause).is_none_or(|due| base.cx.now < due) {
+            return None;
+        }
+        (replica.apply_pending, replica.urgency, replica.last_applied) =
+            (false, ApplyUrgency::default(), Some(base.cx.now));
+        let (catalog, local) = (&replica.catalog, &replica.local);
+        let composed = match replica.composed.take() {
+            Some(composed) if composed.is_current() => Ok(composed),
+            Some(composed) => composed.after(catalog, local, []),
+            None => ComposedConfig::new(catalog, local),
+        };
+        match composed {
+            Ok(composed) => {
+                let config = Arc::clone(composed.config());
+                (replica.composed, replica.config_error) = (Some(composed), None);
+                // Notes change the catalog and not the config.
+                (!Arc::ptr_eq(&config, &self.adoption.wanted)).then_some(config)
+            }
+            Err(invalid) => {
+                let why = invalid.to_string();
+                let before = replica.config_error.replace(why.clone());
+                if before.as_ref() != Some(&why) {
+                    base.cx.event(Event::CatalogInvalid { why });
+                }
+                None
+            }
+        }
+    }
+
+    /// Returns how long the node keeps one config at least if only items change. Applying a config
+    /// costs time for each item.
+    pub(crate) fn min_apply_interval(&self, base: &LowerLayers) -> Duration {
+        let items = base.cx.config.item_count();
+        if items <= limits::MAX_SMALL_CONFIG_ITEMS {
+            return Duration::ZERO;
+        }
+        limits::PER_ITEM_ADOPTION_DELAY * u32::try_from(items).unwrap_or(u32::MAX)
+    }
+
+    /// Sends pushes and questions without an answer again, and answers edits that waited too long.
+    pub(crate) fn retransmit_catalog(&mut self, base: &mut LowerLayers) {
+        self.retransmit_pushes(base);
+        self.drive_pull(base);
+    }
+
+    /// Continues with proposals, briefs and writes that may have waited for the config.
+    pub(crate) fn continue_catalog(&mut self, base: &mut LowerLayers) {
+        self.drive_proposal(base);
+        self.propose_due_promotions(base);
+        if self
+            .replica
+            .as_mut()
+            .is_some_and(|replica| replica.digest_due.take_if(|at| *at <= base.cx.now).is_some())
+        {
+            self.broadcast_digest(base);
+        }
+        self.write_next(base);
+        self.schedule_catalog_timer(base);
+    }
+
+    /// Sets the timer for the next repetition, deadline, brief or config.
+    pub(crate) fn schedule_catalog_timer(&mut self, base: &mut LowerLayers) {
+        let Some(replica) = &self.replica else { return };
+        let pushes = replica.pushes.values().flat_map(|push| {
+            let again = (push.attempts < MAX_PUSH_ATTEMPTS).then_some(push.retransmit_at);
+            push.waiters.iter().map(|(_, until, _)| *until).chain(again)
+        });
+        let run = replica.apply_due(self.min_apply_interval(base));
+        let pull = replica.pulls.due(replica.is_busy());
+        match pushes.chain(pull).chain(run).chain(replica.voter_changes.due()).chain(replica.digest_due).min()
+        {
+            Some(at) => base.cx.timers.set(NodeTimer::Catalog, at),
+            None => base.cx.timers.cancel(NodeTimer::Catalog),
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the replica of this catalog, which must be what the disk has.
+    pub(crate) fn new(catalog: Catalog, local: LocalSettings, generation: u64) -> Self {
+        // If the stored catalog makes no valid config, the node runs its file alone.
+        let (composed, invalid) = match (!catalog.is_empty()).then(|| ComposedConfig::new(&catalog, &local)) {
+            Some(Ok(composed)) => (Some(composed), None),
+            Some(Err(invalid)) => (None, Some(invalid.to_string())),
+            None => (None, None),
+        };
+        // A disk elsewhere may still delay the acknowledgement of a push from an earlier
+        // generation, so no number is used twice.
+        let next = generation << 16 | 1;
+        let begun = catalog.count();
+        Self {
+            catalog,
+            local,
+            queued: QueuedChanges::default(),
+            storing: None,
+            next_id: next,
+            file_may_be_damaged: true,
+            needs_compaction: false,
+            appended_bytes: 0,
+            write_error: None,
+            config_error: invalid,
+            pushes: BTreeMap::new(),
+            push_pending: false,
+            pulls: PullSchedule::default(),
+            in_sync: BTreeSet::new(),
+            out_of_sync: BTreeSet::new(),
+            digest_due: None,
+            composed,
+            apply_pending: false,
+            urgency: ApplyUrgency::default(),
+            last_applied: None,
+            completeness_unsaved: false,
+            generation,
+            has_synced: false,
+            count_at_start: begun,
+            matching_incomplete: BTreeSet::new(),
+            synced_from: BTreeMap::new(),
+            conflict_count: 0,
+            voter_changes: voters::VoterChanges::new(next),
+            retained_privileges: None,
+        }
+    }
+
+    /// Sets the addresses to which host names lead. Returns the config that the node runs with
+    /// them; none if that is not the last one that was composed.
+    fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
+        self.local.set_resolved_hosts(answers);
+        if let Some(batch) = &mut self.storing {
+            batch.local.iter_mut().for_each(|local| local.set_resolved_hosts(answers));
+            batch.composed.iter_mut().for_each(|composed| answers.apply(composed.config_mut()));
+        }
+        let composed = self.composed.as_mut()?;
+        answers.apply(composed.config_mut());
+        (!self.apply_pending && composed.is_current()).then(|| Arc::clone(composed.config()))
+    }
+
+    /// Notes that everything is here that these servers have, whose catalogs are complete.
+    ///
+    /// Everything that this server acknowledged before it lost its catalog is on the disks of a
+    /// majority. So this catalog is complete once it has the records of so many voters that every
+    /// majority with this server contains one of them. Removals that those servers have forgotten
+    /// are forgotten here too: otherwise an old message, or a server that was away for long, could
+    /// bring the entries back.
+    fn record_synced_from(&mut self, vouchers: BTreeMap<ShortId, u64>, servers: &Config) {
+        self.has_synced |= !vouchers.is_empty();
+        if self.catalog.is_complete() {
+            return;
+        }
+        if let Some(floor) = vouchers.values().max() {
+            self.catalog.raise_floor(*floor);
+        }
+        self.synced_from.extend(vouchers);
+        let me = servers.servers.with_id(&self.local.id).map(|at| servers.servers[at].short);
+        let voters: Vec<_> = servers.voters.iter().map(|voter| servers.servers[*voter].short).collect();
+        let heard = voters.iter().filter(|voter| self.synced_from.contains_key(voter)).count();
+        let enough = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
+            heard > voters.len() - quorum::majority(voters.len())
+        } else {
+            // This server was in no majority, or was one by itself.
+            !self.synced_from.is_empty()
+        };
+        if enough {
+            self.synced_from.clear();
+            self.set_complete(true);
+        }
+    }
+
+    /// Notes whether this disk counts when others ask for a majority. The disk remembers it, or a
+    /// restart would look like the loss of the disk.
+    pub(crate) fn set_complete(&mut self, complete: bool) {
+        if self.catalog.is_complete() != complete {
+            self.catalog.set_complete(complete);
+            self.completeness_unsaved = true;
+        }
+    }
+
+    /// Returns the counter up to which this disk knows everything, as far as others can tell.
+    const fn known_count(&self) -> u64 {
+        if self.has_synced { self.catalog.count() } else { self.count_at_start }
+    }
+
+    /// Forgets records that a complete catalog does not have, although they are from before its
+    /// floor: they were removed while this disk was away.
+    fn purge_removed(&mut self, floor: u64, theirs: &BTreeSet<CatalogKey>) {
+        let is_removed = |(key, record): &(&CatalogKey, &CatalogRecord)| {
+            record.stamp.count <= floor && !theirs.contains(*key)
+        };
+        let removed: Vec<_> = self.catalog.records().filter(is_removed).map(|(key, _)| key.clone()).collect();
+        if removed.is_empty() {
+            return;
+        }
+        removed.iter().for_each(|key| self.catalog.purge(key));
+        if let Some(composed) = &mut self.composed {
+            composed.outdate(removed);
+        }
+        (self.needs_compaction, self.completeness_unsaved, self.apply_pending) = (true, true, true);
+        self.urgency = self.urgency.max(ApplyUrgency::AfterPull);
+    }
+
+    /// Returns whether anything is being written to disk or waits for it.
+    fn is_busy(&self) -> bool {
+        self.storing.is_some() || !self.queued.entries.is_empty()
+    }
+
+    /// Returns when the node has to run the catalog on its disk; none if it does already, or if
+    /// pages are missing.
+    fn apply_due(&self, pause: Duration) -> Option<Time> {
+        if !self.apply_pending || self.urgency < ApplyUrgency::Immediate && self.pulls.is_between_pages() {
+            return None;
+        }
+        let last = self.last_applied.filter(|_| self.urgency == ApplyUrgency::Debounced);
+        Some(last.map_or(Time::ZERO, |last| last + pause))
+    }
+
+    /// Notes how the stored batch changes the config, and how urgent that is.
+    fn track_config_change(&mut self, batch: &mut WriteBatch) {
+        let is_item = |(key, _): &CatalogEntry| matches!(key, CatalogKey::Item(..) | CatalogKey::Home(..));
+        let more = batch.file.is_some() || batch.local.is_some() || !batch.entries.iter().all(is_item);
+        let haste = if !more && batch.former_voters.is_none() {
+            ApplyUrgency::Debounced
+        } else if batch.composed.is_some() {
+            ApplyUrgency::Immediate
+        } else {
+            ApplyUrgency::AfterPull
+        };
+        self.urgency = self.urgency.max(haste);
+        self.apply_pending |= more || !batch.entries.is_empty() || batch.composed.is_some();
+        if let Some(composed) = batch.composed.take() {
+            self.composed = Some(composed);
+        } else if batch.file.is_some() || batch.local.is_some() {
+            self.composed = None;
+        } else if let Some(composed) = &mut self.composed {
+            composed.outdate(batch.entries.iter().map(|(key, _)| key.clone()));
+        }
+    }
+
+    /// Returns the write for the batch that was begun: its number, the bytes, and whether they
+    /// replace the whole file.
+    fn next_write(&mut self) -> Option<(u64, Vec<u8>, bool)> {
+        let batch = self.storing.as_ref()?;
+        let bytes = catalog::disk::frame(batch.file.as_ref(), &self.catalog, batch.entries.clone());
+        // A file that is mostly history is replaced.
+        let live = self.catalog.len() * 64 + self.catalog.file().text.len();
+        if !self.file_may_be_damaged && !self.needs_compaction && self.appended_bytes < (1 << 20) + 4 * live {
+            self.appended_bytes += bytes.len();
+            return Some((batch.id, bytes, false));
+        }
+        let mut all = self.catalog.clone();
+        if let Some(file) = &batch.file {
+            all.set_file(file.clone());
+        }
+        for (key, record) in &batch.entries {
+            all.merge(key.clone(), record.clone());
+        }
+        (self.appended_bytes, self.needs_compaction) = (0, false);
+        Some((batch.id, catalog::disk::encode_file(&all), true))
+    }
+}

@@ -1,0 +1,169 @@
+//! Changes for which a daemon lacks a privilege, because it gave up what its config did not need
+//! when it was started.
+//!
+//! This daemon knows only what it kept itself. Another one has probably kept what the running config
+//! needs there, but it may have started with an earlier config that needed more. So an edit is
+//! refused if this daemon lacks something, or if no daemon is likely to have it. Otherwise the answer
+//! names the servers to restart. Until then they are unfit for the items that they cannot serve.
+
+use std::collections::BTreeSet;
+
+use crate::config::Config;
+use crate::config::privileges::{Capability, PrivilegePlan};
+use crate::node::replica::{Replica, ReplicaManager};
+use crate::report::hint::join_first_names;
+
+impl ReplicaManager {
+    pub(crate) fn set_retained_privileges(&mut self, kept: PrivilegePlan) {
+        if let Some(replica) = &mut self.replica {
+            replica.retained_privileges = Some(kept);
+        }
+    }
+}
+
+impl Replica {
+    /// Returns an error if a change of the running config could not be carried out.
+    pub(super) fn check_privileges(&self, running: &Config, wanted: &Config) -> Result<(), String> {
+        self.retained_privileges.as_ref().map_or(Ok(()), |kept| check_privileges(kept, running, wanted))
+    }
+
+    /// Returns the part of an answer that names the servers to restart after a change.
+    pub(super) fn restart_warning(&self, running: &Config, wanted: &Config) -> String {
+        self.retained_privileges
+            .as_ref()
+            .map_or_else(String::new, |kept| restart_warning(kept, running, wanted))
+    }
+}
+
+/// The privileges of one daemon in a change of the config.
+struct ServerPrivileges<'a> {
+    id: &'a str,
+    is_own: bool,
+    /// The privileges that the running config needs.
+    before: PrivilegePlan,
+    /// The privileges that the daemon kept; for another server, the same as `before`.
+    retained: PrivilegePlan,
+    needed: PrivilegePlan,
+}
+
+impl ServerPrivileges<'_> {
+    /// Returns the capabilities that this change needs and that the daemon gave up.
+    fn lacks(&self) -> Vec<Capability> {
+        let mut lacks = self.retained.lacks(&self.needed);
+        lacks.retain(|one| self.before.lacks(&self.needed).contains(one));
+        lacks
+    }
+}
+
+/// Returns the privileges of the servers that both configs name. `own` is what this daemon kept.
+fn server_privileges<'a>(
+    own: &PrivilegePlan,
+    running: &Config,
+    wanted: &'a Config,
+) -> Vec<ServerPrivileges<'a>> {
+    let mut all = Vec::new();
+    for (server, spec) in wanted.servers.iter().enumerate() {
+        let Some(position) = running.servers.with_id(&spec.id) else { continue };
+        let before = running.privilege_plan_of(position);
+        let is_own = server == wanted.me;
+        let kept = if is_own { own.clone() } else { before.clone() };
+        all.push(ServerPrivileges {
+            id: &spec.id,
+            is_own,
+            before,
+            retained: kept,
+            needed: wanted.privilege_plan_of(server),
+        });
+    }
+    all
+}
+
+fn check_privileges(own: &PrivilegePlan, running: &Config, wanted: &Config) -> Result<(), String> {
+    let all = server_privileges(own, running, wanted);
+    let lacking: Vec<_> = all.iter().filter(|server| !server.lacks().is_empty()).collect();
+    let missing: BTreeSet<_> = lacking.iter().flat_map(|server| server.lacks()).collect();
+    let is_somewhere = |one: &Capability| {
+        all.iter().any(|server| server.needed.vital.contains(one) && !server.lacks().contains(one))
+    };
+    if !lacking.iter().any(|server| server.is_own) && missing.iter().all(is_somewhere) {
+        return Ok(());
+    }
+    let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
+    let ids: Vec<_> = lacking.iter().map(|server| server.id).collect();
+    Err(format!(
+        "nothing was changed: it needs {}, which flip gave up when it was started on {}. Repeat the command \
+         with --force, then restart flip there, on one server after the other",
+        missing.join(" and "),
+        ids.join(", ")
+    ))
+}
+
+fn restart_warning(own: &PrivilegePlan, running: &Config, wanted: &Config) -> String {
+    let needs_more = |server: &&ServerPrivileges| {
+        server.retained.misses(&server.needed).is_some() && server.before.misses(&server.needed).is_some()
+    };
+    let ids: Vec<_> =
+        server_privileges(own, running, wanted).iter().filter(needs_more).map(|server| server.id).collect();
+    if ids.is_empty() {
+        return String::new();
+    }
+    format!(
+        "; warning: this needs privileges that flip may have given up at its start: restart flip on {}",
+        join_first_names(&ids)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    /// The servers a and b have the system, and c only votes.
+    fn config(me: &str, alive: &str) -> Config {
+        let mut config = testing::config("abc", me);
+        config.systems[0].alive = alive.to_owned();
+        let mut servers = config.servers.to_vec();
+        servers[2].systems.clear();
+        config.servers = servers.into();
+        config
+    }
+
+    /// Returns the refusal or the warning for a change, from the names of the servers on.
+    fn answer(started: &Config, running: &Config, wanted: &Config) -> String {
+        let kept = started.privilege_plan();
+        match check_privileges(&kept, running, wanted) {
+            Ok(()) => restart_warning(&kept, running, wanted).split("start: ").last().unwrap().to_owned(),
+            Err(why) => {
+                format!("refused for {}", why.split("started on ").last().unwrap().split('.').next().unwrap())
+            }
+        }
+    }
+
+    #[test]
+    fn an_edit_that_nobody_could_carry_out_is_refused() {
+        // This server, the handler with which it started, the present one, and the answer.
+        let table = [
+            ("a", "memory_up", "memory_up", "refused for a, b"),
+            ("a", "ip_up", "memory_up", "restart flip on b"),
+            ("a", "ip_up", "ip_up", ""),
+            // It is not this change that needs them.
+            ("a", "memory_up", "ip_up", ""),
+            ("c", "memory_up", "memory_up", "refused for a, b"),
+            ("c", "ip_up", "ip_up", ""),
+        ];
+        for (me, started, running, expected) in table {
+            let said = answer(&config(me, started), &config(me, running), &config(me, "ip_up"));
+            assert_eq!(said, expected, "{me} {started} {running}");
+        }
+    }
+
+    #[test]
+    fn a_voter_that_gets_addresses_is_named_wherever_the_edit_is_made() {
+        for (me, expected) in [("a", "restart flip on c"), ("c", "refused for c")] {
+            let running = config(me, "ip_up");
+            let mut wanted = running.clone();
+            wanted.servers[2].systems.push(0);
+            assert_eq!(answer(&running, &running, &wanted), expected, "{me}");
+        }
+    }
+}

@@ -1,0 +1,947 @@
+//! Tests of the catalog on servers whose network loses messages, whose disks are slow, full or
+//! torn, and whose daemons die. Everything that was acknowledged is there in the end (P9).
+
+mod joins;
+mod names;
+mod places;
+mod restarts;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::base::event::{Event, ItemState};
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::catalog::{self, Catalog, CatalogKey, CatalogRecord, Edit, LamportStamp, ResolvedScript};
+use crate::config::{self, ConfigOverrides, ConfigSource, JoinConfig};
+use crate::io::{Command, Input, Output};
+use crate::node::{Node, Start};
+use crate::rules::join::{JoinStep, Joiner};
+use crate::wire::join::JOIN_MAGIC;
+use crate::wire::message::{CatalogExchange, Message, decode_all};
+
+const STEP: Duration = Duration::from_millis(2);
+
+/// Returns the config file of a server, with this version and these items.
+fn file(id: &str, version: u64, items: &str) -> String {
+    file_of("abc", id, version, items)
+}
+
+/// Returns the config file of a server in a cluster with these servers, one letter each.
+fn file_of(servers: &str, id: &str, version: u64, items: &str) -> String {
+    let entry = |id: char| format!(r#""{id}": {{"ip": "{}", "systems": ["job"]}}"#, address(place(id)));
+    let servers: Vec<_> = servers.chars().map(entry).collect();
+    format!(
+        r#"{{"id": "{id}", "version": {version}, "profile": "fast", "servers": {{{}}},
+        "cluster": {{"system": {{"job": {{"alive": "memory_up", "down": "memory_down", "data": [{items}]}}}}}}}}"#,
+        servers.join(", ")
+    )
+}
+
+/// Returns the position of the server with this id.
+fn place(id: char) -> usize {
+    usize::try_from(u32::from(id) - u32::from('a')).expect("a small number")
+}
+
+fn address(at: usize) -> String {
+    format!("10.0.0.{}", at + 1)
+}
+
+/// Returns the address of a new host, whose server has not listened yet.
+fn host(at: usize) -> (IpAddr, Option<SocketAddr>) {
+    (address(at).parse().expect("an address"), None)
+}
+
+enum Post {
+    Datagram { from: SocketAddr, to: SocketAddr, data: Vec<u8> },
+    Request { from: usize, to: SocketAddr, data: Vec<u8> },
+    Reply { to: usize, data: Vec<u8> },
+    Hook { at: usize, life: u64, id: u64 },
+}
+
+#[derive(Default)]
+struct TestDisk {
+    bytes: Vec<u8>,
+    writing: Option<(Time, u64, Vec<u8>, bool)>,
+    full: bool,
+}
+
+/// Some servers, their disks and the messages between them.
+pub(crate) struct ClusterWorld {
+    rng: StdRng,
+    now: Time,
+    files: Vec<String>,
+    nodes: Vec<Option<Node>>,
+    lives: Vec<u64>,
+    disks: Vec<TestDisk>,
+    post: VecDeque<(Time, Post)>,
+    loss: f64,
+    /// The longest time by which the answer in a stream is later than a datagram.
+    stream_delay: Duration,
+    /// Results by asker.
+    answers: BTreeMap<u64, Result<String, String>>,
+    asked: u64,
+    events: Vec<(usize, Event)>,
+    asker_of_conn: Option<usize>,
+    /// The last answer to a server outside the cluster.
+    reply: Option<Vec<u8>>,
+    /// The address of each host, and where its server listened last.
+    hosts: Vec<(IpAddr, Option<SocketAddr>)>,
+    /// Where each server knows the others to be, beside the config.
+    hearsay: BTreeMap<usize, Vec<SocketAddr>>,
+}
+
+impl ClusterWorld {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self::with(seed, "")
+    }
+
+    /// Returns a world in which the entry of the system begins with these settings.
+    pub(crate) fn with(seed: u64, settings: &str) -> Self {
+        let file = |id| file(id, 1, "\"x\", \"y\"").replace("{\"alive\"", &format!("{{{settings}\"alive\""));
+        Self::from_files(seed, ["a", "b", "c"].map(file).to_vec())
+    }
+
+    /// Returns a world with these servers alone, one letter each.
+    fn of(seed: u64, servers: &str) -> Self {
+        let file = |id: char| file_of(servers, &id.to_string(), 1, "\"x\", \"y\"");
+        Self::from_files(seed, servers.chars().map(file).collect())
+    }
+
+    fn from_files(seed: u64, files: Vec<String>) -> Self {
+        let count = files.len();
+        let mut world = Self {
+            rng: StdRng::seed_from_u64(seed),
+            now: Time::from_millis(1000),
+            files,
+            nodes: (0..count).map(|_| None).collect(),
+            lives: vec![0; count],
+            disks: (0..count).map(|_| TestDisk::default()).collect(),
+            post: VecDeque::new(),
+            loss: 0.0,
+            stream_delay: Duration::ZERO,
+            answers: BTreeMap::new(),
+            asked: 0,
+            events: Vec::new(),
+            asker_of_conn: None,
+            reply: None,
+            hosts: (0..count).map(host).collect(),
+            hearsay: BTreeMap::new(),
+        };
+        (0..count).for_each(|at| world.start(at));
+        world
+    }
+
+    /// Starts a server from its file and its disk, unless it runs.
+    pub(crate) fn start(&mut self, at: usize) {
+        if self.nodes[at].is_some() {
+            return;
+        }
+        let text = &self.files[at];
+        let (source, overrides) = (ConfigSource { file: "test", text }, ConfigOverrides::default());
+        let config = match config::is_join_config(text) {
+            true => config::load_join_config(&source, &overrides).expect("no errors").config,
+            false => config::load(&source, &overrides).expect("no errors").config,
+        };
+        let (own, local) = catalog::open(text, &config, &[]);
+        // A driver would start without a damaged file.
+        let stored = catalog::disk::read(&self.disks[at].bytes).ok().map(|(catalog, _)| catalog);
+        assert!(stored.is_some() || self.disks[at].bytes.is_empty(), "nothing here damages a file");
+        let mut local = local.with_members(self.hearsay.get(&at).cloned().unwrap_or_default());
+        let mut begun = catalog::load_at_start(&own, &local, stored).expect("a config");
+        let (host, last) = &mut self.hosts[at];
+        begun.listen(&mut local, config.my().addr, *last, |addr| addr.ip() == *host);
+        local.answers().clone().at(*host).apply(&mut begun.config);
+        *last = Some(begun.config.my().addr);
+        self.lives[at] += 1;
+        let start = Start { generation: self.now.as_nanos(), seed: self.rng.random(), keys: None };
+        let privileges = begun.config.privilege_plan();
+        let mut node = Node::new(Arc::new(begun.config), start, self.now);
+        node.set_catalog(begun.catalog, local);
+        node.set_retained_privileges(privileges);
+        self.nodes[at] = Some(node);
+        self.feed(at, Input::Timeout);
+    }
+
+    /// Cuts the power of a server. A part of what it was appending may be on its disk.
+    pub(crate) fn kill(&mut self, at: usize) {
+        let Some(node) = self.nodes[at].take() else { return };
+        if let Some(addresses) = node.addresses() {
+            self.hearsay.insert(at, addresses);
+        }
+        let disk = &mut self.disks[at];
+        if let Some((_, _, bytes, whole)) = disk.writing.take()
+            && !whole
+        {
+            let len = self.rng.random_range(0..bytes.len());
+            disk.bytes.extend(&bytes[..len]);
+        }
+    }
+
+    /// Hands an input to a server, and sends its outputs on their way.
+    pub(crate) fn feed(&mut self, at: usize, input: Input<'_>) {
+        let Some(node) = &mut self.nodes[at] else { return };
+        node.handle(input, self.now);
+        let me = Some(node.parts.base.cx.local_addr());
+        while let Some(output) = self.nodes[at].as_mut().and_then(Node::poll_output) {
+            let later = self.now + Duration::from_micros(self.rng.random_range(200..3000));
+            match output {
+                Output::Datagram { to, data } => {
+                    let lost = self.rng.random_bool(self.loss);
+                    if let Some(from) = me.filter(|_| !lost) {
+                        self.post.push_back((later, Post::Datagram { from, to, data }));
+                    }
+                }
+                Output::Stream { to, data } => {
+                    self.post.push_back((later, Post::Request { from: at, to, data }))
+                }
+                Output::StreamReply { data, .. } => match self.asker_of_conn {
+                    Some(to) => {
+                        let delay = self.stream_delay.mul_f64(self.rng.random());
+                        self.post.push_back((later + delay, Post::Reply { to, data }));
+                    }
+                    None => self.reply = Some(data),
+                },
+                Output::Hook(call) => {
+                    self.post.push_back((later, Post::Hook { at, life: self.lives[at], id: call.id }));
+                }
+                Output::StoreCatalog { id, bytes, whole } => {
+                    assert!(self.disks[at].writing.is_none(), "one at a time");
+                    self.disks[at].writing = Some((later, id, bytes, whole));
+                }
+                Output::Done { asker, result } => {
+                    assert!(self.answers.insert(asker, result).is_none(), "answered once");
+                }
+                Output::Late { asker, how_far } => {
+                    assert!(how_far.contains("the others get it"), "{how_far}");
+                    assert!(self.answers.insert(asker, Err(how_far)).is_none(), "answered once");
+                }
+                Output::Event(event) => self.events.push((at, event)),
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn at(&self, addr: SocketAddr) -> Option<usize> {
+        let here =
+            |node: &Option<Node>| node.as_ref().is_some_and(|node| node.parts.base.cx.local_addr() == addr);
+        self.nodes.iter().position(here)
+    }
+
+    /// Lets time pass, and delivers everything that is due.
+    pub(crate) fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now += STEP;
+            for at in 0..self.nodes.len() {
+                let due = self.disks[at].writing.take_if(|(done, ..)| *done <= self.now);
+                if let Some((_, id, bytes, whole)) = due {
+                    let disk = &mut self.disks[at];
+                    let result = if disk.full {
+                        // The disk has room for a part of it.
+                        if !whole {
+                            disk.bytes.extend(&bytes[..bytes.len() / 2]);
+                        }
+                        Err("no space left on device".to_owned())
+                    } else {
+                        if whole {
+                            disk.bytes = bytes;
+                        } else {
+                            disk.bytes.extend(bytes);
+                        }
+                        Ok(())
+                    };
+                    self.feed(at, Input::Stored { id, result });
+                }
+                if self.nodes[at].as_ref().and_then(Node::poll_timeout).is_some_and(|due| due <= self.now) {
+                    self.feed(at, Input::Timeout);
+                }
+            }
+            for _ in 0..self.post.len() {
+                let Some((when, post)) = self.post.pop_front() else { break };
+                if when > self.now {
+                    self.post.push_back((when, post));
+                    continue;
+                }
+                match post {
+                    Post::Datagram { from, to, data } => {
+                        if let Some(to) = self.at(to) {
+                            self.feed(to, Input::Datagram { from, data: &data });
+                        }
+                    }
+                    Post::Request { from, to, data } => {
+                        if let Some(to) = self.at(to) {
+                            self.asker_of_conn = Some(from);
+                            self.feed(to, Input::StreamRequest { conn: 1, data: &data });
+                            self.asker_of_conn = None;
+                        }
+                    }
+                    Post::Reply { to, data } => self.feed(to, Input::StreamReply { data: &data }),
+                    Post::Hook { at, life, id } if self.lives[at] == life => {
+                        self.feed(at, Input::HookDone { hook: id, result: Ok(()) });
+                    }
+                    Post::Hook { .. } => {}
+                }
+            }
+        }
+    }
+
+    /// Hands a command to a server. Returns the number of the asker.
+    pub(crate) fn ask(&mut self, at: usize, command: Command) -> u64 {
+        self.asked += 1;
+        let asker = self.asked;
+        self.feed(at, Input::Command { asker, command });
+        asker
+    }
+
+    fn edit(&mut self, at: usize, text: &str) -> u64 {
+        let edits: Vec<Edit> = serde_json::from_str(text).expect("edits");
+        let timeout = Duration::from_secs(3);
+        self.ask(at, Command::Edit { edits, local: false, force: false, timeout })
+    }
+
+    pub(crate) fn answer(&mut self, at: usize, text: &str) -> Result<String, String> {
+        let asker = self.edit(at, text);
+        self.run(Duration::from_millis(400));
+        self.answers[&asker].clone()
+    }
+
+    pub(crate) fn node(&self, at: usize) -> &Node {
+        self.nodes[at].as_ref().expect("it runs")
+    }
+
+    fn items(&self, at: usize) -> Vec<String> {
+        let items = self.node(at).config().systems[0].items.iter().filter(|item| !item.retired);
+        items.map(|item| item.name.clone()).collect()
+    }
+
+    fn is_one(&self) -> bool {
+        let brief = |at| self.node(at).catalog().expect("it has one").digest();
+        let content = |at: usize| self.node(at).config().content_hash();
+        brief(0) == brief(1) && brief(1) == brief(2) && content(0) == content(1) && content(1) == content(2)
+    }
+
+    /// Sends a frame from outside the cluster. Returns the answer.
+    fn stranger(&mut self, at: usize, frame: &[u8]) -> Option<Vec<u8>> {
+        self.reply = None;
+        self.feed(at, Input::StreamRequest { conn: 7, data: frame });
+        self.reply.take()
+    }
+
+    /// Repeats the questions of an attempt until it ends. Returns the catalog, or the reason for
+    /// the refusal and whether a later attempt may succeed.
+    fn join(&mut self, at: usize, joiner: &mut Joiner) -> Result<Catalog, (String, bool)> {
+        for _ in 0..1_000 {
+            let frame = joiner.question(self.rng.random());
+            let answer = self.stranger(at, &frame).expect("an answer");
+            match joiner.answer(&answer).expect("one to the question") {
+                JoinStep::Ask => {}
+                JoinStep::Wait => self.run(STEP * 10),
+                JoinStep::Refused { why, again } => return Err((why, again)),
+                JoinStep::Joined(catalog) => return Ok(*catalog),
+            }
+        }
+        panic!("it has no end");
+    }
+
+    /// Lets a new server join, and starts it.
+    fn add(&mut self, via: usize, id: char) {
+        let at = place(id);
+        assert_eq!(at, self.nodes.len(), "one after the other");
+        let (file, text) = joining(&id.to_string(), &address(at), r#", "systems": ["job"]"#);
+        let attempt = [u8::try_from(at).expect("few"); 16];
+        let catalog = self.join(via, &mut attempt_of(&file, attempt)).expect("it is taken in");
+        self.files.push(text);
+        self.nodes.push(None);
+        self.lives.push(0);
+        self.disks.push(TestDisk { bytes: catalog::disk::encode_file(&catalog), ..TestDisk::default() });
+        self.hosts.push(host(at));
+        self.start(at);
+    }
+
+    /// Returns the items that a server holds.
+    fn held(&self, at: usize) -> Vec<String> {
+        let node = self.node(at);
+        let items = node.config().systems[0].items.iter().enumerate();
+        let is_here = |item: usize| node.parts.item_state(ItemRef { system: 0, item }).0 == ItemState::Active;
+        items.filter(|(item, _)| is_here(*item)).map(|(_, spec)| spec.name.clone()).collect()
+    }
+
+    /// Removes servers in the name of an operator who knows that they are gone.
+    fn remove_by_force(&mut self, at: usize, ids: &[&str]) -> Result<String, String> {
+        let edits = ids.iter().map(|id| Edit::RemoveServer { id: (*id).to_owned() }).collect();
+        let timeout = Duration::from_secs(3);
+        let asker = self.ask(at, Command::Edit { edits, local: false, force: true, timeout });
+        self.run(SECOND * 4);
+        self.answers[&asker].clone()
+    }
+
+    fn servers(&self, at: usize) -> Vec<String> {
+        let servers = self.node(at).config().servers.iter().filter(|server| !server.retired);
+        servers.map(|server| server.id.clone()).collect()
+    }
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+fn an_edit_is_everywhere_and_survives_the_power_cut_of_all() {
+    let mut world = ClusterWorld::new(1);
+    world.run(SECOND);
+    let said = world.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+    assert!(said.starts_with("item job/z set (saved on "), "{said}");
+    for at in 0..3 {
+        assert_eq!(world.items(at), ["x", "y", "z"], "n{at}");
+    }
+    let refused =
+        world.answer(1, r#"[{"set_item": {"system": "job", "value": {"name": "q", "prefer": "w"}}}]"#);
+    assert!(refused.as_ref().is_err_and(|why| why.contains("item job/q")), "{refused:?}");
+    // In one batch, only the invalid edits are refused.
+    let wrong = world.edit(2, r#"[{"set_item": {"system": "job", "value": {"name": "q", "prefer": "w"}}}]"#);
+    let first = world.edit(2, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#);
+    let second = world.edit(2, r#"[{"set_item": {"system": "job", "value": {"name": "p", "prefer": "w"}}}]"#);
+    let third = world.edit(2, r#"[{"set_item": {"system": "job", "value": "r"}}]"#);
+    world.run(SECOND);
+    assert!(world.answers[&wrong].is_err() && world.answers[&second].is_err());
+    assert!(world.answers[&first].is_ok() && world.answers[&third].is_ok(), "{:?}", world.answers);
+    (0..3).for_each(|at| world.kill(at));
+    (0..3).for_each(|at| world.start(at));
+    world.run(SECOND * 3);
+    for at in 0..3 {
+        assert_eq!(world.items(at), ["y", "z", "r"], "n{at}");
+    }
+    assert!(world.is_one());
+    // Removals are forgotten once all servers know them.
+    world.run(SECOND * 8);
+    assert_eq!(world.node(0).catalog().map(catalog::Catalog::tombstones), Some(0));
+    for at in 0..3 {
+        assert_eq!(world.items(at), ["y", "z", "r"], "n{at}: what hides an item of the file is not");
+    }
+    assert!(world.is_one());
+}
+
+#[test]
+fn without_a_majority_it_is_said_how_far_it_came() {
+    let mut world = ClusterWorld::new(2);
+    world.run(SECOND);
+    world.kill(1);
+    world.kill(2);
+    let asker = world.edit(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#);
+    let local = world.ask(
+        0,
+        Command::Edit {
+            edits: serde_json::from_str(r#"[{"set_item": {"system": "job", "value": "l"}}]"#).expect("edits"),
+            local: true,
+            force: false,
+            timeout: SECOND,
+        },
+    );
+    world.run(SECOND * 4);
+    let why = world.answers[&asker].clone().expect_err("there is no majority");
+    assert!(why.contains("1 of 3"), "{why}");
+    assert!(world.answers[&local].is_ok());
+    world.start(1);
+    world.start(2);
+    world.run(SECOND * 4);
+    assert_eq!(world.items(2), ["x", "y", "z", "l"], "it spreads on");
+}
+
+/// Nobody ever changed these clusters, so their disks had nothing to remember but that they count.
+#[test]
+fn the_last_server_goes_on_alone_after_a_power_cut() {
+    for servers in ["ab", "abc"] {
+        let (mut world, last) = (ClusterWorld::of(1, servers), servers.len() - 1);
+        world.run(SECOND * 5);
+        (0..=last).for_each(|at| world.kill(at));
+        world.start(last);
+        world.run(SECOND * 5);
+        assert!(world.held(last).is_empty(), "it may be cut off");
+        let others: Vec<_> = servers[..last].split("").filter(|id| !id.is_empty()).collect();
+        world.remove_by_force(last, &others).expect("the operator answers for them");
+        assert_eq!(world.servers(last), [&servers[last..]]);
+        assert_eq!(world.held(last), ["x", "y"]);
+    }
+}
+
+/// The two are a quorum of the config that they still have.
+#[test]
+fn servers_that_were_given_up_together_hold_nothing_when_they_are_back() {
+    for disks in ["old", "new"] {
+        let mut world = ClusterWorld::new(21);
+        world.run(SECOND * 11);
+        world.kill(1);
+        world.kill(2);
+        world.run(SECOND * 2);
+        world.remove_by_force(0, &["b", "c"]).expect("the operator knows");
+        assert_eq!(world.held(0), ["x", "y"]);
+        for at in [1, 2] {
+            if disks == "new" {
+                world.disks[at] = TestDisk::default();
+            }
+            world.start(at);
+        }
+        let mut two = Duration::ZERO;
+        for _ in 0..400 {
+            world.run(SECOND / 20);
+            two += if world.held(1).is_empty() && world.held(2).is_empty() {
+                Duration::ZERO
+            } else {
+                SECOND / 20
+            };
+        }
+        assert_eq!(world.held(0), ["x", "y"], "{disks} disks");
+        assert!(two < SECOND / 2, "{disks} disks: {two:?}");
+        // The operator takes one of them back.
+        world
+            .answer(0, r#"[{"set_server": {"id": "b", "value": {"ip": "10.0.0.2", "systems": ["job"]}}}]"#)
+            .expect("acknowledged");
+        world.run(SECOND * 20);
+        assert!(!world.node(1).parts.base.members.is_removed(), "{disks} disks");
+        assert_eq!(world.servers(0), ["a", "b"], "{disks} disks");
+        assert_eq!(world.servers(1), ["a", "b"], "{disks} disks");
+    }
+}
+
+#[test]
+fn a_server_that_lost_its_disk_obeys_who_answers_for_the_others() {
+    let mut world = ClusterWorld::new(1);
+    world.run(SECOND * 3);
+    world.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+    (0..3).for_each(|at| world.kill(at));
+    world.disks[2].bytes.clear();
+    world.start(2);
+    world.run(SECOND * 5);
+    let set = r#"[{"set_item": {"system": "job", "value": "w"}}]"#;
+    let why = world.answer(2, set).expect_err("its next stamp may be old for the others");
+    assert!(why.contains("waits for the cluster's config") && why.contains("--force"), "{why}");
+    let text = file_of("c", "c", 2, "\"x\"");
+    let asker = world.ask(2, Command::File { text: text.clone(), scripts: Vec::new() });
+    world.run(SECOND);
+    assert!(world.answers[&asker].is_err());
+    let by_force = Command::ByForce(Box::new(Command::File { text, scripts: Vec::new() }));
+    let asker = world.ask(2, by_force);
+    world.run(SECOND * 2);
+    assert!(world.answers[&asker].is_ok(), "{:?}", world.answers[&asker]);
+    assert_eq!(world.held(2), ["x"]);
+    world.answer(2, set).expect("it is alone, so nobody knows more");
+}
+
+#[test]
+fn a_full_disk_refuses_edits_and_changes_nothing() {
+    let mut world = ClusterWorld::new(3);
+    world.run(SECOND);
+    world.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("room");
+    world.disks[0].full = true;
+    let why = world.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect_err("no room");
+    assert!(why.contains("no space left"), "{why}");
+    assert_eq!(world.items(0), ["x", "y", "z"]);
+    let hints = world.node(0).status(world.now).hints;
+    assert!(hints.iter().any(|hint| hint.contains("no space left")), "{hints:?}");
+    world.answer(1, r#"[{"set_item": {"system": "job", "value": "p"}}]"#).expect("two of three have room");
+    world.disks[0].full = false;
+    world.run(SECOND * 6);
+    assert_eq!(world.items(0), ["x", "y", "z", "p"]);
+    assert!(world.is_one());
+}
+
+#[test]
+fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
+    let mut world = ClusterWorld::new(4);
+    world.run(SECOND);
+    world.answer(2, r#"[{"remove_item": {"system": "job", "item": "x"}}, {"set_item": {"system": "job", "value": "z"}}]"#)
+        .expect("acknowledged");
+    let reload = |world: &mut ClusterWorld, at: usize, version: u64, items: &str| {
+        let text = file(["a", "b", "c"][at], version, items);
+        let asker = world.ask(at, Command::File { text, scripts: Vec::new() });
+        world.run(SECOND * 3);
+        world.answers[&asker].clone()
+    };
+    reload(&mut world, 0, 2, "\"x\", \"w\"").expect("a higher version");
+    for at in 0..3 {
+        assert_eq!(world.items(at), ["x", "w", "z"], "n{at}: the removal ended with its file");
+    }
+    let told = world.events.iter().any(|(at, event)| {
+        *at == 1
+            && matches!(event, Event::CatalogFile { version: 2, from: Some(_), ended } if !ended.is_empty())
+    });
+    assert!(told, "{:?}", world.events);
+    let why = reload(&mut world, 1, 1, "\"x\"").expect_err("a lower version");
+    assert!(why.contains("runs version 2"), "{why}");
+    let why = reload(&mut world, 1, 3, "\"x\", 5").expect_err("a bad file");
+    assert!(why.contains("line ") && why.contains("nothing was changed"), "{why}");
+    reload(&mut world, 1, 2, "\"x\", \"v\"").expect("its own file");
+    assert_eq!(world.items(1), ["x", "v", "z"]);
+    assert_eq!(world.items(0), ["x", "w", "z"], "neither wins");
+    for at in 0..3 {
+        let hints = world.node(at).status(world.now).hints;
+        assert!(hints.iter().any(|hint| hint.contains("version 2 differ")), "n{at}: {hints:?}");
+        assert!(world.node(at).catalog_conflicts() > 0);
+        let there =
+            ["on b, add item job/w; remove item job/v", "on a and c, add item job/v; remove item job/w"];
+        let would = there[usize::from(at == 1)];
+        assert!(hints.iter().any(|hint| hint.contains(would)), "n{at}: {hints:?}");
+    }
+
+    // Edits spread in spite of the conflict, and the next version ends it.
+    world.answer(0, r#"[{"set_item": {"system": "job", "value": "u"}}]"#).expect("acknowledged");
+    assert_eq!(world.items(1), ["x", "v", "z", "u"]);
+    reload(&mut world, 2, 3, "\"x\"").expect("a higher version");
+    world.run(SECOND * 4);
+    assert!(world.is_one());
+    assert_eq!(world.items(1), ["x", "z", "u"]);
+    assert!(world.node(1).status(world.now).hints.is_empty(), "{:?}", world.node(1).status(world.now).hints);
+}
+
+/// A script that only one server has blocks nothing but its system on the others, until they have
+/// read it. It does not matter that their config files are old.
+#[test]
+fn a_script_that_comes_late_is_read_though_the_file_is_old() {
+    let mut world = ClusterWorld::new(5);
+    world.run(SECOND);
+    let functions = ["alive".to_owned(), "down".to_owned()];
+    let found = crate::config::ScriptFileStatus::Functions(&functions);
+    let scripts = vec![ResolvedScript::of(&crate::config::NamedScript { name: "late", found })];
+    let reload = |world: &mut ClusterWorld, at: usize, version: u64, scripts: &[ResolvedScript]| {
+        let text = file(["a", "b", "c"][at], version, "\"x\"");
+        let asker = world.ask(at, Command::File { text, scripts: scripts.to_vec() });
+        world.run(SECOND * 3);
+        world.answers[&asker].clone()
+    };
+    reload(&mut world, 0, 2, &scripts).expect("a higher version");
+    let system = r#"{"alive": "late", "down": "late"}"#;
+    let said = world.answer(0, &format!(r#"[{{"set_system": {{"name": "later", "value": {system}}}}}]"#));
+    let said = said.expect("acknowledged");
+    assert!(!said.contains("previous config"), "{said}");
+    world.run(SECOND * 3);
+    let stuck = |world: &ClusterWorld, at: usize| {
+        world.node(at).status(world.now).hints.iter().any(|hint| hint.contains("found \"late\""))
+    };
+    assert_eq!([0, 1, 2].map(|at| stuck(&world, at)), [false, true, true]);
+    world
+        .answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#)
+        .expect("it has nothing to do with it");
+    for at in [1, 2] {
+        let why = reload(&mut world, at, 1, &[]).expect_err("a lower version, and nothing new");
+        assert!(why.contains("raise `version`"), "{why}");
+        let said = reload(&mut world, at, 1, &scripts).expect("the script is new");
+        assert!(said.contains("the config file is ignored"), "{said}");
+        assert!(!stuck(&world, at));
+    }
+    assert!(world.is_one());
+}
+
+#[test]
+fn votes_change_one_at_a_time() {
+    let mut world = ClusterWorld::new(5);
+    world.run(SECOND);
+    let add = |id: &str| {
+        format!(r#"[{{"set_server": {{"id": "{id}", "value": {{"ip": "10.0.0.4", "votes": false}}}}}}]"#)
+    };
+    let vote = |id: &str, votes: bool| {
+        format!(r#"[{{"change_server": {{"id": "{id}", "change": {{"votes": {votes}}}}}}}]"#)
+    };
+    for id in ["d", "e"] {
+        world.answer(0, &add(id)).expect("no vote changes");
+    }
+    let young = world.edit(0, &vote("d", true));
+    world.run(SECOND * 4);
+    assert!(
+        world.answers[&young].as_ref().is_err_and(|why| why.contains("just started")),
+        "{:?}",
+        world.answers
+    );
+    world.run(SECOND * 8);
+    let why = world.answer(0, r#"[{"remove_server": {"id": "b"}}, {"remove_server": {"id": "c"}}]"#);
+    assert!(why.as_ref().is_err_and(|why| why.contains("2 voters at once")), "{why:?}");
+    // If there are two changes at once, one waits until the other has reached all servers.
+    let one = world.edit(0, &vote("d", true));
+    let other = world.edit(1, &vote("e", true));
+    world.run(SECOND * 2);
+    assert!(world.answers[&one].is_ok() && world.answers[&other].is_ok(), "{:?}", world.answers);
+    let voters = |world: &ClusterWorld| [0, 1, 2].map(|at| world.node(at).config().voters.len());
+    assert_eq!(voters(&world), [5; 3]);
+    world.answer(2, &vote("d", false)).expect("all work with the change before");
+    world.answer(1, &vote("e", false)).expect("all work with the change before");
+    assert_eq!(voters(&world), [3; 3]);
+    // The voters are the same as before, and have lately accepted a proposal for that list.
+    let again = world.edit(0, &vote("d", true));
+    world.run(SECOND * 4);
+    let why = world.answers.get(&again);
+    assert!(
+        why.is_some_and(|why| why
+            .as_ref()
+            .is_err_and(|why| why.contains("another server is changing the voters"))),
+        "{why:?}"
+    );
+    world.run(SECOND * 4);
+    world.answer(0, &vote("d", true)).expect("it is over");
+    // An edit that does not change the voters needs no consent.
+    world.answer(2, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("three of four have it");
+}
+
+/// Every acknowledged edit is in every catalog in the end, whatever the network, the disks and the
+/// daemons did.
+#[test]
+fn what_was_acknowledged_is_never_lost() {
+    let mut acknowledged = 0;
+    let seeds = std::env::var("FLIP_CATALOG_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(25);
+    for seed in 0..seeds {
+        let mut world = ClusterWorld::new(100 + seed);
+        world.loss = *[0.0, 0.1, 0.3].choose(&mut world.rng).expect("one");
+        world.run(SECOND);
+        // For each item, the last asker and whether the item must exist. An item is changed again
+        // only after the answer to its last change.
+        let mut wanted: BTreeMap<String, (u64, bool)> = BTreeMap::new();
+        for step in 0..60 {
+            let at = world.rng.random_range(0..3);
+            match world.rng.random_range(0..12) {
+                0 => world.kill(at),
+                1 | 2 => world.start(at),
+                3 => world.disks[at].full ^= true,
+                4 if world.rng.random_bool(0.1) => {
+                    (0..3).for_each(|at| world.kill(at));
+                    (0..3).for_each(|at| world.start(at));
+                }
+                5 => {
+                    let known: Vec<_> = wanted
+                        .iter()
+                        .filter(|(_, (asker, set))| {
+                            *set && world.answers.get(asker).is_some_and(Result::is_ok)
+                        })
+                        .map(|(name, _)| name.clone())
+                        .collect();
+                    // Its disk is replaced while the others have everything that it had.
+                    if world.rng.random_bool(0.3) && world.nodes.iter().all(Option::is_some) && world.is_one()
+                    {
+                        world.kill(at);
+                        world.disks[at].bytes.clear();
+                        world.start(at);
+                    }
+                    if let Some(name) = known.choose(&mut world.rng)
+                        && world.nodes[at].is_some()
+                    {
+                        let text = format!(r#"[{{"remove_item": {{"system": "job", "item": "{name}"}}}}]"#);
+                        let asker = world.edit(at, &text);
+                        wanted.insert(name.clone(), (asker, false));
+                    }
+                }
+                _ => {
+                    let name = format!("i{seed}-{step}");
+                    if world.nodes[at].is_some() {
+                        let text = format!(r#"[{{"set_item": {{"system": "job", "value": "{name}"}}}}]"#);
+                        let asker = world.edit(at, &text);
+                        wanted.insert(name, (asker, true));
+                    }
+                }
+            }
+            let pause = Duration::from_millis(world.rng.random_range(0..300));
+            world.run(pause);
+        }
+        world.loss = 0.0;
+        world.disks.iter_mut().for_each(|disk| disk.full = false);
+        (0..3).for_each(|at| world.start(at));
+        world.run(SECOND * 8);
+        if seed % 2 == 0 {
+            (0..3).for_each(|at| world.kill(at));
+            (0..3).for_each(|at| world.start(at));
+            world.run(SECOND * 6);
+        }
+        for (name, (asker, set)) in &wanted {
+            if world.answers.get(asker).is_some_and(Result::is_ok) {
+                acknowledged += 1;
+                for at in 0..3 {
+                    let key = CatalogKey::Item("job".into(), name.clone());
+                    let there = world.node(at).catalog().and_then(|catalog| catalog.value(&key)).is_some();
+                    assert_eq!(there, *set, "seed {seed}: {name} at n{at}: {:?}", world.answers[asker]);
+                    assert_eq!(world.items(at).contains(name), *set, "seed {seed}: {name} runs at n{at}");
+                }
+            }
+        }
+        assert!(world.is_one(), "seed {seed}");
+    }
+    assert!(acknowledged > 200, "{acknowledged}");
+}
+
+/// Returns the settings of a server that joins, and the text of its file.
+fn joining(id: &str, bind: &str, rest: &str) -> (JoinConfig, String) {
+    let text = format!(r#"{{"id": "{id}", "bind": "{bind}"{rest}}}"#);
+    let joining =
+        config::load_join_config(&ConfigSource { file: "join", text: &text }, &ConfigOverrides::default());
+    (joining.expect("no errors"), text)
+}
+
+fn attempt_of(file: &JoinConfig, attempt: [u8; 16]) -> Joiner {
+    Joiner::new(&file.config, &file.entry, attempt)
+}
+
+/// No entry that names a dead server keeps the operator from removing it.
+#[test]
+fn a_name_that_leads_nowhere_stops_nobody() {
+    for edit in [
+        r#"{"change_item": {"system": "job", "item": "x", "change": {"prefer": ["b", "c"]}}}"#,
+        r#"{"change_server": {"id": "c", "change": {"votes": false}}}"#,
+        r#"{"move_item": {"system": "job", "item": "x", "to": "b"}}"#,
+    ] {
+        let mut world = ClusterWorld::new(19);
+        world.run(SECOND * 11);
+        world.answer(0, &format!("[{edit}]")).expect("acknowledged");
+        (1..3).for_each(|at| world.kill(at));
+        world.run(SECOND * 2);
+        let said = world.remove_by_force(0, &["b", "c"]);
+        assert!(said.is_ok(), "{edit}: {said:?}");
+        assert_eq!(world.held(0), ["x", "y"], "{edit}");
+    }
+    let mut world = ClusterWorld::new(19);
+    world.run(SECOND);
+    let slip = r#"[{"change_item": {"system": "job", "item": "x", "change": {"failbak": "never"}}}]"#;
+    let said = world.answer(0, slip).expect("it may be a setting of hooks");
+    assert!(
+        said.contains("warning: item job/x: `failbak`") && said.contains("did you mean `failback`?"),
+        "{said}"
+    );
+    let text = file("a", 2, r#"{"name": "x", "prefer": "web9"}, "y""#);
+    let asker = world.ask(0, Command::File { text, scripts: Vec::new() });
+    world.run(SECOND * 3);
+    let said = world.answers[&asker].clone().expect("the rest of the file counts");
+    assert!(said.contains("without names that lead nowhere in item job/x"), "{said}");
+    assert!(world.is_one());
+}
+
+/// A machine goes back to a snapshot. What was removed since then stays away, and what an operator
+/// typed there before the others were back counts.
+#[test]
+fn an_old_disk_brings_back_nothing() {
+    for alone in [false, true] {
+        let mut world = ClusterWorld::new(18);
+        world.run(SECOND * 11);
+        for edit in [
+            r#"[{"set_item": {"system": "job", "value": "z"}}]"#,
+            r#"[{"set_server": {"id": "d", "value": {"ip": "10.0.0.4", "systems": ["job"], "votes": false}}}]"#,
+        ] {
+            world.answer(0, edit).expect("acknowledged");
+        }
+        world.run(SECOND * 3);
+        let old = world.disks[2].bytes.clone();
+        for edit in [
+            r#"[{"remove_item": {"system": "job", "item": "z"}}, {"remove_item": {"system": "job", "item": "x"}}]"#,
+            r#"[{"remove_server": {"id": "d"}}]"#,
+            r#"[{"set_item": {"system": "job", "value": "w"}}]"#,
+        ] {
+            world.answer(0, edit).expect("acknowledged");
+        }
+        // All of them know the removals, and forget them.
+        world.run(SECOND * 10);
+        world.kill(2);
+        world.disks[2].bytes = old;
+        if alone {
+            (0..2).for_each(|at| world.kill(at));
+        }
+        world.start(2);
+        if alone {
+            world.run(SECOND * 2);
+            let edits = serde_json::from_str(r#"[{"set_item": {"system": "job", "value": "q"}}]"#);
+            let edits = edits.expect("an edit");
+            world.ask(2, Command::Edit { edits, local: true, force: true, timeout: SECOND });
+            world.run(SECOND * 2);
+            (0..2).for_each(|at| world.start(at));
+        }
+        let typed = ["y", "w", "q"];
+        let expected = if alone { &typed[..] } else { &typed[..2] };
+        for second in 0..10 {
+            world.run(SECOND);
+            assert!(!world.items(0).contains(&"z".to_owned()), "after {second} s");
+        }
+        for at in 0..3 {
+            assert_eq!(world.items(at), expected, "n{at}");
+            assert_eq!(world.servers(at), ["a", "b", "c"], "n{at}");
+        }
+        assert!(world.is_one());
+    }
+}
+
+/// The last but one server leaves, and its vote counted before.
+#[test]
+fn the_removal_of_the_last_other_server_is_answered() {
+    let mut world = ClusterWorld::new(15);
+    world.run(SECOND * 10);
+    for server in ["c", "b"] {
+        let remove = world.edit(0, &format!(r#"[{{"remove_server": {{"id": "{server}"}}}}]"#));
+        world.run(SECOND * 4);
+        let said = world.answers.get(&remove);
+        assert!(said.is_some_and(|said| said.is_ok()), "{server}: {said:?}");
+    }
+    assert_eq!(world.servers(0), ["a"]);
+}
+
+/// A playbook runs on all servers at once.
+#[test]
+fn two_servers_may_say_the_same_at_the_same_time() {
+    for (second, succeed) in [("b", 2), ("c", 1)] {
+        let mut world = ClusterWorld::new(19);
+        world.run(SECOND * 11);
+        let edit = |prefer: &str| {
+            format!(
+                r#"[{{"change_item": {{"system": "job", "item": "z", "change": {{"prefer": "{prefer}"}}}}}}]"#
+            )
+        };
+        world.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+        let asked = [world.edit(0, &edit("b")), world.edit(1, &edit(second))];
+        world.run(SECOND * 4);
+        let answers = asked.map(|asker| world.answers[&asker].clone());
+        assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), succeed, "{answers:?}");
+    }
+}
+
+/// Pages of many short entries use the permitted length, and can be decoded.
+#[test]
+fn every_page_of_a_large_catalog_can_be_read() {
+    let mut world = ClusterWorld::new(14);
+    let mut node = world.nodes[0].take().expect("it runs");
+    let replica = node.parts.replica.replica.as_mut().expect("it has one");
+    for n in 0..60_000_u64 {
+        let stamp = LamportStamp { count: n + 1, writer: 1 };
+        let record =
+            CatalogRecord { value: Some(format!("\"{n}\"").into()), stamp, born: stamp, bound: None };
+        replica.catalog.merge(CatalogKey::Item("job".into(), n.to_string()), record);
+    }
+    let (mut got, mut pages) = (0, 0);
+    let mut question = CatalogExchange::question(&Catalog::default(), None);
+    loop {
+        let mut body = Vec::new();
+        Message::Exchange(replica.build_page(&question)).encode(&mut body);
+        let read = decode_all(&body).expect("it can be read").pop();
+        let Some(Message::Exchange(page)) = read else { panic!("{read:?}") };
+        (got, pages) = (got + page.entries.len(), pages + 1);
+        question.after = page.after;
+        if question.after.is_none() {
+            break;
+        }
+    }
+    assert_eq!(got, 60_000);
+    assert!((2..8).contains(&pages), "{pages} pages");
+}
+
+#[test]
+fn edits_in_a_row_do_not_look_like_a_stall() {
+    let mut world = ClusterWorld::new(1);
+    world.run(SECOND);
+    let many: Vec<_> =
+        (0..100).map(|n| format!(r#"{{"set_item": {{"system": "job", "value": "i{n}"}}}}"#)).collect();
+    world.answer(0, &format!("[{}]", many.join(", "))).expect("acknowledged");
+    world.run(SECOND * 2);
+    world.events.clear();
+    world.kill(2);
+    for n in 0..12 {
+        world.edit(0, &format!(r#"[{{"set_item": {{"system": "job", "value": "j{n}"}}}}]"#));
+        world.run(SECOND / 4);
+    }
+    let count = |wanted: fn(&Event) -> bool| world.events.iter().filter(|(_, event)| wanted(event)).count();
+    assert_eq!(count(|event| matches!(event, Event::Stalled { .. })), 0);
+    assert_eq!(count(|event| matches!(event, Event::MemberDown { server: 2, .. })), 2);
+}

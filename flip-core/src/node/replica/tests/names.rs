@@ -1,0 +1,91 @@
+//! Host names in a catalog that servers share, while each has its own answers.
+
+use std::net::IpAddr;
+
+use super::{ClusterWorld, SECOND};
+use crate::catalog::FEATURE_VERSION;
+use crate::io::{Command, Input};
+use crate::rules::view::Liveness;
+use crate::wire::message::FeatureVersion;
+
+impl ClusterWorld {
+    /// Lets time pass, and answers the lookups of one server. The others get no answer.
+    fn run_with_dns(&mut self, server: usize, seconds: u32, address: &str) -> usize {
+        let (address, mut asked): (IpAddr, _) = (address.parse().expect("an address"), 0);
+        for _ in 0..seconds {
+            self.run(SECOND);
+            for at in 0..self.nodes.len() {
+                while let Some(name) = self.nodes[at].as_mut().and_then(|node| node.poll_lookup()) {
+                    asked += 1;
+                    let result = if at == server { Ok(vec![address]) } else { Err("no answer".to_owned()) };
+                    self.feed(at, Input::LookedUp { name, result });
+                }
+            }
+        }
+        asked
+    }
+
+    fn all_up(&self) -> bool {
+        (0..3).all(|at| self.node(at).view().iter().all(|record| record.life == Liveness::Up))
+    }
+
+    fn address(&self, at: usize, of: usize) -> String {
+        self.node(at).status(self.now).members[of].address.clone()
+    }
+}
+
+const NAMED: &str = r#"[{"change_server": {"id": "c", "change": {"ip": "c.example.net"}}}]"#;
+
+#[test]
+fn all_agree_on_a_name_whatever_they_find() {
+    let mut world = ClusterWorld::new(31);
+    world.run(SECOND * 2);
+    assert_eq!(world.run_with_dns(0, 5, "10.0.0.3"), 0, "a config of addresses needs no lookup");
+    world.answer(0, NAMED).expect("acknowledged");
+    assert!(world.run_with_dns(0, 5, "10.0.0.3") >= 2);
+    assert!(world.is_one() && world.all_up());
+    let found: Vec<_> = (0..3).map(|at| world.node(at).config().servers[2].is_resolved()).collect();
+    assert_eq!(found, [true, false, true], "b gets no answer, and c knows where it is");
+    assert!((0..3).all(|at| world.address(at, 2) == "10.0.0.3:2200"));
+
+    // A later edit composes the config anew, and the answers stay.
+    world.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+    world.run(SECOND);
+    assert!(world.is_one() && world.node(0).config().servers[2].is_resolved());
+
+    // Nobody writes an address over the name when the server moves.
+    world.kill(2);
+    world.run(SECOND * 3);
+    world.hosts[2] = ("10.0.0.9".parse().expect("an address"), None);
+    world.start(2);
+    world.run_with_dns(0, 20, "10.0.0.9");
+    assert!(world.is_one() && world.all_up(), "{:?}", world.events.last());
+    for at in 0..3 {
+        assert_eq!(world.address(at, 2), "10.0.0.9:2200");
+        assert_eq!(world.node(at).config().servers[2].written(), "c.example.net");
+    }
+}
+
+#[test]
+fn a_name_waits_until_all_servers_can_read_it() {
+    let mut world = ClusterWorld::new(32);
+    world.run(SECOND * 2);
+    let base = &mut world.nodes[0].as_mut().expect("it runs").parts.base;
+    base.members.on_feature_version(
+        &mut base.cx,
+        1,
+        FeatureVersion { level: FEATURE_VERSION - 1, want: false },
+    );
+    let why = world.answer(0, NAMED).expect_err("b cannot read it");
+    assert!(why.contains("b runs an older release, which cannot look up c.example.net"), "{why}");
+    let text = world.files[0].replace("10.0.0.3", "c.example.net");
+    assert_ne!(text, world.files[0]);
+    let asker = world.ask(0, Command::File { text, scripts: Vec::new() });
+    world.run(SECOND);
+    assert_eq!(world.answers[&asker], Err(why), "a file has to wait too");
+    world.answer(0, r#"[{"change_server": {"id": "c", "change": {"ip": "10.0.0.3"}}}]"#).expect("an address");
+    let edits = serde_json::from_str(NAMED).expect("edits");
+    let asker = world.ask(0, Command::Edit { edits, local: false, force: true, timeout: SECOND * 3 });
+    world.run(SECOND);
+    assert!(world.answers[&asker].is_ok(), "the operator may know better");
+}

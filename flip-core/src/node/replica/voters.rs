@@ -1,0 +1,430 @@
+//! Changes of the voters: one server at a time, and only with the consent of the previous voters
+//! (rule R9).
+//!
+//! # Why this is safe
+//!
+//! Leases and verdicts rely on one thing: any two quorums share a voter. Let E0, E1 and E2 be lists
+//! of voters that follow each other. A quorum is a majority of one of them.
+//!
+//! - E0 and E1 differ by one voter, so every majority of one shares a voter with every majority of
+//!   the other. The shared voter changes from E0 to E1 at one moment. Before, it answers only
+//!   claims that name E0, and afterwards only claims that name E1. When it changes, it promises
+//!   nothing new before all its earlier promises are over (`LeaseCounters::electorate_changed`). So the
+//!   two quorums never hold at the same instant.
+//! - E0 and E2 may have disjoint majorities. So the change to E2 must not begin while a majority
+//!   can still work with E0. A proposer needs the consent of a majority of E1, and a voter accepts
+//!   only proposals for the list that it works with itself. This majority has adopted E1, so at
+//!   most half of E0 can still work with E0: of the n voters in E0, at least ⌊(n+1)/2⌋ have adopted
+//!   E1 if it has one more voter, and ⌊(n-1)/2⌋+1 if it has one fewer.
+//! - Two proposers at once could turn E0 into both E1 and E1', which differ by two votes. Within
+//!   [`limits::PROPOSAL_TTL`], a voter accepts only one proposal for each list. Two majorities
+//!   share a voter, so one of the proposers has to wait. A proposer writes an accepted change at
+//!   once, or drops it. A voter that has adopted E1 may accept the next change at once, because it
+//!   accepts no other proposal for E0. This is true even if a later change restores E0, because an
+//!   accepted proposal counts for as long as its proposer may wait for the others. A voter that has
+//!   just started does not know what it accepted before, so it accepts nothing for the same time,
+//!   unless it was the only voter at its start, and the list has changed since.
+//!
+//! A server that is new gets its vote by the same rules, and only when it has said that its disk has
+//! the catalog ([`ReplicaManager::schedule_promotion`]): a vote that nobody can cast would cost the others their
+//! quorum. It grants leases before that, and nobody counts them yet. So with its first vote it has
+//! granted all that the others hold.
+//!
+//! One case remains. A proposer may be cut off between its own disk and all other servers for
+//! longer than that time, while another change is made. When it is back, it brings a second change.
+//! The resulting list differs by one voter from the present one, but by two from that of a server
+//! that missed the other change. `--force`, a restart with an edited file, and a file of a higher
+//! version from another server skip all this. They are for clusters in which no item is `drop`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::Map;
+
+use crate::base::id::ShortId;
+use crate::base::time::Time;
+use crate::base::{limits, quorum};
+use crate::catalog::{Edit, VOTES};
+use crate::config::{Config, System};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::join::NO_REQUESTER;
+use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
+use crate::rules::lease::{max_requested_lease, quarantine_duration};
+use crate::wire::message::{Message, ProposalRequest, ProposalResponse};
+
+const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The most by which the pauses between two proposals of one vote differ among the servers, in
+/// times of [`limits::PROPOSAL_TTL`].
+const MAX_STAGGER_STEPS: u32 = 8;
+
+/// Time that a server has to grant the leases of all holders, once it may.
+const LEASE_GRANT_MARGIN: Duration = Duration::from_millis(500);
+
+/// The changes of the voters that this node accepted, and the one that it proposes.
+pub(crate) struct VoterChanges {
+    proposal: Option<VoterProposal>,
+    /// Proposals that were accepted lately, at most one for each list of voters.
+    accepted: Vec<AcceptedProposal>,
+    last_id: u64,
+    /// When to propose the votes of servers that were promised one and have stored the catalog.
+    scheduled_promotions: BTreeMap<ShortId, Time>,
+}
+
+/// A proposal that this node accepted.
+struct AcceptedProposal {
+    voters_hash: u32,
+    proposer: ShortId,
+    id: u64,
+    /// This node's own proposal.
+    at: Time,
+}
+
+struct VoterProposal {
+    id: u64,
+    request: EditRequest,
+    /// When it was sent first; none before that.
+    first_sent: Option<Time>,
+    retransmit_at: Time,
+    accepted: BTreeSet<ShortId>,
+    refused: BTreeSet<u8>,
+}
+
+impl VoterChanges {
+    /// Returns the state at the start. Proposals get numbers above `next`, so that answers to an
+    /// earlier generation of this server do not count.
+    pub(crate) const fn new(next: u64) -> Self {
+        Self { proposal: None, accepted: Vec::new(), last_id: next, scheduled_promotions: BTreeMap::new() }
+    }
+
+    /// Keeps a request until the voters have agreed to it.
+    pub(crate) fn start_proposal(&mut self, wish: EditRequest) {
+        self.last_id += 1;
+        self.proposal = Some(VoterProposal {
+            id: self.last_id,
+            request: wish,
+            first_sent: None,
+            retransmit_at: Time::ZERO,
+            accepted: BTreeSet::new(),
+            refused: BTreeSet::new(),
+        });
+    }
+
+    pub(crate) fn due(&self) -> Option<Time> {
+        let planned = self.scheduled_promotions.values().copied();
+        self.proposal.as_ref().map(|proposal| proposal.retransmit_at).into_iter().chain(planned).min()
+    }
+
+    /// Accepts a proposal, unless another one for the same voters may still be pending. Returns
+    /// whether it is accepted. A later proposal of this node (`me`) replaces its earlier one, which
+    /// it knows to be over.
+    fn accept(&mut self, vote: AcceptedProposal, me: ShortId) -> bool {
+        let now = vote.at;
+        self.accepted.retain(|old| now.since(old.at) < limits::PROPOSAL_TTL);
+        match self.accepted.iter_mut().find(|old| old.voters_hash == vote.voters_hash) {
+            Some(old)
+                if (old.proposer, old.id) == (vote.proposer, vote.id)
+                    || (old.proposer, vote.proposer) == (me, me) =>
+            {
+                *old = vote
+            }
+            Some(_) => return false,
+            None => self.accepted.push(vote),
+        }
+        true
+    }
+}
+
+fn voter_ids(config: &Config) -> BTreeSet<&str> {
+    config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect()
+}
+
+/// Returns the ids of the servers that vote in only one of two configs. If the voters stay and only
+/// their quorum changes, that counts as the change of one vote.
+pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
+    let (was, is) = (voter_ids(before), voter_ids(after));
+    let own = |config: &Config| config.quorum != quorum::majority(config.voters.len());
+    if was == is && before.quorum != after.quorum && (own(before) || own(after)) {
+        return was.into_iter().take(1).map(str::to_owned).collect();
+    }
+    was.symmetric_difference(&is).map(|id| (*id).to_owned()).collect()
+}
+
+/// Returns a note on the new voters for the operator; empty if they do not change.
+pub(crate) fn describe_new_voters(before: &Config, after: &Config) -> String {
+    if changed_voters(before, after).is_empty() {
+        return String::new();
+    }
+    let ids: Vec<_> = voter_ids(after).into_iter().collect();
+    format!("; the voters are now {}, with a quorum of {}", ids.join(", "), after.quorum)
+}
+
+/// Returns the previous voters if they change.
+pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<ShortId>> {
+    let ids = before.voters.iter().map(|voter| before.servers[*voter].short);
+    (!changed_voters(before, after).is_empty()).then(|| ids.collect())
+}
+
+impl Replica {
+    /// Returns the servers that are to get a vote, ascending: those that were promised one, and
+    /// others that have joined if too few are left that vote.
+    pub(crate) fn pending_voters(&self, config: &Config) -> Vec<usize> {
+        let too_few = config.voters.len() < limits::AUTO_VOTER_TARGET;
+        let is_new = |server: &usize| {
+            let spec = &config.servers[*server];
+            !spec.retired
+                && !config.voters.contains(server)
+                && (self.catalog.promises_vote(&spec.id) || too_few && self.catalog.is_spare_voter(&spec.id))
+        };
+        (0..config.servers.len()).filter(is_new).collect()
+    }
+
+    /// Returns whether the voters have to agree before a request is carried out. `after` is the
+    /// resulting config.
+    ///
+    /// # Errors
+    /// If the request changes more than one vote, or another such change is under way.
+    pub(crate) fn needs_voter_consent(
+        &self,
+        before: &Config,
+        after: &Config,
+        wish: &EditRequest,
+    ) -> Result<bool, String> {
+        let changed = changed_voters(before, after);
+        if changed.is_empty() || wish.force {
+            return Ok(false);
+        }
+        if changed.len() > 1 {
+            return Err(format!(
+                "this changes {} voters at once ({}); change one at a time, or use --force",
+                changed.len(),
+                changed.join(", ")
+            ));
+        }
+        if self.voter_changes.proposal.is_some() || self.storing.is_some() {
+            return Err("this server is already changing the voters; wait until that is done".into());
+        }
+        Ok(!wish.voters_agreed)
+    }
+}
+
+impl ReplicaManager {
+    /// Returns whether this server may have forgotten a change of the voters that it accepted.
+    fn may_have_forgotten_proposal(&self, base: &LowerLayers) -> bool {
+        let may_forget =
+            self.was_voter_at_start && self.sole_voter_hash.is_none_or(|list| list == base.cx.voters_hash);
+        may_forget && base.cx.now.since(base.cx.started) < limits::PROPOSAL_TTL
+    }
+
+    /// Plans the vote of a server that has said that it has stored the catalog, if it was promised
+    /// one.
+    pub(crate) fn schedule_promotion(&mut self, base: &mut LowerLayers, server: usize) {
+        let (cx, members) = (&base.cx, &base.members);
+        let Some(replica) = &mut self.replica else { return };
+        let short = cx.config.servers[server].short;
+        if !cx.pending_voters.contains(&server)
+            || replica.voter_changes.scheduled_promotions.contains_key(&short)
+        {
+            return;
+        }
+        // One server proposes: the first in the list. The others do it later, for it may run a
+        // release that does not know of this.
+        let is_up = |other: &usize| *other != server && members.view.is_up(*other);
+        let turn = u32::try_from((0..cx.config.me).filter(is_up).count()).unwrap_or(u32::MAX);
+        let at = cx.now + limits::PROPOSAL_TTL.saturating_mul(turn);
+        replica.voter_changes.scheduled_promotions.insert(short, at);
+        self.schedule_catalog_timer(base);
+    }
+
+    /// Returns whether a server may get a vote now. One that has just started grants no leases, so
+    /// if a majority needed its grants, holders would lose theirs.
+    fn may_promote(&self, base: &LowerLayers, server: usize) -> bool {
+        let (cx, members) = (&base.cx, &base.members);
+        let voters = &cx.config.voters;
+        if voters.len() > 1 && self.may_have_forgotten_proposal(base) {
+            return false;
+        }
+        let up = voters.iter().filter(|voter| **voter == cx.config.me || members.view.is_up(**voter)).count();
+        let needs_it = up < quorum::majority(voters.len() + 1);
+        let grants_at = members.view.get(server).since
+            + quarantine_duration(max_requested_lease(&cx.config))
+            + LEASE_GRANT_MARGIN;
+        !needs_it || cx.now >= grants_at || !cx.config.systems.iter().any(System::has_leases)
+    }
+
+    /// Proposes the votes that are due.
+    pub(crate) fn propose_due_promotions(&mut self, base: &LowerLayers) {
+        let newcomers = base.cx.pending_voters.iter().copied();
+        let ready: Vec<_> = newcomers.filter(|server| self.may_promote(base, *server)).collect();
+        let Some(replica) = &mut self.replica else { return };
+        let Replica { voter_changes: voters, queued: waiting, storing, .. } = replica;
+        let cx = &base.cx;
+        let is_new =
+            |short: &ShortId| cx.pending_voters.iter().any(|at| cx.config.servers[*at].short == *short);
+        voters.scheduled_promotions.retain(|short, _| is_new(short));
+        let mut is_busy = voters.proposal.is_some() || storing.is_some();
+        for (short, at) in voters.scheduled_promotions.iter_mut().filter(|(_, at)| **at <= cx.now) {
+            let server = cx.config.server_index(*short).filter(|server| base.members.view.is_up(*server));
+            let Some(server) = server.filter(|server| !is_busy && ready.contains(server)) else {
+                *at = cx.now + PROPOSAL_RETRY_INTERVAL;
+                continue;
+            };
+            // If it is refused, it is proposed again, and not in step with the others: whoever
+            // proposes refuses their proposals for a while.
+            let turn = u32::try_from(cx.config.me).unwrap_or(u32::MAX).min(MAX_STAGGER_STEPS);
+            (*at, is_busy) = (cx.now + limits::PROPOSAL_TTL * (2 + turn), true);
+            let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
+            let edit = Edit::ChangeServer { id: cx.config.servers[server].id.clone(), change };
+            waiting.requests.push_back(EditRequest {
+                requester: NO_REQUESTER,
+                change: RequestedChange::Edits(vec![edit]),
+                local: true,
+                force: false,
+                deadline: cx.now + limits::PROPOSAL_TTL,
+                voters_agreed: false,
+            });
+        }
+    }
+
+    /// Sends a new proposal to the voters, if there is one.
+    pub(crate) fn propose(&mut self, base: &mut LowerLayers) {
+        let proposal = self.replica.as_ref().and_then(|replica| replica.voter_changes.proposal.as_ref());
+        if proposal.is_some_and(|proposal| proposal.first_sent.is_none()) {
+            self.drive_proposal(base);
+            self.schedule_catalog_timer(base);
+        }
+    }
+
+    /// Sends this node's proposal to the voters if that is due, or drops it after its deadline.
+    pub(crate) fn drive_proposal(&mut self, base: &mut LowerLayers) {
+        let (me, electorate) = (base.cx.config.my().short, base.cx.voters_hash);
+        let votes = base.cx.is_voter();
+        let young = self.may_have_forgotten_proposal(base);
+        let hopeless = base.members.voter_change_refusal(&base.cx);
+        let Some(replica) = &mut self.replica else { return };
+        if let Some(why) = hopeless
+            && let Some(proposal) =
+                replica.voter_changes.proposal.take_if(|proposal| proposal.first_sent.is_none())
+        {
+            return self.answer_edit(base, proposal.request.requester, Err(why));
+        }
+        let Some(proposal) = &mut replica.voter_changes.proposal else { return };
+        if proposal.retransmit_at > base.cx.now {
+            return;
+        }
+        let since = *proposal.first_sent.get_or_insert(base.cx.now);
+        // The other half of the time is for the disks.
+        if base.cx.now >= proposal.request.deadline || base.cx.now.since(since) >= limits::PROPOSAL_TTL / 2 {
+            let why = describe_refusals(&proposal.refused);
+            let asker = proposal.request.requester;
+            let (agreed, all) = (proposal.accepted.len(), base.cx.config.voters.len());
+            let needed = quorum::majority(all);
+            let result = Err(format!(
+                "nothing was changed: only {agreed} of {all} voters agreed to a change of voters, and \
+                 {needed} have to: {why}"
+            ));
+            replica.voter_changes.proposal = None;
+            return self.answer_edit(base, asker, result);
+        }
+        proposal.retransmit_at = base.cx.now + PROPOSAL_RETRY_INTERVAL;
+        let id = proposal.id;
+        // A young voter may have forgotten what it accepted, which does not matter if it votes
+        // alone.
+        let may_vote = votes && (!young || base.cx.config.voters.len() == 1);
+        if may_vote
+            && replica
+                .voter_changes
+                .accept(AcceptedProposal { voters_hash: electorate, proposer: me, id, at: base.cx.now }, me)
+            && let Some(proposal) = &mut replica.voter_changes.proposal
+        {
+            proposal.accepted.insert(me);
+        }
+        let message = Message::Propose(ProposalRequest { electorate, id });
+        for voter in base.cx.config.voters.clone() {
+            if voter != base.cx.config.me && base.members.view.is_up(voter) {
+                base.cx.send(voter, &message);
+            }
+        }
+        self.commit_if_accepted(base);
+    }
+
+    /// Answers another server's proposal.
+    pub(crate) fn on_propose(&mut self, base: &mut LowerLayers, server: usize, propose: ProposalRequest) {
+        let (me, short) = (base.cx.config.my().short, base.cx.config.servers[server].short);
+        let young = self.may_have_forgotten_proposal(base);
+        let (electorate, votes) = (base.cx.voters_hash, base.cx.is_voter());
+        let Some(replica) = &mut self.replica else { return };
+        if !votes {
+            return;
+        }
+        let vote =
+            AcceptedProposal { voters_hash: electorate, proposer: short, id: propose.id, at: base.cx.now };
+        // A write under way may contain such a change, and a node that cannot run its catalog would
+        // not vote by this one.
+        let behind = replica.storing.is_some() || replica.config_error.is_some();
+        let refused = if electorate != propose.electorate || behind {
+            1
+        } else if young {
+            3
+        } else if replica.voter_changes.accept(vote, me) {
+            0
+        } else {
+            2
+        };
+        base.cx.send(server, &Message::Accepted(ProposalResponse { id: propose.id, refused }));
+    }
+
+    /// Takes in a voter's answer to this node's proposal.
+    pub(crate) fn on_proposal_response(
+        &mut self,
+        base: &mut LowerLayers,
+        server: usize,
+        accepted: ProposalResponse,
+    ) {
+        let short = base.cx.config.servers[server].short;
+        let Some(replica) = &mut self.replica else { return };
+        let Some(proposal) =
+            replica.voter_changes.proposal.as_mut().filter(|proposal| proposal.id == accepted.id)
+        else {
+            return;
+        };
+        if accepted.refused == 0 {
+            proposal.accepted.insert(short);
+            self.commit_if_accepted(base);
+        } else {
+            proposal.refused.insert(accepted.refused);
+        }
+    }
+
+    /// Carries out this node's proposal once a majority has accepted it.
+    pub(crate) fn commit_if_accepted(&mut self, base: &mut LowerLayers) {
+        let needed = quorum::majority(base.cx.config.voters.len());
+        let voters: BTreeSet<_> =
+            base.cx.config.voters.iter().map(|voter| base.cx.config.servers[*voter].short).collect();
+        let Some(replica) = &mut self.replica else { return };
+        let Some(proposal) = replica
+            .voter_changes
+            .proposal
+            .take_if(|proposal| proposal.accepted.intersection(&voters).count() >= needed)
+        else {
+            return;
+        };
+        // It comes before all requests that wait.
+        replica.queued.requests.push_front(EditRequest { voters_agreed: true, ..proposal.request });
+        self.write_next(base);
+    }
+}
+
+/// Returns the reasons for refusals, for the operator.
+fn describe_refusals(refused: &BTreeSet<u8>) -> String {
+    let why = |code: &u8| match code {
+        1 => "an earlier change has not reached all of them",
+        2 => "another server is changing the voters",
+        3 => "some have just started",
+        _ => "some refuse",
+    };
+    if refused.is_empty() {
+        return "the others do not answer".into();
+    }
+    format!("{}; {}", refused.iter().map(why).collect::<Vec<_>>().join(", "), quorum::RETRY_LATER_SUFFIX)
+}

@@ -1,0 +1,207 @@
+//! Placement that moves no more than it has to. While a server is away, its items are on others. A
+//! change of one item deals all of them anew, and each move breaks the connections of clients. So
+//! an item stays with its holder for as long as the loads allow it.
+//!
+//! An item has only two places: its holder, and the one that [`place`](super::place) gives it,
+//! which does not depend on who holds what. So nodes that learn of a move at different times never
+//! send one item to two new servers.
+
+use std::collections::BTreeMap;
+
+use crate::config::Config;
+use crate::placement::{AntiAffinity, Holders, assign_items, members};
+
+/// An item that stays with its holder, although it would be dealt to `target`.
+#[derive(Clone, Copy)]
+struct StickyItem {
+    item: usize,
+    target: usize,
+}
+
+/// Places all items of a system as [`place`](super::place) does, but leaves an item that is not at
+/// home with its holder. If a load then differs from the even share by more than one, items go
+/// where they would be dealt to, one after the other. `holds(server, item)` tells who has an item
+/// or is about to.
+#[must_use]
+pub fn place_sticky(
+    config: &Config,
+    system: usize,
+    eligible: impl Fn(usize, usize) -> bool,
+    holds: impl Fn(usize, usize) -> bool,
+) -> Vec<Holders> {
+    let (mut placed, orphans) = assign_items(config, system, &eligible);
+    if orphans.is_empty() {
+        return placed;
+    }
+    let items = &config.systems[system].items;
+    let apart = AntiAffinity::new(items);
+    let able = |server: &usize| (0..items.len()).any(|item| !items[item].retired && eligible(*server, item));
+    let members: Vec<_> = members(config, system).into_iter().filter(able).collect();
+    let mut load = vec![0usize; config.servers.len()];
+    placed.iter().flatten().for_each(|server| load[*server] += 1);
+    // Limits of items and what is at home may not allow even loads.
+    let dealt = load_spread(&members, &load);
+
+    let mut kept: BTreeMap<usize, Vec<StickyItem>> = BTreeMap::new();
+    for item in orphans {
+        let [target] = placed[item][..] else { continue };
+        // While an item moves, both servers have it. Then the new one counts.
+        let is_free = items[item].placing.is_none() && apart.conflicts_of(item).is_empty();
+        if !is_free || holds(target, item) {
+            continue;
+        }
+        let stays = |server: &&usize| holds(**server, item) && eligible(**server, item);
+        if let Some(holder) = members.iter().find(stays).copied() {
+            load[target] -= 1;
+            load[holder] += 1;
+            placed[item] = vec![holder];
+            kept.entry(holder).or_default().push(StickyItem { item, target });
+        }
+    }
+
+    while is_uneven(&members, &load) && load_spread(&members, &load) > dealt {
+        let most = members.iter().map(|server| load[*server]).max();
+        let full = kept.iter().filter(|(server, _)| Some(load[**server]) == most);
+        let next = full.flat_map(|(server, kept)| (0..kept.len()).map(|at| (*server, at)));
+        let emptiest = |(server, at): &(usize, usize)| {
+            let StickyItem { item, target } = kept[server][*at];
+            (load[target], item)
+        };
+        let Some((holder, at)) = next.min_by_key(emptiest) else { break };
+        let Some(StickyItem { item, target }) = kept.get_mut(&holder).map(|kept| kept.swap_remove(at)) else {
+            break;
+        };
+        load[holder] -= 1;
+        load[target] += 1;
+        placed[item] = vec![target];
+    }
+    placed
+}
+
+/// Returns whether the load of one of these servers differs from their even share by more than one.
+fn is_uneven(members: &[usize], load: &[usize]) -> bool {
+    let total: usize = members.iter().map(|server| load[*server]).sum();
+    members.iter().any(|server| (load[*server] * members.len()).abs_diff(total) > members.len())
+}
+
+/// Returns by how many items the loads of these servers differ.
+fn load_spread(members: &[usize], load: &[usize]) -> usize {
+    let loads = || members.iter().map(|server| load[*server]);
+    loads().max().unwrap_or(0) - loads().min().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::placement::homes;
+    use crate::testing;
+
+    const SERVERS: &str = "abcdefg";
+
+    /// Returns the loads of the servers that are up.
+    fn loads_of(holders: &[Holders], up: &[usize]) -> Vec<usize> {
+        up.iter().map(|server| holders.iter().filter(|all| all.contains(server)).count()).collect()
+    }
+
+    /// Returns how many items that are in both lists have moved. `gone` was removed from the first.
+    fn moved(before: &[Holders], after: &[Holders], gone: usize) -> usize {
+        let left = before.iter().enumerate().filter(|(item, _)| *item != gone).map(|(_, holders)| holders);
+        left.zip(after).filter(|(before, after)| before != after).count()
+    }
+
+    #[test]
+    fn a_change_of_one_item_moves_hardly_any_other() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let (mut dealt_anew, mut moves) = (0, BTreeMap::new());
+        for _ in 0..300 {
+            let mut config = testing::config(&SERVERS[..rng.random_range(2..=7)], "a");
+            config.systems[0].items = testing::items(rng.random_range(12..40));
+            // A home is written down before others change.
+            for (item, home) in homes(&config, 0).into_iter().enumerate() {
+                config.systems[0].items[item].home = Some(home);
+            }
+            let mut up: Vec<usize> = (0..config.servers.len()).collect();
+            let mut held: Vec<Holders> = homes(&config, 0).into_iter().map(|home| vec![home]).collect();
+            while up.len() > 1 && rng.random_bool(0.6) {
+                up.remove(rng.random_range(0..up.len()));
+                held = place_sticky(
+                    &config,
+                    0,
+                    |server, _| up.contains(&server),
+                    |server, item| held[item].contains(&server),
+                );
+            }
+            for _ in 0..8 {
+                let gone = rng.random_range(0..held.len());
+                config.systems[0].items.remove(gone);
+                let mut left = held.clone();
+                left.remove(gone);
+                let is_up = |server: usize, _: usize| up.contains(&server);
+                let after = place_sticky(&config, 0, is_up, |server, item| left[item].contains(&server));
+                *moves.entry(moved(&held, &after, gone)).or_insert(0) += 1;
+                let loads = loads_of(&after, &up);
+                let dealt = loads_of(&super::super::place(&config, 0, is_up), &up);
+                let spread =
+                    |loads: &[usize]| loads.iter().max().unwrap_or(&0) - loads.iter().min().unwrap_or(&0);
+                let even = after.len() / up.len();
+                assert!(
+                    loads.iter().all(|load| (even.max(1) - 1..=even + 2).contains(load))
+                        || spread(&loads) <= spread(&dealt),
+                    "{loads:?}"
+                );
+                dealt_anew += moved(&held, &super::super::place(&config, 0, is_up), gone);
+                held = after;
+            }
+            let back = place_sticky(&config, 0, |_, _| true, |server, item| held[item].contains(&server));
+            assert!(back.iter().zip(homes(&config, 0)).all(|(holders, home)| *holders == [home]));
+        }
+        // A server may have to pass an item on, to make room for another one.
+        let more: usize = moves.range(2..).map(|(_, times)| *times).sum();
+        assert!(more * 50 < moves.values().sum() && moves.keys().all(|moved| *moved <= 3), "{moves:?}");
+        let all: usize = moves.iter().map(|(moved, times)| moved * times).sum();
+        assert!(dealt_anew > all * 8, "without memory, many more move: {dealt_anew}, and {all} with it");
+    }
+
+    /// Moves happen one after the other. Whatever has happened so far, the rest stays as planned,
+    /// and no item is wanted on a third server.
+    #[test]
+    fn what_has_moved_changes_no_other_plan() {
+        let mut rng = StdRng::seed_from_u64(2);
+        for _ in 0..300 {
+            let mut config = testing::config(SERVERS, "a");
+            config.systems[0].items = testing::items(rng.random_range(10..40));
+            let up: Vec<usize> = (0..7).filter(|_| rng.random_bool(0.6)).collect();
+            if up.is_empty() {
+                continue;
+            }
+            let is_up = |server: usize, _: usize| up.contains(&server);
+            let dealt = super::super::place(&config, 0, is_up);
+            // Somehow, some of the items are held, some by servers that are gone.
+            let mut held: Vec<Holders> =
+                dealt.iter().map(|_| (0..7).filter(|_| rng.random_bool(0.15)).collect()).collect();
+            for _ in 0..200 {
+                let wanted = place_sticky(&config, 0, is_up, |server, item| held[item].contains(&server));
+                for ((wanted, dealt), held) in wanted.iter().zip(&dealt).zip(&held) {
+                    assert!(wanted == dealt || held.contains(&wanted[0]));
+                }
+                let open: Vec<_> = (0..held.len()).filter(|item| held[*item] != wanted[*item]).collect();
+                let Some(&item) = open.choose(&mut rng) else { break };
+                // The new server takes the item, and then the others release it.
+                if held[item].contains(&wanted[item][0]) {
+                    held[item] = wanted[item].clone();
+                } else {
+                    held[item].push(wanted[item][0]);
+                }
+            }
+            let wanted = place_sticky(&config, 0, is_up, |server, item| held[item].contains(&server));
+            assert_eq!(held, wanted, "it comes to rest");
+            let loads = loads_of(&held, &up);
+            let even = held.len() / up.len();
+            assert!(loads.iter().all(|load| (even.max(1) - 1..=even + 2).contains(load)), "{loads:?}");
+        }
+    }
+}

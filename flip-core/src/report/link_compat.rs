@@ -1,0 +1,167 @@
+//! The four item states of LINK (<https://github.com/Scalingo/link>), for its users, and their
+//! relation to the states of flip.
+//!
+//! | LINK | flip |
+//! | --- | --- |
+//! | `BOOTING` | not placed since the daemon's start, and no check fails; leftovers stay |
+//! | `ACTIVATED` | held here, or being acquired |
+//! | `WIRE_STANDBY` | held by another server or by none |
+//! | `FAILING` | kept away from this server by its checks or hooks |
+//!
+//! The events of LINK correspond to these in flip: `elected` means that placement puts the item
+//! here, and `demoted` that it puts it elsewhere. `fault` means that no quorum is in sight;
+//! `"isolated": "take"` then behaves like LINK. `health_check_fail` and `health_check_success` are
+//! `fall` failures and `rise` successes in a row. There are two intended differences: an item is
+//! not activated before its checks have ended once since the start, and LINK's `fault` is the
+//! opinion of one server, while flip needs a quorum to declare a server down.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::event::ItemState;
+
+/// A state of an item in LINK.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "UPPERCASE")]
+#[cfg_attr(feature = "schema", schema(as = LinkState))]
+pub enum LinkCompatState {
+    /// The item was not placed yet.
+    Booting,
+    /// The item is here.
+    Activated,
+    /// The item is not here.
+    Standby,
+    /// The item may not be here.
+    Failing,
+}
+
+impl LinkCompatState {
+    /// Returns the state in LINK for an item with this state on this node. `undecided` is true if
+    /// the daemon has neither placed nor moved the item since its start.
+    #[must_use]
+    pub const fn of(state: ItemState, undecided: bool) -> Self {
+        match state {
+            ItemState::Failing | ItemState::Unclean => Self::Failing,
+            ItemState::Standby | ItemState::Active if undecided => Self::Booting,
+            ItemState::Acquiring | ItemState::Active => Self::Activated,
+            ItemState::Standby | ItemState::Releasing => Self::Standby,
+        }
+    }
+
+    /// Returns the name of the state in LINK.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Booting => "BOOTING",
+            Self::Activated => "ACTIVATED",
+            Self::Standby => "STANDBY",
+            Self::Failing => "FAILING",
+        }
+    }
+}
+
+impl fmt::Display for LinkCompatState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LinkCompatState::{Activated, Booting, Failing, Standby};
+    use super::*;
+    use crate::config::{Config, IsolationPolicy};
+    use crate::io::{Command, Input};
+    use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
+
+    const EVENTS: [&str; 5] = ["fault", "elected", "demoted", "health_check_fail", "health_check_success"];
+
+    /// The table of LINK itself, with the BOOTING of its version 1.6.
+    const TABLE: [(LinkCompatState, [LinkCompatState; 5]); 4] = [
+        (Booting, [Activated, Activated, Standby, Failing, Booting]),
+        (Activated, [Activated, Activated, Standby, Failing, Activated]),
+        (Standby, [Activated, Activated, Standby, Failing, Standby]),
+        (Failing, [Failing, Failing, Failing, Failing, Standby]),
+    ];
+
+    /// Two servers and an arbiter that behave like LINK: a server without a quorum takes every item
+    /// that it cannot see held. The item's home is the first server.
+    fn config(config: &mut Config) {
+        config.servers[2].systems.clear();
+        config.systems[0].items[0].policy.isolated = IsolationPolicy::Take;
+        let check = &mut config.systems[0].items[0].checks[0];
+        (check.interval, check.timeout, check.fall) = (MS(100), MS(50), 2);
+    }
+
+    /// Returns a cluster in which the item has this state on a server, and that server.
+    fn arrange(state: LinkCompatState, event: &str) -> (TestCluster, usize) {
+        let server = usize::from(state != Activated);
+        let mut cluster = TestCluster::new("abc", config);
+        if state == Booting {
+            // The other servers run. This one has just been started and hears none of them.
+            cluster.run(MS(2000));
+            cluster.cut[server] = true;
+            cluster.nodes[server] = TestCluster::node("abc", 'b', 2, cluster.now, &config);
+            cluster.feed(server, Input::Timeout);
+            cluster.run(MS(60));
+        } else {
+            if state == Failing {
+                cluster.answers[server] = CheckAnswer::Sick;
+            }
+            cluster.run(MS(3000));
+        }
+        assert_eq!(cluster.nodes[server].link_state(ITEM), state, "arranged for {event}");
+        (cluster, server)
+    }
+
+    fn happen(cluster: &mut TestCluster, server: usize, event: &str) {
+        let drain = |cluster: &mut TestCluster, server: usize| {
+            let id = if server == 0 { "a" } else { "b" };
+            // The command goes to a server that hears the others.
+            cluster.feed(2, Input::Command { asker: 1, command: Command::Drain { server: id.into() } });
+        };
+        match event {
+            "fault" => cluster.cut[server] = true,
+            "elected" => {
+                drain(cluster, 1 - server);
+                cluster.cut[server] = false;
+            }
+            "demoted" => {
+                drain(cluster, server);
+                cluster.cut[server] = false;
+            }
+            "health_check_fail" => cluster.answers[server] = CheckAnswer::Sick,
+            _ => cluster.answers[server] = CheckAnswer::Well,
+        }
+    }
+
+    #[test]
+    fn every_cell_of_links_table() {
+        for (state, expected) in TABLE {
+            for (event, expected) in EVENTS.into_iter().zip(expected) {
+                let (mut cluster, server) = arrange(state, event);
+                let runs = cluster.ran[server].len();
+                happen(&mut cluster, server, event);
+                // It takes a while until a fault is believed. A booting server that hears nobody
+                // must not wait long enough for one.
+                let checks = event.starts_with("health");
+                cluster.run(if state == Booting && checks { MS(250) } else { MS(6000) });
+                let found = cluster.nodes[server].link_state(ITEM);
+                assert_eq!(found, expected, "{state} and {event}: {:?}", cluster.states());
+                assert!(cluster.ran[server].len() > runs, "checks ran on");
+            }
+        }
+    }
+
+    #[test]
+    fn words_are_links() {
+        for (state, word) in
+            [(Booting, "BOOTING"), (Activated, "ACTIVATED"), (Standby, "STANDBY"), (Failing, "FAILING")]
+        {
+            assert_eq!(state.to_string(), word);
+            assert_eq!(serde_json::to_string(&state).expect("a word"), format!("\"{word}\""));
+        }
+    }
+}

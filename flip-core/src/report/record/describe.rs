@@ -1,0 +1,581 @@
+//! The text and the fields for each kind of event.
+
+use std::borrow::Cow;
+
+use super::EventLevel::{Debug, Error, Info, Warning};
+use super::{Record, fractional_millis};
+use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
+use crate::config::{Config, IsolationPolicy, format_mac};
+use crate::io::HookAction;
+
+pub(super) fn site_record(name: &str, up: bool) -> Record {
+    let record = match up {
+        true => Record::with_text("site", Info, "site is up"),
+        false => Record::with_text("site", Error, "site is down"),
+    };
+    Record { server: Some(name.to_owned()), on: Some(up), ..record }
+}
+
+pub(super) fn standby_record(text: String, trouble: bool) -> Record {
+    if text.is_empty() {
+        let text = "if a server dies, others can take its items again";
+        return Record { on: Some(false), ..Record::with_text("standby", Info, text) };
+    }
+    let record = Record::with_text("standby", if trouble { Warning } else { Info }, "");
+    Record { text: Cow::Owned(text), on: Some(true), ..record }
+}
+
+pub(super) fn event_record(event: &Event, config: &Config) -> Record {
+    match event {
+        Event::Started { .. }
+        | Event::MemberUp { .. }
+        | Event::MemberDown { .. }
+        | Event::MemberLeft { .. }
+        | Event::DeclaredDown { .. }
+        | Event::Isolated
+        | Event::QuorumSeen
+        | Event::DuplicateId { .. }
+        | Event::ClockDiffers { .. }
+        | Event::ConfigDiffers { .. }
+        | Event::Transport { .. }
+        | Event::ConfigChanged { .. }
+        | Event::Outcast
+        | Event::Outside
+        | Event::CatalogFile { .. }
+        | Event::CatalogConflict { .. }
+        | Event::CatalogInvalid { .. }
+        | Event::CatalogNotStored { .. }
+        | Event::Drained { .. }
+        | Event::Inactive { .. } => member_record(event, config),
+        Event::CaseOpened { .. }
+        | Event::CaseClosed { .. }
+        | Event::BallotCast { .. }
+        | Event::Abstained { .. } => case_record(event, config),
+        Event::Item { .. }
+        | Event::HookFailed { .. }
+        | Event::PostFailed { .. }
+        | Event::Drift { .. }
+        | Event::Usable { .. }
+        | Event::Returning { .. }
+        | Event::Lease { .. }
+        | Event::Unclean { .. }
+        | Event::CheckFailed { .. }
+        | Event::Health { .. } => item_record(event, config),
+        Event::Reannounced { .. }
+        | Event::Kept { .. }
+        | Event::Confirmed { .. }
+        | Event::AnsweredByOther { .. }
+        | Event::SameMac { .. }
+        | Event::StillAnswered { .. }
+        | Event::Conflict { .. } => network_record(event, config),
+        Event::Reloaded { .. }
+        | Event::Asked { .. }
+        | Event::Stalled { .. }
+        | Event::Suspended { .. }
+        | Event::KeysChanged { .. }
+        | Event::Refused { .. } => process_record(event),
+    }
+}
+
+/// Formats the speed of another clock, given in parts per million by which it is faster than this
+/// server's.
+pub(crate) fn describe_clock_drift(ppm: i64) -> String {
+    let (percent, than) = (ppm.unsigned_abs() as f64 / 10_000.0, if ppm < 0 { "slower" } else { "faster" });
+    format!("{percent:.1} % {than} than this server's")
+}
+
+/// Returns the record of an event about members.
+fn member_record(event: &Event, config: &Config) -> Record {
+    let plain = Record::with_text;
+    match event {
+        Event::Started { generation } => {
+            let record = plain("started", Info, "started").with_server(config, config.me);
+            Record { generation: Some(*generation), ..record }
+        }
+        Event::MemberUp { server, generation } => {
+            let record = plain("member_up", Info, "member is up").with_server(config, *server);
+            Record { generation: Some(*generation), ..record }
+        }
+        Event::MemberDown { server, generation, voters } => {
+            let record = plain("member_down", Warning, "member is down").with_server(config, *server);
+            let voters = voters.iter().map(|voter| config.servers[*voter].id.clone()).collect();
+            Record { generation: Some(*generation), voters, ..record }
+        }
+        Event::MemberLeft { server, generation } => {
+            let record = plain("member_left", Info, "member left").with_server(config, *server);
+            Record { generation: Some(*generation), ..record }
+        }
+        Event::DeclaredDown { old, new } => {
+            let text = "the others declared this node down; going on as a new generation";
+            let record = plain("declared_down", Warning, text).with_server(config, config.me);
+            Record { generation: Some(*new), old_generation: Some(*old), ..record }
+        }
+        Event::Isolated => {
+            let text = Cow::Owned(format!("sees no quorum: {}", describe_isolation_policy(config)));
+            let record = plain("isolated", Warning, "").with_server(config, config.me);
+            Record { text, quorum: Some(config.quorum as u64), ..record }
+        }
+        Event::QuorumSeen => {
+            let record = plain("quorum_seen", Info, "sees a quorum").with_server(config, config.me);
+            Record { quorum: Some(config.quorum as u64), ..record }
+        }
+        Event::DuplicateId { server, from } => {
+            let text = "a second daemon runs under this id";
+            let record = plain("duplicate_id", Error, text).with_server(config, *server);
+            let expected = Some(config.servers[*server].addr.to_string());
+            Record { address: Some(from.to_string()), expected, ..record }
+        }
+        Event::ClockDiffers { server, ppm } => {
+            let text =
+                format!("its clock runs {}, which is more than leases allow", describe_clock_drift(*ppm));
+            let text = Cow::Owned(text);
+            Record { text, ..plain("clock_differs", Warning, "").with_server(config, *server) }
+        }
+        Event::Transport { server, transport, blocked } => {
+            let spec = &config.servers[*server];
+            let (level, text) = if *blocked {
+                (Warning, transport.blocked(&spec.id, spec.addr))
+            } else {
+                (Info, transport.open(&spec.id, spec.addr))
+            };
+            let record = plain("transport", level, "").with_server(config, *server);
+            Record {
+                text: Cow::Owned(text),
+                on: Some(*blocked),
+                address: Some(spec.addr.to_string()),
+                ..record
+            }
+        }
+        Event::ConfigDiffers { server } => {
+            let text = "runs a different config: it may place items differently; if its servers or quorum \
+                        differ, its votes do not count";
+            plain("config_differs", Error, text).with_server(config, *server)
+        }
+        Event::ConfigChanged { what } => {
+            Record { text: Cow::Owned(format!("new config: {what}")), ..plain("config_changed", Info, "") }
+        }
+        Event::Outcast => {
+            let text = "this server is no longer in the config: it releases all items and leaves the cluster";
+            plain("outcast", Warning, text)
+        }
+        Event::Outside => {
+            let text = "this server is not in the cluster's config, so it holds nothing";
+            plain("outside", Warning, text)
+        }
+        Event::CatalogFile { .. }
+        | Event::CatalogConflict { .. }
+        | Event::CatalogInvalid { .. }
+        | Event::CatalogNotStored { .. } => catalog_record(event, config),
+        Event::Drained { server, drained } => {
+            let text = if *drained {
+                "drained: gets no items until flip undrain"
+            } else {
+                "undrained: gets items again"
+            };
+            Record { on: Some(*drained), ..plain("drained", Info, text).with_server(config, *server) }
+        }
+        Event::Inactive { server, reason, inactive } => {
+            let record = if *inactive {
+                plain("inactive", Warning, "reports that it is not fit for items: it gets none")
+            } else {
+                plain("inactive", Info, "reports that this reason is over")
+            };
+            let reason = Some(Cow::Owned(reason.clone()));
+            Record { on: Some(*inactive), reason, ..record.with_server(config, *server) }
+        }
+        other => unreachable!("{other:?} is not about a member"),
+    }
+}
+
+/// Returns the record of an event on the way to a verdict.
+fn case_record(event: &Event, config: &Config) -> Record {
+    let plain = Record::with_text;
+    match event {
+        Event::CaseOpened { server, cause } => {
+            let record = plain("case_opened", Debug, "case opened").with_server(config, *server);
+            Record { reason: Some(Cow::Borrowed(cause.name())), ..record }
+        }
+        Event::CaseClosed { server, after } => {
+            let record =
+                plain("case_closed", Debug, "case closed: the member answers").with_server(config, *server);
+            Record { after_ms: Some(fractional_millis(*after)), ..record }
+        }
+        Event::BallotCast { server, ballots, quorum } => {
+            let record = plain("ballot_cast", Info, "no answer from this server: voting that it is down")
+                .with_server(config, *server);
+            Record { ballots: Some(*ballots as u64), quorum: Some(*quorum as u64), ..record }
+        }
+        Event::Abstained { server, reason } => {
+            let text = "no answer from this server, but the fault may be here: not voting against it";
+            let record = plain("abstained", Info, text).with_server(config, *server);
+            Record { reason: Some(Cow::Borrowed(reason.name())), ..record }
+        }
+        other => unreachable!("{other:?} is not about a case"),
+    }
+}
+
+/// Returns the record of an event about an item.
+fn item_record(event: &Event, config: &Config) -> Record {
+    let plain = Record::with_text;
+    match event {
+        Event::Item { item, from, to, reason } => {
+            let record = match to {
+                // This is only a debug message, because the failed link has an event of its own,
+                // once for each interface.
+                ItemState::Failing if *reason == Reason::Unusable => {
+                    plain("item", Debug, "item cannot be held here")
+                }
+                ItemState::Failing => plain("item", Error, "item cannot be held here"),
+                ItemState::Unclean => {
+                    plain("item", Error, "item could not be released in time: it may still be here")
+                }
+                ItemState::Active => plain("item", Info, "item is active here"),
+                ItemState::Standby => plain("item", Info, "item is released here"),
+                ItemState::Acquiring => plain("item", Debug, "item is being acquired"),
+                ItemState::Releasing => plain("item", Debug, "item is being released"),
+            };
+            let reason = Some(Cow::Borrowed(reason.name()));
+            Record { from: Some(*from), to: Some(*to), reason, ..record }
+                .with_item(config, *item)
+                .with_server(config, config.me)
+        }
+        Event::HookFailed { item, action, error, failures, retry_in } => Record {
+            action: Some(Cow::Borrowed(action.name())),
+            error: Some(error.clone()),
+            failures: Some(u64::from(*failures)),
+            retry_ms: Some(fractional_millis(*retry_in)),
+            ..plain("hook_failed", Warning, "hook failed").with_item(config, *item)
+        },
+        Event::PostFailed { system, error } => Record {
+            system: Some(config.systems[*system].name.clone()),
+            action: Some(Cow::Borrowed("post")),
+            error: Some(error.clone()),
+            ..plain("post_failed", Warning, "post hook failed")
+        },
+        Event::Drift { item, present, times } => {
+            let text = if *present {
+                "item is here although it should not be: removing it"
+            } else {
+                "another program removed it: putting it back"
+            };
+            let record = plain("drift", Warning, text).with_item(config, *item);
+            Record { on: Some(*present), times: Some(u64::from(*times)), ..record }
+        }
+        Event::Usable { item, trouble: Some(trouble) } => {
+            let record = plain("usable", Debug, "cannot be held here").with_item(config, *item);
+            Record { on: Some(false), error: Some(trouble.clone()), ..record }
+        }
+        Event::Usable { item, trouble: None } => Record {
+            on: Some(true),
+            ..plain("usable", Info, "can be held here again").with_item(config, *item)
+        },
+        Event::Returning { item, after } => {
+            let record =
+                plain("returning", Debug, "can be held here again if this lasts").with_item(config, *item);
+            Record { after_ms: Some(fractional_millis(*after)), ..record }
+        }
+        Event::Lease { item, held } => {
+            let text = if *held { "lease: it may be held here" } else { "lease: it may not be held here" };
+            Record { on: Some(*held), ..plain("lease", Debug, text).with_item(config, *item) }
+        }
+        Event::Unclean { server, item, unclean } => {
+            let record = if *unclean {
+                let name = &config.systems[item.system].items[item.item].name;
+                let text = format!(
+                    "item may still be on that server, so no other server takes it; make sure that it is \
+                     released, then run: flip confirm-released {name}"
+                );
+                Record { text: Cow::Owned(text), ..plain("unclean", Error, "") }
+            } else {
+                plain("unclean", Info, "item is released there")
+            };
+            Record { on: Some(*unclean), ..record.with_item(config, *item).with_server(config, *server) }
+        }
+        Event::CheckFailed { check, error, failures, fall } => {
+            // Further failures of an unhealthy check are no news.
+            let level = if failures <= fall { Warning } else { Debug };
+            let what = if *failures == 0 {
+                "health check could not ask: its last result still counts"
+            } else {
+                "health check failed"
+            };
+            let record = plain("check_failed", level, what).with_check(config, *check);
+            let (failures, fall) = (Some(u64::from(*failures)), Some(u64::from(*fall)));
+            Record { error: Some(error.clone()), failures, fall, ..record }
+        }
+        Event::Health { check, healthy } => {
+            let record =
+                if *healthy { plain("health", Info, "healthy") } else { plain("health", Error, "unhealthy") };
+            Record { on: Some(*healthy), ..record.with_check(config, *check) }
+        }
+        other => unreachable!("{other:?} is not about an item"),
+    }
+}
+
+/// Returns the record of an event about the catalog.
+fn catalog_record(event: &Event, config: &Config) -> Record {
+    let plain = Record::with_text;
+    match event {
+        Event::CatalogFile { version, from, ended } => {
+            let text = "this version of the config file applies to all servers now";
+            let record = plain("catalog_file", Info, text);
+            let by = from.map(|server| config.servers[server].id.clone());
+            Record { version: Some(*version), by, ended: ended.clone(), ..record }
+        }
+        Event::CatalogConflict { server, version } => {
+            let text = "has a config file with the same `version` and other content; raise `version` in the \
+                        right one and run `flip reload` there";
+            let record = plain("catalog_conflict", Error, text).with_server(config, *server);
+            Record { version: Some(*version), ..record }
+        }
+        Event::CatalogInvalid { why } => {
+            let text = "cannot apply the latest changes here: still running the previous config";
+            Record { error: Some(why.clone()), ..plain("catalog_invalid", Error, text) }
+        }
+        Event::CatalogNotStored { why } => {
+            let text = "cannot write to the state dir: edits are refused";
+            Record { error: Some(why.clone()), ..plain("catalog_not_stored", Error, text) }
+        }
+        other => unreachable!("{other:?} is not about the catalog"),
+    }
+}
+
+/// Returns the record of an event about items on the network.
+fn network_record(event: &Event, config: &Config) -> Record {
+    let plain = Record::with_text;
+    match event {
+        Event::Reannounced { item } => plain("reannounced", Info, "announced again").with_item(config, *item),
+        Event::Kept { item } => {
+            plain("kept", Info, "stays here; another server had it too for a while").with_item(config, *item)
+        }
+        Event::Confirmed { item, by } => {
+            let record = plain("confirmed", Info, "announced, and confirmed").with_item(config, *item);
+            Record { by: Some(config.servers[*by].id.clone()), ..record }
+        }
+        Event::AnsweredByOther { item, by, mac } => {
+            let text = "another host answers for it: announced again";
+            let record = plain("answered_by_other", Warning, text).with_item(config, *item);
+            Record { by: Some(config.servers[*by].id.clone()), mac: Some(format_mac(*mac)), ..record }
+        }
+        Event::SameMac { item, with } => {
+            let (level, text) = match with {
+                Some(_) => (Warning, "another host has the hardware address of this item"),
+                None => (Info, "no other host has the hardware address of this item any more"),
+            };
+            let record = plain("same_mac", level, text).with_item(config, *item);
+            Record { on: Some(with.is_some()), error: with.clone(), ..record }
+        }
+        Event::StillAnswered { item, by, mac, taken } => {
+            let text = if *taken {
+                "another host still answers for this address, but the time of arp_witness is over: taking it"
+            } else {
+                "another host still answers for this address: waiting before taking it over"
+            };
+            let record = plain("still_answered", Warning, text).with_item(config, *item);
+            let by = by.map(|by| config.servers[by].id.clone());
+            Record { on: Some(*taken), by, mac: Some(format_mac(*mac)), ..record }
+        }
+        Event::Conflict { item, with, give_up } => {
+            let text = if *give_up {
+                "address conflict: a host outside the cluster uses it, too; it is released here"
+            } else {
+                "address conflict: a host outside the cluster uses it, too; it is announced again"
+            };
+            let record = plain("conflict", Error, text).with_item(config, *item);
+            Record { on: Some(*give_up), mac: Some(with.clone()), ..record }
+        }
+        other => unreachable!("{other:?} is not about the network"),
+    }
+}
+
+/// Returns the record of an event about this process.
+fn process_record(event: &Event) -> Record {
+    let plain = Record::with_text;
+    match event {
+        Event::Reloaded { result: Ok(what) } => {
+            let text = Cow::Owned(format!("reloaded: {what}"));
+            Record { text, on: Some(true), ..plain("reloaded", Info, "") }
+        }
+        Event::Reloaded { result: Err(why) } => {
+            let text = Cow::Owned(format!("not reloaded: {why}"));
+            Record { text, on: Some(false), ..plain("reloaded", Error, "") }
+        }
+        Event::Asked { by, from, what, result } => {
+            let (level, text) = match result {
+                Ok(done) => (Info, format!("request done: {done}")),
+                Err(why) => (Warning, format!("request not done: {why}")),
+            };
+            let record =
+                Record { text: Cow::Owned(text), on: Some(result.is_ok()), ..plain("asked", level, "") };
+            let action = Some(Cow::Owned(what.clone()));
+            Record { by: Some(by.clone()), address: Some(from.clone()), action, ..record }
+        }
+        Event::Stalled { late } => {
+            let record = plain("stalled", Warning, "this process was stopped, suspended or starved");
+            Record { late_ms: Some(fractional_millis(*late)), ..record }
+        }
+        Event::Suspended { by } => Record {
+            late_ms: Some(fractional_millis(*by)),
+            ..plain("suspended", Warning, "this machine was suspended")
+        },
+        Event::KeysChanged { ids, active } => {
+            let others = ids.iter().filter(|id| *id != active);
+            let keys = std::iter::once(active).chain(others).map(|id| format!("{id:02x}")).collect();
+            Record { keys, ..plain("keys_changed", Info, "keys changed: the first one is in use") }
+        }
+        Event::Refused { from, why } => Record {
+            address: Some(from.to_string()),
+            reason: Some(Cow::Borrowed(why.name())),
+            ..plain("refused", Debug, "refused a datagram")
+        },
+        other => unreachable!("{other:?} is not about this process"),
+    }
+}
+
+/// Describes the behaviour of the items without a quorum.
+fn describe_isolation_policy(config: &Config) -> &'static str {
+    let any = |policy| {
+        let mut items = config.systems.iter().flat_map(|system| &system.items);
+        items.any(|item| item.policy.isolated == policy)
+    };
+    match (any(IsolationPolicy::Drop), any(IsolationPolicy::Take)) {
+        (false, false) => "keeps what it holds, takes nothing",
+        (true, false) => "releases items with \"isolated\": \"drop\", keeps others, takes nothing",
+        (false, true) => {
+            "keeps what it holds, takes items with \"isolated\": \"take\" that no server in reach holds"
+        }
+        (true, true) => "each item follows its \"isolated\": keep, take or drop",
+    }
+}
+
+impl CaseCause {
+    /// All causes.
+    pub const ALL: [Self; 5] =
+        [Self::ProbeFailed, Self::Suspicion, Self::Ballot, Self::PortUnreachable, Self::NeverSeen];
+
+    /// Returns its name in records, the status and metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ProbeFailed => "probe_failed",
+            Self::Suspicion => "suspicion",
+            Self::Ballot => "ballot",
+            Self::PortUnreachable => "port_unreachable",
+            Self::NeverSeen => "never_seen",
+        }
+    }
+}
+
+impl AbstainReason {
+    /// All reasons.
+    pub const ALL: [Self; 3] = [Self::NoContact, Self::Stalled, Self::WitnessSilent];
+
+    /// Returns its name in records and metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NoContact => "no_contact",
+            Self::Stalled => "stalled",
+            Self::WitnessSilent => "witness_silent",
+        }
+    }
+}
+
+impl Refusal {
+    /// Returns its name in records and metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Length => "length",
+            Self::Version => "version",
+            Self::Cluster => "cluster",
+            Self::Sender => "sender",
+            Self::Budget => "budget",
+            Self::Replay => "replay",
+            Self::Seal => "seal",
+            Self::Session => "session",
+            Self::Malformed => "malformed",
+            Self::OwnId => "own_id",
+        }
+    }
+}
+
+impl ItemState {
+    /// Returns its name, which is the same everywhere.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Standby => "standby",
+            Self::Acquiring => "acquiring",
+            Self::Active => "active",
+            Self::Releasing => "releasing",
+            Self::Failing => "failing",
+            Self::Unclean => "unclean",
+        }
+    }
+}
+
+impl HookAction {
+    /// Returns its name in records and metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Alive => "alive",
+            Self::Down => "down",
+            Self::Announce => "announce",
+        }
+    }
+}
+
+impl Reason {
+    /// All reasons.
+    pub const ALL: [Self; 20] = [
+        Self::Home,
+        Self::Failover,
+        Self::Leave,
+        Self::Failback,
+        Self::Adopted,
+        Self::Shutdown,
+        Self::Drift,
+        Self::Isolated,
+        Self::LeaseLost,
+        Self::Confirmed,
+        Self::Drain,
+        Self::HealthCheck,
+        Self::Inactive,
+        Self::Unusable,
+        Self::Conflict,
+        Self::OtherConfig,
+        Self::Removed,
+        Self::Redefined,
+        Self::HookFailed,
+        Self::HookDone,
+    ];
+
+    /// Returns its name in records and metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Home => "home",
+            Self::Failover => "failover",
+            Self::Leave => "leave",
+            Self::Failback => "failback",
+            Self::Adopted => "adopted",
+            Self::Shutdown => "shutdown",
+            Self::Drift => "drift",
+            Self::Isolated => "isolated",
+            Self::LeaseLost => "lease_lost",
+            Self::Confirmed => "confirmed",
+            Self::Drain => "drain",
+            Self::HealthCheck => "health_check",
+            Self::Inactive => "inactive",
+            Self::Unusable => "unusable",
+            Self::Conflict => "conflict",
+            Self::OtherConfig => "other_config",
+            Self::Removed => "removed",
+            Self::Redefined => "redefined",
+            Self::HookFailed => "hook_failed",
+            Self::HookDone => "hook_done",
+        }
+    }
+}

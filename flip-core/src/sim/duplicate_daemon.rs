@@ -1,0 +1,270 @@
+//! A second daemon under the id of one that runs (fault matrix row 33). It must be refused and hear
+//! where the first one is, and may hold nothing. The first one hears of it as well, and goes on.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::config_change::sees;
+use super::world::SimWorld;
+use super::world_event::WorldEvent;
+use crate::base::event::Event;
+use crate::base::time::Time;
+use crate::config::Config;
+use crate::io::{HookAction, Input, Output};
+use crate::node::{Node, Start};
+
+/// How long it may take until it is refused, if it reaches a server that knows the first one: its
+/// first look around in the slowest profile, and a moment.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the person who started it by mistake watches it.
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
+/// How long the first one must have run before all others have to know it.
+const DISCOVERY_DELAY: Duration = Duration::from_secs(3);
+
+/// A second daemon.
+pub(super) struct SimDuplicateDaemon {
+    /// The host on which it runs.
+    host: usize,
+    /// The server whose id it has.
+    server: usize,
+    addr: SocketAddr,
+    since: Time,
+    /// Servers that had heard of the first one just before.
+    known_by: Vec<usize>,
+    /// The daemon. None once it has ended.
+    node: Option<Box<Node>>,
+    /// True once somebody has reported that there are two, and where.
+    said: bool,
+    /// When each host last heard it.
+    heard: Vec<Option<Time>>,
+}
+
+/// The number of an attacker's own address. No daemon runs there.
+pub(super) const ATTACKER_HOST: usize = usize::MAX;
+
+impl SimWorld {
+    /// Starts a daemon with the id of `server` at `host`, if that server's own daemon runs.
+    pub(super) fn start_second(&mut self, host: usize, server: usize) {
+        let first = &self.hosts[server];
+        let here = &self.hosts[host];
+        let known = self.checker.runs_since(server).is_some_and(|at| self.now.since(at) >= DISCOVERY_DELAY);
+        if !known || !first.runs(self.now) || !here.powered || here.asleep.is_some() {
+            return;
+        }
+        let mut seed = [0; 32];
+        self.rng.fill(&mut seed);
+        let number = self.seconds.len();
+        // On the same machine the port of the first one is taken, and on others that of another
+        // daemon.
+        let port = 2_300 + u16::try_from(number).unwrap_or(0);
+        let addr = SocketAddr::new(here.config.my().addr.ip(), port);
+        let mut config = Config { me: server, ..(*first.config).clone() };
+        config.servers[server].addr = addr;
+        let generation = first.stored.unwrap_or(1) + self.rng.random_range(0..1_000);
+        let start = Start { generation, seed, keys: first.keys.clone() };
+        let mut node = Box::new(Node::new(config.into(), start, here.clock.local(self.now)));
+        if first.next_release {
+            node.speak_next_version();
+        }
+        self.note(None, || format!("a second daemon runs as n{server}, at {addr}"));
+        let since = self.now;
+        // In large clusters not all servers hear each other, and gossip spreads the news.
+        let known_by = (0..self.hosts.len())
+            .filter(|other| match self.hosts[*other].heard.get(server) {
+                Some(heard) => heard.is_some_and(|at| since.since(at) < DISCOVERY_DELAY),
+                None => true,
+            })
+            .collect();
+        let heard = vec![None; self.hosts.len()];
+        self.seconds.push(SimDuplicateDaemon {
+            host,
+            server,
+            addr,
+            since,
+            known_by,
+            node: Some(node),
+            said: false,
+            heard,
+        });
+        self.queue.push(self.now + REFUSAL_TIMEOUT, WorldEvent::JudgeSecond(number));
+        self.feed_second(number, Input::Timeout);
+    }
+
+    /// Ends all second daemons.
+    pub(super) fn end_seconds(&mut self) {
+        for second in &mut self.seconds {
+            second.node = None;
+        }
+    }
+
+    /// Returns the machine on which a host or a second daemon runs.
+    pub(super) fn machine(&self, number: usize) -> usize {
+        number.checked_sub(self.hosts.len()).map_or(number, |second| self.seconds[second].host)
+    }
+
+    /// Returns the address from which a host, a second daemon or an attacker sends.
+    pub(super) fn addr_of(&self, number: usize) -> SocketAddr {
+        match number.checked_sub(self.hosts.len()) {
+            None => self.hosts[number].config.my().addr,
+            Some(_) if number == ATTACKER_HOST => SocketAddr::from(([198, 51, 100, 1], 9)),
+            Some(second) => self.seconds[second].addr,
+        }
+    }
+
+    pub(super) fn transmit_to_second(&mut self, from: usize, to: SocketAddr, data: Vec<u8>) {
+        if let Some(second) = self.seconds.iter().position(|second| second.addr == to) {
+            self.transmit(from, self.hosts.len() + second, data);
+        }
+    }
+
+    pub(super) fn arrive_at_second(&mut self, from: usize, to: usize, data: &[u8]) {
+        let from = self.addr_of(from);
+        self.feed_second(to - self.hosts.len(), Input::Datagram { from, data });
+    }
+
+    /// Notes that a host has heard a second daemon. An attacker is none.
+    pub(super) fn heard_second(&mut self, host: usize, from: usize) {
+        let now = self.now;
+        if let Some(second) = self.seconds.get_mut(from - self.hosts.len()) {
+            second.heard[host] = Some(now);
+        }
+    }
+
+    /// Returns whether a host has heard a server since then, or a second daemon that it may take
+    /// for that server: beyond a cut, nobody can tell (X8 in docs/internals/guarantees.md).
+    pub(super) fn has_heard(&self, host: usize, server: usize, since: Time) -> bool {
+        let seconds = self.seconds.iter().filter(|second| second.server == server);
+        let mut heard = seconds.map(|second| second.heard[host]).chain([self.hosts[host].heard[server]]);
+        heard.any(|at| at.is_some_and(|at| at >= since))
+    }
+
+    pub(super) fn wake_second(&mut self, number: usize) {
+        let second = &self.seconds[number];
+        let local = self.hosts[second.host].clock.local(self.now);
+        let due = second.node.as_ref().and_then(|node| node.poll_timeout());
+        if due.is_some_and(|due| due <= local) {
+            self.feed_second(number, Input::Timeout);
+        }
+    }
+
+    fn feed_second(&mut self, number: usize, input: Input<'_>) {
+        let SimDuplicateDaemon { host, server, since, .. } = self.seconds[number];
+        let here = &self.hosts[host];
+        let gone = !here.powered || here.asleep.is_some() || self.hosts[server].node.is_none();
+        if gone || self.now.since(since) > OBSERVATION_PERIOD {
+            // Its machine has stopped, the first daemon has ended, or somebody has noticed the
+            // mistake.
+            self.seconds[number].node = None;
+        }
+        let local = here.clock.local(self.now);
+        let Some(node) = self.seconds[number].node.as_mut() else { return };
+        node.handle(input, local);
+        while let Some(output) = self.seconds[number].node.as_mut().and_then(|node| node.poll_output()) {
+            self.carry_out_of_second(number, output);
+        }
+        let due = self.seconds[number].node.as_ref().and_then(|node| node.poll_timeout());
+        if let Some(due) = due {
+            let at = self.hosts[host].clock.world(due).max(self.now);
+            self.queue.push(at, WorldEvent::WakeSecond(number));
+        }
+    }
+
+    fn carry_out_of_second(&mut self, number: usize, output: Output) {
+        let server = self.seconds[number].server;
+        match output {
+            Output::Datagram { to, data } => {
+                self.trace.bytes(&data);
+                if let Some(to) = self.by_addr.get(&to).copied() {
+                    self.transmit(self.hosts.len() + number, to, data);
+                }
+            }
+            // If no server is in reach, nobody can tell it of the first one.
+            Output::Hook(call) if call.action == HookAction::Alive && self.is_told(number) => {
+                self.broken("A4", format!("a second daemon takes {:?} as n{server}", call.item));
+            }
+            Output::Event(event @ Event::DuplicateId { .. }) => {
+                self.note(None, || format!("the second daemon of n{server}: {event:?}"));
+                self.seconds[number].said = true;
+            }
+            Output::Refused { other } => {
+                self.note(None, || format!("the second daemon of n{server} is refused: {other} has its id"));
+                let (named, first) = (other, self.hosts[server].config.my().addr);
+                // Another second daemon may have been found in the place of the first one (X8).
+                let is_one = |second: &SimDuplicateDaemon| second.server == server && second.addr == named;
+                let is_right = named == first || self.seconds.iter().any(is_one);
+                if !is_right || !self.seconds[number].said {
+                    let what = format!("the second daemon of n{server} is told of {named}, not of {first}");
+                    self.broken("A4", what);
+                }
+                super::reached!("second daemon: refused");
+                self.seconds[number].node = None;
+            }
+            // Its disk, its streams and its witness do not matter, and it holds nothing to refresh.
+            _ => {}
+        }
+    }
+
+    /// Returns whether a second daemon can reach a server that has heard the first one since. Any
+    /// other server, behind a cut or with another key, cannot tell it from the first one at a new
+    /// address.
+    fn is_told(&self, number: usize) -> bool {
+        let SimDuplicateDaemon { host, server, since, ref known_by, .. } = self.seconds[number];
+        // Right after a heal, the news has not spread yet.
+        let lately = self.now - self.checker.patience();
+        let hears = |other: usize| {
+            self.hosts[other].heard.get(server).is_some_and(|at| *at > Some(since))
+                && self.network.was_good(other, server, lately)
+        };
+        known_by.iter().any(|&other| {
+            other != server
+                && hears(other)
+                && self.hosts[other].healthy_since.is_some_and(|at| at <= since)
+                && self.checker.runs_since(other).is_some_and(|at| since.since(at) >= DISCOVERY_DELAY)
+                && self.network.was_good(other, host, since)
+                && self.network.is_lossless(other, host)
+        })
+    }
+
+    /// Returns whether a second daemon runs with the id of a server, or did a moment ago.
+    pub(super) fn has_second(&self, server: usize) -> bool {
+        let memory = OBSERVATION_PERIOD + crate::base::limits::DUPLICATE_ID_WINDOW;
+        let mut seconds = self.seconds.iter();
+        seconds.any(|second| second.server == server && self.now.since(second.since) < memory)
+    }
+
+    /// A4: an attacker without the key cannot make a server believe that there are two.
+    pub(super) fn check_duplicate(&mut self, host: usize, server: usize) {
+        if !self.has_second(server) {
+            self.broken("A4", format!("n{host} sees a second n{server}, and there is none"));
+        }
+    }
+
+    /// A4: if it has reached a server that knew the first one, it is refused by now.
+    pub(super) fn judge_second(&mut self, number: usize) {
+        let SimDuplicateDaemon { host, server, since, ref node, .. } = self.seconds[number];
+        if node.is_none() || self.hosts[host].ills > 0 {
+            return;
+        }
+        let sound = |host: usize, since: Time| {
+            self.hosts[host].healthy_since.is_some_and(|at| at <= since)
+                && self.checker.runs_since(host).is_some_and(|at| at <= since)
+        };
+        let before = since - DISCOVERY_DELAY;
+        let knows = |other: &usize| {
+            *other != server
+                && sound(*other, before)
+                && self.network.was_good(*other, server, before)
+                && self.network.was_good(*other, host, since)
+                && self.network.is_lossless(*other, host)
+                && self.hosts[*other].node.as_ref().is_some_and(|node| sees(node, server))
+        };
+        if sound(server, before)
+            && let Some(other) = (0..self.hosts.len()).find(knows)
+        {
+            let what = format!("n{other} knows n{server}, and a second daemon of that id is not refused");
+            self.broken("A4", what);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Checks that agreements take effect: a verdict reaches every server in reach, and an item under a
+//! lease has a holder while all servers are well.
+
+use std::time::Duration;
+
+use super::config_change::sees;
+use super::world::SimWorld;
+use super::world_event::WorldEvent;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::IsolationPolicy;
+use crate::rules::lease::quarantine_duration;
+use crate::rules::view::Liveness;
+
+/// A verdict on its way to a server.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct InFlightVerdict {
+    /// The server that reached it first.
+    by: usize,
+    to: usize,
+    about: usize,
+    generation: u64,
+    since: Time,
+}
+
+/// How long a verdict may take to reach a server to which nothing is lost.
+const VERDICT_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl SimWorld {
+    /// Expects that a verdict reaches all others: the server that reached it first sends it at
+    /// once, without waiting for a digest. The subject gets it when it speaks next.
+    pub(super) fn expect_verdict_propagation(&mut self, by: usize, about: usize, generation: u64) {
+        if !self.checker.all_probe() || generation == 0 {
+            return;
+        }
+        let since = self.now;
+        let probes = self.hosts[by].config.timing.probe_interval * 2;
+        for to in (0..self.hosts.len()).filter(|to| *to != by) {
+            // A server that comes back a moment later gets it with the next digest.
+            let in_sight = self.hosts[by].node.as_ref().is_some_and(|node| sees(node, to));
+            if to != about && !in_sight || !self.same_voter_set(by, to) {
+                continue;
+            }
+            let mut at = since + VERDICT_PROPAGATION_TIMEOUT + self.checker.slowest * 2;
+            if to == about {
+                at += probes + limits::MAX_GREETING_BACKOFF * 2;
+            }
+            self.queue.push(at, WorldEvent::Told(InFlightVerdict { by, to, about, generation, since }));
+        }
+    }
+
+    /// P6: by now the receiver knows the verdict, if nothing was in the way.
+    pub(super) fn judge_verdict_propagation(&mut self, word: &InFlightVerdict) {
+        let InFlightVerdict { by, to, about, generation, since } = *word;
+        let well = |host: usize| {
+            let there = &self.hosts[host];
+            there.healthy_since.is_some_and(|at| at < since)
+                && self
+                    .checker
+                    .runs_since(host)
+                    .is_some_and(|at| since.since(at) > limits::MAX_GREETING_BACKOFF)
+                && !there.leaving
+        };
+        let met = since - self.checker.patience();
+        if !well(by) || !well(to) || !self.network.was_good(by, to, met) || !self.network.is_lossless(by, to)
+        {
+            return;
+        }
+        let (Some(teller), Some(node)) = (self.hosts[by].node.as_ref(), self.hosts[to].node.as_ref()) else {
+            return;
+        };
+        let knows = if to == about {
+            node.generation() > generation
+        } else {
+            // A server that is in no config is gone for good.
+            let named = about < node.config().servers.len();
+            let record = node.view().get(if named { about } else { to });
+            !named || record.generation > generation || record.life != Liveness::Up
+        };
+        // If one of the two does not see the other, it has no reason to talk to it.
+        let in_sight = to == about || sees(teller, to) && sees(node, by);
+        if in_sight && !knows && self.same_voter_set(by, to) {
+            let what =
+                format!("n{by} took n{about}@{generation} for down at {since}, and n{to} has not heard it");
+            self.broken("P6", what);
+        }
+    }
+
+    /// Returns whether two servers have the same voters. A server that does not know of a change of
+    /// the voters cannot know that those who agreed are a quorum.
+    fn same_voter_set(&self, one: usize, other: usize) -> bool {
+        let electorate = |host: usize| self.hosts[host].node.as_ref().map(|node| node.config().voters_hash());
+        electorate(one) == electorate(other)
+    }
+
+    /// Expects that an item that needs a quorum soon has a holder again.
+    pub(super) fn expect_a_holder(&mut self, item: usize, since: Time) {
+        let at = self.now + self.held_again_within(item);
+        self.queue.push(at, WorldEvent::Missing { item, since });
+    }
+
+    /// How long an item may be without a holder while a quorum is well. Silence becomes a verdict.
+    /// Under a lease, earlier promises run out, or voters that have just started stay silent. Then
+    /// the item is claimed.
+    fn held_again_within(&self, item: usize) -> Duration {
+        let leased = self.things[item].policy == IsolationPolicy::Drop;
+        let lease = if leased { quarantine_duration(self.lease) + self.lease / 16 } else { Duration::ZERO };
+        lease + self.checker.patience() + Duration::from_secs(2)
+    }
+
+    /// P4: an item that needs a quorum has a holder soon after a quorum is well, if all other
+    /// servers are dead or cut off.
+    pub(super) fn judge_with_quorum(&mut self, item: usize, since: Time) {
+        let bound = self.held_again_within(item);
+        let before = self.now - bound;
+        let well = |index: &usize| {
+            let host = &self.hosts[*index];
+            host.healthy_since.is_some_and(|at| at <= before)
+                && self.checker.runs_since(*index).is_some_and(|at| at <= before)
+                && !host.leaving
+                && !host.drained
+                && self.names(*index, item)
+        };
+        let reach = |a: usize, b: usize| {
+            a == b || self.network.was_good(a, b, before) && self.network.is_lossless(a, b)
+        };
+        let (there, gone): (Vec<_>, Vec<_>) = (0..self.hosts.len()).partition(well);
+        let quorum = there.first().is_some_and(|any| {
+            let (voters, quorum) = self.voter_set(*any);
+            voters.iter().filter(|voter| there.contains(voter)).count() >= quorum
+        });
+        let is_gone = |gone: &usize| {
+            self.checker.gone_since(*gone).is_some_and(|at| at <= before)
+                || there.iter().all(|index| self.network.was_cut(*index, *gone, before))
+        };
+        let fine = quorum
+            && self.checker.all_probe()
+            && self.checker.hook_patience.is_zero()
+            && self.edited.is_none()
+            && there.iter().any(|index| self.things[item].members[*index])
+            && gone.iter().all(is_gone)
+            && there.iter().all(|a| there.iter().all(|b| reach(*a, *b)));
+        if fine {
+            let what =
+                format!("item {item} has no holder since {since}, and n{there:?} are well, all others gone");
+            self.broken("P4", what);
+        } else {
+            self.queue.push(self.now + bound / 16, WorldEvent::Missing { item, since });
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Runs a user's own cluster through one fault, for `flip simulate`.
+
+use std::time::Duration;
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use super::config_change::ConfigChange;
+use super::fault::{Fault, FaultLinks, ScheduledFault};
+use super::health::HealthCheckPlan;
+use super::plan::{SimCase, SimPlan};
+use super::run::{SimOutcome, run_config};
+use super::swarm::schedule;
+use crate::config::Config;
+
+/// When the fault begins.
+const FAULT_START_MS: u64 = 1_000;
+/// The longest that a fault lasts.
+const MAX_FAULT_MS: u64 = 30_000;
+/// How long the cluster is watched after the fault.
+const OBSERVATION_MS: u64 = 15_000;
+
+/// The largest cluster that is simulated with faults on single links.
+pub const MAX_LINK_FAULT_SERVERS: usize = 128;
+
+/// Runs a cluster of this config through one fault of this kind (a name of `FAMILIES`), and
+/// measures its items from the beginning of the fault to a while after its end. None if the kind is
+/// unknown.
+#[must_use]
+pub fn simulate(config: &Config, kind: &str, seed: u64) -> Option<SimOutcome> {
+    let config = &super::resolver::with_addresses(config);
+    draw(config, kind, seed).map(|case| run_config(&case, config, config, false))
+}
+
+fn draw(config: &Config, kind: &str, seed: u64) -> Option<SimCase> {
+    let servers = config.servers.len();
+    let mut plan = SimPlan::simple(servers, "balanced", Vec::new());
+    plan.lease_ms = u64::try_from(config.lease.as_millis()).unwrap_or(u64::MAX);
+    plan.length_ms = 3 * MAX_FAULT_MS;
+    plan.checks = HealthCheckPlan::of(config);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let fault = loop {
+        let fault = schedule(&[kind], &plan, &mut rng).into_iter().next()?.fault;
+        // An item that was taken out of the config has no holder, which would spoil the figures.
+        if !removes_item(&fault) {
+            break fault;
+        }
+    };
+    plan.length_ms = FAULT_START_MS + fault.millis() + OBSERVATION_MS;
+    let unwitnessed = (servers == 2).then(|| behind_the_cut(&fault)).flatten();
+    let faults = [Some(fault), unwitnessed].into_iter().flatten();
+    let faults = faults.map(|fault| ScheduledFault { at_ms: FAULT_START_MS, fault }).collect();
+    plan.cipher = true;
+    Some(SimCase { about: String::new(), seed, plan, faults })
+}
+
+/// Returns a fault that cuts a server off from its witness too, if the first one isolates it. In a
+/// larger cluster, the other servers already show who is isolated.
+const fn behind_the_cut(fault: &Fault) -> Option<Fault> {
+    match fault {
+        Fault::Cut { on: FaultLinks::Of(host) | FaultLinks::From(host) | FaultLinks::To(host), ms } => {
+            Some(Fault::Witness { host: *host, ms: *ms })
+        }
+        _ => None,
+    }
+}
+
+const fn removes_item(fault: &Fault) -> bool {
+    matches!(fault, Fault::Edit { add: false } | Fault::Adopt { change: ConfigChange::RemoveItem(_), .. })
+}
+
+/// The longest that the one fault of [`simulate`] lasts.
+#[must_use]
+pub const fn longest() -> Duration {
+    Duration::from_millis(MAX_FAULT_MS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Item;
+    use crate::testing;
+
+    /// With a witness, a server whose own cable is out keeps what it has and takes nothing.
+    #[test]
+    fn who_is_cut_off_from_its_witness_too_takes_nothing() {
+        let config = |witness: bool| {
+            let mut config = testing::config("ab", "a");
+            config.quorum = 1;
+            config.witness = witness.then(|| [10, 0, 0, 9].into());
+            config.systems[0].items = ["x", "y"].map(|name| Item::plain("test", name)).into();
+            config
+        };
+        let mut cut_off = 0;
+        for seed in 0..40 {
+            let doubled = |config: &Config, case: &SimCase| {
+                let outcome = run_config(case, config, config, false);
+                outcome.tallies.iter().filter(|item| !item.total_two.is_zero()).count()
+            };
+            let case = draw(&config(true), "cut", seed).unwrap();
+            let lasts = case.faults[0].fault.millis() > 5_000;
+            if lasts && matches!(case.faults[0].fault, Fault::Cut { on: FaultLinks::Of(_), .. }) {
+                cut_off += 1;
+                assert_eq!(doubled(&config(true), &case), 1, "seed {seed}");
+                assert_eq!(doubled(&config(false), &case), 2, "seed {seed}");
+            }
+        }
+        assert!(cut_off > 0);
+    }
+}

@@ -1,0 +1,135 @@
+//! The place of flip's copy of an address while another tool has the address too
+//! (`"trial": "both"`): the interface `lo`.
+//!
+//! ```text
+//!                        the other tool has it there, or may add it at any moment
+//!  on its interface ───────────────────────────────────────────────────────────────▶ on lo
+//!          ▲                                                                           │
+//!          └───────────────────────────────────────────────────────────────────────────┘
+//!                            only flip has it, and goes on with it
+//! ```
+//!
+//! A host answers for its addresses whatever interface they are on, so clients notice nothing when
+//! the other tool removes its copy. On one interface, the copies would be in each other's way: the
+//! kernel keeps two IPv4 addresses apart only by their prefix, and two IPv6 addresses not at all.
+//! keepalived also takes the removal of any copy on its own interface for the loss of its address,
+//! and gives up the address for a moment.
+//!
+//! Neighbours find an IPv6 address only on the interface that they ask. So it is on `lo` only while
+//! the other tool has it. When flip gives it away, its copy on the interface has to go first,
+//! because the other tool's cannot be there beside it; then one on `lo` answers until that tool has
+//! added its own.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use flip_core::Lifetime;
+use ipnet::IpNet;
+use tokio::time::timeout;
+
+use super::installed_form;
+use super::plan::{LOOPBACK_IFINDEX, PlanStep};
+use crate::ip::IpManager;
+use crate::ip::state::AddressState;
+use crate::linux::clock;
+
+/// How long the other tool may take to add an address after flip's copy is gone from the interface.
+/// keepalived takes the removal of flip's copy for the loss of its own, and then waits for up to
+/// four of its advertisements.
+const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it has to have the address before flip's last copy goes.
+const HAND_BACK_SETTLE_PERIOD: Duration = Duration::from_secs(1);
+
+impl AddressState {
+    /// Returns whether flip's copy of an address belongs on `lo` now. One that needs a lease never
+    /// does, because its fence is for its interface.
+    fn belongs_on_loopback(&self, item: usize, part: usize) -> bool {
+        let (held, part) = (&self.items[item], &self.addresses[part]);
+        let is_there = part.installed.is_some_and(|installed| installed.ifindex() == LOOPBACK_IFINDEX);
+        let shares = held.host_copy.is_some() && (held.shared_with_tool || is_there);
+        let makes_room = held.shared_with_tool && (held.is_handing_back || part.net.addr().is_ipv4());
+        part.macvlan.is_none() && !self.conflicts.is_exclusive(item) && (shares || makes_room)
+    }
+
+    /// Changes the steps that bring an item up, for the addresses that belong on `lo` now.
+    pub(crate) fn redirect_to_loopback(&self, item: usize, steps: &mut [PlanStep]) {
+        let first = self.items[item].addresses.start;
+        for step in steps {
+            if let PlanStep::Set { part, net, index } = step
+                && self.belongs_on_loopback(item, first + *part)
+            {
+                (*net, *index) = (IpNet::from(net.addr()), LOOPBACK_IFINDEX);
+            }
+        }
+    }
+
+    /// Moves the addresses of an item to `lo` or back, if they belong there now. The new copy comes
+    /// before the old one goes.
+    pub(crate) fn sync_loopback_copy(&mut self, item: usize) {
+        for at in self.items[item].addresses.clone() {
+            let part = &self.addresses[at];
+            let Some(there) = part.installed.filter(|_| part.present) else { continue };
+            let (net, index) = match self.belongs_on_loopback(item, at) {
+                true => (IpNet::from(part.net.addr()), LOOPBACK_IFINDEX),
+                false if there.ifindex() != LOOPBACK_IFINDEX => continue,
+                false => {
+                    (installed_form(part.net), self.link_of(part).map_or(LOOPBACK_IFINDEX, |link| link.index))
+                }
+            };
+            if index == there.ifindex() {
+                continue;
+            }
+            let step = PlanStep::Set { part: 0, net, index };
+            let moved = self.apply_additions(at, &[step], there.remaining_lifetime(clock::now()));
+            let moved = moved.and_then(|()| {
+                self.delete_address(there.net(), there.ifindex())
+                    .map_err(|error| format!("cannot delete the old copy: {error}"))
+            });
+            if let Err(error) = moved {
+                tracing::warn!("{net} has to be on another interface while two tools have it: {error}");
+            }
+        }
+    }
+}
+
+impl IpManager {
+    /// Gives an item to the other tool, before it is taken down here: waits until that tool has it
+    /// on this host, but not for long, because it may be on another one.
+    pub(crate) async fn hand_back(&self, item: usize) {
+        let is_taken = || self.lock().items[item].host_copy.is_some();
+        if !self.lock().items[item].shared_with_tool || is_taken() {
+            return;
+        }
+        {
+            let mut state = self.lock();
+            state.items[item].is_handing_back = true;
+            state.sync_loopback_copy(item);
+        }
+        let becomes = async |taken: bool| {
+            let mut changed = pin!(self.host_items_changed.notified());
+            while is_taken() != taken {
+                changed.as_mut().await;
+                changed.set(self.host_items_changed.notified());
+            }
+        };
+        let taken = async {
+            becomes(true).await;
+            while timeout(HAND_BACK_SETTLE_PERIOD, becomes(false)).await.is_ok() {
+                becomes(true).await;
+            }
+        };
+        // The item goes from here in any case.
+        let _ = timeout(HAND_BACK_TIMEOUT, taken).await;
+        self.lock().items[item].is_handing_back = false;
+    }
+}
+
+impl super::lifetime::InstalledAddress {
+    /// Returns the lifetime that is left.
+    fn remaining_lifetime(&self, now: flip_core::Time) -> Lifetime {
+        let seconds = self.expires_at().map_or(Lifetime::FOREVER, |ends| {
+            u32::try_from(ends.since(now).as_secs()).unwrap_or(Lifetime::FOREVER).max(1)
+        });
+        Lifetime { seconds, latest: None }
+    }
+}

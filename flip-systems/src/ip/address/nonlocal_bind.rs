@@ -1,0 +1,94 @@
+//! Lets services listen on the addresses of items where these are not.
+//!
+//! A service with `bind 10.0.0.50:443` can start on the holder alone, unless the kernel allows
+//! addresses that the host does not have. Then it would be missing on the server that takes over,
+//! and a check of it would keep the item away for good: each waits for the other.
+//!
+//! The setting counts for the whole host, also for programs that connect from such an address. Who
+//! does not want it writes so where the host has its other settings (sysctl.d(5)).
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use crate::ip::AddressState;
+
+/// The settings (ip-sysctl.rst), for IPv4 and IPv6.
+const NONLOCAL_BIND_SYSCTLS: [&str; 2] = ["net/ipv4/ip_nonlocal_bind", "net/ipv6/ip_nonlocal_bind"];
+/// Where a host has its settings.
+const SYSCTL_DIRS: [&str; 3] = ["/etc/sysctl.d", "/run/sysctl.d", "/usr/lib/sysctl.d"];
+
+impl AddressState {
+    /// Switches the settings on, if items may come to this server.
+    pub(crate) fn enable_nonlocal_bind(&self) {
+        if !self.items.iter().any(|held| held.single_holder && !held.trial) {
+            return;
+        }
+        for (at, name) in NONLOCAL_BIND_SYSCTLS.iter().enumerate() {
+            let path = format!("/proc/sys/{name}");
+            // Without IPv6 in the kernel there is nothing to set.
+            let is_off = fs::read_to_string(&path).is_ok_and(|text| text.trim() == "0");
+            if !is_off || disabled_by_host()[at] {
+                continue;
+            }
+            match fs::write(&path, "1") {
+                Ok(()) => {
+                    tracing::info!("set {path} to 1: services can listen on addresses that are elsewhere")
+                }
+                Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
+            }
+        }
+    }
+}
+
+/// Returns which of the settings this host forbids. Its files are read once: items may change
+/// several times a second.
+fn disabled_by_host() -> &'static [bool; 2] {
+    static DISABLED: OnceLock<[bool; 2]> = OnceLock::new();
+    DISABLED.get_or_init(|| {
+        let host = read_sysctl_files();
+        NONLOCAL_BIND_SYSCTLS.map(|name| {
+            let forbidden = is_set_to_zero(&host, name);
+            if forbidden {
+                tracing::info!("{name} is left alone, as the settings of this host say");
+            }
+            forbidden
+        })
+    })
+}
+
+/// Returns the text of all files with settings that the host applies at boot.
+fn read_sysctl_files() -> String {
+    let files = SYSCTL_DIRS.iter().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
+    let files =
+        files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "conf"));
+    let all = files.chain([PathBuf::from("/etc/sysctl.conf")]);
+    all.filter_map(|path| fs::read_to_string(path).ok()).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns whether a host has this setting at 0. Names may have dots or slashes.
+fn is_set_to_zero(settings: &str, name: &str) -> bool {
+    settings.lines().any(|line| {
+        let given = line.trim_start_matches('-').split_once('=');
+        given.is_some_and(|(key, value)| key.trim().replace('.', "/") == name && value.trim() == "0")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_host_may_forbid_it() {
+        for (settings, expected) in [
+            ("net.ipv4.ip_nonlocal_bind = 0", true),
+            ("# mail\n-net/ipv4/ip_nonlocal_bind=0\n", true),
+            ("net.ipv4.ip_nonlocal_bind = 1", false),
+            ("#net.ipv4.ip_nonlocal_bind = 0", false),
+            ("net.ipv6.ip_nonlocal_bind = 0", false),
+            ("", false),
+        ] {
+            assert_eq!(is_set_to_zero(settings, NONLOCAL_BIND_SYSCTLS[0]), expected, "{settings}");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The network of an IPv4 address, as a separate route, for a host that has no address there.
+//!
+//! The address itself has no network on its link (`address::on_link`), so that it is never the
+//! first one of its network. If the host has an address in that network, it has the route already,
+//! and ours is removed. So the host always uses its own address as the source, regardless of the
+//! order.
+//!
+//! The route is for clients, and never changes how this server reaches the others. In clouds, hosts
+//! of one network often reach each other through a gateway only. The kernel adds such a route for an
+//! IPv6 address by itself, and is asked not to where that would do harm.
+
+use std::net::IpAddr;
+use std::ops::Range;
+
+use flip_core::config::{IpItemAddress, IpRoute};
+use ipnet::IpNet;
+use rustix::io::Errno;
+
+use super::AddressOptions;
+use super::routes;
+use crate::ip::item::ItemAddress;
+use crate::ip::state::AddressState;
+
+/// The metric of such a route. It is so high that any other route of the host to that network takes
+/// precedence.
+const PREFIX_ROUTE_METRIC: u32 = 102_000_000;
+
+/// Returns the route to the network that comes with an address of an item.
+pub(crate) fn route_for(part: &IpItemAddress) -> Option<IpRoute> {
+    let IpNet::V4(net) = part.net else { return None };
+    (net.prefix_len() > 0 && net.prefix_len() < 32 && !part.noprefixroute).then(|| IpRoute {
+        to: part.net.trunc(),
+        via: None,
+        src: Some(part.net.addr()),
+        table: None,
+        metric: Some(PREFIX_ROUTE_METRIC),
+    })
+}
+
+impl ItemAddress {
+    /// Returns the routes that must exist while this address is here.
+    pub(crate) fn all_routes(&self) -> impl Iterator<Item = &IpRoute> {
+        self.routes.iter().chain(self.prefix_route.iter().filter(|_| self.has_prefix_route))
+    }
+}
+
+impl AddressState {
+    /// Returns how an address is added: without the kernel's route to its network if that would
+    /// change how this server reaches the others.
+    pub(crate) fn effective_options(&self, part: usize) -> AddressOptions {
+        let part = &self.addresses[part];
+        let has_route = part.net.addr().is_ipv6()
+            && part.net.prefix_len() < part.net.max_prefix_len()
+            && !part.options.noprefixroute;
+        let astray = has_route && would_divert_traffic(part.net, &self.host_addresses, &self.peer_ips);
+        AddressOptions { noprefixroute: part.options.noprefixroute || astray, ..part.options }
+    }
+
+    /// Updates the routes after an address of the host came or went.
+    pub(crate) fn recheck_prefix_routes(&mut self) {
+        // If the list cannot be read, the next notice or look repeats this.
+        let has_network = |part: &ItemAddress| part.net.prefix_len() < part.net.max_prefix_len();
+        if self.addresses.iter().any(has_network) && self.load_addresses().is_ok() {
+            self.sync_prefix_routes(0..self.addresses.len());
+        }
+    }
+
+    /// Adds or removes the routes to the networks of these addresses, as needed.
+    pub(crate) fn sync_prefix_routes(&mut self, parts: Range<usize>) {
+        if self.addresses[parts.clone()].iter().all(|part| part.prefix_route.is_none()) {
+            return;
+        }
+        for at in parts {
+            let part = &self.addresses[at];
+            let Some(network) = part.prefix_route.as_ref() else { continue };
+            let needed = part.present
+                && !is_in_host_network(part.net, &self.host_addresses)
+                && !would_divert_traffic(part.net, &self.host_addresses, &self.peer_ips);
+            let Some(index) =
+                self.link_of(part).map(|link| link.index).filter(|_| part.has_prefix_route != needed)
+            else {
+                continue;
+            };
+            let message = routes::route_message(network, index, self.mark);
+            let to = network.to;
+            let changed = match needed {
+                true => self.netlink.add_route(message),
+                false => self.netlink.delete_route(message).or_else(routes::ignore_not_found),
+            };
+            match changed.as_ref().map_err(Errno::from_io_error) {
+                Ok(()) | Err(Some(Errno::EXIST)) => self.addresses[at].has_prefix_route = needed,
+                // The address was removed a moment ago, and its notice is on the way.
+                Err(Some(Errno::INVAL)) => {}
+                Err(_) => tracing::warn!("cannot change the route to {to} of an item: {changed:?}"),
+            }
+        }
+    }
+}
+
+/// Returns whether a host with these addresses has one in a network that contains this one.
+fn is_in_host_network(net: IpNet, own: &[IpNet]) -> bool {
+    let holds = |own: &IpNet| {
+        own.prefix_len() < own.max_prefix_len() && own.addr() != net.addr() && own.contains(&net.addr())
+    };
+    own.iter().any(holds)
+}
+
+/// Returns whether a route to the network of an address would take packets that now go elsewhere:
+/// to another server that is in none of the host's own networks, or to the neighbours of a host that
+/// has a single address there and no network.
+fn would_divert_traffic(net: IpNet, own: &[IpNet], servers: &[IpAddr]) -> bool {
+    let network = net.trunc();
+    let is_single = |own: &&IpNet| own.prefix_len() == own.max_prefix_len();
+    let is_near = |server: &IpAddr| {
+        own.iter().any(|own| own.prefix_len() >= network.prefix_len() && own.contains(server))
+    };
+    own.iter().filter(is_single).any(|own| own.addr() != net.addr() && network.contains(&own.addr()))
+        || servers.iter().any(|server| network.contains(server) && !is_near(server))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_for_clients_never_leads_to_a_server() {
+        let cases = [
+            // Hosts of one network, with it.
+            ("10.7.0.9/24", &["10.7.0.1/24"][..], &["10.7.0.2"][..], false),
+            // Each has a single address, and reaches the others through a gateway.
+            ("10.7.0.9/24", &["10.7.0.1/32"], &["10.7.0.2"], true),
+            ("10.7.0.9/24", &["10.7.0.1/32"], &["10.8.0.2"], true),
+            ("fd00::9/64", &["fd00::1/128", "fe80::1/64"], &["fd00::2"], true),
+            ("fd00::9/64", &["fd00::1/64"], &["fd00::2"], false),
+            // The clients have a network of their own.
+            ("10.8.0.9/24", &["10.7.0.1/24"], &["10.7.0.2"], false),
+            // Servers of two networks, and an item with a prefix that holds both.
+            ("10.0.0.9/8", &["10.7.0.1/24"], &["10.7.0.2"], false),
+            ("10.0.0.9/8", &["10.7.0.1/24"], &["10.7.0.2", "10.8.0.2"], true),
+            // The other server is where only clients should be.
+            ("10.8.0.9/24", &["10.7.0.1/24"], &["10.8.0.2"], true),
+        ];
+        for (net, own, servers, astray) in cases {
+            let own: Vec<IpNet> = own.iter().map(|own| own.parse().unwrap()).collect();
+            let servers: Vec<IpAddr> = servers.iter().map(|server| server.parse().unwrap()).collect();
+            assert_eq!(would_divert_traffic(net.parse().unwrap(), &own, &servers), astray, "{net} {own:?}");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Finds other hosts with the hardware address that an item brings with it (`"mac"`), such as
+//! routers of somebody else with the same number. A switch sends frames for both to the one that
+//! spoke last.
+//!
+//! The neighbours that servers know show such a host. They may be out of date, so it counts only if
+//! it answers.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::Time;
+use flip_core::config::describe_mac_conflict;
+
+use super::announcer::is_link_local;
+use crate::ip::{AddressState, IpManager};
+use crate::linux::clock;
+use crate::linux::interfaces::Mac;
+use crate::system::SystemReport;
+
+/// The shortest time between two questions about an address. A host has answered by then.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The hosts that were asked, by the part whose hardware address they seem to have.
+#[derive(Debug, Default)]
+pub(crate) struct DuplicateMacProbes(BTreeMap<usize, DuplicateMacProbe>);
+
+#[derive(Clone, Copy, Debug)]
+struct DuplicateMacProbe {
+    mac: Mac,
+    host: IpAddr,
+    sent_at: Time,
+    answered: bool,
+}
+
+impl DuplicateMacProbes {
+    /// Takes a host's answer, and returns the parts whose hardware address it has.
+    fn record_reply(&mut self, host: IpAddr, mac: Mac) -> Vec<usize> {
+        let asked =
+            self.0.iter_mut().filter(|(_, same)| (same.host, same.mac, same.answered) == (host, mac, false));
+        asked.map(|(part, same)| (*part, same.answered = true).0).collect()
+    }
+}
+
+impl IpManager {
+    /// Asks the host that seems to have the hardware address of this part, if there is one.
+    pub(crate) fn probe_duplicate_mac(self: &Arc<Self>, state: &mut AddressState, part: usize) {
+        let now = clock::now();
+        let Some(mac) = state.addresses[part].macvlan.as_ref().map(|own| own.mac) else { return };
+        let before = state.announcer.duplicate_macs.0.get(&part).copied().filter(|before| before.mac == mac);
+        if before.is_some_and(|before| now.since(before.sent_at) < MIN_PROBE_INTERVAL) {
+            return;
+        }
+        if before.is_some_and(|before| !before.answered) {
+            state.announcer.duplicate_macs.0.remove(&part);
+            self.drift.report(state.items[state.item_of(part)].item_ref, SystemReport::SameMac(None));
+        }
+        let known = before.filter(|before| before.answered).map(|before| before.host);
+        let Some(host) = known.or_else(|| state.neighbour_with_mac(mac, part, now)) else { return };
+        state
+            .announcer
+            .duplicate_macs
+            .0
+            .insert(part, DuplicateMacProbe { mac, host, sent_at: now, answered: false });
+        self.send_resolve_requests(state, part, &[host].into());
+    }
+
+    /// Takes a host's answer to a question for its hardware address.
+    pub(crate) fn handle_duplicate_mac_reply(&self, state: &mut AddressState, host: IpAddr, mac: Mac) {
+        // Before an item comes, its hook asks for this.
+        let answered = state.announcer.duplicate_macs.record_reply(host, mac);
+        for part in answered.into_iter().filter(|part| state.addresses[*part].present) {
+            let item = &state.items[state.item_of(part)];
+            self.drift.report(item.item_ref, SystemReport::SameMac(Some(describe_mac_conflict(mac.0, host))));
+        }
+    }
+
+    /// Returns the message about another host that has the hardware address of an item.
+    pub(crate) fn duplicate_mac_error(&self, item: usize) -> Option<String> {
+        let state = self.lock();
+        let mut same = state.items[item]
+            .addresses
+            .clone()
+            .filter_map(|part| state.announcer.duplicate_macs.0.get(&part));
+        same.find(|same| same.answered).map(|same| describe_mac_conflict(same.mac.0, same.host))
+    }
+}
+
+impl AddressState {
+    /// Returns a neighbour with this hardware address that is neither an item nor a server.
+    fn neighbour_with_mac(&mut self, mac: Mac, part: usize, now: Time) -> Option<IpAddr> {
+        let near = self.cached_neighbours(now);
+        let all =
+            near.iter().map(|one| (one.ip, one.mac)).chain(self.announcer.reported_neighbours.unexpired(now));
+        let is_other = |ip: &IpAddr| {
+            ip.is_ipv4() == self.addresses[part].net.addr().is_ipv4()
+                && !is_link_local(*ip)
+                && !self.peer_ips.contains(ip)
+                && self.conflicts.indexes_of(*ip).next().is_none()
+        };
+        all.filter(|(_, at)| *at == mac).map(|(ip, _)| ip).find(is_other)
+    }
+}

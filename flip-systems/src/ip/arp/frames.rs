@@ -1,0 +1,414 @@
+//! The frames that tell the neighbours where an address is, and those that ask them.
+//!
+//! Neighbours keep the old holder's hardware address in their caches for up to minutes. IPv4 hosts
+//! correct it when they see an ARP packet from the address (RFC 826, "Packet Reception"; RFC 5227
+//! §3), IPv6 hosts when they see an unsolicited neighbour advertisement with the override flag (RFC
+//! 4861 §7.2.6). Routers among the latter create an entry even for an address that they did not
+//! know (RFC 9131 §4.1). Neither is acknowledged, so both are repeated.
+//!
+//! Some hosts and switches ignore gratuitous ARP, or never see a broadcast. They are addressed
+//! individually ([`unicast_announcement`]), with packets that no host can ignore: a request for its own
+//! address, and an answer to it alone.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::frame_parser::{self, NeighbourMessage};
+use crate::linux::interfaces::Mac;
+
+/// Returns the frames of one announcement of `address` by `mac`.
+///
+/// IPv4 is announced in both forms, because hosts and switches differ in the one from which they
+/// learn: as a request (RFC 5227 §3) and as a reply (RFC 5944 §4.6). `router` is the router flag of
+/// IPv6: neighbours drop a host that sends 0 from their lists of default routers (RFC 4861 §7.2.5).
+#[must_use]
+pub fn announcement(address: IpAddr, mac: Mac, router: bool) -> Vec<Vec<u8>> {
+    match address {
+        IpAddr::V4(ip) => vec![gratuitous_arp(ARPOP_REQUEST, ip, mac), gratuitous_arp(ARPOP_REPLY, ip, mac)],
+        IpAddr::V6(ip) => vec![advertisement(ip, mac, router, ALL_NODES, ALL_NODES_MAC)],
+    }
+}
+
+/// Returns the frames that tell a single neighbour, `to` at `at`, where `address` is.
+///
+/// IPv4: a request for the neighbour's own address, which it must answer and therefore learns from
+/// (RFC 826, "Packet Reception": the sender is merged, and added as the packet is for this host;
+/// sent to one host as in RFC 1122 §2.3.2.1), and an answer. IPv6: an advertisement with the
+/// override flag (RFC 4861 §7.2.6).
+///
+/// Returns no frames if the addresses are of different families.
+#[must_use]
+pub fn unicast_announcement(address: IpAddr, mac: Mac, router: bool, to: IpAddr, at: Mac) -> Vec<Vec<u8>> {
+    match (address, to) {
+        (IpAddr::V4(ip), IpAddr::V4(to)) => {
+            let reply = ArpPacket { operation: ARPOP_REPLY, sender: (mac, ip), target: (at, to) };
+            unicast_arp_request(to.into(), at, address, mac).into_iter().chain([reply.encode(at)]).collect()
+        }
+        (IpAddr::V6(ip), IpAddr::V6(to)) => vec![advertisement(ip, mac, router, to, at)],
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the frame in which `asker` asks everybody for `wanted`. The host that has the address
+/// answers, and learns where `asker` is (RFC 826; RFC 4861 §7.2.2 and §7.2.3, by the option with
+/// the source's hardware address).
+///
+/// `None` if the addresses are of different families.
+#[must_use]
+pub fn resolve_request(wanted: IpAddr, asker: IpAddr, mac: Mac) -> Option<Vec<u8>> {
+    match (wanted, asker) {
+        (IpAddr::V4(wanted), IpAddr::V4(asker)) => {
+            let arp =
+                ArpPacket { operation: ARPOP_REQUEST, sender: (mac, asker), target: (Mac([0; 6]), wanted) };
+            Some(arp.encode(BROADCAST_MAC))
+        }
+        (IpAddr::V6(wanted), IpAddr::V6(asker)) => Some(solicitation(wanted, asker, mac)),
+        _ => None,
+    }
+}
+
+/// Returns the same question as a frame that only `wanted` gets, at the hardware address `at`.
+/// `None` unless both addresses are IPv4.
+pub(crate) fn unicast_arp_request(wanted: IpAddr, at: Mac, asker: IpAddr, mac: Mac) -> Option<Vec<u8>> {
+    let (IpAddr::V4(wanted), IpAddr::V4(asker)) = (wanted, asker) else { return None };
+    Some(
+        ArpPacket { operation: ARPOP_REQUEST, sender: (mac, asker), target: (Mac([0; 6]), wanted) }
+            .encode(at),
+    )
+}
+
+/// Returns who asked, who answers, and its hardware address, if a frame is the answer to a
+/// [`resolve_request`].
+pub(crate) fn parse_resolve_reply(frame: &[u8]) -> Option<(IpAddr, IpAddr, Mac)> {
+    match frame_parser::parse(frame)? {
+        NeighbourMessage::Arp { request: false, sender: (mac, ip), target } => {
+            Some((target.into(), ip.into(), mac))
+        }
+        NeighbourMessage::Ndp { advertises: true, to, target, by, option, .. } => {
+            Some((to.into(), target.into(), option.unwrap_or(by)))
+        }
+        NeighbourMessage::Arp { .. } | NeighbourMessage::Ndp { .. } => None,
+    }
+}
+
+/// Returns the address that a received frame is about, and the hardware address that it claims for
+/// it. `None` if the frame is neither ARP nor an advertisement, or not one that a host has to
+/// believe (RFC 4861 §7.1.2).
+///
+/// Both kinds of ARP packet tell where their sender is, except for a probe, which has none (RFC
+/// 5227 §1.1).
+#[must_use]
+pub fn parse_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+    match frame_parser::parse(frame)? {
+        NeighbourMessage::Arp { sender: (mac, ip), .. } => (!ip.is_unspecified()).then_some((ip.into(), mac)),
+        NeighbourMessage::Ndp { advertises: true, target, option, .. } => Some((target.into(), option?)),
+        NeighbourMessage::Ndp { advertises: false, .. } => None,
+    }
+}
+
+/// Returns the ARP probe that asks whether anybody has an address, without a sender address (RFC
+/// 5227 §2.1.1).
+pub(crate) fn arp_probe(ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
+    let (sender, target) = ((mac, Ipv4Addr::UNSPECIFIED), (Mac([0; 6]), ip));
+    ArpPacket { operation: ARPOP_REQUEST, sender, target }.encode(BROADCAST_MAC)
+}
+
+const BROADCAST_MAC: Mac = Mac([0xff; 6]);
+const ETH_P_ARP: [u8; 2] = [0x08, 0x06];
+const ETH_P_IPV6: [u8; 2] = [0x86, 0xdd];
+const ARPOP_REQUEST: u8 = 1;
+const ARPOP_REPLY: u8 = 2;
+
+struct ArpPacket {
+    operation: u8,
+    sender: (Mac, Ipv4Addr),
+    target: (Mac, Ipv4Addr),
+}
+
+impl ArpPacket {
+    /// ```text
+    /// 0        6        12   14   16   18  19 20  22         28     32         38     42
+    /// | to     | sender | 806 | 1  |800 | 6 | 4 |op | sender | ip   | target | ip   |
+    /// |  Ethernet header     |htype|ptype|hln|pln|   |  mac   |      |  mac   |      |
+    /// ```
+    fn encode(&self, to: Mac) -> Vec<u8> {
+        let mut frame = Vec::with_capacity(42);
+        frame.extend(to.0);
+        frame.extend(self.sender.0.0);
+        frame.extend(ETH_P_ARP);
+        frame.extend([0, 1, 0x08, 0x00, 6, 4, 0, self.operation]);
+        for (mac, ip) in [self.sender, self.target] {
+            frame.extend(mac.0);
+            frame.extend(ip.octets());
+        }
+        frame
+    }
+}
+
+/// Returns an ARP packet that announces the address to everybody (RFC 5227 §3). As a request it has
+/// no target hardware address.
+fn gratuitous_arp(operation: u8, ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
+    let target = if operation == ARPOP_REQUEST { Mac([0; 6]) } else { mac };
+    ArpPacket { operation, sender: (mac, ip), target: (target, ip) }.encode(BROADCAST_MAC)
+}
+
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const ALL_NODES_MAC: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);
+const IPPROTO_ICMPV6: u8 = 58;
+/// Receivers drop packets with any other value (RFC 4861 §7.1.1 and §7.1.2).
+const ND_HOP_LIMIT: u8 = 255;
+const ND_NEIGHBOR_SOLICIT: u8 = 135;
+const ND_NEIGHBOR_ADVERT: u8 = 136;
+const ND_NA_FLAG_ROUTER: u8 = 0x80;
+const ND_NA_FLAG_OVERRIDE: u8 = 0x20;
+/// The options with the hardware address of the packet's source, and of the address that the packet
+/// is about.
+const ND_OPT_SOURCE_LINKADDR: u8 = 1;
+const ND_OPT_TARGET_LINKADDR: u8 = 2;
+
+fn advertisement(ip: Ipv6Addr, mac: Mac, router: bool, to: Ipv6Addr, at: Mac) -> Vec<u8> {
+    let flags = ND_NA_FLAG_OVERRIDE | if router { ND_NA_FLAG_ROUTER } else { 0 };
+    NdpPacket {
+        icmp_type: ND_NEIGHBOR_ADVERT,
+        flags,
+        target: ip,
+        option_type: Some(ND_OPT_TARGET_LINKADDR),
+        mac,
+    }
+    .encode(ip, to, at)
+}
+
+/// Returns the solicitation that asks all hosts with the same last three bytes of the address (RFC
+/// 4291 §2.7.1; their frames: RFC 2464 §7) who has it. A host without an address yet asks from the
+/// unspecified one; then the option with its hardware address is missing (RFC 4861 §4.3).
+pub(crate) fn solicitation(wanted: Ipv6Addr, asker: Ipv6Addr, mac: Mac) -> Vec<u8> {
+    let [.., x, y, z] = wanted.octets();
+    let option = (!asker.is_unspecified()).then_some(ND_OPT_SOURCE_LINKADDR);
+    NdpPacket { icmp_type: ND_NEIGHBOR_SOLICIT, flags: 0, target: wanted, option_type: option, mac }.encode(
+        asker,
+        solicited_node(wanted),
+        Mac([0x33, 0x33, 0xff, x, y, z]),
+    )
+}
+
+/// Returns the multicast group on which the holder of `ip` listens (RFC 4291 §2.7.1).
+pub(crate) fn solicited_node(ip: Ipv6Addr) -> Ipv6Addr {
+    let [.., x, y, z] = ip.octets();
+    Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(x), u16::from_be_bytes([y, z]))
+}
+
+struct NdpPacket {
+    icmp_type: u8,
+    flags: u8,
+    target: Ipv6Addr,
+    /// The kind of the option with the hardware address, if there is one.
+    option_type: Option<u8>,
+    mac: Mac,
+}
+
+impl NdpPacket {
+    /// ```text
+    /// 0       6        12   14            54     56      58    62       78      80   86
+    /// | to    | sender | 86dd| IPv6, hop  | 136 0| check | RSO | target | 2 1   | mac |
+    /// |       |        |     | limit 255  |      |       |     |        | option      |
+    /// ```
+    fn encode(&self, from: Ipv6Addr, to: Ipv6Addr, at: Mac) -> Vec<u8> {
+        let mut message = Vec::with_capacity(32);
+        message.extend([self.icmp_type, 0, 0, 0]);
+        message.extend([self.flags, 0, 0, 0]);
+        message.extend(self.target.octets());
+        if let Some(option) = self.option_type {
+            message.extend([option, 1]);
+            message.extend(self.mac.0);
+        }
+        let sum = icmpv6_checksum(from, to, &message);
+        message[2..4].copy_from_slice(&sum);
+
+        let mut frame = Vec::with_capacity(86);
+        frame.extend(at.0);
+        frame.extend(self.mac.0);
+        frame.extend(ETH_P_IPV6);
+        // Version 6, and the length of the payload.
+        frame.extend([0x60, 0, 0, 0, 0, message.len() as u8, IPPROTO_ICMPV6, ND_HOP_LIMIT]);
+        frame.extend(from.octets());
+        frame.extend(to.octets());
+        frame.extend(message);
+        frame
+    }
+}
+
+/// Returns the Internet checksum over pseudo-header and message (RFC 8200 §8.1). It is zero for a
+/// message that contains its checksum.
+pub(crate) fn icmpv6_checksum(from: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> [u8; 2] {
+    let words = |bytes: &[u8]| -> u32 {
+        let word = |w: &[u8]| u32::from(u16::from_be_bytes([w[0], w.get(1).copied().unwrap_or(0)]));
+        bytes.chunks(2).map(word).sum()
+    };
+    let mut sum = words(&from.octets()) + words(&to.octets()) + words(message);
+    sum += message.len() as u32 + u32::from(IPPROTO_ICMPV6);
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    (!(sum as u16)).to_be_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAC: Mac = Mac([0x02, 0x00, 0x5e, 0x0a, 0x0b, 0x0c]);
+
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|b| format!("{b:02x}")).collect()
+    }
+
+    #[test]
+    fn arp_bytes() {
+        let frames = announcement("192.0.2.7".parse().unwrap(), MAC, true);
+        let golden = [
+            "ffffffffffff02005e0a0b0c0806\
+             0001080006040001\
+             02005e0a0b0cc0000207\
+             000000000000c0000207",
+            "ffffffffffff02005e0a0b0c0806\
+             0001080006040002\
+             02005e0a0b0cc0000207\
+             02005e0a0b0cc0000207",
+        ];
+        assert_eq!(frames.iter().map(|f| hex(f)).collect::<Vec<_>>(), golden);
+        assert!(frames.iter().all(|f| f.len() == 42));
+    }
+
+    #[test]
+    fn neighbour_advertisement_bytes() {
+        // The checksums were computed by another program.
+        let golden = [(false, "20000000", "900d"), (true, "a0000000", "100d")];
+        for (router, flags, sum) in golden {
+            let frames = announcement("2001:db8::5".parse().unwrap(), MAC, router);
+            let expected = format!(
+                "33330000000102005e0a0b0c86dd\
+                 6000000000203aff\
+                 20010db8000000000000000000000005\
+                 ff020000000000000000000000000001\
+                 8800{sum}{flags}\
+                 20010db8000000000000000000000005\
+                 020102005e0a0b0c"
+            );
+            assert_eq!(frames.iter().map(|f| hex(f)).collect::<Vec<_>>(), [expected]);
+            assert_eq!(frames[0].len(), 86);
+        }
+    }
+
+    #[test]
+    fn directed_arp_bytes() {
+        let frames = unicast_announcement(
+            "192.0.2.7".parse().unwrap(),
+            MAC,
+            true,
+            "192.0.2.99".parse().unwrap(),
+            Mac([0x02, 1, 2, 3, 4, 5]),
+        );
+        let golden = [
+            // "Who has 192.0.2.99? Tell 192.0.2.7", to that host alone.
+            "02010203040502005e0a0b0c0806\
+             0001080006040001\
+             02005e0a0b0cc0000207\
+             000000000000c0000263",
+            // "192.0.2.7 is at 02:00:5e:0a:0b:0c", to that host alone.
+            "02010203040502005e0a0b0c0806\
+             0001080006040002\
+             02005e0a0b0cc0000207\
+             020102030405c0000263",
+        ];
+        assert_eq!(frames.iter().map(|f| hex(f)).collect::<Vec<_>>(), golden);
+    }
+
+    #[test]
+    fn directed_advertisement_bytes() {
+        let to: IpAddr = "2001:db8::99".parse().unwrap();
+        let frames =
+            unicast_announcement("2001:db8::5".parse().unwrap(), MAC, false, to, Mac([0x02, 1, 2, 3, 4, 5]));
+        // The checksum was computed by another program.
+        let golden = "02010203040502005e0a0b0c86dd\
+             6000000000203aff\
+             20010db8000000000000000000000005\
+             20010db8000000000000000000000099\
+             880060bf20000000\
+             20010db8000000000000000000000005\
+             020102005e0a0b0c";
+        assert_eq!(frames.iter().map(|f| hex(f)).collect::<Vec<_>>(), [golden]);
+        assert!(unicast_announcement("192.0.2.7".parse().unwrap(), MAC, false, to, MAC).is_empty());
+    }
+
+    #[test]
+    fn question_bytes() {
+        let arp = resolve_request("192.0.2.99".parse().unwrap(), "192.0.2.7".parse().unwrap(), MAC).unwrap();
+        let golden = "ffffffffffff02005e0a0b0c0806\
+             0001080006040001\
+             02005e0a0b0cc0000207\
+             000000000000c0000263";
+        assert_eq!(hex(&arp), golden);
+        let solicitation =
+            resolve_request("2001:db8::12:3456".parse().unwrap(), "2001:db8::5".parse().unwrap(), MAC)
+                .unwrap();
+        // The checksum was computed by another program.
+        let golden = "3333ff12345602005e0a0b0c86dd\
+             6000000000203aff\
+             20010db8000000000000000000000005\
+             ff0200000000000000000001ff123456\
+             87004a4100000000\
+             20010db8000000000000000000123456\
+             010102005e0a0b0c";
+        assert_eq!(hex(&solicitation), golden);
+        assert_eq!(resolve_request("192.0.2.7".parse().unwrap(), "2001:db8::5".parse().unwrap(), MAC), None);
+    }
+
+    #[test]
+    fn who_told_what() {
+        let at = |frame: &[u8]| parse_claim(frame).map(|(ip, mac)| (ip.to_string(), mac));
+        for address in ["192.0.2.7", "2001:db8::5"] {
+            let ip: IpAddr = address.parse().unwrap();
+            for frame in announcement(ip, MAC, true) {
+                assert_eq!(at(&frame), Some((address.to_owned(), MAC)));
+                // Ethernet frames are padded to 60 bytes.
+                let mut padded = frame.clone();
+                padded.resize(frame.len().max(60), 0);
+                assert_eq!(at(&padded), Some((address.to_owned(), MAC)));
+                for end in 0..frame.len() {
+                    assert_eq!(at(&frame[..end]), None, "cut to {end} bytes");
+                }
+            }
+        }
+        // An ARP request is about its sender, whoever is asked for; a solicitation is not an
+        // advertisement.
+        let (wanted, asker) = ("192.0.2.99".parse().unwrap(), "192.0.2.7".parse().unwrap());
+        assert_eq!(at(&resolve_request(wanted, asker, MAC).unwrap()), Some(("192.0.2.7".to_owned(), MAC)));
+        let (wanted, asker) = ("2001:db8::9".parse().unwrap(), "2001:db8::5".parse().unwrap());
+        assert_eq!(at(&resolve_request(wanted, asker, MAC).unwrap()), None);
+        // A probe (RFC 5227 §1.1) has no sender.
+        let probe = resolve_request("192.0.2.7".parse().unwrap(), "0.0.0.0".parse().unwrap(), MAC).unwrap();
+        assert_eq!(at(&probe), None);
+        // A wrong checksum, a hop limit that a router has counted down, another protocol.
+        let good = announcement("2001:db8::5".parse().unwrap(), MAC, true).remove(0);
+        for (place, value) in [(57, 1), (21, 254), (20, 17), (12, 0x88)] {
+            let mut bad = good.clone();
+            assert_ne!(bad[place], value);
+            bad[place] = value;
+            assert_eq!(at(&bad), None, "byte {place}");
+        }
+    }
+
+    #[test]
+    fn damaged_frames_never_panic() {
+        let mut all = announcement("192.0.2.7".parse().unwrap(), MAC, true);
+        all.extend(announcement("2001:db8::5".parse().unwrap(), MAC, true));
+        for frame in all {
+            for at in 0..frame.len() {
+                for value in [0, 1, 2, 0x7f, 0x80, 0xff] {
+                    let mut damaged = frame.clone();
+                    damaged[at] = value;
+                    let _ = parse_claim(&damaged);
+                }
+            }
+        }
+    }
+}

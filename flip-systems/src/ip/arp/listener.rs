@@ -1,0 +1,366 @@
+//! Listens for other hosts that use an address, with packet sockets that wake up only for frames
+//! about our addresses.
+//!
+//! The kernel does not report that an address is used twice. For IPv4 it does not check, and for
+//! IPv6 flip disables the check (`IFA_F_NODAD`), because it takes a second and would lose against a
+//! former holder that is just leaving.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use socket2::{Domain, SockFilter, Socket, Type};
+use tokio::io::unix::AsyncFd;
+
+use crate::ip::IpManager;
+use crate::ip::tcp::drain::path_probe::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
+use crate::linux::sys;
+
+/// How many addresses the kernel can compare, since its filters have at most 4,096 instructions.
+/// With more addresses, every frame of the protocol wakes us.
+const MAX_FILTER_ADDRESSES: usize = 800;
+
+/// How many bytes of a frame are read; the relevant ones are at its start.
+const FRAME_BUFFER_LEN: usize = 2048;
+
+/// How long a listener waits before it checks whether it is still needed.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after an error.
+const RECEIVE_ERROR_BACKOFF: Duration = Duration::from_secs(1);
+
+/// A socket that receives frames of one protocol on all interfaces.
+pub(crate) struct FrameListener {
+    socket: AsyncFd<Socket>,
+}
+
+impl FrameListener {
+    /// Opens a listener for each family among these addresses. Call it within a tokio runtime.
+    ///
+    /// # Errors
+    /// Those of socket(2), setsockopt(2) and epoll_ctl(2).
+    pub(crate) fn for_conflicts(addresses: impl Iterator<Item = IpAddr>) -> io::Result<Vec<Self>> {
+        let (mut v4, mut v6) = (Vec::new(), Vec::new());
+        for address in addresses {
+            match address {
+                IpAddr::V4(ip) => v4.push(u32::from(ip)),
+                // Only the last four bytes are compared here. Frames about other addresses with the
+                // same ending are ignored later.
+                IpAddr::V6(ip) => v6.push(u32::try_from(u128::from(ip) & 0xffff_ffff).unwrap_or(0)),
+            }
+        }
+        let mut ears = Vec::new();
+        for (addresses, protocol, filter) in
+            [(v4, libc::ETH_P_ARP, arp_filter as fn(&[u32]) -> _), (v6, libc::ETH_P_IPV6, nd_filter)]
+        {
+            if !addresses.is_empty() {
+                ears.push(Self::bind(protocol, &filter(&addresses))?);
+            }
+        }
+        Ok(ears)
+    }
+
+    fn bind(protocol: i32, filter: &[SockFilter]) -> io::Result<Self> {
+        // With protocol 0 the socket receives nothing until the filter is attached (packet(7)).
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), None)?;
+        socket.attach_filter(filter)?;
+        let protocol = u16::try_from(protocol).map_err(|_| io::ErrorKind::InvalidInput)?;
+        sys::bind_packet(&socket, protocol)?;
+        Ok(Self { socket: sys::register_readable(socket)? })
+    }
+
+    /// Opens a listener for answers to questions: the ARP packets, or the neighbour advertisements,
+    /// that are sent to this host alone.
+    /// Call it within a tokio runtime.
+    ///
+    /// # Errors
+    /// As [`FrameListener::for_conflicts`].
+    pub(crate) fn for_replies(v6: bool) -> io::Result<Self> {
+        if v6 {
+            Self::bind(libc::ETH_P_IPV6, &unicast_advertisement_filter())
+        } else {
+            Self::bind(
+                libc::ETH_P_ARP,
+                &[load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept_frame(), drop_frame()],
+            )
+        }
+    }
+
+    /// Opens a listener for the segments that prove the way to this host
+    /// ([`crate::ip::tcp::drain::path_probe`]). Call it within a tokio runtime.
+    ///
+    /// # Errors
+    /// As [`FrameListener::for_conflicts`].
+    pub(crate) fn for_path_probes(v6: bool) -> io::Result<Self> {
+        const IPV4_SOURCE_OFFSET: u32 = 26;
+        const IPV6_SOURCE_OFFSET: u32 = 22;
+        let nobody = PROBE_SOURCE_V6.to_bits();
+        let [first, last] = [nobody >> 96, nobody & 0xffff_ffff].map(|word| word as u32);
+        // All of them have to hold, or the frame is dropped by the last instruction.
+        let mut filter = vec![load_packet_type(), jump_if_equal(PACKET_HOST, 0, if v6 { 5 } else { 3 })];
+        if v6 {
+            filter.extend([
+                load_word(IPV6_SOURCE_OFFSET),
+                jump_if_equal(first, 0, 3),
+                load_word(IPV6_SOURCE_OFFSET + 12),
+                jump_if_equal(last, 0, 1),
+            ]);
+        } else {
+            filter.extend([load_word(IPV4_SOURCE_OFFSET), jump_if_equal(PROBE_SOURCE_V4.to_bits(), 0, 1)]);
+        }
+        filter.extend([accept_frame(), drop_frame()]);
+        Self::bind(if v6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP }, &filter)
+    }
+
+    /// Waits for a frame. Returns the index of the interface on which it arrived, and its length in
+    /// `buffer`; `None` if there was none after all. May be aborted at any time.
+    ///
+    /// # Errors
+    /// Those of recvfrom(2).
+    pub(crate) async fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<(u32, usize)>> {
+        // A flood of frames must not delay hooks.
+        tokio::task::yield_now().await;
+        let mut ready = self.socket.readable().await?;
+        match ready.try_io(|socket| sys::receive_frame(socket.get_ref(), buffer)) {
+            Ok(Ok(received)) => Ok(Some(received)),
+            // An interface that goes down reports this on every packet socket.
+            Ok(Err(error)) if error.raw_os_error() == Some(libc::ENETDOWN) => Ok(None),
+            Ok(Err(error)) => Err(error),
+            Err(_would_block) => Ok(None),
+        }
+    }
+
+    /// Passes frames on to `heard` while `goes_on` says so, until the world is gone. `what` names
+    /// them in the log.
+    pub(crate) async fn run_while(
+        self,
+        what: &str,
+        world: Weak<IpManager>,
+        heard: impl Fn(&Arc<IpManager>, u32, &[u8]) + Send,
+        goes_on: impl Fn(&IpManager) -> bool + Send,
+    ) {
+        let mut buffer = [0; 256];
+        loop {
+            let frame = tokio::time::timeout(IDLE_CHECK_INTERVAL, self.receive(&mut buffer)).await;
+            let Some(world) = world.upgrade() else { return };
+            match frame {
+                Ok(Ok(Some((index, length)))) => heard(&world, index, &buffer[..length]),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "cannot listen for {what}");
+                    tokio::time::sleep(RECEIVE_ERROR_BACKOFF).await;
+                }
+                Ok(Ok(None)) | Err(_) => {}
+            }
+            if !goes_on(&world) {
+                return;
+            }
+        }
+    }
+
+    /// Passes on all frames until the world is gone. May be aborted at any time.
+    pub(crate) async fn run_conflict_detection(self, world: Weak<IpManager>) {
+        let mut buffer = [0; FRAME_BUFFER_LEN];
+        loop {
+            match self.receive(&mut buffer).await {
+                Ok(None) => {}
+                Ok(Some((index, length))) => {
+                    let Some(world) = world.upgrade() else { return };
+                    world.handle_conflict_frame(index, &buffer[..length]);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot detect other hosts that use an address");
+                    tokio::time::sleep(RECEIVE_ERROR_BACKOFF).await;
+                }
+            }
+        }
+    }
+}
+
+/// Returns one instruction of a filter. All codes are small numbers.
+fn instruction(code: u32, jt: u8, jf: u8, k: u32) -> SockFilter {
+    SockFilter::new(code as u16, jt, jf, k)
+}
+
+/// Loads four bytes of the frame.
+fn load_word(at: u32) -> SockFilter {
+    instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, at)
+}
+
+fn load_byte(at: u32) -> SockFilter {
+    instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, at)
+}
+
+/// Skips `jt` instructions if the loaded value is `k`, and `jf` if it is not.
+fn jump_if_equal(k: u32, jt: u8, jf: u8) -> SockFilter {
+    instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, jt, jf, k)
+}
+
+fn accept_frame() -> SockFilter {
+    instruction(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX)
+}
+
+fn drop_frame() -> SockFilter {
+    instruction(libc::BPF_RET | libc::BPF_K, 0, 0, 0)
+}
+
+/// Accepts the frame if the loaded value is one of our addresses, and continues otherwise.
+fn accept_if_any_of(addresses: &[u32]) -> Vec<SockFilter> {
+    addresses.iter().flat_map(|address| [jump_if_equal(*address, 0, 1), accept_frame()]).collect()
+}
+
+/// Accepts ARP packets from one of our addresses, and probes for one of them.
+fn arp_filter(addresses: &[u32]) -> Vec<SockFilter> {
+    const SENDER_IP_OFFSET: u32 = 28;
+    const TARGET_IP_OFFSET: u32 = 38;
+    if addresses.len() > MAX_FILTER_ADDRESSES {
+        return vec![accept_frame()];
+    }
+    let mut filter = vec![load_word(SENDER_IP_OFFSET)];
+    filter.extend(accept_if_any_of(addresses));
+    filter.extend([jump_if_equal(0, 1, 0), drop_frame(), load_word(TARGET_IP_OFFSET)]);
+    filter.extend(accept_if_any_of(addresses));
+    filter.push(drop_frame());
+    filter
+}
+
+/// Accepts the neighbour advertisements that are sent to this host alone.
+fn unicast_advertisement_filter() -> [SockFilter; 8] {
+    [
+        load_packet_type(),
+        jump_if_equal(PACKET_HOST, 0, 5),
+        load_byte(NEXT_HEADER_OFFSET),
+        jump_if_equal(58, 0, 3),
+        load_byte(ICMPV6_TYPE_OFFSET),
+        jump_if_equal(136, 0, 1),
+        accept_frame(),
+        drop_frame(),
+    ]
+}
+
+/// PACKET_HOST: the frame is sent to the hardware address of the interface.
+const PACKET_HOST: u32 = 0;
+
+/// Loads the kind of the frame's receiver (packet(7), `sll_pkttype`).
+fn load_packet_type() -> SockFilter {
+    // The kernel takes offsets from SKF_AD_OFF up as questions about the frame.
+    load_byte((libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32)
+}
+
+/// Offsets in an ICMPv6 frame.
+const NEXT_HEADER_OFFSET: u32 = 20;
+const ICMPV6_TYPE_OFFSET: u32 = 54;
+
+/// Accepts advertisements of one of our addresses, solicitations from one of them, and probes for
+/// one of them.
+fn nd_filter(addresses: &[u32]) -> Vec<SockFilter> {
+    const SOURCE_TAIL_OFFSET: u32 = 34;
+    const TARGET_TAIL_OFFSET: u32 = 74;
+    let mut filter = vec![
+        load_byte(NEXT_HEADER_OFFSET),
+        jump_if_equal(58, 1, 0),
+        drop_frame(),
+        load_byte(ICMPV6_TYPE_OFFSET),
+        jump_if_equal(136, 3, 0),
+        jump_if_equal(135, 1, 0),
+        drop_frame(),
+    ];
+    if addresses.len() > MAX_FILTER_ADDRESSES {
+        filter.extend([accept_frame(), accept_frame()]);
+        return filter;
+    }
+    let sender = 1 + 2 * addresses.len() + 2;
+    // Advertisements may come from any address of the host, so only their target counts.
+    filter.push(instruction(libc::BPF_JMP | libc::BPF_JA, 0, 0, 1));
+    filter.push(instruction(libc::BPF_JMP | libc::BPF_JA, 0, 0, u32::try_from(sender).unwrap_or(0)));
+    filter.push(load_word(SOURCE_TAIL_OFFSET));
+    filter.extend(accept_if_any_of(addresses));
+    filter.extend([jump_if_equal(0, 1, 0), drop_frame()]);
+    filter.push(load_word(TARGET_TAIL_OFFSET));
+    filter.extend(accept_if_any_of(addresses));
+    filter.push(drop_frame());
+    filter
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::super::frame_parser::conflict_probe;
+    use super::super::frames::announcement;
+    use super::*;
+    use crate::linux::interfaces::Mac;
+
+    const MAC: Mac = Mac([2, 0, 0x5e, 1, 2, 3]);
+
+    /// Returns whether the kernel lets a frame through.
+    fn passes(filter: &[SockFilter], frame: &[u8]) -> bool {
+        let (sender, mut receiver) = Socket::pair(Domain::UNIX, Type::DGRAM.nonblocking(), None).unwrap();
+        receiver.attach_filter(filter).unwrap();
+        sender.send(frame).unwrap();
+        let mut buffer = [0; FRAME_BUFFER_LEN];
+        match receiver.read(&mut buffer) {
+            Ok(length) => length == frame.len(),
+            Err(error) => {
+                assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+                false
+            }
+        }
+    }
+
+    fn v4(address: &str) -> u32 {
+        u32::from(address.parse::<std::net::Ipv4Addr>().unwrap())
+    }
+
+    #[test]
+    fn the_kernel_lets_through_what_is_about_ours() {
+        let ours: Vec<u32> = (1..=MAX_FILTER_ADDRESSES as u32).map(|n| v4("192.0.2.0") + n).collect();
+        let few = arp_filter(&[v4("192.0.2.7"), v4("192.0.2.8")]);
+        let many = arp_filter(&ours);
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        for (address, wanted) in [("192.0.2.7", true), ("192.0.2.8", true), ("198.51.100.7", false)] {
+            for frame in
+                announcement(ip(address), MAC, false).iter().chain([&conflict_probe(ip(address), MAC)])
+            {
+                assert_eq!(passes(&few, frame), wanted, "{address}");
+                assert_eq!(passes(&many, frame), wanted, "{address}");
+            }
+        }
+        // Another host asks for our address: the kernel answers, and the listener ignores it.
+        let mut request = conflict_probe(ip("192.0.2.7"), MAC);
+        request[28..32].copy_from_slice(&[192, 0, 3, 99]);
+        assert!(!passes(&few, &request));
+        let all = arp_filter(&vec![1; MAX_FILTER_ADDRESSES + 1]);
+        assert!(passes(&all, &request));
+    }
+
+    #[test]
+    fn the_kernel_lets_through_neighbour_discovery_about_ours() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let few = nd_filter(&[5, 6]);
+        let many = nd_filter(&(1..=MAX_FILTER_ADDRESSES as u32).collect::<Vec<_>>());
+        for (address, wanted) in [("2001:db8::5", true), ("2001:db8::6", true), ("2001:db8::1:5", false)] {
+            for frame in
+                announcement(ip(address), MAC, false).iter().chain([&conflict_probe(ip(address), MAC)])
+            {
+                assert_eq!(passes(&few, frame), wanted, "{address}");
+                assert_eq!(passes(&many, frame), wanted, "{address}");
+            }
+        }
+        // A neighbour resolves our address.
+        let mut asks = conflict_probe(ip("2001:db8::5"), MAC);
+        asks[22..38].copy_from_slice(&[0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 99]);
+        assert!(!passes(&few, &asks));
+        // A host resolves another address, and uses ours as its own.
+        asks[37] = 5;
+        asks[77] = 99;
+        assert!(passes(&few, &asks));
+        let mut other = conflict_probe(ip("2001:db8::5"), MAC);
+        for (at, byte) in [(20, 6), (54, 128)] {
+            let before = std::mem::replace(&mut other[at], byte);
+            assert!(!passes(&few, &other), "byte {at}");
+            other[at] = before;
+        }
+        let all = nd_filter(&vec![1; MAX_FILTER_ADDRESSES + 1]);
+        assert!(passes(&all, &conflict_probe(ip("2001:db8::99"), MAC)));
+    }
+}

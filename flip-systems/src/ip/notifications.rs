@@ -1,0 +1,183 @@
+//! Handles the kernel's notices.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use netlink_packet_core::NetlinkPayload;
+use netlink_packet_route::RouteNetlinkMessage;
+
+use super::address::{AddressOwner, InterfaceAddress};
+use super::{AddressState, IpManager};
+use crate::linux::interfaces::KernelLink;
+use crate::linux::netlink::messages;
+use crate::linux::nftables::split_messages;
+
+/// The kind of notices about changed settings of an interface (RTM_NEWNETCONF).
+const RTM_NEWNETCONF: u16 = 80;
+
+impl IpManager {
+    /// Handles a datagram of notices. Returns false if the addresses had to be read again and could
+    /// not be.
+    pub(crate) fn handle_notifications(self: &Arc<Self>, datagram: &[u8]) -> bool {
+        let mut state = self.lock();
+        let (mut look, mut ground, mut networks, mut order) = (false, false, false, false);
+        let mut fresh = Vec::new();
+        let mut bare = BTreeSet::new();
+        for message in messages(datagram) {
+            let NetlinkPayload::InnerMessage(message) = message.payload else { continue };
+            match message {
+                RouteNetlinkMessage::NewLink(message) => {
+                    let Some(link) = KernelLink::from_message(&message) else { continue };
+                    let old = state.links.insert(link.index, link.clone());
+                    look |= old
+                        .as_ref()
+                        .is_none_or(|old| (&old.name, &old.altnames) != (&link.name, &link.altnames));
+                    ground = true;
+                    if old.is_some_and(|old| state.on_link_change(&old, &link)) {
+                        fresh.push(link.index);
+                    }
+                }
+                RouteNetlinkMessage::DelLink(message) => {
+                    if let Some(link) = KernelLink::from_message(&message) {
+                        state.links.remove(&link.index);
+                        (look, ground) = (true, true);
+                    }
+                }
+                RouteNetlinkMessage::NewAddress(message) => {
+                    let Some(bound) = InterfaceAddress::from_message(&message, state.mark) else { continue };
+                    state.announcer.on_address_change(bound.net);
+                    look |= bound.dad_failed || state.is_unexpected_change(&bound, true);
+                    networks |= bound.owner == AddressOwner::Host;
+                    order |= state.shares_link_with_item(&bound);
+                    state.note_sibling_takeover(&bound);
+                }
+                RouteNetlinkMessage::DelAddress(message) => {
+                    let Some(bound) = InterfaceAddress::from_message(&message, state.mark) else { continue };
+                    state.announcer.on_address_change(bound.net);
+                    look |= state.is_unexpected_change(&bound, false);
+                    networks |= bound.owner == AddressOwner::Host;
+                }
+                RouteNetlinkMessage::DelRoute(message) => bare.extend(state.on_route_deleted(&message)),
+                RouteNetlinkMessage::DelRule(message) => bare.extend(state.on_rule_deleted(&message)),
+                _ => {}
+            }
+        }
+        self.report_lost_routes(&state, bare);
+        if order {
+            state.restore_address_order();
+        }
+        if split_messages(datagram).any(|(kind, ..)| kind == RTM_NEWNETCONF) {
+            state.restore_sysctls();
+        }
+        // The host's own networks decide where `auto` puts an address.
+        if ground || networks && state.has_auto_interface() {
+            self.report_macs_if_changed(&mut state);
+            self.check_links(&mut state);
+        }
+        let read = !look || self.check_addresses(&mut state);
+        if networks && !look {
+            state.recheck_prefix_routes();
+        }
+        self.reannounce_on_links(&mut state, &fresh);
+        read
+    }
+
+    /// Announces the items on links whose neighbours may not know them.
+    fn reannounce_on_links(self: &Arc<Self>, state: &mut AddressState, fresh: &[u32]) {
+        if fresh.is_empty() {
+            return;
+        }
+        state.announcer.lan_watches.restart(fresh);
+        self.wake_announcer(state, crate::linux::clock::now());
+        for item in 0..state.items.len() {
+            let held = &state.items[item];
+            let mut links =
+                state.addresses[held.addresses.clone()].iter().filter_map(|part| state.link_of(part));
+            if !held.present || !links.any(|link| fresh.contains(&link.index)) {
+                continue;
+            }
+            let announcing = state.is_announcing(item);
+            // The routes were removed together with the link.
+            if let Err(error) = state.add_routes(item) {
+                tracing::warn!("{error}");
+            }
+            if announcing {
+                self.start_announcing(state, item);
+            }
+        }
+    }
+
+    /// Reads everything again, because notices were lost. Returns false if that was not completely
+    /// possible.
+    pub(crate) fn resync(self: &Arc<Self>) -> bool {
+        let mut state = self.lock();
+        let before = state.links.clone();
+        let links = state.load_links();
+        if let Err(error) = &links {
+            tracing::warn!(%error, "cannot list the interfaces");
+        }
+        let mut fresh = Vec::new();
+        for (index, old) in before {
+            if state.links.get(&index).cloned().is_some_and(|link| state.on_link_change(&old, &link)) {
+                fresh.push(index);
+            }
+        }
+        self.report_macs_if_changed(&mut state);
+        self.check_links(&mut state);
+        let read = self.check_addresses(&mut state);
+        state.restore_address_order();
+        let bare = state.restore_all_routes();
+        self.report_lost_routes(&state, bare);
+        self.reannounce_on_links(&mut state, &fresh);
+        links.is_ok() && read
+    }
+
+    /// Reports items that lost a route or a rule. They are repaired like those that lost an
+    /// address.
+    fn report_lost_routes(&self, state: &AddressState, items: BTreeSet<usize>) {
+        for item in items {
+            self.drift.put(state.items[item].item_ref, false);
+        }
+    }
+
+    /// Compares the known state with the kernel's, and reports the differences. Returns false if
+    /// the latter could not be read.
+    pub(crate) fn check_addresses(&self, state: &mut AddressState) -> bool {
+        let bound = match state.load_addresses() {
+            Ok(bound) => bound,
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the addresses");
+                return false;
+            }
+        };
+        let found = state.match_addresses(&bound);
+        self.check_host_items(state, &found);
+        for (part, found) in found.into_iter().enumerate() {
+            let part = &mut state.addresses[part];
+            part.present = found.ours.is_some();
+            part.installed = part.installed.filter(|_| part.present);
+        }
+        state.sync_prefix_routes(0..state.addresses.len());
+        for item in 0..state.items.len() {
+            state.sync_loopback_copy(item);
+            let present = state.has_all_addresses(item);
+            if state.items[item].present != present {
+                state.set_present(item, present);
+                self.drift.put(state.items[item].item_ref, present);
+            }
+        }
+        true
+    }
+}
+
+impl AddressState {
+    /// Handles a change of a link. Returns true if the neighbours, or the switch in between, may
+    /// have missed announcements because it was down or had another hardware address.
+    fn on_link_change(&mut self, old: &KernelLink, link: &KernelLink) -> bool {
+        for name in old.altnames.iter().chain([&old.name]).filter(|name| !link.has_name(name)) {
+            self.remove_from_renamed_link(link.index, name);
+        }
+        let works = |link: &KernelLink| link.up && link.carrier;
+        works(link) && (!works(old) || old.mac != link.mac)
+    }
+}

@@ -1,0 +1,271 @@
+//! Keeps an address of a former holder unseen: its open connections go on, and nobody else finds it
+//! here.
+//!
+//! ```text
+//!  address on lo, with a lifetime      lets the sockets send
+//!  local route in a table of its own   takes in what the new holder passes on
+//!  rule: TCP from the link ──► table   ARP is not TCP, so the host does not answer for the address
+//!  no route in the table `local`       programs of this host reach the new holder
+//! ```
+//!
+//! The kernel removes the address when its lifetime ends, whether this daemon runs or not. The
+//! routes and rules carry the daemon's mark, by which its next life or `flip release` finds them.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use netlink_packet_route::IpProtocol;
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use rustix::io::Errno;
+
+use super::forwarder::EthernetDevice;
+use crate::ip::address;
+use crate::ip::address::routes::{self, family};
+use crate::linux::interfaces::address_of;
+use crate::linux::netlink::Netlink;
+
+/// The number of the routing table: "flip" in ASCII.
+pub(crate) const DRAIN_TABLE: u32 = 0x666c_6970;
+
+/// The loopback interface has this index in every network namespace (LOOPBACK_IFINDEX).
+const LOOPBACK_IFINDEX: u32 = 1;
+
+/// The table `local` (RT_TABLE_LOCAL), and the main table (RT_TABLE_MAIN).
+const RT_TABLE_LOCAL: u32 = 255;
+const RT_TABLE_MAIN: u32 = 254;
+
+/// The metric of routes to new holders, by which they are recognised. Any other route to the
+/// address takes precedence.
+const HOLDER_ROUTE_METRIC: u32 = 103_000_000;
+
+/// The priorities of the rules: before those that a host usually has.
+const LINK_RULE_PRIORITY: u32 = 10;
+const SELF_RULE_PRIORITY: u32 = 11;
+
+/// An address that is unseen.
+#[derive(Clone, Debug)]
+pub(super) struct HiddenAddress {
+    pub(super) address: IpAddr,
+    /// The interface over which its clients reach this host.
+    pub(super) device: EthernetDevice,
+    /// The address of this host in the same network, from which its programs reach the new holder.
+    pub(super) host_address: Option<IpAddr>,
+    /// True if programs of this host are connected to the address.
+    pub(super) has_local_clients: bool,
+}
+
+/// Keeps an address for the connections that it has, for `lasts` at most. It may still be on its
+/// interface, from which the caller then removes it.
+///
+/// # Errors
+/// The kernel's. In this case nothing is left.
+pub(super) fn install(
+    netlink: &mut Netlink,
+    mark: u8,
+    unseen: &HiddenAddress,
+    lasts: Duration,
+) -> io::Result<()> {
+    let seconds = seconds(lasts);
+    let kept = add_routing(netlink, mark, unseen, lasts).and_then(|()| {
+        let added = netlink.set_addresses(vec![address::add_hidden_request(
+            unseen.address,
+            (LOOPBACK_IFINDEX, "lo"),
+            mark,
+            seconds,
+        )])?;
+        added.into_iter().try_for_each(|answer| answer.map(drop))?;
+        delete_local_route(netlink, unseen.address)
+    });
+    if kept.is_err() {
+        // The reason for the failure matters more.
+        drop(remove(netlink, mark, unseen.address, false));
+    }
+    kept
+}
+
+fn seconds(lasts: Duration) -> u32 {
+    u32::try_from(lasts.as_secs()).unwrap_or(u32::MAX).clamp(1, u32::MAX - 1)
+}
+
+/// Adds the routes and rules of an unseen address, as far as they are missing. Other programs may
+/// delete them: systemd-networkd does that with all rules that it does not know.
+pub(super) fn add_routing(
+    netlink: &mut Netlink,
+    mark: u8,
+    unseen: &HiddenAddress,
+    lasts: Duration,
+) -> io::Result<()> {
+    let HiddenAddress { address, device, host_address: own, has_local_clients: has_own_clients } = unseen;
+    let there = |error: io::Error| match Errno::from_io_error(&error) {
+        Some(Errno::EXIST) => Ok(()),
+        Some(_) | None => Err(error),
+    };
+    netlink.add_route(local_route(*address, DRAIN_TABLE, mark)).or_else(there)?;
+    netlink.add_rule(link_rule(*address, &device.name, mark)).or_else(there)?;
+    if *has_own_clients {
+        netlink.add_rule(self_rule(*address, mark)).or_else(there)?;
+    }
+    if let (IpAddr::V6(_), Some(own)) = (address, own) {
+        // Without it, programs of this host would take the address itself as their source.
+        netlink
+            .add_route(route_to_holder(*address, device.index, *own, seconds(lasts), mark))
+            .or_else(there)?;
+    }
+    Ok(())
+}
+
+/// Lets programs of this host reach the new holder. The kernel makes the local route of an IPv6
+/// address some time after the address, so this has to be repeated.
+pub(super) fn delete_local_route(netlink: &mut Netlink, address: IpAddr) -> io::Result<()> {
+    netlink.delete_route(local_route(address, RT_TABLE_LOCAL, 0)).or_else(routes::ignore_not_found)
+}
+
+/// Removes an address that was kept, with everything that belongs to it; if it is the `last` one of
+/// its family, also what they shared. Succeeds if nothing of it is here. An equal address on an
+/// interface stays.
+pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, last: bool) -> io::Result<()> {
+    let deleted = netlink.delete_address(address::delete_request(IpNet::from(address), LOOPBACK_IFINDEX));
+    deleted.or_else(|error| match Errno::from_io_error(&error) {
+        Some(Errno::ADDRNOTAVAIL) => Ok(()),
+        Some(_) | None => Err(error),
+    })?;
+    let mut to_holder = route_to_holder(address, 0, address, 0, mark);
+    to_holder.attributes.retain(|a| {
+        matches!(a, RouteAttribute::Destination(_) | RouteAttribute::Table(_) | RouteAttribute::Priority(_))
+    });
+    for route in [local_route(address, DRAIN_TABLE, mark), to_holder] {
+        netlink.delete_route(route).or_else(routes::ignore_not_found)?;
+    }
+    netlink.delete_rule(self_rule(address, mark)).or_else(routes::ignore_not_found)?;
+    if last {
+        for rule in netlink.rules()?.into_iter().filter(|rule| is_drain_rule(rule, mark)) {
+            if rule.header.family == family(address) {
+                netlink.delete_rule(rule).or_else(routes::ignore_not_found)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Removes what belongs to addresses that are not kept any more: their lifetime may have ended
+/// while no daemon ran.
+pub(super) fn remove_stale(netlink: &mut Netlink, mark: u8, kept: &[IpAddr]) -> io::Result<()> {
+    let rules: Vec<_> = netlink.rules()?.into_iter().filter(|rule| is_drain_rule(rule, mark)).collect();
+    // The list of all routes is long on a router.
+    if rules.is_empty() {
+        return Ok(());
+    }
+    for route in netlink.routes()?.into_iter().filter(|route| is_drain_route(route, mark)) {
+        let leads_to = |address: &IpAddr| {
+            route
+                .attributes
+                .iter()
+                .any(|a| matches!(a, RouteAttribute::Destination(to) if *to == (*address).into()))
+        };
+        if !kept.iter().any(leads_to) {
+            netlink.delete_route(route).or_else(routes::ignore_not_found)?;
+        }
+    }
+    for rule in rules {
+        if kept.iter().all(|address| family(*address) != rule.header.family) {
+            netlink.delete_rule(rule).or_else(routes::ignore_not_found)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the addresses that the daemon with this mark keeps, with the rest of their lifetime.
+pub(super) fn list_installed(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<(IpAddr, Duration)>> {
+    let lasts = |message: &AddressMessage| {
+        let info = message.attributes.iter().find_map(|a| match a {
+            AddressAttribute::CacheInfo(info) => Some(info.ifa_valid),
+            _ => None,
+        });
+        Duration::from_secs(info.unwrap_or(0).into())
+    };
+    let all = netlink.addresses()?;
+    let own = all
+        .iter()
+        .filter(|message| message.header.index == LOOPBACK_IFINDEX && address::is_hidden(message, mark));
+    Ok(own.filter_map(|message| Some((address_of(message)?.addr(), lasts(message)))).collect())
+}
+
+/// Returns whether a route of the daemon with this mark belongs to an address that is kept.
+pub(crate) fn is_drain_route(route: &RouteMessage, mark: u8) -> bool {
+    let has =
+        |wanted: u32| route.attributes.iter().any(|a| matches!(a, RouteAttribute::Table(n) if *n == wanted));
+    let metric = |a: &RouteAttribute| matches!(a, RouteAttribute::Priority(HOLDER_ROUTE_METRIC));
+    u8::from(route.header.protocol) == mark && (has(DRAIN_TABLE) || route.attributes.iter().any(metric))
+}
+
+/// Returns whether a rule of the daemon with this mark belongs to addresses that are kept.
+pub(crate) fn is_drain_rule(rule: &RuleMessage, mark: u8) -> bool {
+    let is_own = |a: &RuleAttribute| matches!(a, RuleAttribute::Protocol(p) if u8::from(*p) == mark);
+    rule.attributes.iter().any(|a| matches!(a, RuleAttribute::Table(DRAIN_TABLE)))
+        && rule.attributes.iter().any(is_own)
+}
+
+fn local_route(address: IpAddr, table: u32, mark: u8) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = family(address);
+    message.header.destination_prefix_length = IpNet::from(address).max_prefix_len();
+    message.header.protocol = RouteProtocol::Other(mark);
+    message.header.kind = RouteType::Local;
+    message.header.table = RouteHeader::RT_TABLE_UNSPEC;
+    message.header.scope = if address.is_ipv4() { RouteScope::Host } else { RouteScope::Universe };
+    message.attributes = vec![
+        RouteAttribute::Destination(address.into()),
+        RouteAttribute::Oif(LOOPBACK_IFINDEX),
+        RouteAttribute::Table(table),
+    ];
+    message
+}
+
+/// Returns the route by which programs of this host reach the new holder of an IPv6 address.
+fn route_to_holder(address: IpAddr, index: u32, own: IpAddr, seconds: u32, mark: u8) -> RouteMessage {
+    let mut message = local_route(address, RT_TABLE_MAIN, mark);
+    message.header.kind = RouteType::Unicast;
+    message.attributes.retain(|a| !matches!(a, RouteAttribute::Oif(_)));
+    message.attributes.extend([
+        RouteAttribute::Oif(index),
+        RouteAttribute::PrefSource(own.into()),
+        RouteAttribute::Priority(HOLDER_ROUTE_METRIC),
+        RouteAttribute::Expires(seconds),
+    ]);
+    message
+}
+
+fn rule(address: IpAddr, priority: u32, mark: u8) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = family(address);
+    message.header.action = RuleAction::ToTable;
+    message.attributes = vec![
+        RuleAttribute::Table(DRAIN_TABLE),
+        RuleAttribute::Priority(priority),
+        RuleAttribute::Protocol(RouteProtocol::Other(mark)),
+    ];
+    message
+}
+
+/// Returns the rule for what arrives from an interface. It serves all addresses of a family.
+fn link_rule(address: IpAddr, name: &str, mark: u8) -> RuleMessage {
+    let mut message = rule(address, LINK_RULE_PRIORITY, mark);
+    message.attributes.push(RuleAttribute::Iifname(name.to_owned()));
+    message.attributes.push(RuleAttribute::IpProtocol(IpProtocol::Tcp));
+    message
+}
+
+/// Returns the rule for connections between an address and itself.
+fn self_rule(address: IpAddr, mark: u8) -> RuleMessage {
+    let mut message = rule(address, SELF_RULE_PRIORITY, mark);
+    let length = IpNet::from(address).max_prefix_len();
+    (message.header.src_len, message.header.dst_len) = (length, length);
+    message.attributes.extend([RuleAttribute::Source(address), RuleAttribute::Destination(address)]);
+    message
+}

@@ -1,0 +1,263 @@
+//! The messages between the holders of an address about its older connections.
+//!
+//! ```text
+//!  0        1      2        3          3 + address
+//! ┌────────┬──────┬────────┬──────────┬──────────────────────────────────────┬─ ─ ─
+//! │ format │ kind │ family │ address  │ what belongs to the kind             │ kind …
+//! └────────┴──────┴────────┴──────────┴──────────────────────────────────────┴─ ─ ─
+//! ```
+//!
+//! Numbers are big-endian. Addresses have 4 or 16 bytes, depending on the family (4 or 6).
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use flip_core::limits;
+
+use crate::linux::mac::Mac;
+
+/// The only format so far. Messages in another one are ignored.
+const FORMAT_VERSION: u8 = 1;
+
+/// A statement or a question about one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct DrainMessage {
+    pub(super) address: IpAddr,
+    pub(super) body: DrainMessageBody,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DrainMessageBody {
+    /// The sender is about to take the address: where does its holder want older connections?
+    HolderQuery,
+    /// The sender has the address, and wants older connections at this hardware address.
+    ForwardRequest(Mac),
+    /// The sender does not have the address.
+    NotHolder,
+    /// The sender passes older connections on to the receiver, from this hardware address.
+    ForwardConfirmed(Mac),
+    /// The sender still serves older connections.
+    Report(DrainReport),
+    /// The receiver is to end the older connections that it serves.
+    Terminate,
+    /// A segment for this address has reached the sender from this hardware address (`detour`).
+    ProbeAck(Mac),
+    /// The sender has the address, and cannot pass older connections on to the receiver.
+    ForwardRefused,
+}
+
+impl DrainMessageBody {
+    /// Returns whether the sender may soon get connections at the hardware address that it names.
+    pub(super) const fn invites_path_probe(&self) -> bool {
+        match self {
+            Self::ForwardRequest(_) => true,
+            Self::Report(report) => report.connections > 0,
+            Self::HolderQuery
+            | Self::NotHolder
+            | Self::ForwardConfirmed(_)
+            | Self::Terminate
+            | Self::ProbeAck(_)
+            | Self::ForwardRefused => false,
+        }
+    }
+}
+
+/// The older connections of an address on one server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct DrainReport {
+    /// How many are open; zero ends the service.
+    pub(super) connections: u32,
+    /// How long they may take.
+    pub(super) time_left: Duration,
+    /// How long the sender may be silent before its connections count as gone.
+    pub(super) report_timeout: Duration,
+    /// The hardware address at which the sender wants their packets.
+    pub(super) mac: Mac,
+    /// The hardware address of the sender's own former holder, to which it passes packets on; zero
+    /// if there is none.
+    pub(super) next_hop: Mac,
+}
+
+impl DrainReport {
+    /// The report of a server that serves no older connections.
+    pub(super) const NONE: Self = Self {
+        connections: 0,
+        time_left: Duration::ZERO,
+        report_timeout: Duration::ZERO,
+        mac: Mac([0; 6]),
+        next_hop: Mac([0; 6]),
+    };
+}
+
+impl DrainMessage {
+    fn encode(&self, bytes: &mut Vec<u8>) {
+        let kind = match self.body {
+            DrainMessageBody::HolderQuery => 1,
+            DrainMessageBody::ForwardRequest(_) => 2,
+            DrainMessageBody::ForwardConfirmed(_) => 3,
+            DrainMessageBody::Report(_) => 4,
+            DrainMessageBody::Terminate => 5,
+            DrainMessageBody::NotHolder => 6,
+            DrainMessageBody::ProbeAck(_) => 7,
+            DrainMessageBody::ForwardRefused => 8,
+        };
+        bytes.push(kind);
+        match self.address {
+            IpAddr::V4(ip) => {
+                bytes.push(4);
+                bytes.extend(ip.octets());
+            }
+            IpAddr::V6(ip) => {
+                bytes.push(6);
+                bytes.extend(ip.octets());
+            }
+        }
+        match self.body {
+            DrainMessageBody::HolderQuery
+            | DrainMessageBody::Terminate
+            | DrainMessageBody::NotHolder
+            | DrainMessageBody::ForwardRefused => {}
+            DrainMessageBody::ForwardRequest(mac)
+            | DrainMessageBody::ForwardConfirmed(mac)
+            | DrainMessageBody::ProbeAck(mac) => bytes.extend(mac.0),
+            DrainMessageBody::Report(DrainReport {
+                connections,
+                time_left: left,
+                report_timeout: silence,
+                mac: at,
+                next_hop: next,
+            }) => {
+                bytes.extend(at.0);
+                bytes.extend(next.0);
+                bytes.extend(connections.to_be_bytes());
+                for time in [left, silence] {
+                    bytes.extend(u32::try_from(time.as_millis()).unwrap_or(u32::MAX).to_be_bytes());
+                }
+            }
+        }
+    }
+
+    /// Parses the first message, and returns the bytes after it.
+    fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (&[kind, family], rest) = bytes.split_first_chunk()?;
+        let (address, rest) = match family {
+            4 => rest.split_first_chunk::<4>().map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
+            6 => rest.split_first_chunk::<16>().map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
+            _ => return None,
+        };
+        let mac = || rest.split_first_chunk::<6>().map(|(mac, rest)| (Mac(*mac), rest));
+        let (word, rest) = match kind {
+            1 => (DrainMessageBody::HolderQuery, rest),
+            2 => mac().map(|(mac, rest)| (DrainMessageBody::ForwardRequest(mac), rest))?,
+            3 => mac().map(|(mac, rest)| (DrainMessageBody::ForwardConfirmed(mac), rest))?,
+            4 => {
+                let (at, rest) = mac()?;
+                let (next, rest) = rest.split_first_chunk::<6>().map(|(mac, rest)| (Mac(*mac), rest))?;
+                let (numbers, rest) = rest.split_first_chunk::<12>()?;
+                let number = |at: usize| {
+                    u32::from_be_bytes([numbers[at], numbers[at + 1], numbers[at + 2], numbers[at + 3]])
+                };
+                let time = |at| Duration::from_millis(number(at).into());
+                let report = DrainReport {
+                    connections: number(0),
+                    time_left: time(4),
+                    report_timeout: time(8),
+                    mac: at,
+                    next_hop: next,
+                };
+                (DrainMessageBody::Report(report), rest)
+            }
+            5 => (DrainMessageBody::Terminate, rest),
+            6 => (DrainMessageBody::NotHolder, rest),
+            7 => mac().map(|(mac, rest)| (DrainMessageBody::ProbeAck(mac), rest))?,
+            8 => (DrainMessageBody::ForwardRefused, rest),
+            _ => return None,
+        };
+        Some((Self { address, body: word }, rest))
+    }
+}
+
+/// Packs messages into as few datagrams as possible.
+pub(super) fn pack(messages: &[DrainMessage]) -> Vec<Vec<u8>> {
+    let mut datagrams = Vec::new();
+    let mut datagram = vec![FORMAT_VERSION];
+    for message in messages {
+        let before = datagram.len();
+        message.encode(&mut datagram);
+        if datagram.len() > limits::MAX_USER_MESSAGE_LEN {
+            let last = datagram.split_off(before);
+            datagrams.push(std::mem::replace(&mut datagram, vec![FORMAT_VERSION]));
+            datagram.extend(last);
+        }
+    }
+    if datagram.len() > 1 {
+        datagrams.push(datagram);
+    }
+    datagrams
+}
+
+/// Returns the messages of a datagram, up to the first one that is not understood.
+pub(super) fn unpack(datagram: &[u8]) -> Vec<DrainMessage> {
+    let Some((&FORMAT_VERSION, mut rest)) = datagram.split_first() else { return Vec::new() };
+    let mut messages = Vec::new();
+    while let Some((message, after)) = DrainMessage::decode(rest) {
+        messages.push(message);
+        rest = after;
+    }
+    messages
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAC: Mac = Mac([2, 0, 0x5e, 10, 11, 12]);
+
+    fn all(address: &str) -> Vec<DrainMessage> {
+        let report = DrainReport {
+            connections: 23,
+            time_left: Duration::from_secs(600),
+            report_timeout: Duration::from_secs(10),
+            mac: MAC,
+            next_hop: Mac([2, 0, 0x5e, 10, 11, 13]),
+        };
+        let words = [
+            DrainMessageBody::HolderQuery,
+            DrainMessageBody::ForwardRequest(MAC),
+            DrainMessageBody::ForwardConfirmed(MAC),
+            DrainMessageBody::Report(report),
+            DrainMessageBody::Terminate,
+            DrainMessageBody::NotHolder,
+            DrainMessageBody::ProbeAck(MAC),
+            DrainMessageBody::ForwardRefused,
+        ];
+        words.into_iter().map(|word| DrainMessage { address: address.parse().unwrap(), body: word }).collect()
+    }
+
+    #[test]
+    fn messages_come_back_whole_and_in_datagrams_that_fit() {
+        let both = [all("192.0.2.1"), all("2001:db8::1")].concat();
+        assert_eq!(pack(&both).len(), 1);
+        let many: Vec<_> = std::iter::repeat_n(both, 40).flatten().collect();
+        let datagrams = pack(&many);
+        assert!(datagrams.len() > 1 && datagrams.iter().all(|one| one.len() <= limits::MAX_USER_MESSAGE_LEN));
+        assert_eq!(datagrams.iter().flat_map(|one| unpack(one)).collect::<Vec<_>>(), many);
+        assert!(pack(&[]).is_empty());
+    }
+
+    #[test]
+    fn a_message_byte_by_byte() {
+        assert_eq!(pack(&all("192.0.2.1")[1..2]), [[1, 2, 4, 192, 0, 2, 1, 2, 0, 0x5e, 10, 11, 12]]);
+    }
+
+    #[test]
+    fn what_is_damaged_ends_the_datagram() {
+        let whole = pack(&all("192.0.2.1")).remove(0);
+        for end in 0..whole.len() {
+            let read = unpack(&whole[..end]);
+            assert!(read.len() < 8 && read == all("192.0.2.1")[..read.len()], "{end} bytes");
+        }
+        assert!(unpack(&[2, 1, 4, 192, 0, 2, 1]).is_empty(), "another format");
+        assert!(unpack(&[1, 9, 4, 192, 0, 2, 1]).is_empty(), "another kind");
+    }
+}

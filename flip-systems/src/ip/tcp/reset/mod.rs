@@ -1,0 +1,516 @@
+//! Handles the TCP connections to an address that moves. The leaving holder ends its own
+//! connections, and a new holder notifies the clients of one that has died.
+//!
+//! **Always**, the connections that an address leaves behind are destroyed a moment after it has
+//! gone, when no packet of theirs can arrive any more. Otherwise a client on this host would wait
+//! for a quarter of an hour. One elsewhere that connects again from the same port, as NFS does,
+//! would hang when the address is back here, because the old connection would still answer.
+//!
+//! **`kill_connections`**: before the address is removed, every connection to it is destroyed in
+//! the kernel (sock_diag(7), like `ss -K`). The kernel sends each client a reset while the address
+//! is still here, so the client reconnects at once, and the service's sockets are freed. When a
+//! lease ends, nothing may delay the release, so the sockets are destroyed after it.
+//!
+//! **`tickle`**: the holder tells the other servers which clients are connected (`share`, `page`).
+//! The server that takes the address sends each client an acknowledgement that does not fit its
+//! connection (`packet`), which leads to a reset from the new holder's kernel. So a client that is
+//! idle, or waits for an answer, learns of a dead holder at once.
+//!
+//! All of this is best effort: a failure is logged once, and the address moves anyway.
+
+pub(crate) mod packet;
+mod page;
+mod publisher;
+mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::time::{Duration, Instant};
+
+use flip_core::config::{IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, IsolationPolicy, Item, read_finish};
+use rustix::io::Errno;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::sync::Semaphore;
+use tokio::task::AbortHandle;
+
+use self::page::{ClientPage, TcpClient};
+use self::publisher::{ClientPublisher, SCAN_INTERVAL, SEND_RATE};
+use self::table::PeerClientTable;
+use crate::linux::clock;
+use crate::linux::conntrack;
+use crate::linux::interfaces::address_of;
+use crate::linux::netlink::Netlink;
+use crate::linux::nftables::Nftables;
+use crate::linux::sockdiag::{self, SockDiag, SocketEnd, TcpConnection};
+use crate::system::bus::{Bus, topic};
+use crate::system::capability_missing;
+
+/// When a client is notified, and with which sequence number: one of the two numbers is invalid
+/// whatever the client expects. The first packet may be sent before the neighbours know the new
+/// holder.
+const TICKLE_ROUNDS: [(Duration, u32); 3] =
+    [(Duration::ZERO, 0), (Duration::from_secs(1), 1 << 31), (Duration::from_secs(3), 0)];
+/// How many clients are notified at once, and the pause after them: 2,000 a second, for all
+/// addresses together.
+const TICKLE_BURST: (usize, Duration) = (20, Duration::from_millis(10));
+/// How often connections are listed again, to find those that were opened meanwhile.
+const KILL_ROUNDS: usize = 3;
+/// How long an address may be away before its connections are ended. After a change of its
+/// definition it is back at once, and they go on.
+const SWEEP_DELAY: Duration = Duration::from_millis(500);
+/// How long ending them may take.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The addresses whose connections need handling.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectionPolicy {
+    /// Those with `kill_connections`.
+    pub(crate) kill: BTreeSet<IpAddr>,
+    /// Those with `tickle`.
+    pub(crate) tickle: BTreeSet<IpAddr>,
+    /// Those with `finish`, and how long their connections may stay with a former holder.
+    pub(crate) finish: BTreeMap<IpAddr, Duration>,
+}
+
+/// Returns the addresses of these items, according to the settings of their system.
+pub(crate) fn connection_policy(system: &flip_core::config::System, items: &[&Item]) -> ConnectionPolicy {
+    let says = |key| system.config.get(key).and_then(serde_json::Value::as_bool) == Some(true);
+    let of = |items: &mut dyn Iterator<Item = &&Item>| -> BTreeSet<IpAddr> {
+        let ips = items.filter_map(|item| item.ip.as_ref());
+        ips.flat_map(|ip| &ip.parts).map(|part| part.net.addr()).collect()
+    };
+    let addresses = of(&mut items.iter());
+    let finish = system.config.get(IP_FINISH).and_then(read_finish).filter(|finish| !finish.is_zero());
+    // An item that must never be on two servers is not served by two either.
+    let finishing = of(&mut items.iter().filter(|item| item.policy.isolated != IsolationPolicy::Drop));
+    ConnectionPolicy {
+        finish: finish.map_or_else(BTreeMap::new, |finish| {
+            finishing.into_iter().map(|address| (address, finish)).collect()
+        }),
+        kill: if says(IP_KILL_CONNECTIONS) { addresses.clone() } else { BTreeSet::new() },
+        tickle: if says(IP_TICKLE) { addresses } else { BTreeSet::new() },
+    }
+}
+
+impl ConnectionPolicy {
+    /// Returns the union of several.
+    pub(crate) fn union<'a>(all: impl Iterator<Item = &'a Self>) -> Self {
+        all.fold(Self::default(), |mut sum, one| {
+            sum.kill.extend(&one.kill);
+            sum.tickle.extend(&one.tickle);
+            sum.finish.extend(&one.finish);
+            sum
+        })
+    }
+}
+
+/// The connections of all addresses of one daemon.
+#[derive(Clone)]
+pub(crate) struct ConnectionResetter(Arc<ResetterState>);
+
+struct ResetterState {
+    policy: RwLock<ConnectionPolicy>,
+    bus: Arc<Bus>,
+    diag: Mutex<Option<SockDiag>>,
+    peer_clients: Mutex<PeerClientTable>,
+    /// The sockets for IPv4 and IPv6.
+    raw_sockets: [OnceLock<Socket>; 2],
+    tickle_tasks: Mutex<BTreeMap<IpAddr, AbortHandle>>,
+    /// Addresses that have left, and whose connections are still there.
+    pending_sweep: Mutex<BTreeSet<IpAddr>>,
+    /// Held by the task that is sending.
+    send_permit: Semaphore,
+    /// The failures that were already logged.
+    logged: [AtomicBool; 3],
+}
+
+#[derive(Clone, Copy)]
+enum ResetOperation {
+    List,
+    Kill,
+    Send,
+}
+
+impl Drop for ResetterState {
+    fn drop(&mut self) {
+        let telling = self.tickle_tasks.get_mut().unwrap_or_else(PoisonError::into_inner);
+        telling.values().for_each(AbortHandle::abort);
+        self.sweep();
+    }
+}
+
+impl ConnectionResetter {
+    /// Opens the necessary sockets in the network namespace of the calling thread.
+    pub(crate) fn open(wanted: ConnectionPolicy, bus: Arc<Bus>) -> Self {
+        let mut inner = ResetterState {
+            policy: RwLock::default(),
+            bus,
+            diag: Mutex::new(None),
+            peer_clients: Mutex::default(),
+            raw_sockets: [OnceLock::new(), OnceLock::new()],
+            tickle_tasks: Mutex::default(),
+            pending_sweep: Mutex::default(),
+            send_permit: Semaphore::new(1),
+            logged: Default::default(),
+        };
+        match SockDiag::open() {
+            Ok(diag) => inner.diag = Mutex::new(Some(diag)),
+            Err(error) => inner.warn_once(ResetOperation::List, &error),
+        }
+        let this = Self(Arc::new(inner));
+        this.set_policy(wanted);
+        this
+    }
+
+    /// Ends the connections that addresses have left behind, unless these are back soon. Needs a
+    /// runtime. If it ends earlier, they are ended at once.
+    pub(crate) fn schedule_sweep(&self, addresses: impl Iterator<Item = IpAddr>) {
+        let mut left = lock(&self.0.pending_sweep);
+        let waits = !left.is_empty();
+        left.extend(addresses);
+        if waits || left.is_empty() {
+            return;
+        }
+        let inner = Arc::downgrade(&self.0);
+        tokio::spawn(async move {
+            tokio::time::sleep(SWEEP_DELAY).await;
+            if let Some(inner) = inner.upgrade() {
+                // An error means that the runtime has ended.
+                drop(tokio::task::spawn_blocking(move || inner.sweep()).await);
+            }
+        });
+    }
+
+    /// Changes the addresses to handle.
+    pub(crate) fn set_policy(&self, wanted: ConnectionPolicy) {
+        for (n, v6) in [(0, false), (1, true)] {
+            let inner = &self.0;
+            if inner.raw_sockets[n].get().is_none()
+                && wanted.tickle.iter().any(|address| address.is_ipv6() == v6)
+            {
+                match raw_socket(v6) {
+                    // No other code sets it.
+                    Ok(socket) => drop(inner.raw_sockets[n].set(socket)),
+                    Err(error) => inner.warn_once(ResetOperation::Send, &error),
+                }
+            }
+        }
+        *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = wanted;
+    }
+
+    fn policy(&self) -> RwLockReadGuard<'_, ConnectionPolicy> {
+        self.0.policy.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the clients of any address are shared with other servers.
+    pub(crate) fn shares_clients(&self) -> bool {
+        !self.policy().tickle.is_empty()
+    }
+
+    /// Returns whether connections of any address may stay with a former holder.
+    pub(crate) fn drains_any(&self) -> bool {
+        !self.policy().finish.is_empty()
+    }
+
+    /// Returns how long connections of an address may stay with its former holder; `None` if they
+    /// end with the move.
+    pub(crate) fn drain_timeout(&self, address: IpAddr) -> Option<Duration> {
+        self.policy().finish.get(&address).copied()
+    }
+
+    /// Returns the open connections of each address. Blocks for as long as the kernel needs to list
+    /// them.
+    pub(crate) fn list_open(&self, addresses: &[IpAddr]) -> Vec<(IpAddr, Vec<TcpConnection>)> {
+        let mut diag = lock(&self.0.diag);
+        let Some(diag) = diag.as_mut() else {
+            return addresses.iter().map(|address| (*address, Vec::new())).collect();
+        };
+        let mut elsewhere = Vec::new();
+        for v6 in [false, true] {
+            if addresses.iter().any(|address| address.is_ipv6() == v6) {
+                // The kernel may have no connection tracking, and then nothing leads elsewhere.
+                let found = Nftables::open().and_then(|mut it| conntrack::dnat_connections(&mut it, v6));
+                elsewhere.extend(found.unwrap_or_default());
+            }
+        }
+        let of = |address: &IpAddr| {
+            let own = diag.connections(&[*address], SocketEnd::Local, sockdiag::OPEN_STATES);
+            let mut all = own.unwrap_or_else(|error| {
+                self.0.warn_once(ResetOperation::List, &error);
+                Vec::new()
+            });
+            all.extend(elsewhere.iter().filter(|one| one.local.0 == *address));
+            (*address, all)
+        };
+        addresses.iter().map(of).collect()
+    }
+
+    /// Ends the connections of an address that only serves older ones. Blocks for `limit` at most.
+    pub(crate) fn kill_draining(&self, address: IpAddr, limit: Duration) {
+        let killed = self.0.kill(&[address], SocketEnd::Local, Instant::now() + limit);
+        if killed > 0 {
+            tracing::info!(%address, connections = killed, "the time of older connections is up: ended");
+        }
+    }
+
+    /// Returns whether the clients of this address are shared with other servers.
+    pub(crate) fn is_shared(&self, address: IpAddr) -> bool {
+        self.policy().tickle.contains(&address)
+    }
+
+    /// Reports to the other servers the connections to the addresses that `here` returns, until it
+    /// returns `None`.
+    pub(crate) async fn publish_clients(self, life: u32, here: impl Fn() -> Option<Vec<IpAddr>> + Send) {
+        let mut shares = ClientPublisher::new(life);
+        loop {
+            let next = tokio::time::Instant::now() + SCAN_INTERVAL;
+            let Some(addresses) = here() else { return };
+            let inner = Arc::clone(&self.0);
+            // Listing many connections takes longer than the loop may wait.
+            let listed = match addresses.is_empty() {
+                true => Ok(Some(BTreeMap::new())),
+                false => tokio::task::spawn_blocking(move || inner.clients(addresses)).await,
+            };
+            // A list that could not be read is not an empty one.
+            if let Ok(Some(lists)) = listed {
+                for address in shares.update(lists, clock::now()) {
+                    tracing::warn!(
+                        %address,
+                        "more than {} clients are connected: the others will not be told of a takeover",
+                        page::MAX_REPORTED_CLIENTS
+                    );
+                }
+            }
+            while shares.has_queued() {
+                for page in shares.next_batch() {
+                    // If too many messages are waiting, the next edition repeats this one.
+                    let _ = self.0.bus.send(None, topic::CONNECTIONS, page);
+                }
+                tokio::time::sleep(SEND_RATE.0).await;
+            }
+            tokio::time::sleep_until(next).await;
+        }
+    }
+
+    /// Handles another server's message about [`topic::MAX_REPORTED_CLIENTS`].
+    pub(crate) fn handle_message(&self, from: usize, data: &[u8]) {
+        let Some(page) = ClientPage::decode(data).filter(|page| self.is_shared(page.address)) else { return };
+        tracing::debug!(address = %page.address, clients = page.clients.len(), from, "heard who is connected");
+        lock(&self.0.peer_clients).receive(from, page, clock::now());
+    }
+
+    /// Notifies the clients of the former holder of an address that is here, on the interface with
+    /// this index. Must be called within a runtime.
+    pub(crate) fn start_tickling(&self, address: IpAddr, index: u32) {
+        if !self.is_shared(address) {
+            return;
+        }
+        let clients = lock(&self.0.peer_clients).take(address, clock::now());
+        if clients.is_empty() {
+            return;
+        }
+        tracing::info!(
+            %address, clients = clients.len(),
+            "tells the clients of the former holder that their connections are gone"
+        );
+        let task = tokio::spawn(Arc::clone(&self.0).tickle_rounds(address, index, clients)).abort_handle();
+        if let Some(before) = lock(&self.0.tickle_tasks).insert(address, task) {
+            before.abort();
+        }
+    }
+
+    /// Stops notifying clients, because the address is about to leave.
+    pub(crate) fn stop_tickling(&self, address: IpAddr) {
+        if let Some(task) = lock(&self.0.tickle_tasks).remove(&address) {
+            task.abort();
+        }
+    }
+
+    /// Returns those of these addresses whose connections have to be ended.
+    pub(crate) fn to_kill(&self, addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
+        let wanted = self.policy();
+        addresses.filter(|address| wanted.kill.contains(address)).collect()
+    }
+
+    /// Ends all connections to these addresses, within `limit`.
+    pub(crate) async fn kill(&self, addresses: Vec<IpAddr>, limit: Duration) {
+        if addresses.is_empty() {
+            return;
+        }
+        let inner = Arc::clone(&self.0);
+        let end = Instant::now() + limit;
+        let shown = addresses.clone();
+        match tokio::task::spawn_blocking(move || inner.kill(&addresses, SocketEnd::Any, end)).await {
+            Ok(0) => {}
+            Ok(killed) => tracing::info!(addresses = ?shown, connections = killed, "connections ended"),
+            // The runtime has ended.
+            Err(_) => {}
+        }
+    }
+}
+
+impl ResetterState {
+    /// Returns the clients that are connected to each of these addresses; `None` if the kernel does
+    /// not list them.
+    fn clients(&self, addresses: Vec<IpAddr>) -> Option<BTreeMap<IpAddr, Vec<TcpClient>>> {
+        let mut lists: BTreeMap<_, Vec<_>> = addresses.iter().map(|address| (*address, Vec::new())).collect();
+        let mut diag = lock(&self.diag);
+        let diag = diag.as_mut()?;
+        for some in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
+            match diag.connections(some, SocketEnd::Local, sockdiag::ESTABLISHED_STATES) {
+                Ok(found) => {
+                    for TcpConnection { local, remote, .. } in found {
+                        // A connection from the address to itself needs no notice from elsewhere.
+                        if remote.0 != local.0 {
+                            let client = TcpClient { ip: remote.0, port: remote.1, server_port: local.1 };
+                            lists.entry(local.0).or_default().push(client);
+                        }
+                    }
+                }
+                Err(error) => {
+                    self.warn_once(ResetOperation::List, &error);
+                    return None;
+                }
+            }
+        }
+        Some(lists)
+    }
+
+    async fn tickle_rounds(self: Arc<Self>, address: IpAddr, index: u32, clients: Vec<TcpClient>) {
+        let start = tokio::time::Instant::now();
+        for (after, sequence) in TICKLE_ROUNDS {
+            tokio::time::sleep_until(start + after).await;
+            for some in clients.chunks(TICKLE_BURST.0) {
+                // Bursts for several addresses take turns. The semaphore is never closed.
+                let _turn = self.send_permit.acquire().await;
+                some.iter().for_each(|client| self.tickle(address, index, *client, sequence));
+                tokio::time::sleep(TICKLE_BURST.1).await;
+            }
+        }
+    }
+
+    fn tickle(&self, address: IpAddr, index: u32, client: TcpClient, sequence: u32) {
+        let Some(packet) = packet::tickle((address, client.server_port), (client.ip, client.port), sequence)
+        else {
+            return;
+        };
+        let Some(socket) = self.raw_sockets[usize::from(address.is_ipv6())].get() else { return };
+        let to: SocketAddr = match client.ip {
+            IpAddr::V4(v4) => (v4, 0).into(),
+            IpAddr::V6(v6) => {
+                let scope = if v6.is_unicast_link_local() { index } else { 0 };
+                SocketAddrV6::new(v6, 0, 0, scope).into()
+            }
+        };
+        match socket.send_to(&packet, &to.into()) {
+            Ok(_) => {}
+            // The queue is full; the next round repeats this.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => self.warn_once(ResetOperation::Send, &error),
+        }
+    }
+
+    /// Ends the connections of addresses that have left and are not back. Those from this host to
+    /// the new holder stay.
+    fn sweep(&self) {
+        let mut left = std::mem::take(&mut *lock(&self.pending_sweep));
+        if left.is_empty() {
+            return;
+        }
+        let there = Netlink::open().and_then(|mut netlink| netlink.addresses());
+        let Ok(there) = there else { return };
+        for net in there.iter().filter_map(address_of) {
+            left.remove(&net.addr());
+        }
+        let left: Vec<_> = left.into_iter().collect();
+        let killed = self.kill(&left, SocketEnd::Local, Instant::now() + SWEEP_TIMEOUT);
+        if killed > 0 {
+            tracing::info!(
+                connections = killed,
+                "ended the connections of addresses that are no longer here"
+            );
+        }
+    }
+
+    /// Ends all connections that have one of these addresses at this end, and returns their number.
+    fn kill(&self, addresses: &[IpAddr], at: SocketEnd, end: Instant) -> usize {
+        let mut killed = 0;
+        let mut diag = lock(&self.diag);
+        let Some(diag) = diag.as_mut() else { return 0 };
+        for _ in 0..KILL_ROUNDS {
+            let mut found = Vec::new();
+            for some in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
+                match diag.connections(some, at, sockdiag::OPEN_STATES) {
+                    Ok(more) => found.extend(more),
+                    Err(error) => {
+                        self.warn_once(ResetOperation::List, &error);
+                        return killed;
+                    }
+                }
+            }
+            if found.is_empty() {
+                return killed;
+            }
+            for one in found {
+                if Instant::now() >= end {
+                    let first = addresses.first();
+                    tracing::warn!(?first, killed, "not all connections were ended in time");
+                    return killed;
+                }
+                match diag.destroy(&one) {
+                    Ok(()) => killed += 1,
+                    Err(error) => {
+                        self.warn_once(ResetOperation::Kill, &error);
+                        return killed;
+                    }
+                }
+            }
+        }
+        killed
+    }
+
+    /// Logs a failure once.
+    fn warn_once(&self, what: ResetOperation, error: &io::Error) {
+        if self.logged[what as usize].swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (cannot, missing, effect) = match what {
+            ResetOperation::List => (
+                "list TCP connections",
+                "the kernel was built without CONFIG_INET_DIAG, or its modules inet_diag and tcp_diag are not there",
+                "connections to addresses that move are left as they are",
+            ),
+            ResetOperation::Kill => (
+                "end TCP connections",
+                "the kernel was built without CONFIG_INET_DIAG_DESTROY",
+                "when an address leaves, its clients notice only when they send something, or time out",
+            ),
+            ResetOperation::Send => (
+                "tell clients of a takeover",
+                "the kernel has no raw sockets",
+                "idle clients notice only when they time out",
+            ),
+        };
+        let why = match Errno::from_io_error(error) {
+            Some(Errno::OPNOTSUPP | Errno::NOENT | Errno::PROTONOSUPPORT) => missing.to_owned(),
+            Some(Errno::PERM) if matches!(what, ResetOperation::Send) => capability_missing("CAP_NET_RAW"),
+            Some(Errno::PERM) => capability_missing("CAP_NET_ADMIN"),
+            Some(_) | None => error.to_string(),
+        };
+        tracing::warn!("cannot {cannot}: {why}; {effect}");
+    }
+}
+
+/// Opens a socket that sends whole packets, and receives none (raw(7), IPPROTO_RAW).
+fn raw_socket(v6: bool) -> io::Result<Socket> {
+    let domain = if v6 { Domain::IPV6 } else { Domain::IPV4 };
+    Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(Protocol::from(libc::IPPROTO_RAW)))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Nothing panics between two changes that belong together.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

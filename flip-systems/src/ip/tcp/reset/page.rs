@@ -1,0 +1,196 @@
+//! The format in which a holder reports its connections to others: pages, each of which fits into
+//! one message of the bus.
+//!
+//! ```text
+//!  0        1        2      3       4                8         12
+//! ┌────────┬────────┬──────┬───────┬────────────────┬─────────┬─────────┬─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─
+//! │ format │ family │ page │ pages │ life of sender │ edition │ address │ client, its port, ours …
+//! └────────┴────────┴──────┴───────┴────────────────┴─────────┴─────────┴─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─
+//! ```
+//!
+//! Numbers are big-endian. Addresses have 4 or 16 bytes, depending on the family (4 or 6).
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use flip_core::limits;
+
+/// The only format so far. Pages in another one are ignored.
+const FORMAT_VERSION: u8 = 1;
+const HEADER_LEN: usize = 12;
+
+/// How many connections of one address are reported.
+pub(crate) const MAX_REPORTED_CLIENTS: usize = 1024;
+
+/// A client of an address, with the port of the address to which it is connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TcpClient {
+    /// Its address, which has the same family as the address to which it is connected.
+    pub(crate) ip: IpAddr,
+    /// Its port.
+    pub(crate) port: u16,
+    /// The port at the address.
+    pub(crate) server_port: u16,
+}
+
+/// One part of a holder's list for one address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClientPage {
+    /// The address.
+    pub(crate) address: IpAddr,
+    /// A number for the holder's process, which separates the editions of different lives.
+    pub(crate) generation: u32,
+    /// Grows with each new list.
+    pub(crate) version: u32,
+    /// The number of this part, from zero.
+    pub(crate) page: u8,
+    /// The number of all parts, at least one.
+    pub(crate) pages: u8,
+    /// Its clients.
+    pub(crate) clients: Vec<TcpClient>,
+}
+
+/// Returns how many clients of an address of this family fit into one page.
+fn per_page(address: IpAddr) -> usize {
+    let width = address_len(address);
+    (limits::MAX_USER_MESSAGE_LEN - HEADER_LEN - width) / (width + 4)
+}
+
+const fn address_len(address: IpAddr) -> usize {
+    if address.is_ipv4() { 4 } else { 16 }
+}
+
+/// Divides a list into pages. Clients of the other family, and those beyond [`MAX_REPORTED_CLIENTS`], are
+/// left out.
+pub(crate) fn encode_pages(address: IpAddr, life: u32, edition: u32, clients: &[TcpClient]) -> Vec<Vec<u8>> {
+    let clients: Vec<_> =
+        clients.iter().filter(|c| c.ip.is_ipv4() == address.is_ipv4()).take(MAX_REPORTED_CLIENTS).collect();
+    let mut parts: Vec<_> = clients.chunks(per_page(address)).collect();
+    if parts.is_empty() {
+        parts.push(&[]);
+    }
+    let count = u8::try_from(parts.len()).unwrap_or(u8::MAX);
+    let page = |(n, part): (usize, &&[&TcpClient])| {
+        let mut bytes = vec![FORMAT_VERSION, if address.is_ipv4() { 4 } else { 6 }];
+        bytes.extend([u8::try_from(n).unwrap_or(u8::MAX), count]);
+        bytes.extend(life.to_be_bytes());
+        bytes.extend(edition.to_be_bytes());
+        push_address(&mut bytes, address);
+        for client in *part {
+            push_address(&mut bytes, client.ip);
+            bytes.extend(client.port.to_be_bytes());
+            bytes.extend(client.server_port.to_be_bytes());
+        }
+        bytes
+    };
+    parts.iter().enumerate().map(page).collect()
+}
+
+fn push_address(bytes: &mut Vec<u8>, ip: IpAddr) {
+    match ip {
+        IpAddr::V4(v4) => bytes.extend(v4.octets()),
+        IpAddr::V6(v6) => bytes.extend(v6.octets()),
+    }
+}
+
+impl ClientPage {
+    /// Parses a page; `None` if it is not valid.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (header, mut rest) = bytes.split_first_chunk::<HEADER_LEN>()?;
+        let [FORMAT_VERSION, family, page, pages, ..] = *header else { return None };
+        let number =
+            |at: usize| u32::from_be_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+        let ip = |rest: &mut &[u8]| -> Option<IpAddr> {
+            match family {
+                4 => {
+                    let (octets, after) = rest.split_first_chunk::<4>()?;
+                    *rest = after;
+                    Some(Ipv4Addr::from(*octets).into())
+                }
+                6 => {
+                    let (octets, after) = rest.split_first_chunk::<16>()?;
+                    *rest = after;
+                    Some(Ipv6Addr::from(*octets).into())
+                }
+                _ => None,
+            }
+        };
+        let address = ip(&mut rest)?;
+        let most = MAX_REPORTED_CLIENTS.div_ceil(per_page(address));
+        if page >= pages || usize::from(pages) > most || bytes.len() > limits::MAX_USER_MESSAGE_LEN {
+            return None;
+        }
+        let mut clients = Vec::with_capacity(rest.len() / (address_len(address) + 4));
+        while !rest.is_empty() {
+            let client = ip(&mut rest)?;
+            let (&[a, b, c, d], after) = rest.split_first_chunk::<4>()?;
+            rest = after;
+            let (port, to) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
+            clients.push(TcpClient { ip: client, port, server_port: to });
+        }
+        Some(Self { address, generation: number(4), version: number(8), page, pages, clients })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn clients(prefix: &str, count: usize) -> Vec<TcpClient> {
+        let ip = prefix.parse().unwrap();
+        (0..count).map(|n| TcpClient { ip, port: u16::try_from(n + 1).unwrap(), server_port: 443 }).collect()
+    }
+
+    #[test]
+    fn a_page_byte_by_byte() {
+        let address = "192.0.2.1".parse().unwrap();
+        let one = [TcpClient { ip: "198.51.100.7".parse().unwrap(), port: 49_152, server_port: 80 }];
+        let bytes = encode_pages(address, 0x0102_0304, 9, &one);
+        #[rustfmt::skip]
+        let expected = vec![
+            1, 4, 0, 1, 1, 2, 3, 4, 0, 0, 0, 9, 192, 0, 2, 1,
+            198, 51, 100, 7, 0xc0, 0, 0, 80,
+        ];
+        assert_eq!(bytes, [expected]);
+    }
+
+    #[test]
+    fn lists_of_any_length_come_back_in_pages_that_fit() {
+        for (address, client) in [("192.0.2.1", "198.51.100.7"), ("2001:db8::1", "2001:db8::7")] {
+            let address = address.parse().unwrap();
+            for count in [0, 1, 48, 49, 123, 124, MAX_REPORTED_CLIENTS, MAX_REPORTED_CLIENTS + 5] {
+                let all = clients(client, count);
+                let told = encode_pages(address, 1, 2, &all);
+                assert!(
+                    told.iter().all(|bytes| bytes.len() <= limits::MAX_USER_MESSAGE_LEN),
+                    "{address} {count}"
+                );
+                let read: Vec<_> = told.iter().map(|bytes| ClientPage::decode(bytes).unwrap()).collect();
+                assert!(read.iter().all(|page| page.address == address && page.pages as usize == read.len()));
+                let back: Vec<_> = read.into_iter().flat_map(|page| page.clients).collect();
+                assert_eq!(back, all[..count.min(MAX_REPORTED_CLIENTS)], "{address} {count}");
+            }
+            // Clients of the other family are left out.
+            let other = if client.contains(':') { "198.51.100.7" } else { "2001:db8::7" };
+            let told = encode_pages(address, 1, 2, &clients(other, 3));
+            assert_eq!(ClientPage::decode(&told[0]).unwrap().clients, []);
+        }
+    }
+
+    #[test]
+    fn what_is_no_page_is_refused() {
+        let good = encode_pages("192.0.2.1".parse().unwrap(), 1, 2, &clients("198.51.100.7", 2)).remove(0);
+        assert!(ClientPage::decode(&good).is_some());
+        // Skips lengths that end exactly after an entry.
+        for length in (0..good.len()).filter(|length| *length < 16 || length % 8 != 0) {
+            assert_eq!(ClientPage::decode(&good[..length]), None, "{length}");
+        }
+        for (at, value) in [(0, 2), (0, 0), (1, 5), (1, 0), (2, 1), (3, 0), (3, 200)] {
+            let mut bad = good.clone();
+            bad[at] = value;
+            assert_eq!(ClientPage::decode(&bad), None, "{at} {value}");
+        }
+        let mut long = good;
+        long.extend([0; limits::MAX_USER_MESSAGE_LEN]);
+        assert_eq!(ClientPage::decode(&long), None);
+    }
+}

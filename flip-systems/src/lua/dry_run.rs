@@ -1,0 +1,89 @@
+//! Determines the form of a script without running a hook: its chunk runs in an isolated state in
+//! which the functions of flip have no effect. A chunk that only defines functions returns them.
+//! The body of a hook fails at its first action, or returns no table.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::time::{Duration, Instant};
+
+use mlua::thread::ThreadStatus;
+use mlua::{Function, MultiValue, StdLib, Value};
+
+use super::api::ApiContext;
+use super::engine::{EngineContext, EngineSetup};
+use super::host::{Log, ScriptLogLine};
+use super::limits::ScriptLimits;
+use super::meter::Meter;
+use super::script::Form;
+
+/// The limits for a chunk that defines its functions.
+const MAX_STEPS: u64 = 100_000;
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(1);
+
+struct NullLog;
+
+impl Log for NullLog {
+    fn line(&self, _: &ScriptLogLine<'_>) {}
+}
+
+/// Returns the form, and whether the chunk ended without an action and without a value.
+pub(super) fn detect_form(bytecode: &[u8], file: &str, libraries: StdLib) -> (Form, bool) {
+    match run_chunk(bytecode, file, libraries) {
+        Some(ChunkResult::Functions(names)) => (Form::Functions(names), false),
+        Some(ChunkResult::Nothing) => (Form::Body, true),
+        None => (Form::Body, false),
+    }
+}
+
+/// The end of a chunk that had no effect.
+enum ChunkResult {
+    Nothing,
+    /// It returned a table with functions of these names.
+    Functions(Vec<String>),
+}
+
+fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<ChunkResult> {
+    let setup =
+        EngineSetup { log: Arc::new(NullLog), limits: ScriptLimits::default(), ..EngineSetup::new("") };
+    let shared = Arc::new(EngineContext::new(&setup).ok()?);
+    let context = Arc::new(ApiContext {
+        meter: Arc::new(Meter::new(MAX_STEPS, false)),
+        shared: Arc::clone(&shared),
+        file: file.to_owned(),
+        system: String::new(),
+        item: String::new(),
+        logged_lines: AtomicU32::new(0),
+        is_dry_run: true,
+        plugin: None,
+    });
+    let sandbox = shared.sandbox(libraries, &context).ok()?;
+    let chunk = sandbox.load_bytes(bytecode, file).ok()?;
+    let thread = sandbox.lua.create_thread(chunk).ok()?;
+    sandbox.meter.start(DRY_RUN_TIMEOUT);
+    let end = Instant::now() + DRY_RUN_TIMEOUT;
+    let mut given = thread.resume::<MultiValue>(("", sandbox.lua.create_table().ok()?)).ok()?;
+    while thread.status() == ThreadStatus::Resumable
+        && sandbox.meter.stop_reason().is_none()
+        && Instant::now() < end
+    {
+        given = thread.resume::<MultiValue>(()).ok()?;
+    }
+    if thread.status() != ThreadStatus::Finished {
+        return None;
+    }
+    let table = match given.front() {
+        None | Some(Value::Nil) => return Some(ChunkResult::Nothing),
+        Some(Value::Table(table)) => table,
+        Some(_) => return None,
+    };
+    sandbox.meter.finish();
+    let mut names = Vec::new();
+    for pair in table.pairs::<Value, Function>().take(100) {
+        // Entries that are not functions are ignored.
+        if let Ok((Value::String(name), _)) = pair {
+            names.push(name.to_string_lossy());
+        }
+    }
+    names.sort();
+    Some(ChunkResult::Functions(names))
+}

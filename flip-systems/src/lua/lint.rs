@@ -1,0 +1,103 @@
+//! Slips that the text of a script shows, with their remedies.
+
+use std::collections::BTreeMap;
+
+use super::engine::ScriptHook;
+
+/// Functions that other programs with Lua have, and what a script of flip uses instead.
+const UNAVAILABLE_FUNCTIONS: [(&str, &str); 7] = [
+    ("os.execute", "use flip.exec"),
+    ("io.popen", "use flip.exec"),
+    ("io.open", "use flip.read, or a program to write"),
+    ("os.getenv", "use flip.env"),
+    ("os.exit", "return false and a reason"),
+    ("require", "copy what you need into the script, or set `\"unsafe_lua\": true`"),
+    ("dofile", "copy what you need into the script"),
+];
+
+/// Returns the remedy for each line that names a function which scripts do not have.
+pub(super) fn hints_by_line(text: &str) -> BTreeMap<usize, String> {
+    let remedy = |line: &str| {
+        let (name, instead) =
+            UNAVAILABLE_FUNCTIONS.iter().find(|(name, _)| word_matches(line, name).next().is_some())?;
+        Some(format!("scripts have no `{name}`: {instead}"))
+    };
+    code_lines(text).zip(1..).filter_map(|(line, number)| Some((number, remedy(line)?))).collect()
+}
+
+/// Returns the hook for which a script has a function that nobody calls. If such a script returns
+/// nothing, its author has forgotten to return the function.
+pub(super) fn unused_hook(text: &str) -> Option<&'static str> {
+    let hooks = [
+        ScriptHook::Alive,
+        ScriptHook::Down,
+        ScriptHook::Check,
+        ScriptHook::Observe,
+        ScriptHook::Announce,
+        ScriptHook::Post,
+    ];
+    hooks.map(ScriptHook::name).into_iter().find(|name| {
+        let mut is_defined = false;
+        for (before, after) in code_lines(text).flat_map(|line| word_matches(line, name)) {
+            // Of `function M.alive`, only `function` stays.
+            let before =
+                before.trim_end_matches(|c: char| is_identifier_char(c) || ".:".contains(c)).trim_end();
+            let is_value = after.trim_start().strip_prefix('=').is_some_and(|rest| !rest.starts_with('='));
+            if before.ends_with("function") || is_value && after.contains("function") {
+                is_defined = true;
+            } else {
+                return false;
+            }
+        }
+        is_defined
+    })
+}
+
+/// Returns the lines without their comments.
+fn code_lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(|line| line.split("--").next().unwrap_or_default())
+}
+
+/// Returns what stands before and after each place of a whole word.
+fn word_matches<'t>(line: &'t str, word: &str) -> impl Iterator<Item = (&'t str, &'t str)> {
+    let places = line.match_indices(word).map(move |(at, found)| (&line[..at], &line[at + found.len()..]));
+    let places: Vec<_> = places.collect();
+    places.into_iter().filter(|(before, after)| {
+        !before.ends_with(is_identifier_char) && !after.starts_with(is_identifier_char)
+    })
+}
+
+fn is_identifier_char(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_function_that_nobody_calls_was_to_be_returned() {
+        for (text, expected) in [
+            ("function alive(item) end\nfunction down(item) end", Some("alive")),
+            ("local M = {}\nfunction M.down() end", Some("down")),
+            ("local M = {}\nM.check = function() end", Some("check")),
+            ("-- alive(item) brings it up\nlocal function alive() end", Some("alive")),
+            ("local function alive() end\nif flip.action == 'alive' then alive() end", None),
+            ("local function alive() end\nreturn pcall(alive)", None),
+            ("local function start() end\nif flip.action == 'alive' then start() end", None),
+            ("local alive = 5 == 5", None),
+            ("", None),
+        ] {
+            assert_eq!(unused_hook(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn lines_have_the_remedy_for_what_scripts_lack() {
+        let found = hints_by_line("local a = required\nos.execute('x')\n-- io.open\nlocal c = require 'c'\n");
+        let found: Vec<_> = found.iter().map(|(line, remedy)| format!("{line}: {remedy}")).collect();
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert_eq!(found[0], "2: scripts have no `os.execute`: use flip.exec");
+        assert!(found[1].starts_with("4: scripts have no `require`: "), "{found:?}");
+    }
+}

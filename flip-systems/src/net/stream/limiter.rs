@@ -1,0 +1,171 @@
+//! Limits on the number of connections, in total and per source.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// How many frames are read and answered at a time, from any source.
+pub(super) const SHARED_SLOTS: usize = 8;
+/// Additional slots of this kind for addresses of members.
+pub(super) const MEMBER_SLOTS: usize = 8;
+/// Connections from one address at a time. An address that several servers share gets this many for
+/// each.
+pub(super) const MAX_CONNECTIONS_PER_ADDRESS: usize = 4;
+/// Connections of members at a time, and equally many of strangers. One that waits for a slot costs
+/// only a socket.
+const MAX_CONNECTIONS_PER_CLASS: usize = 128;
+
+/// Keeps account of the open connections.
+pub(super) struct ConnectionLimiter {
+    counts: Mutex<ConnectionCounts>,
+    shared_slots: Semaphore,
+    member_slots: Semaphore,
+}
+
+#[derive(Default)]
+struct ConnectionCounts {
+    by_source: HashMap<IpAddr, usize>,
+    members: usize,
+    non_members: usize,
+}
+
+impl ConnectionCounts {
+    const fn count_mut(&mut self, member: bool) -> &mut usize {
+        if member { &mut self.members } else { &mut self.non_members }
+    }
+}
+
+impl Default for ConnectionLimiter {
+    fn default() -> Self {
+        Self {
+            counts: Mutex::default(),
+            shared_slots: Semaphore::new(SHARED_SLOTS),
+            member_slots: Semaphore::new(MEMBER_SLOTS),
+        }
+    }
+}
+
+impl ConnectionLimiter {
+    /// Admits a connection from an address that `servers` servers of the config have; `None` if
+    /// there is no room.
+    pub(super) fn admit(self: &Arc<Self>, from: IpAddr, servers: usize) -> Option<ConnectionPermit> {
+        let member = servers > 0;
+        let source = if member { from } else { source_prefix(from) };
+        let mut inside = self.counts();
+        let here = inside.by_source.get(&source).copied().unwrap_or(0);
+        if here >= MAX_CONNECTIONS_PER_ADDRESS * servers.max(1)
+            || *inside.count_mut(member) >= MAX_CONNECTIONS_PER_CLASS
+        {
+            return None;
+        }
+        inside.by_source.insert(source, here + 1);
+        *inside.count_mut(member) += 1;
+        Some(ConnectionPermit { limiter: Arc::clone(self), source, member })
+    }
+
+    fn counts(&self) -> MutexGuard<'_, ConnectionCounts> {
+        // Nothing panics between two changes that belong together.
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the unit in which sources are counted: a host with IPv6 usually controls its whole /64.
+fn source_prefix(from: IpAddr) -> IpAddr {
+    match from {
+        IpAddr::V4(_) => from,
+        IpAddr::V6(address) => IpAddr::V6((address.to_bits() & !u128::from(u64::MAX)).into()),
+    }
+}
+
+/// The place of a connection; dropping it frees the place.
+pub(super) struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
+    source: IpAddr,
+    member: bool,
+}
+
+impl ConnectionPermit {
+    /// Waits until the frame may be read.
+    pub(super) async fn acquire_slot(&self) -> SemaphorePermit<'_> {
+        let slot = tokio::select! {
+            biased;
+            slot = self.limiter.member_slots.acquire(), if self.member => slot,
+            slot = self.limiter.shared_slots.acquire() => slot,
+        };
+        slot.expect("nobody closes the semaphores")
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let mut inside = self.limiter.counts();
+        *inside.count_mut(self.member) -= 1;
+        if let Some(here) = inside.by_source.get_mut(&self.source) {
+            *here -= 1;
+            if *here == 0 {
+                inside.by_source.remove(&self.source);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().expect("an address")
+    }
+
+    #[test]
+    fn nobody_takes_the_places_of_others() {
+        let door = Arc::new(ConnectionLimiter::default());
+        let enter = |from: &str, servers, count: usize| -> Vec<_> {
+            (0..count).map_while(|_| door.admit(ip(from), servers)).collect()
+        };
+        let one = enter("192.0.2.1", 0, 100);
+        assert_eq!(one.len(), MAX_CONNECTIONS_PER_ADDRESS);
+        assert_eq!(enter("192.0.2.2", 0, 100).len(), MAX_CONNECTIONS_PER_ADDRESS, "another address");
+        assert_eq!(
+            enter("192.0.2.3", 3, 100).len(),
+            3 * MAX_CONNECTIONS_PER_ADDRESS,
+            "three servers on one host"
+        );
+        let network = enter("2001:db8::1", 0, 1);
+        assert_eq!(
+            enter("2001:db8::ffff:1", 0, 100).len(),
+            MAX_CONNECTIONS_PER_ADDRESS - 1,
+            "the same network"
+        );
+        assert_eq!(enter("2001:db8:0:1::1", 0, 100).len(), MAX_CONNECTIONS_PER_ADDRESS, "another network");
+        drop((one, network));
+        assert_eq!(enter("192.0.2.1", 0, 100).len(), MAX_CONNECTIONS_PER_ADDRESS, "they are free again");
+
+        let horde: Vec<_> = (0..100).flat_map(|n| enter(&format!("198.51.100.{n}"), 0, 100)).collect();
+        assert_eq!(horde.len(), MAX_CONNECTIONS_PER_CLASS);
+        assert!(door.admit(ip("192.0.2.1"), 0).is_none());
+        assert!(door.admit(ip("192.0.2.1"), 1).is_some(), "members have places of their own");
+        drop(horde);
+        let inside = door.counts();
+        assert_eq!((inside.by_source.len(), inside.members, inside.non_members), (0, 0, 0));
+    }
+
+    #[tokio::test]
+    async fn members_have_slots_of_their_own() {
+        let door = Arc::new(ConnectionLimiter::default());
+        let [stranger, member] = [0, 1].map(|servers| door.admit(ip("192.0.2.1"), servers).expect("a place"));
+        let mut slots = Vec::new();
+        for _ in 0..SHARED_SLOTS {
+            slots.push(stranger.acquire_slot().await);
+        }
+        let late = tokio::time::timeout(std::time::Duration::ZERO, stranger.acquire_slot()).await;
+        assert!(late.is_err(), "strangers took more than is open to all");
+        for _ in 0..MEMBER_SLOTS {
+            slots.push(member.acquire_slot().await);
+        }
+        drop(slots.remove(0));
+        slots.push(member.acquire_slot().await);
+    }
+}

@@ -1,0 +1,105 @@
+//! The outputs of programs that a script has left in the background.
+//!
+//! Such a program still writes into the pipe that its script had. Without a reader, the kernel ends
+//! it at its next line. So this process reads on until the last writer is gone, and leaves that to
+//! a `cat` when it ends itself.
+
+use std::process::{Command, Stdio};
+
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::sync::Semaphore;
+
+/// How many of these pipes are read at once.
+const MAX_BACKGROUND_PIPES: usize = 256;
+static PIPE_PERMITS: Semaphore = Semaphore::const_new(MAX_BACKGROUND_PIPES);
+
+/// Reads a pipe to its end in the background, and forgets what comes. Needs a runtime.
+pub(crate) fn drain_in_background<P>(pipe: Option<P>)
+where
+    P: AsyncRead + TryInto<Stdio> + Send + Unpin + 'static,
+{
+    let Some(pipe) = pipe else { return };
+    let Ok(place) = PIPE_PERMITS.try_acquire() else {
+        tracing::warn!(
+            "{MAX_BACKGROUND_PIPES} programs run in the background of scripts and checks: the outputs of another one are closed, which \
+             ends it at its next line"
+        );
+        return;
+    };
+    let mut left = BackgroundPipe(Some(pipe));
+    tokio::spawn(async move {
+        left.drain().await;
+        drop(place);
+    });
+}
+
+/// A pipe that may still have writers.
+struct BackgroundPipe<P: AsyncRead + TryInto<Stdio>>(Option<P>);
+
+impl<P: AsyncRead + TryInto<Stdio> + Unpin> BackgroundPipe<P> {
+    async fn drain(&mut self) {
+        let mut buffer = [0; 4096];
+        while let Some(pipe) = &mut self.0 {
+            if !matches!(pipe.read(&mut buffer).await, Ok(1..)) {
+                self.0 = None;
+            }
+        }
+    }
+}
+
+impl<P: AsyncRead + TryInto<Stdio>> Drop for BackgroundPipe<P> {
+    /// Runs only if the pipe has not ended, because the runtime has.
+    fn drop(&mut self) {
+        if let Some(Ok(pipe)) = self.0.take().map(TryInto::try_into) {
+            // Without it, the programs end at their next line, as if they had never been left.
+            let _ = Command::new("cat").stdin(pipe).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+    use std::path::Path;
+    use std::time::{Duration, Instant};
+
+    use crate::process::external;
+
+    /// Starts a program that waits for the file `go`, writes a line to standard error, and then
+    /// makes the file `lives`.
+    fn leave(dir: &Path) -> tokio::runtime::Runtime {
+        let script = dir.join("up.sh");
+        let text = "#!/bin/sh\ncd \"$1\" || exit 1\n\
+                    (until [ -e go ]; do sleep 0.01; done; echo request >&2; touch lives) &\n";
+        std::fs::write(&script, text).unwrap();
+        std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let args = [dir.display().to_string()];
+        let run = external::run(script.to_str().unwrap(), &args, &[], "");
+        runtime.block_on(run).expect("it has ended well");
+        runtime
+    }
+
+    fn lives(dir: &Path, runtime: Option<&tokio::runtime::Runtime>) -> bool {
+        std::fs::write(dir.join("go"), "").unwrap();
+        let end = Instant::now() + Duration::from_secs(10);
+        while !dir.join("lives").exists() && Instant::now() < end {
+            let pause = Duration::from_millis(5);
+            match runtime {
+                Some(runtime) => runtime.block_on(async { tokio::time::sleep(pause).await }),
+                None => std::thread::sleep(pause),
+            }
+        }
+        dir.join("lives").exists()
+    }
+
+    #[test]
+    fn a_program_in_the_background_may_write_on() {
+        let dir = tempfile::tempdir().unwrap();
+        let runtime = leave(dir.path());
+        assert!(lives(dir.path(), Some(&runtime)), "while flip runs");
+        let dir = tempfile::tempdir().unwrap();
+        drop(leave(dir.path()));
+        assert!(lives(dir.path(), None), "after flip has ended");
+    }
+}

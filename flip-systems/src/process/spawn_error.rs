@@ -1,0 +1,76 @@
+//! Explains why a program does not start.
+
+use std::io::{self, Read};
+use std::path::Path;
+
+use crate::linux::errno::describe_os_error;
+
+/// How much of a file the kernel reads to find out how to run it (BINPRM_BUF_SIZE).
+const BINPRM_BUF_SIZE: u64 = 256;
+
+/// Returns the problem with the beginning of a program, and its remedy; `None` if there is no
+/// problem or the file cannot be read.
+#[must_use]
+pub fn diagnose(path: &Path) -> Option<String> {
+    let mut head = Vec::new();
+    std::fs::File::open(path).ok()?.take(BINPRM_BUF_SIZE).read_to_end(&mut head).ok()?;
+    check_shebang(&head, path, &|interpreter| Path::new(interpreter).exists())
+}
+
+/// Returns the message for a program that could not be started.
+pub(crate) fn describe_spawn_error(command: &str, error: &io::Error) -> String {
+    match diagnose(Path::new(command)) {
+        Some(why) => format!("cannot run {command}: {why}"),
+        None => format!("cannot run {command}: {}", describe_os_error(error)),
+    }
+}
+
+fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Option<String> {
+    let path = path.display();
+    let Some(rest) = head.strip_prefix(b"#!") else {
+        // A file with a zero byte is not a script, and the kernel supports several binary formats.
+        return (!head.contains(&0)).then(|| {
+            "it has no first line that names its interpreter; begin it with #!/bin/sh or another one"
+                .to_owned()
+        });
+    };
+    let line = rest.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    if line.ends_with(b"\r") {
+        return Some(format!(
+            "it has Windows line ends, so its interpreter is not found; run: sed -i 's/\\r$//' {path}"
+        ));
+    }
+    let interpreter = String::from_utf8_lossy(line);
+    let interpreter = interpreter.split_whitespace().next().unwrap_or_default();
+    (!exists(interpreter)).then(|| {
+        format!("its first line names the interpreter \"{interpreter}\", which is not on this host; install or correct it")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_beginning_of_a_program_says_whether_it_can_run() {
+        let table: [(&[u8], Option<&str>); 8] = [
+            (b"#!/bin/sh\nexit 0\n", None),
+            (b"#! /bin/sh -e\nexit 0\n", None),
+            (b"\x7fELF\x02\x01\x01\0\0", None),
+            (b"#!/bin/sh\r\nexit 0\r\n", Some("Windows line ends")),
+            (b"#!/bin/sh\r\n", Some("sed -i 's/\\r$//' /x")),
+            (b"exit 0\n", Some("begin it with #!/bin/sh")),
+            (b"", Some("no first line")),
+            (b"#!/usr/bin/pyhton\n", Some("interpreter \"/usr/bin/pyhton\"")),
+        ];
+        for (head, expected) in table {
+            let found = check_shebang(head, Path::new("/x"), &|interpreter| interpreter == "/bin/sh");
+            match expected {
+                None => assert_eq!(found, None, "{head:?}"),
+                Some(part) => {
+                    assert!(found.as_ref().is_some_and(|text| text.contains(part)), "{head:?}: {found:?}")
+                }
+            }
+        }
+    }
+}

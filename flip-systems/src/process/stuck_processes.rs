@@ -1,0 +1,81 @@
+//! Programs that were killed and have not ended. A process that waits for a disk or a network file
+//! system dies only when that answers, and on a busy host, the others take a while too. Until then,
+//! the same program is not started again: each run would leave one more such process.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process_group};
+
+/// The process groups of such programs, by what was run.
+static STUCK_GROUPS: Mutex<BTreeMap<String, Pid>> = Mutex::new(BTreeMap::new());
+
+/// Notes a process group that was killed.
+pub(crate) fn record(what: String, group: Pid) {
+    STUCK_GROUPS.lock().unwrap_or_else(PoisonError::into_inner).insert(what, group);
+}
+
+/// Returns the process group of the last run of `what`, if it was killed and has not ended.
+pub(crate) fn surviving_group(what: &str) -> Option<Pid> {
+    let mut unkilled = STUCK_GROUPS.lock().unwrap_or_else(PoisonError::into_inner);
+    let group = *unkilled.get(what)?;
+    if test_kill_process_group(group) == Err(Errno::SRCH) {
+        unkilled.remove(what);
+        return None;
+    }
+    Some(group)
+}
+
+/// Returns whether a process of this group waits for a disk or a network file system. If not, a
+/// killed one needs only the processor to end. Reads about all processes of the host, so do not
+/// call it on the thread of a loop.
+pub(crate) fn is_in_disk_sleep(group: Pid) -> bool {
+    let Ok(processes) = std::fs::read_dir("/proc") else { return false };
+    let stats = processes.flatten().filter_map(|process| std::fs::read(process.path().join("stat")).ok());
+    let mut found = stats.filter_map(|stat| parse_state_and_pgid(&String::from_utf8_lossy(&stat)));
+    found.any(|found| found == ('D', group.as_raw_nonzero().get()))
+}
+
+/// Reads the state of a process and its group from /proc/PID/stat. The name before them may contain
+/// anything.
+fn parse_state_and_pgid(stat: &str) -> Option<(char, i32)> {
+    let mut rest = stat.rsplit_once(')')?.1.split_whitespace();
+    Some((rest.next()?.chars().next()?, rest.nth(1)?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::CommandExt as _;
+    use std::process::Command;
+
+    use super::*;
+    use crate::process::group::ProcessGroup;
+
+    #[test]
+    fn what_cannot_be_killed_is_not_started_again() {
+        let mut child = Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
+        let group = Pid::from_child(&child);
+        record("a".to_owned(), group);
+        assert_eq!(surviving_group("a"), Some(group));
+        assert!(!is_in_disk_sleep(group), "it sleeps");
+        assert_eq!(surviving_group("b"), None, "another program");
+        let mut ended = ProcessGroup::led_by(group).with_key("b".to_owned());
+        ended.mark_reaped();
+        drop(ended);
+        assert_eq!(surviving_group("b"), None, "it ended by itself");
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(surviving_group("a"), None);
+    }
+
+    #[test]
+    fn the_state_follows_the_name() {
+        assert_eq!(parse_state_and_pgid("7 (a) R (b) D 1 42 42 0 -1"), Some(('D', 42)));
+        assert_eq!(parse_state_and_pgid("7 (sh) R 1 7 7 0 -1"), Some(('R', 7)));
+        assert_eq!(parse_state_and_pgid(""), None);
+        let own = std::fs::read_to_string("/proc/self/stat").unwrap();
+        let group = rustix::process::getpgrp().as_raw_nonzero().get();
+        assert_eq!(parse_state_and_pgid(&own).unwrap().1, group);
+    }
+}

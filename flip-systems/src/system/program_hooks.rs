@@ -1,0 +1,105 @@
+//! Programs as a system of the config: one brings an item up, another takes it down.
+//!
+//! Both get the same facts in three ways, so that any shell script can use them: as their last
+//! arguments (the item and its settings), in the environment, and as a JSON object on standard
+//! input.
+
+use std::future::ready;
+
+use flip_core::CheckFault;
+use flip_core::config::{Executable, HookPrograms, Item, System as Spec};
+use flip_core::event::Reason;
+use serde_json::{Map, Value, json};
+
+use crate::process::external;
+use crate::system::{Context, HookFuture, ObserveFuture, System};
+
+/// A system whose hooks are programs.
+pub(crate) struct ProgramSystem {
+    programs: HookPrograms,
+    node: String,
+    system: Spec,
+}
+
+impl ProgramSystem {
+    pub(crate) fn new(programs: HookPrograms, node: &str, system: &Spec) -> Self {
+        Self { programs, node: node.to_owned(), system: system.clone() }
+    }
+
+    fn run_hook(
+        &self,
+        action: &'static str,
+        program: &Executable,
+        item: usize,
+        context: &Context,
+    ) -> HookFuture {
+        let Some(item) = self.system.items.get(item) else {
+            return Box::pin(ready(Err(format!("no item {item}"))));
+        };
+        let (reason, timeout) = (reason(context.reason), context.timeout.as_millis().to_string());
+        let config = merged_settings(&self.system.config, item);
+        let input = json!({
+            "action": action, "item": item.name, "config": config,
+            "system": self.system.name, "node": self.node, "reason": reason,
+        });
+        let config = Value::Object(config).to_string();
+        let mut environment = item_environment(&self.node, &self.system.name, &item.name);
+        environment.extend([
+            ("FLIP_ACTION", action.to_owned()),
+            ("FLIP_CONFIG", config.clone()),
+            ("FLIP_REASON", reason.to_owned()),
+            ("FLIP_TIMEOUT", timeout),
+        ]);
+        let mut args = program.args.clone();
+        args.extend([item.name.clone(), config]);
+        let (path, input) = (program.path.clone(), input.to_string());
+        Box::pin(async move {
+            if let Some(said) =
+                external::run(&path, &args, &environment, &input).await.map_err(CheckFault::text)?
+            {
+                tracing::info!(program = path, said, "a hook succeeded, and wrote to standard error");
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Returns the reason for a hook as scripts and programs see it. These are the words of records,
+/// except for three older ones that scripts already use.
+#[must_use]
+pub fn reason(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Home => "start",
+        Reason::Failover => "member_down",
+        Reason::Leave => "member_left",
+        reason => reason.name(),
+    }
+}
+
+/// Returns the variables that name an item.
+pub(crate) fn item_environment(node: &str, system: &str, item: &str) -> Vec<(&'static str, String)> {
+    vec![("FLIP_NODE", node.to_owned()), ("FLIP_SYSTEM", system.to_owned()), ("FLIP_ITEM", item.to_owned())]
+}
+
+/// Returns the settings of a system, overridden by those of an item.
+fn merged_settings(config: &Map<String, Value>, item: &Item) -> Map<String, Value> {
+    let own = item.own.iter().flatten().filter(|(key, _)| *key != "name" && *key != "isolated");
+    let mut settings = config.clone();
+    settings.extend(own.map(|(key, value)| (key.clone(), value.clone())));
+    settings
+}
+
+impl System for ProgramSystem {
+    fn alive(&self, item: usize, context: &Context) -> HookFuture {
+        self.run_hook("alive", &self.programs.alive, item, context)
+    }
+
+    fn down(&self, item: usize, context: &Context) -> HookFuture {
+        self.run_hook("down", &self.programs.down, item, context)
+    }
+
+    /// Returns nothing, because only the programs know.
+    fn observe(&self) -> ObserveFuture {
+        Box::pin(ready(Ok(Vec::new())))
+    }
+}

@@ -13,6 +13,7 @@ mod process;
 mod scratch;
 mod tap;
 
+use std::ffi::OsStr;
 use std::fs;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
@@ -95,7 +96,7 @@ impl Lab {
     ///
     /// # Errors
     /// When there is no such host.
-    pub fn command(&self, who: Who, program: &str) -> anyhow::Result<Command> {
+    pub fn command(&self, who: Who, program: impl AsRef<OsStr>) -> anyhow::Result<Command> {
         let namespace = self.0.wiring.of(who)?.descriptor()?;
         let mut command = Command::new(program);
         command.process_group(0);

@@ -28,3 +28,31 @@ pub fn command_or_skip(test: &str, command: &str, version: &str, package: &str) 
     asked.is_ok()
         || skip(test, &format!("needs {command}: apt-get install --no-install-recommends {package}"))
 }
+
+/// Returns the name of the running test, which is that of its thread.
+fn test_name() -> String {
+    std::thread::current().name().unwrap_or("a test").to_owned()
+}
+
+/// Like [`skip`], for the running test.
+pub fn skip_test(needs: &str) {
+    let _ = missing(needs);
+}
+
+/// Like [`skip_test`], as the last term of a condition: returns `false`.
+#[must_use]
+pub fn missing(needs: &str) -> bool {
+    skip(&test_name(), needs)
+}
+
+/// Returns whether this is root. If not, the running test is skipped.
+#[must_use]
+pub fn root() -> bool {
+    crate::lab::root_or_skip(&test_name())
+}
+
+/// Returns whether a command is installed. If not, the running test is skipped.
+#[must_use]
+pub fn command(command: &str, version: &str, package: &str) -> bool {
+    command_or_skip(&test_name(), command, version, package)
+}

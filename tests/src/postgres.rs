@@ -42,10 +42,10 @@ pub fn programs() -> Option<PathBuf> {
 /// # Panics
 /// Without them if FLIP_REQUIRE_ROOT=1, as for everything that scripts/test installs.
 #[must_use]
-pub fn postgres_or_skip(test: &str) -> bool {
+pub fn postgres_or_skip() -> bool {
     let missing =
         "needs PostgreSQL and pgbouncer: apt-get install --no-install-recommends postgresql pgbouncer";
-    programs().is_some() && Path::new("/usr/sbin/pgbouncer").exists() || crate::needs::skip(test, missing)
+    programs().is_some() && Path::new("/usr/sbin/pgbouncer").exists() || crate::needs::missing(missing)
 }
 
 /// The server of one host. Dropping it kills it and removes its data.

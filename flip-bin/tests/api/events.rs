@@ -4,8 +4,8 @@ use std::io::{BufRead, BufReader, Write};
 
 use serde_json::Value;
 
-use super::http::by_socket;
 use super::*;
+use crate::support::http::by_socket;
 
 /// A stream of events. Each has an id, a kind and data.
 struct Stream(BufReader<std::os::unix::net::UnixStream>);
@@ -109,7 +109,7 @@ fn only_so_many_streams_are_served() {
     assert_eq!(one.ask("GET", "/v1/status", None).code, 200, "others are answered");
     drop(open);
     // The server notices closed connections.
-    let end = std::time::Instant::now() + LIMIT;
+    let end = std::time::Instant::now() + TIMEOUT;
     while one.ask("GET", "/v1/events?from=0&follow=false", None).code != 200 {
         assert!(std::time::Instant::now() < end);
     }

@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use super::http::{by_socket, by_tcp, exchange, request};
 use super::*;
+use crate::support::http::{by_socket, by_tcp, exchange, request};
 
 #[test]
 fn a_body_that_is_too_large_is_refused_before_it_is_read() {

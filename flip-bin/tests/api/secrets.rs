@@ -6,10 +6,12 @@ use std::net::TcpListener;
 use std::process::Stdio;
 
 use flip_core::config::reference::{Values, sections};
-use flip_tests::lab::{Lab, Who, root_or_skip};
+use flip_tests::lab::{Lab, Who};
 use flip_tests::local::name;
+use flip_tests::needs;
 
 use super::*;
+use crate::support::flip;
 
 /// The beginning of every secret.
 const MARK: &str = "s3cr3t";
@@ -144,7 +146,7 @@ fn cluster(local: &Local) -> Value {
 
 #[test]
 fn every_key_with_a_text_has_a_secret_or_is_public() {
-    let local = Local::prepare(Path::new(env!("CARGO_BIN_EXE_flip")), 3, 1, &[], Map::new()).unwrap();
+    let local = Local::prepare(flip(), 3, 1, &[], Map::new()).unwrap();
     let config = cluster(&local).to_string().replace('_', "-");
     let mut forgotten = Vec::new();
     for place in sections() {
@@ -199,13 +201,13 @@ fn questions(document: &Value, ip: &str) -> BTreeSet<(&'static str, String, Opti
 
 #[test]
 fn no_secret_reaches_a_reader() {
-    if root_or_skip("no_secret_reaches_a_reader") {
+    if needs::root() {
         Lab::new(1).unwrap().enter(Who::Host(0), search_for_secrets).unwrap();
     }
 }
 
 fn search_for_secrets() {
-    let mut local = Local::prepare(Path::new(env!("CARGO_BIN_EXE_flip")), 3, 1, &[], Map::new()).unwrap();
+    let mut local = Local::prepare(flip(), 3, 1, &[], Map::new()).unwrap();
     let (dir, mut config) = (local.state_dir().to_owned(), cluster(&local));
     let ports = [free_port(), free_port(), free_port()];
     for (n, port) in ports.iter().enumerate() {
@@ -218,7 +220,7 @@ fn search_for_secrets() {
         secret(&dir, &format!("{n}.json"), &config.to_string());
         local.start_with(n, &dir.join(format!("{n}.json")), &["--id", &name(n)]).unwrap();
     }
-    local.until_all(3, LIMIT, |status| status.has_quorum);
+    local.until_all(3, TIMEOUT, |status| status.has_quorum);
     let mut run = local.command_about(0, &["run", "share"]).stderr(Stdio::null()).spawn().unwrap();
     let admin = |n: usize, method: &str, path: &str, body: Option<&str>| {
         exchange(by_socket(&dir.join(name(n)).join("flip.sock")), &request(method, path, &[], body))
@@ -247,7 +249,7 @@ fn search_for_secrets() {
     let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         for (n, path, text) in &shown {
             let answer = || admin(*n, "GET", path, None).body;
-            until(&format!("{text} in {path}"), 3 * LIMIT, answer, || answer().contains(text));
+            until(&format!("{text} in {path}"), TIMEOUT, answer, || answer().contains(text));
         }
     }));
     let _ = (run.kill(), run.wait());
@@ -274,10 +276,9 @@ fn search_for_secrets() {
 
 #[test]
 fn a_secret_in_a_config_that_everybody_can_read_is_a_warning_and_export_names_it() {
-    let mut local =
-        Local::prepare(Path::new(env!("CARGO_BIN_EXE_flip")), 3, 0, &["one"], Map::new()).unwrap();
+    let mut local = Local::prepare(flip(), 3, 0, &["one"], Map::new()).unwrap();
     local.start(0).unwrap();
-    local.until_all(1, LIMIT, |_| true);
+    local.until_all(1, TIMEOUT, |_| true);
     let (dir, config) = (local.state_dir(), local.config());
     let run = |words: &[&str]| {
         let out = local.command_about(0, words).arg("--config").arg(&config).output().unwrap();

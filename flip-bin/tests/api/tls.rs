@@ -1,13 +1,13 @@
 //! TLS, and certificates of clients.
 
-use std::path::Path;
 use std::process::Output;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use serde_json::json;
 
-use super::http::{by_tcp, request};
 use super::*;
+use crate::support;
+use crate::support::http::{by_tcp, request};
 
 /// Returns a certificate authority.
 fn authority() -> CertifiedIssuer<'static, KeyPair> {
@@ -89,7 +89,7 @@ fn by_tls_with_the_certificate_of_a_client() {
 
 #[test]
 fn certificates_that_do_not_fit_stop_the_start() {
-    let flip = Path::new(env!("CARGO_BIN_EXE_flip"));
+    let flip = support::flip();
     let ca = authority();
     let ((cert, _), (_, key)) = (certificate("127.0.0.1", &ca), certificate("127.0.0.1", &ca));
     let listen = format!("127.0.0.1:{}", free_port());

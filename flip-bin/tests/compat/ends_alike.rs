@@ -13,7 +13,7 @@ use flip_tests::local::KEY;
 use flip_tests::until::until_ok;
 use serde_json::{Value, json};
 
-use super::{LIMIT, flip, released};
+use super::{TIMEOUT, flip, released};
 
 /// Every intended difference: the situation, a release, and how it ends with that release. Each is
 /// also under "What you may notice" in docs/install.md.
@@ -63,14 +63,14 @@ impl Play<'_> {
         [0, 2].into_iter().for_each(|n| cluster.restart(n).unwrap());
         self.reaches("on h0", Duration::ZERO, || place(&cluster));
         cluster.restart(1).unwrap();
-        cluster.wait_all(&[0, 1, 2], LIMIT, |all| all.values().all(|status| status.live == 3)).unwrap();
+        cluster.wait_all(&[0, 1, 2], TIMEOUT, |all| all.values().all(|status| status.live == 3)).unwrap();
         cluster
     }
 
     /// Waits until `observe` has returned `outcome` for so long.
     fn reaches(&self, outcome: &str, steady: Duration, mut observe: impl FnMut() -> String) {
         let mut since = None;
-        until_ok(&format!("{} with {}", outcome, self.program.display()), LIMIT, || {
+        until_ok(&format!("{} with {}", outcome, self.program.display()), TIMEOUT, || {
             let seen = observe();
             since = (seen == outcome).then(|| since.unwrap_or_else(Instant::now));
             if since.is_some_and(|since| since.elapsed() >= steady) { Ok(()) } else { Err(seen) }
@@ -91,10 +91,10 @@ impl Play<'_> {
     /// Stops h0 until h1 has the address, and starts it again.
     fn restart_home(&self, cluster: &mut Cluster) {
         cluster.term(0).unwrap();
-        cluster.wait_exit(0, LIMIT).unwrap();
+        cluster.wait_exit(0, TIMEOUT).unwrap();
         self.reaches("on h1", Duration::ZERO, || place(cluster));
         cluster.restart(0).unwrap();
-        cluster.wait_healthy(LIMIT).unwrap();
+        cluster.wait_healthy(TIMEOUT).unwrap();
     }
 }
 
@@ -188,7 +188,7 @@ fn a_notify_program_hears_the_words_that_it_knows() {
 fn commands_move_an_address_and_end_with_the_same_codes() {
     compare("commands of an operator", "on h0", |play| {
         let cluster = play.start(json!({}), &json!({}));
-        cluster.wait_healthy(LIMIT).unwrap();
+        cluster.wait_healthy(TIMEOUT).unwrap();
         for (line, code, then) in [
             ("why 192.0.2.1", 1, "on h0"),
             ("status --no-such-flag", 2, "on h0"),

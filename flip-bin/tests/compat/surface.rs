@@ -9,7 +9,7 @@ use flip_tests::local::Local;
 use flip_tests::until::until;
 use serde_json::{Map, Value, json};
 
-use super::{LIMIT, flip, read};
+use super::{TIMEOUT, flip, read};
 
 const RELEASE: &str = "a547dcd";
 
@@ -115,5 +115,5 @@ fn hooks_and_plugins_still_find_all_of_the_lua_api() {
     let mut local = Local::prepare(flip(), 1, 0, &[], extra).unwrap();
     local.start(0).unwrap();
     let found = |name| local.log(0).contains(&format!("{name} found all"));
-    until("both scripts end", LIMIT, || local.log(0), || found("items_up") && found("watch"));
+    until("both scripts end", TIMEOUT, || local.log(0), || found("items_up") && found("watch"));
 }

@@ -1,0 +1,15 @@
+//! Virtual addresses in network namespaces.
+
+mod announce;
+mod arp_witness;
+mod conflicts;
+mod connections;
+mod failover;
+mod finish;
+mod kernel;
+mod lan;
+mod many;
+mod networks;
+mod on_exit;
+mod routed;
+mod vip;

@@ -1,0 +1,13 @@
+//! Servers, their catalog and their sites.
+
+mod catalog;
+mod edit;
+mod federation;
+mod flood;
+mod join;
+mod kubernetes;
+mod names;
+mod pool;
+mod reload;
+mod rest;
+mod start;

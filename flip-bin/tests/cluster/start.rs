@@ -1,0 +1,104 @@
+//! A daemon runs first and asks later: what it lacks at its start keeps it from nothing but what
+//! depends on that. Real daemons on loopback.
+
+use flip_core::status::Status;
+use flip_tests::cluster::{Cluster, ClusterSpec};
+use flip_tests::lab::Who;
+use flip_tests::local::Local;
+use flip_tests::needs;
+use flip_tests::until::{until, until_logged, until_ok};
+use serde_json::Map;
+
+use crate::support::{self, TIMEOUT};
+
+fn servers(count: usize) -> Local {
+    let mut local = Local::prepare(support::flip(), count, 0, &["x"], Map::new()).unwrap();
+    (0..count).for_each(|n| local.start(n).unwrap());
+    local.until_all(count, TIMEOUT, Status::healthy);
+    local
+}
+
+/// Returns the exit code and the output of a command for one daemon.
+fn ask(local: &Local, n: usize, words: &[&str]) -> (Option<i32>, String) {
+    let out = local.command_about(n, words).output().unwrap();
+    (out.status.code(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
+}
+
+#[test]
+fn a_slip_in_its_own_address_keeps_no_server_from_running() {
+    let mut local = servers(1);
+    let (code, said) = ask(&local, 0, &["server", "set", "a", "ip=192.0.2.7"]);
+    assert_eq!(code, Some(0), "{said}");
+    local.kill(0).unwrap();
+    local.start(0).unwrap();
+    local.until_all(1, TIMEOUT, Status::healthy);
+    until("the log names it", TIMEOUT, || local.log(0), || local.log(0).contains("192.0.2.7:"));
+}
+
+/// The host has another address since a while, and its file does not know. flip ran here before, so
+/// the kernel lets anybody bind to any address.
+#[test]
+fn a_server_says_that_its_host_does_not_have_its_address() {
+    if !needs::root() {
+        return;
+    }
+    let flip = support::flip();
+    let mut cluster = Cluster::start(ClusterSpec::new(3, 1, "fast"), flip).unwrap();
+    cluster.wait_settled(TIMEOUT).unwrap();
+    cluster.kill(0).unwrap();
+    let change = "ip address flush dev eth0 scope global && ip address add 10.77.0.77/24 dev eth0";
+    let mut sh = cluster.lab().command(Who::Host(0), "sh").unwrap();
+    assert!(sh.args(["-c", change]).status().unwrap().success());
+    cluster.restart(0).unwrap();
+    until_logged(&cluster, &[0], &["waits for its address"], TIMEOUT);
+}
+
+/// The old file still names the server, and the cluster does not. The daemon says what to do, and
+/// that is enough.
+#[test]
+fn a_server_that_was_removed_enters_when_it_is_added_again() {
+    let mut local = servers(3);
+    let (code, said) = ask(&local, 0, &["server", "remove", "c", "--force"]);
+    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(local.wait(2).unwrap().code(), Some(0), "{}", local.log(2));
+    local.start(2).unwrap();
+    let mut hint = String::new();
+    until_ok("c says what it waits for", TIMEOUT, || {
+        let (_, said) = ask(&local, 2, &["status", "--json"]);
+        let status: Status = serde_json::from_str(&said).map_err(|_| said)?;
+        hint = status.hints.concat();
+        if hint.is_empty() { Err("no hint".to_owned()) } else { Ok(()) }
+    });
+    assert!(hint.starts_with("server c was removed from the cluster"), "{hint}");
+    let (code, said) = ask(&local, 2, &["drain"]);
+    assert!(code == Some(1) && said.contains("this server is in no cluster yet"), "{said}");
+    let command = hint.split('`').nth(1).unwrap().strip_prefix("flip ").unwrap().to_owned();
+    // Voters that have just started agree to no change of the voters.
+    until_ok("c is added", TIMEOUT, || match ask(&local, 0, &command.split(' ').collect::<Vec<_>>()) {
+        (Some(0), _) => Ok(()),
+        (_, said) => Err(format!("{command}: {said}")),
+    });
+    local.until_all(2, TIMEOUT, |status| status.healthy() && status.members.len() == 3);
+    local.until_all(3, TIMEOUT, Status::healthy);
+}
+
+/// All servers but one are gone for good, and that one has restarted. What it says leads out.
+#[test]
+fn the_last_server_goes_on_alone_by_its_own_hint() {
+    for (count, expected) in [(2, "flip server remove b --force"), (3, "flip server remove b c --force")] {
+        let mut local = servers(count);
+        (0..count).for_each(|n| local.kill(n).unwrap());
+        local.start(0).unwrap();
+        until_ok("it says how to go on", TIMEOUT, || {
+            let (_, said) = ask(&local, 0, &["status", "--json"]);
+            let status: Status = serde_json::from_str(&said).map_err(|_| said)?;
+            let mut steps = status.hint_details.iter().flat_map(|hint| &hint.steps);
+            let is_said = steps.any(|step| step.command.as_deref() == Some(expected));
+            if is_said { Ok(()) } else { Err(status.hints.join("\n")) }
+        });
+        let words: Vec<_> = expected.split(' ').skip(1).collect();
+        let (code, said) = ask(&local, 0, &words);
+        assert_eq!(code, Some(0), "{said}");
+        local.until_all(1, TIMEOUT, |status| status.healthy() && status.items[0].holders.len() == 1);
+    }
+}

@@ -1,0 +1,164 @@
+//! `flip import` of the real binary. Each folder in `import/` has the files of a cluster, the
+//! config that flip makes of them and what it says. `FLIP_WRITE_IMPORTS=1` writes both anew.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use crate::support::flip;
+
+fn examples() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/import")
+}
+
+fn run(folder: &Path, args: &[&str]) -> Output {
+    Command::new(flip()).current_dir(folder).args(args).output().unwrap()
+}
+
+fn import(folder: &Path, args: &[&str]) -> (Option<i32>, String, String) {
+    let out = run(folder, &[&["import"], args].concat());
+    (out.status.code(), String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap())
+}
+
+/// Writes a file and imports it.
+fn import_bytes(name: &str, bytes: &[u8]) -> (Option<i32>, String, String) {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join(name), bytes).unwrap();
+    import(dir.path(), &[name])
+}
+
+#[test]
+fn each_example_becomes_its_config() {
+    let mut folders: Vec<_> =
+        std::fs::read_dir(examples()).unwrap().map(|entry| entry.unwrap().path()).collect();
+    folders.sort();
+    for folder in folders {
+        let files = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
+        let files =
+            files.filter(|file| file.is_file() && file.file_stem().is_some_and(|stem| stem != "expected"));
+        let mut names: Vec<_> =
+            files.map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect();
+        names.sort();
+        let (code, config, said) = import(&folder, &names.iter().map(String::as_str).collect::<Vec<_>>());
+        let said = format!("{said}exit code {}\n", code.unwrap());
+        for (name, text) in [("expected.json", config), ("expected.txt", said)] {
+            let file = folder.join(name);
+            if std::env::var_os("FLIP_WRITE_IMPORTS").is_some() {
+                std::fs::write(&file, &text).unwrap();
+            }
+            assert_eq!(text, std::fs::read_to_string(&file).unwrap_or_default(), "{}", file.display());
+            assert!(!text.contains("hidden"), "{} repeats a password", file.display());
+        }
+    }
+}
+
+#[test]
+fn the_encoding_and_the_line_ends_do_not_matter() {
+    let text = std::fs::read_to_string(examples().join("two-hosts/scripts/shop.inc")).unwrap()
+        + "vrrp_instance a { # caf\u{e9}\n interface eth0\n virtual_ipaddress {\n 10.0.0.9\n }\n}\n";
+    let expected = import_bytes("a.conf", text.as_bytes());
+    assert!(expected.1.contains("10.0.0.9"), "{expected:?}");
+    let latin_1: Vec<u8> = text.chars().map(|c| u8::try_from(c).unwrap()).collect();
+    for (what, bytes) in [
+        ("Windows", text.replace('\n', "\r\n").into_bytes()),
+        ("a byte-order mark", format!("\u{feff}{text}").into_bytes()),
+        ("tabs", text.replace(' ', "\t").into_bytes()),
+        ("Latin-1", latin_1),
+    ] {
+        assert_eq!(import_bytes("a.conf", &bytes), expected, "{what}");
+    }
+}
+
+#[test]
+fn what_is_no_config_is_refused() {
+    for (bytes, error) in [
+        (&b""[..], "error: a.conf is empty"),
+        (b"hello\n", "error: a.conf: found nothing of keepalived"),
+        (b"\0\x01", "error: cannot read a.conf: it is not a text file"),
+        (b"{ vips: [\n 1 2] }", "error: a.conf:2: found `2]`, expected `,` or `]`"),
+        (b"VirtualInterfaces {\n eth0:10.0.0.9/24\n", "error: a.conf:1: this `{` is never closed"),
+        (b"include a.conf\n", "error: a.conf:1: files include each other more than"),
+    ] {
+        let (code, config, said) = import_bytes("a.conf", bytes);
+        assert_eq!((code, config.as_str()), (Some(2), ""), "{said}");
+        assert!(said.starts_with(error), "{said}");
+    }
+    let (code, _, said) = import(&examples(), &["vippy/vippy.conf", "link/web1.env"]);
+    assert_eq!(code, Some(2));
+    assert!(said.contains("vippy/vippy.conf is of vippy and link/web1.env of LINK"), "{said}");
+}
+
+#[test]
+fn an_existing_file_is_not_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let out = dir.path().join("cluster.json");
+    let args = ["vippy.conf", "--out", out.to_str().unwrap()];
+    let folder = examples().join("vippy");
+    let (code, printed, _) = import(&folder, &args);
+    assert_eq!((code, printed.as_str()), (Some(0), ""));
+    let written = std::fs::read_to_string(&out).unwrap();
+    assert_eq!(written, import(&folder, &["vippy.conf"]).1);
+    std::fs::write(&out, "mine").unwrap();
+    let (code, _, said) = import(&folder, &args);
+    assert_eq!(code, Some(2));
+    assert!(said.contains("which must be a new file"), "{said}");
+    assert_eq!(std::fs::read_to_string(&out).unwrap(), "mine");
+}
+
+#[test]
+fn a_trial_is_one_more_line() {
+    let folder = examples().join("two-hosts");
+    let (_, plain, _) = import(&folder, &["web1.conf", "web2.conf"]);
+    let (code, trial, _) = import(&folder, &["--trial", "web1.conf", "web2.conf"]);
+    let more: Vec<_> = trial.lines().filter(|line| !plain.lines().any(|known| known == *line)).collect();
+    let more: Vec<_> = more.into_iter().map(str::trim).collect();
+    assert_eq!(more, ["// keepalived keeps the addresses until `flip trial end`.", "\"trial\": true,"]);
+    assert_eq!(code, Some(0));
+}
+
+/// With keepalived, such a script gave the address away. Under flip it would succeed for ever.
+#[test]
+fn a_check_that_stops_keepalived_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = dir.path().join("nginx.sh");
+    std::fs::write(&script, "#!/bin/sh\npidof nginx && exit\nservice keepalived stop\ndate\n").unwrap();
+    let path = script.display();
+    let text = format!(
+        "vrrp_script web {{\n script {path}\n}}\nvrrp_instance a {{\n interface eth0\n virtual_ipaddress {{\n \
+         10.0.0.9\n }}\n track_script {{\n web\n }}\n}}\n"
+    );
+    std::fs::write(dir.path().join("keepalived.conf"), text).unwrap();
+    let (code, _, said) = import(dir.path(), &["keepalived.conf"]);
+    let expected =
+        format!("note: {path}, line 3: `service keepalived stop` has no effect on flip; write `exit 1`");
+    assert!(code == Some(0) && said.contains(&expected), "{said}");
+}
+
+#[test]
+fn flip_check_accepts_the_config_once_the_addresses_are_filled_in() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, config, _) = import(&examples().join("link"), &["web1.env"]);
+    let digits = "8f3c0b6d5e1a49c7a2d4f60b9e7c1835d6a0f2b84c9e3175608bdf2a4c7e9130";
+    let config = config.replace("\"key_file\": \"/etc/flip/key\"", &format!("\"key\": \"{digits}\""));
+    std::fs::write(dir.path().join("cluster.json"), &config).unwrap();
+    let check = ["check", "--id", "web1", "--config", "cluster.json"];
+    let refused = run(dir.path(), &check);
+    let said = String::from_utf8(refused.stderr).unwrap();
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(said.contains("FILL IN the address of web1") && said.contains("servers.web1.ip"), "{said}");
+    let config = config.replace("FILL IN the address of web1", "10.0.0.1");
+    std::fs::write(dir.path().join("cluster.json"), config).unwrap();
+    let accepted = run(dir.path(), &check);
+    assert_eq!(accepted.status.code(), Some(0), "{}", String::from_utf8(accepted.stderr).unwrap());
+}
+
+/// A warning points to a line, and that is none of the file.
+#[test]
+fn warnings_of_a_translated_file_say_whose_lines_they_show() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("vippy.conf");
+    let text = r#"{"secret": "us", "vips": [[{"interface": "lo", "ip": "127.9.9.9/32"}]], "nodes": ["127.9.1", "127.9.2"]}"#;
+    std::fs::write(&file, text).unwrap();
+    let check = Command::new(flip()).args(["check", "--id", "127.9.1", "-c"]).arg(&file).output();
+    let said = String::from_utf8(check.unwrap().stderr).unwrap();
+    assert!(said.contains("vippy.conf, as `flip import` writes it:"), "{said}");
+}

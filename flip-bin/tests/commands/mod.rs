@@ -1,0 +1,10 @@
+//! The command line.
+
+mod cli;
+mod demo;
+mod import;
+mod inspect;
+mod keys;
+mod outages;
+mod top;
+mod trial;

@@ -1,0 +1,5 @@
+//! flip on a host: packages, privileges and the service manager.
+
+mod install;
+mod privileges;
+mod service;

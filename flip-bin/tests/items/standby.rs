@@ -1,0 +1,189 @@
+//! What people are told before and after a server dies, by real daemons on loopback.
+
+use std::fs;
+use std::thread;
+
+use flip_core::status::{MemberState, Status};
+use flip_tests::local::{Local, name};
+use flip_tests::until::{until, until_ok};
+use rustix::process::Signal;
+use serde_json::{Map, json};
+
+use crate::support::{TIMEOUT, flip};
+
+/// Runs a command about the first server, and returns its exit code and its output.
+fn said(local: &Local, words: &[&str]) -> (Option<i32>, String) {
+    let out = local.command_about(0, words).output().unwrap();
+    (out.status.code(), String::from_utf8(out.stdout).unwrap())
+}
+
+/// Runs a command on a server, and returns its exit code and everything that it said.
+fn said_by(local: &Local, n: usize, words: &[&str]) -> (Option<i32>, String) {
+    let out = local.command_about(n, words).output().unwrap();
+    (out.status.code(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
+}
+
+/// Waits until `flip status` ends with a code and has a text.
+fn status_says(local: &Local, code: i32, text: &str) {
+    until_ok("the status", TIMEOUT, || {
+        let said = said(local, &["status"]);
+        if said.0 == Some(code) && said.1.contains(text) { Ok(()) } else { Err(format!("{said:?}")) }
+    });
+}
+
+#[test]
+fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
+    let dir = tempfile::tempdir().unwrap();
+    let sick = |server: &str| dir.path().join(server);
+    let test = format!("test ! -e {}/$FLIP_NODE || {{ echo no disk >&2; exit 1; }}", dir.path().display());
+    let check =
+        json!({ "type": "exec", "command": "/bin/sh", "args": ["-c", test], "interval": 200, "fall": 1 });
+    let system =
+        json!({ "alive": "memory_up", "down": "memory_down", "data": ["x", "y"], "checks": [check] });
+    let cluster = json!({ "system": { "items": system } });
+    let mut local =
+        Local::prepare(flip(), 3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)])).unwrap();
+    (0..3).for_each(|n| local.start(n).unwrap());
+    local.until_all(3, TIMEOUT, Status::healthy);
+    status_says(&local, 0, "\nif one more server dies: the others take its items\n");
+
+    fs::write(sick("b"), "").unwrap();
+    fs::write(sick("c"), "").unwrap();
+    let reasons = "(b: /bin/sh ended with exit code 1: no disk; c: /bin/sh ended with exit code 1: no disk)";
+    status_says(&local, 1, &format!("\nbecause no other server could take x and y {reasons}\n"));
+    // y has come here, because its service was ill and not its server.
+    let log = local.log(0);
+    let came = log.lines().find(|line| line.contains("is active here") && line.contains("item=\"y\""));
+    assert!(came.is_some_and(|line| line.contains("cause=\"health_check\"")), "{log}");
+    let (_, status) = said(&local, &["status"]);
+    let rows: Vec<_> = status.lines().filter(|line| line.contains("failing")).collect();
+    assert_eq!(rows.len(), 2, "one line for each server with trouble:\n{status}");
+    assert!(rows.iter().all(|row| row.contains("2 items")), "{status}");
+    let (_, metrics) = said(&local, &["metrics"]);
+    assert!(metrics.contains("flip_items_exposed{by=\"trouble\"} 2"), "{metrics}");
+    // It is an event, and in the log, once it has been so for a while.
+    until_ok("the log", TIMEOUT, || {
+        let log = local.log(0);
+        let line = log.lines().find(|line| line.contains("no other server could take x and y"));
+        line.map(drop).ok_or(log.clone())
+    });
+
+    fs::remove_file(sick("b")).unwrap();
+    fs::remove_file(sick("c")).unwrap();
+    status_says(&local, 0, "the others take its items");
+    // An operator wants this, so it is no trouble.
+    for server in ["b", "c"] {
+        assert_eq!(said(&local, &["drain", server]).0, Some(0));
+    }
+    let reasons = "(b: drained until `flip undrain b`; c: drained until `flip undrain c`)";
+    status_says(
+        &local,
+        0,
+        &format!("\nif one more server dies: no other server could take x and y {reasons}\n"),
+    );
+
+    // Nobody takes over what nobody could have, so there is no word about that.
+    for server in ["a", "b", "c"] {
+        fs::write(sick(server), "").unwrap();
+    }
+    status_says(&local, 1, "\nbecause x and y are active nowhere: unhealthy on a, b and c\n\n");
+}
+
+/// Starts three servers with items that need a quorum.
+fn leased() -> Local {
+    let system = json!({
+        "alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": ["x", "y", "z"],
+    });
+    let cluster = json!({ "system": { "items": system } });
+    let mut local =
+        Local::prepare(flip(), 3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)])).unwrap();
+    (0..3).for_each(|n| local.start(n).unwrap());
+    local.until_all(3, TIMEOUT, Status::healthy);
+    local
+}
+
+fn drained(status: &Status) -> Vec<&str> {
+    status.members.iter().filter(|member| member.drained).map(|member| member.id.as_str()).collect()
+}
+
+#[test]
+fn a_drain_says_no_while_another_server_reboots() {
+    let mut local = leased();
+    local.signal(2, Signal::TERM).unwrap();
+    assert!(local.wait(2).unwrap().success());
+    local.until_all(2, TIMEOUT, |status| status.members[2].state == MemberState::Left);
+    let out = local.command_about(0, &["drain", "b"]).output().unwrap();
+    let said = String::from_utf8(out.stderr).unwrap();
+    assert_eq!(out.status.code(), Some(1), "{said}");
+    assert_eq!(said, "b may not stop now: no server would have x, y and z. Wait for c (stopped)\n");
+    local.until_all(2, TIMEOUT, |status| drained(status).is_empty());
+    local.start(2).unwrap();
+    local.until_all(3, TIMEOUT, Status::healthy);
+    assert_eq!(said_by(&local, 1, &["drain"]).0, Some(0));
+}
+
+/// All of them have the same line in their crontab.
+#[test]
+fn of_servers_that_drain_at_the_same_time_no_two_stop() {
+    let local = leased();
+    let local = &local;
+    let codes: Vec<_> = thread::scope(|scope| {
+        let drains: Vec<_> = (0..3).map(|n| scope.spawn(move || said_by(local, n, &["drain"]))).collect();
+        drains.into_iter().map(|drain| drain.join().unwrap()).collect()
+    });
+    let may_stop: Vec<_> = (0..3).filter(|n| codes[*n].0 == Some(0)).map(name).collect();
+    assert!(may_stop.len() <= 1, "{codes:?}");
+    // The others have their items again.
+    local.until_all(3, TIMEOUT, |status| status.healthy() && drained(status) == may_stop);
+}
+
+#[test]
+fn the_log_alone_explains_a_failover() {
+    let mut local = Local::prepare(flip(), 3, 0, &["x", "y", "z"], Map::new()).unwrap();
+    (0..3).for_each(|n| local.start(n).unwrap());
+    local.until_all(3, TIMEOUT, Status::healthy);
+    local.kill(2).unwrap();
+    // z was on c, and one of the others takes it.
+    until_ok("the takeover in the log", TIMEOUT, || {
+        let log = local.log(0) + &local.log(1);
+        let taken = |line: &&str| line.contains("item is active here") && line.contains("item=\"z\"");
+        let line = log.lines().find(taken).ok_or("nobody has taken z")?;
+        let time = line.split("after_ms=").nth(1).and_then(|rest| rest.split(' ').next());
+        let time: f64 = time.and_then(|time| time.parse().ok()).ok_or("no time")?;
+        assert!(time > 0.0 && time < 30_000.0, "{line}");
+        assert!(line.contains("cause=\"failover\""), "{line}");
+        Ok::<_, String>(())
+    });
+}
+
+/// The others ask their databases at once when one has become the primary.
+#[test]
+fn a_sick_former_primary_that_answers_once_gets_nothing_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name);
+    // The first answer of b lets a answer once.
+    let test = format!(
+        "cd {}; case $FLIP_NODE in a) test -e primary-a || rm once ;; \
+         b) test -e primary-b && {{ ! mkdir promoted || touch once; }} ;; *) false ;; esac",
+        dir.path().display()
+    );
+    let check =
+        json!({ "type": "exec", "command": "/bin/sh", "args": ["-c", test], "interval": 2000, "fall": 1 });
+    let system = json!({ "alive": "memory_up", "down": "memory_down", "data": ["x"], "checks": [check] });
+    let cluster = json!({ "system": { "items": system } });
+    fs::write(file("primary-a"), "").unwrap();
+    let mut local =
+        Local::prepare(flip(), 3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)])).unwrap();
+    (0..3).for_each(|n| local.start(n).unwrap());
+    local.until_all(3, TIMEOUT, |status| status.live == 3 && status.items[0].wanted == ["a"]);
+    fs::remove_file(file("primary-a")).unwrap();
+    local.until_all(3, TIMEOUT, |status| status.items[0].unhealthy_on.len() == 3);
+
+    fs::write(file("primary-b"), "").unwrap();
+    let has_answered = || file("promoted").exists() && !file("once").exists();
+    until("a has answered once", TIMEOUT, || local.log(0), has_answered);
+    local.until_all(3, TIMEOUT, |status| {
+        status.items[0].wanted == ["b"] && status.items[0].unhealthy_on == ["a", "c"]
+    });
+    assert_eq!(local.log(0).matches("item is active here").count(), 1, "{}", local.log(0));
+}

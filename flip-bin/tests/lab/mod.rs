@@ -1,0 +1,4 @@
+//! The lab itself, with real daemons.
+
+mod driver;
+mod script;

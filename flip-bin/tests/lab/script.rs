@@ -1,0 +1,24 @@
+//! The example of docs/internals/lab.md, run as it stands.
+
+use flip_tests::needs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::flip;
+
+#[test]
+fn the_example_of_the_page_runs_as_it_stands() {
+    if !needs::root() {
+        return;
+    }
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let page = std::fs::read_to_string(root.join("docs/internals/lab.md")).unwrap();
+    let (_, rest) = page.split_once("```sh\n").unwrap();
+    let (script, _) = rest.split_once("```").unwrap();
+    let mut bash = Command::new("bash");
+    bash.args(["-c", script]).current_dir(root).env("LAB_FLIP", flip());
+    let output = bash.output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(said.lines().filter(|line| line.starts_with("right")).count(), 4, "{said}");
+}

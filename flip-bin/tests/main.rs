@@ -1,0 +1,11 @@
+//! Tests of the real program: its daemons on loopback and in network namespaces, and its commands.
+
+mod addresses;
+mod api;
+mod cluster;
+mod commands;
+mod compat;
+mod host;
+mod items;
+mod lab;
+mod support;

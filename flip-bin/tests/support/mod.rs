@@ -1,0 +1,21 @@
+//! What all tests share.
+
+pub mod http;
+
+use std::path::Path;
+use std::time::Duration;
+
+/// The path of the program under test.
+pub const FLIP: &str = env!("CARGO_BIN_EXE_flip");
+/// The timeout of every wait. Only a test that fails waits that long.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the program under test.
+pub fn flip() -> &'static Path {
+    Path::new(FLIP)
+}
+
+/// Returns the output of a program as text.
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8(bytes.to_vec()).unwrap()
+}

@@ -1,0 +1,7 @@
+//! Lua scripts.
+
+mod docs;
+mod hooks;
+mod hostile;
+mod https;
+mod shipped;

@@ -1,0 +1,10 @@
+//! What all tests share.
+
+pub mod cloud;
+pub mod net;
+pub mod tls;
+
+use std::time::Duration;
+
+/// The timeout of every wait. Only a test that fails waits that long.
+pub const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,0 +1,171 @@
+//! Each module imports only modules of lower layers.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::{ROOT, entries, files_in, stem};
+
+const MAX_TOP_MODULES: usize = 12;
+
+/// The modules of one folder, the lowest layer first. Modules of one layer do not know each other.
+struct Folder {
+    package: &'static str,
+    /// The path below `src`.
+    path: &'static [&'static str],
+    layers: &'static [&'static str],
+}
+
+const FOLDERS: [Folder; 8] = [
+    Folder {
+        package: "flip-core",
+        path: &[],
+        layers: &["base", "config", "placement", "catalog", "wire", "io", "rules", "report", "node", "sim"],
+    },
+    Folder {
+        package: "flip-core",
+        path: &["base"],
+        layers: &["coverage fitness hash id limits time", "codec event quorum"],
+    },
+    Folder {
+        package: "flip-core",
+        path: &["rules"],
+        layers: &["ballot facts federation host join lan lease loss supervise swim timer view"],
+    },
+    Folder {
+        package: "flip-core",
+        path: &["report"],
+        layers: &["link_compat", "status", "why", "counters outages trial", "hint record shell", "health"],
+    },
+    Folder {
+        package: "flip-core",
+        path: &["node"],
+        layers: &["channel", "membership", "gossip", "leases", "items", "replica", "explain", "parts"],
+    },
+    Folder {
+        package: "flip-systems",
+        path: &[],
+        layers: &["linux", "net process", "system", "check ip run", "lua", "flip"],
+    },
+    Folder {
+        package: "flip-bin",
+        path: &[],
+        layers: &["shared", "cli", "import paths", "client config", "daemon", "commands"],
+    },
+    Folder {
+        package: "flip-bin",
+        path: &["commands"],
+        layers: &[
+            "export hook release run simulate status",
+            "check dc demo inspect pending",
+            "operate top",
+            "edit key",
+            "freeze trial",
+        ],
+    },
+];
+/// Modules that stand above all layers of their folder, or that only tests compile.
+const UNLAYERED: [&str; 6] = ["lib", "main", "mod", "aliases", "inspect", "testing"];
+
+#[test]
+fn modules_import_only_lower_layers() {
+    let faults: Vec<_> = FOLDERS.iter().flat_map(Folder::faults).collect();
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn a_crate_has_few_top_modules() {
+    for folder in FOLDERS.iter().filter(|folder| folder.path.is_empty()) {
+        let mut modules: Vec<_> = entries(&folder.dir()).iter().map(|path| stem(path).to_owned()).collect();
+        modules.retain(|name| name != "lib" && name != "main");
+        modules.dedup();
+        assert!(modules.len() <= MAX_TOP_MODULES, "{}: {modules:?}", folder.package);
+    }
+}
+
+#[test]
+fn imports_are_found_in_all_forms() {
+    let text = "use crate::a::{b, c::D};\nuse super::super::e;\n// crate::no\nlet x = super::f::g();";
+    let found = imports(text, &["x", "y", "z"]);
+    assert_eq!(found, [vec!["a", "b"], vec!["a", "c", "D"], vec!["x", "e"], vec!["x", "y", "f", "g"]]);
+}
+
+impl Folder {
+    fn src(&self) -> PathBuf {
+        Path::new(ROOT).join(self.package).join("src")
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.src().join(self.path.join("/"))
+    }
+
+    fn layer(&self, module: &str) -> Option<usize> {
+        self.layers.iter().position(|layer| layer.split(' ').any(|name| name == module))
+    }
+
+    fn faults(&self) -> Vec<String> {
+        let mut faults = Vec::new();
+        let mut found = 0;
+        for file in files_in(&self.dir(), "rs") {
+            let relative = file.strip_prefix(self.src()).expect("a file of the crate").with_extension("");
+            let mut module: Vec<_> = relative.iter().filter_map(|name| name.to_str()).collect();
+            let name = module[self.path.len()];
+            if UNLAYERED.contains(&name) && self.layer(name).is_none() {
+                continue;
+            }
+            module.retain(|name| *name != "mod");
+            let place = format!("{}/src/{}.rs", self.package, relative.display());
+            let Some(layer) = self.layer(name) else {
+                faults.push(format!("{place} has no layer in {}", file!()));
+                continue;
+            };
+            let text = fs::read_to_string(&file).expect("a source file");
+            let product = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            for import in imports(product, &module) {
+                found += 1;
+                let Some([used, ..]) = import.strip_prefix(self.path) else { continue };
+                // The simulator replaces the cipher and reads tables; aliases point back to their module.
+                if [name, "sim", "aliases"].contains(used) {
+                    continue;
+                }
+                if self.layer(used).is_none_or(|lower| lower >= layer) {
+                    faults.push(format!("{place} uses {used}, which is not below {name}"));
+                }
+            }
+        }
+        assert!(found > 0, "no imports were found in {}", self.dir().display());
+        faults
+    }
+}
+
+/// Returns the paths in the code of `module` that begin with `crate` or `super`, from the crate's root.
+fn imports<'a>(text: &'a str, module: &[&'a str]) -> Vec<Vec<&'a str>> {
+    let is_path = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
+    let mut paths = Vec::new();
+    let mut starts: Vec<_> = text.match_indices("crate::").chain(text.match_indices("super::")).collect();
+    starts.sort_unstable();
+    for (start, _) in starts {
+        let (before, rest) = text.split_at(start);
+        let line = before.rsplit('\n').next().unwrap_or_default();
+        if line.ends_with(is_path) || line.contains("//") {
+            continue;
+        }
+        let (head, rest) = rest.split_at(rest.find(|c| !is_path(c)).unwrap_or(rest.len()));
+        let list = rest.strip_prefix('{').and_then(|list| list.split('}').next()).unwrap_or_default();
+        for tail in list.split(',').map(str::trim) {
+            if tail.is_empty() && !list.is_empty() {
+                continue;
+            }
+            let mut path = module.to_vec();
+            for name in head.split("::").chain(tail.split(' ').next().unwrap_or_default().split("::")) {
+                match name {
+                    "crate" => path.clear(),
+                    "super" => path.truncate(path.len().saturating_sub(1)),
+                    "" => {}
+                    name => path.push(name),
+                }
+            }
+            paths.push(path);
+        }
+    }
+    paths
+}

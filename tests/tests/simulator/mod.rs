@@ -1,0 +1,4 @@
+//! The simulator, and the targets of the fuzzers.
+
+mod corpus;
+mod fuzz_smoke;

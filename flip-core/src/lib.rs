@@ -75,14 +75,13 @@
 //!
 //! # Modules
 //!
-//! Each module uses only those after it in this list:
+//! - [`Node`] takes an [`Input`] and returns [`Output`]s; [`Time`] is the caller's clock.
+//! - [`config`] reads the config, and [`catalog`] has the edits of a running cluster.
+//! - [`event`] and [`record`] say what happened; [`status`], [`why`], [`plan`] and [`hint`] say how
+//!   things are, and why.
 //!
-//! - [`node`] routes every input to its parts: `explain`, `cluster`, `items`, `leases`, `gossip`,
-//!   `membership` and `channel`.
-//! - [`plan`], [`eligible`], [`lease`], [`ballot`], [`swim`], [`view`], [`facts`] and [`loss`]
-//!   contain the rules.
-//! - [`wire`], [`catalog`], [`placement`] and [`config`] define the messages and the cluster.
-//! - [`quorum`], [`id`], [`limits`] and [`time`] are used everywhere.
+//! Other public paths are hidden from this documentation. They serve flip's own crates, and
+//! programs that were written for earlier releases.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -92,11 +91,14 @@ pub mod catalog;
 pub mod config;
 pub mod io;
 pub mod node;
+#[doc(hidden)]
 pub mod placement;
 mod report;
 mod rules;
 #[cfg(any(test, feature = "sim"))]
+#[doc(hidden)]
 pub mod sim;
+#[doc(hidden)]
 pub mod wire;
 
 #[cfg(test)]

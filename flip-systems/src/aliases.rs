@@ -3,6 +3,25 @@
 
 pub(crate) mod root {
     #[doc(hidden)]
+    pub use crate::check::{Checks, Scripts};
+    #[doc(hidden)]
+    pub use crate::flip::{files, systems::Systems};
+    #[cfg(feature = "ip")]
+    #[doc(hidden)]
+    pub use crate::linux::interfaces::{InterfaceInfo, interfaces, with_network_of};
+    #[doc(hidden)]
+    pub use crate::linux::{entropy::entropy, sys::return_memory};
+    #[doc(hidden)]
+    pub use crate::net::udp::{BindError, UdpCounters, UdpEvent, UdpPort};
+    #[doc(hidden)]
+    pub use crate::net::witness::Witness;
+    #[doc(hidden)]
+    pub use crate::system::bus::{Bus, BusMessage, TakeoverCheckResult, topic};
+    #[doc(hidden)]
+    pub use crate::system::{Drift, Leftover, OpenError, SystemReport, bus, memory, post, tasks};
+    #[doc(hidden)]
+    pub use crate::system::{memory::Memory, post::Post};
+    #[doc(hidden)]
     pub mod children {
         pub use crate::process::children::*;
     }

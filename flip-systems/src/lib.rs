@@ -93,25 +93,13 @@
 //! # Contents
 //!
 //! - [`Flip`] drives a node; [`Handle`] queries, controls and stops it.
-//! - [`Systems`] runs hooks: [`Systems::run`] takes the `HookCall`s that a node puts out,
-//!   [`Systems::observe`] and [`Systems::drift`] report to it which items are really there.
-//! - [`tasks`] runs futures as items, [`files`] reads a config together with the files next to it.
-//! - [`ip`] puts virtual addresses on interfaces over netlink and announces them by ARP and NDP.
+//! - [`Registry`] has the systems that a config may name; [`System`] is the trait of one.
+//! - [`system::tasks`] runs futures as items; [`system::bus`] carries messages between servers.
+//! - [`flip::files`] reads a config together with the files next to it.
 //! - [`lua`] runs scripts as hooks, each call in an isolated state, on separate threads.
-//! - [`privileges`] drops the parts of root's powers that a daemon does not need.
-//! - [`run`] ends commands together with the lease of their item.
-//! - [`memory`] only remembers which items are up, for demonstrations and tests.
-//! - [`UdpPort`] sends and receives datagrams, and notices when nobody listens at the other end.
-//! - [`stream`] exchanges frames over TCP, for messages that are too long for a datagram.
-//! - [`Witness`] asks an address outside of the cluster whether it answers.
-//! - [`Checks`] runs health checks: TCP, HTTP, programs, scripts, PostgreSQL, pgbouncer and ping.
-//! - [`tls`] verifies the certificates of servers, for checks, scripts and programs.
-//! - [`etcd`] reads the pool of a system.
-//! - [`children`] waits for inherited processes, [`program`] explains why a program does not start.
-//! - [`host`] reads the data that `flip_core::host` judges: interfaces, their addresses, and how
-//!   they answer.
-//! - [`clock`] is the clock that drives nodes; [`interfaces()`] lists the interfaces that can carry
-//!   an address; [`entropy()`] is the kernel's random source.
+//!
+//! Other public paths are hidden from this documentation. They serve the daemon, and programs that
+//! were written for earlier releases.
 //!
 //! # Features
 //!
@@ -133,9 +121,11 @@
 #![warn(missing_docs)]
 
 mod aliases;
+#[doc(hidden)]
 pub mod check;
 pub mod flip;
 #[cfg(feature = "ip")]
+#[doc(hidden)]
 pub mod ip;
 mod linux;
 #[cfg(feature = "lua")]
@@ -145,23 +135,11 @@ pub mod lua;
 mod lua;
 mod net;
 mod process;
+#[doc(hidden)]
 pub mod run;
 pub mod system;
 
 pub use aliases::root::*;
-pub use check::{Checks, Scripts};
-pub use flip::files;
 pub use flip::registry::Registry;
-pub use flip::systems::Systems;
 pub use flip::{Flip, Handle, NodeEvent};
-pub use linux::entropy::entropy;
-#[cfg(feature = "ip")]
-pub use linux::interfaces::{InterfaceInfo, interfaces, with_network_of};
-pub use linux::sys::return_memory;
-pub use net::udp::{BindError, UdpCounters, UdpEvent, UdpPort};
-pub use net::witness::Witness;
-pub use system::bus::{Bus, BusMessage, TakeoverCheckResult, topic};
-pub use system::memory::Memory;
-pub use system::post::Post;
-pub use system::{Drift, Leftover, OpenError, System, SystemReport};
-pub use system::{bus, memory, post, tasks};
+pub use system::System;

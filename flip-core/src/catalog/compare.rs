@@ -46,7 +46,7 @@ pub struct EntryChanges {
 }
 
 impl EntryChanges {
-    /// Adds what becomes of one entry.
+    /// Records the change of one entry. `edited` is true if a command has changed it.
     fn record_change(
         &mut self,
         key: &CatalogKey,
@@ -93,7 +93,7 @@ fn differing_settings(one: &Value, other: &Value, above: &str, found: &mut Vec<S
 }
 
 impl Catalog {
-    /// Returns what servers run whose file has the same version and other content.
+    /// Lists the files of other servers that have the same version and different content.
     pub(super) fn list_conflicting_files(&self, name: impl Fn(ShortId) -> String) -> Vec<ListedFileConflict> {
         let mut by_hash: BTreeMap<u64, (Vec<String>, Option<&FileLayer>)> = BTreeMap::new();
         for (server, other) in self.file_conflicts() {
@@ -125,7 +125,8 @@ impl Catalog {
         changes
     }
 
-    /// Returns the entries that differ where another file runs. Edits count on all servers.
+    /// Returns the entries that differ where another file runs. Edited entries are left out,
+    /// because edits apply on all servers.
     fn differing_keys<'c>(&'c self, theirs: &'c FileLayer) -> Vec<&'c CatalogKey> {
         let (here, there) = (&self.file().parts.by_key, &theirs.parts.by_key);
         let differs = |key: &&CatalogKey| match (here.get(*key), there.get(*key)) {
@@ -170,12 +171,12 @@ impl ConflictingEntry {
 }
 
 impl Listing {
-    /// Returns what a config file would change, on all servers. Entries that were added by a command
-    /// stay, unless the file has them too.
+    /// Returns what a config file would change, on all servers. Entries that were added by a
+    /// command stay, unless the file has them too.
     #[must_use]
     pub fn compare(&self, file: &FileLayer) -> FileChange {
         let mut change = FileChange { version: file.version, running: self.version, ..FileChange::default() };
-        // It has settings of its own server only.
+        // The file has only local settings.
         if file.is_empty() {
             return change;
         }
@@ -290,7 +291,7 @@ impl Listing {
     }
 }
 
-/// The number of entries that are named of each kind.
+/// Maximum number of names that a message lists.
 const MAX_LISTED_NAMES: usize = 10;
 
 fn format_names(names: &[String]) -> String {
@@ -308,7 +309,7 @@ impl fmt::Display for EntryChanges {
             ("add", added),
             ("remove", removed),
             ("change", changed),
-            ("take back what commands have changed in", taken_back),
+            ("revert runtime edits of", taken_back),
         ];
         let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
         let kinds: Vec<_> = kinds.map(|(what, names)| format!("{what} {}", format_names(names))).collect();
@@ -320,7 +321,7 @@ impl fmt::Display for EntryChanges {
 pub(crate) const PER_HOST_INTERFACE_HINT: &str =
     "to keep another interface name on each host, set it in `servers.ID.config.interface`";
 
-/// Says what changes on which servers. Those with the same changes are named together.
+/// Describes the changes by server. Servers with the same changes are listed together.
 pub(crate) fn describe_changes_by_server<'c>(
     changes: impl Iterator<Item = (&'c Vec<String>, &'c EntryChanges)>,
 ) -> String {
@@ -357,13 +358,14 @@ impl FileChange {
         }
     }
 
-    /// Returns what follows for servers with other files, as sentences after the changes.
+    /// Returns remarks about servers with conflicting files, to append to the description.
     fn remarks(&self) -> String {
         let mut text = String::new();
         for (servers, changes) in &self.elsewhere {
             if changes.is_none() {
                 let servers = servers.join(" and ");
-                text += &format!(". What it would change on {servers} is not known here: ask there");
+                text +=
+                    &format!(". What it would change on {servers} is unknown here: run the command there");
             }
         }
         if self.elsewhere.iter().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface)) {
@@ -372,8 +374,8 @@ impl FileChange {
         text
     }
 
-    /// Returns what an operator has to hear after a reload of the file, as the end of a sentence:
-    /// the entries that it removed, and what it would change if it applied to all servers.
+    /// Returns the suffix for the message after a reload: the entries that it removed, and what the
+    /// file would change if it applied to all servers.
     #[must_use]
     pub fn after(&self) -> String {
         let applies_to_all = self.version > self.running;
@@ -457,13 +459,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_is_told_in_advance() {
+    fn a_reload_can_be_previewed() {
         let list = running().list();
         let file = |version, from: &str, to: &str| {
             let root = serde_json::from_str(&FILE.replace(from, to)).expect("JSON");
             list.compare(&FileLayer::new(version, &root).expect("a file")).to_string()
         };
-        let back = "take back what commands have changed in item job/x";
+        let back = "revert runtime edits of item job/x";
         assert_eq!(file(8, "", ""), format!("would, on all servers, {back}"));
         let edited = file(8, r#""y"]"#, r#""w"]"#);
         assert_eq!(edited, format!("would, on all servers, add item job/w; remove item job/y; {back}"));
@@ -491,31 +493,31 @@ mod tests {
         assert!(!catalog.record_file_conflict(there, theirs.hash) && catalog.should_fetch_file_of(there));
         catalog.record_file_of(there, Some(theirs));
         assert!(!catalog.should_fetch_file_of(there));
-        let told = |file: &FileLayer| {
+        let describe = |file: &FileLayer| {
             let shown = serde_json::to_string(&catalog.list()).expect("JSON");
             let list: Listing = serde_json::from_str(&shown).expect("a listing");
             (list.compare(file).to_string(), list.compare(file).after())
         };
-        let unknown = ". What it would change on 0003 is not known here: ask there";
+        let unknown = ". What it would change on 0003 is unknown here: run the command there";
         let elsewhere = "on 0002, add item job/here; remove item job/there";
-        let back = "take back what commands have changed in item job/x";
-        let (higher, after) = told(&file(8, r#"{"name": "x", "isolated": "drop"}, "y", "here""#));
+        let back = "revert runtime edits of item job/x";
+        let (higher, after) = describe(&file(8, r#"{"name": "x", "isolated": "drop"}, "y", "here""#));
         assert_eq!(higher, format!("would, {elsewhere}{unknown}"));
         assert_eq!(after, "; removed: item job/there");
-        let (same, after) = told(&file(7, r#"{"name": "x", "isolated": "drop"}, "y", "here""#));
+        let (same, after) = describe(&file(7, r#"{"name": "x", "isolated": "drop"}, "y", "here""#));
         let begin = "would change nothing on this server, which runs the file already";
         assert_eq!(
             same,
             format!("{begin}. For all servers set \"version\": 8, which would, {elsewhere}{unknown}")
         );
         assert_eq!(after, format!("; \"version\": 8 would, {elsewhere}{unknown}"));
-        let (higher, after) = told(&file(8, r#""x", "y""#));
+        let (higher, after) = describe(&file(8, r#""x", "y""#));
         let expected =
             format!("on a, remove item job/here; {back}; and on 0002, remove item job/there; {back}");
         assert_eq!(higher, format!("would, {expected}{unknown}"));
         assert_eq!(after, "; removed: item job/here, item job/there");
         // The last server of a roll-out: the others have the file already.
-        let (last, after) = told(&file(7, r#"{"name": "x", "isolated": "drop"}, "y", "there""#));
+        let (last, after) = describe(&file(7, r#"{"name": "x", "isolated": "drop"}, "y", "there""#));
         let expected = "would, on this server only, add item job/there; remove item job/here";
         assert_eq!(last, format!("{expected}. For all servers set \"version\": 8{unknown}"));
         assert_eq!(after, "; removed: item job/here");

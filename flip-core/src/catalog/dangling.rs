@@ -1,6 +1,6 @@
-//! Names that lead nowhere: entries may name servers and systems that are gone. Such a name matches
-//! nothing, and the config warns of it. Earlier releases refuse a config that has one, so a change
-//! that removes something also takes its name out of all other entries.
+//! Dangling references: entries may name servers and systems that were removed. Such a name matches
+//! nothing, and causes a warning. Earlier releases reject a config that has one, so a change that
+//! removes something also removes the references to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use super::file;
 use super::store::Catalog;
 use crate::base::limits;
 
-/// The servers and systems of a catalog, and the servers that have just gone.
+/// The servers and systems of a catalog, and the servers that were just removed.
 struct DefinedNames {
     /// The systems of each server.
     servers: BTreeMap<String, BTreeSet<String>>,
@@ -39,17 +39,17 @@ impl Catalog {
 }
 
 impl CatalogTransaction {
-    /// Takes the names of servers and systems that are gone out of the entries that a request has
-    /// not written itself. `before` are the servers before it, and its changes begin at `own`.
-    /// Returns the changed entries.
+    /// Removes dangling references from all entries that the request did not write itself. `before`
+    /// are the servers before the request, and its changes begin at index `start`. Returns the
+    /// changed entries.
     pub(crate) fn remove_dangling_references(
         &mut self,
         catalog: &mut Catalog,
         before: &[String],
-        own: usize,
+        start: usize,
         stamp: LamportStamp,
     ) -> Vec<CatalogKey> {
-        let written: BTreeSet<CatalogKey> = self.keys().skip(own).cloned().collect();
+        let written: BTreeSet<CatalogKey> = self.keys().skip(start).cloned().collect();
         let effective = catalog.effective();
         let servers = effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
         let systems = effective.systems.iter().map(|system| system.name.clone()).collect();
@@ -79,10 +79,10 @@ fn entries_with_references(effective: &EffectiveEntries) -> Vec<(CatalogKey, Str
     );
     for system in &effective.systems {
         all.push((CatalogKey::System(system.name.clone()), system.value.to_string()));
-        let names = |value: &str| {
+        let has_references = |value: &str| {
             value.starts_with('[') || value.contains("\"prefer\"") || value.contains("\"servers\"")
         };
-        let items = system.items.iter().filter(|(_, value)| names(value));
+        let items = system.items.iter().filter(|(_, value)| has_references(value));
         all.extend(
             items.map(|(name, value)| {
                 (CatalogKey::Item(system.name.clone(), name.clone()), value.to_string())
@@ -92,7 +92,7 @@ fn entries_with_references(effective: &EffectiveEntries) -> Vec<(CatalogKey, Str
     all
 }
 
-/// Takes the names that lead nowhere out of one entry. Returns whether there were any.
+/// Removes the dangling references from one entry. Returns whether there were any.
 fn clean_entry(
     key: &CatalogKey,
     value: &mut Value,
@@ -126,10 +126,10 @@ fn clean_entry(
 
 fn clean_settings(settings: &mut Map<String, Value>, names: &DefinedNames) -> bool {
     let known = |id: &Value| id.as_str().is_some_and(|id| names.servers.contains_key(id));
-    let mut differs = retain_references(settings, "voters", known);
+    let mut changed = retain_references(settings, "voters", known);
     if settings.get("voters").is_some_and(|voters| voters == &Value::Array(Vec::new())) {
         settings.shift_remove("voters");
-        differs = true;
+        changed = true;
     }
     let voters = match settings.get("voters").and_then(Value::as_array) {
         Some(voters) => voters.len(),
@@ -139,9 +139,9 @@ fn clean_settings(settings: &mut Map<String, Value>, names: &DefinedNames) -> bo
     let quorum = settings.get("quorum").and_then(Value::as_u64);
     if quorum.is_some_and(|quorum| usize::try_from(quorum).is_ok_and(|quorum| quorum > voters)) {
         settings.shift_remove("quorum");
-        differs = true;
+        changed = true;
     }
-    differs
+    changed
 }
 
 fn clean_item(item: &mut Map<String, Value>, system: &str, is_ip: bool, names: &DefinedNames) -> bool {
@@ -151,7 +151,7 @@ fn clean_item(item: &mut Map<String, Value>, system: &str, is_ip: bool, names: &
         Some(id) => names.was_server(id),
         None => false,
     };
-    let mut differs =
+    let mut changed =
         (is_ip || is_list) && retain_references(item, "servers", |id| names.takes_part(id, system));
     let servers = item.get("servers").cloned();
     let allowed = |id: &Value| match &servers {
@@ -159,23 +159,23 @@ fn clean_item(item: &mut Map<String, Value>, system: &str, is_ip: bool, names: &
         Some(only) if is_ip || is_list => only == id,
         Some(_) | None => true,
     };
-    differs |= retain_references(item, "prefer", |id| names.takes_part(id, system) && allowed(id));
+    changed |= retain_references(item, "prefer", |id| names.takes_part(id, system) && allowed(id));
     if item.get("prefer").is_some_and(|prefer| prefer == &Value::Array(Vec::new())) {
         item.shift_remove("prefer");
     }
-    differs
+    changed
 }
 
-/// Keeps the names under a key that lead somewhere: one text, or an array of them. Returns whether
-/// others were there.
-fn retain_references(entry: &mut Map<String, Value>, key: &str, leads: impl Fn(&Value) -> bool) -> bool {
+/// Keeps only the valid names under a key, whose value is one string or an array. Returns whether
+/// any was removed.
+fn retain_references(entry: &mut Map<String, Value>, key: &str, is_valid: impl Fn(&Value) -> bool) -> bool {
     match entry.get_mut(key) {
         Some(Value::Array(names)) => {
             let before = names.len();
-            names.retain(leads);
+            names.retain(is_valid);
             names.len() < before
         }
-        Some(name @ Value::String(_)) if !leads(name) => {
+        Some(name @ Value::String(_)) if !is_valid(name) => {
             *name = Value::Array(Vec::new());
             true
         }
@@ -214,9 +214,10 @@ mod tests {
                 {"name": "x", "servers": ["a", "b"]},
                 {"name": "y", "servers": "blade"}]}}}}"#;
 
-    /// What is removed goes out of all entries that name it, so that every release can read them.
+    /// References to a removed server or system are removed too, so that every release can read the
+    /// entries.
     #[test]
-    fn what_is_gone_is_named_nowhere() {
+    fn a_removal_leaves_no_dangling_references() {
         let item = |system: &str, name: &str| CatalogKey::Item(system.into(), name.into());
         for (edits, expected) in [
             (
@@ -262,8 +263,8 @@ mod tests {
             }
             let composed = ComposedConfig::new(&catalog, &LocalSettings::alone("c", ClusterKey([1; 32])));
             let composed = composed.expect("a config");
-            let strays: Vec<_> = composed.warnings().iter().filter(|warned| warned.is_dangling).collect();
-            assert!(strays.is_empty(), "{edits}: {strays:?}");
+            let dangling: Vec<_> = composed.warnings().iter().filter(|warning| warning.is_dangling).collect();
+            assert!(dangling.is_empty(), "{edits}: {dangling:?}");
         }
     }
 }

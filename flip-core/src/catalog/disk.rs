@@ -95,8 +95,8 @@ fn frame_checksum(content: &[u8]) -> [u8; 16] {
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
-/// Reads a file. Also returns whether its last frame was incomplete. It was never acknowledged, and
-/// the file must be replaced before anything is appended.
+/// Reads a file. Also returns whether its last frame was torn. Such a frame was never acknowledged,
+/// and the file must be replaced before anything is appended.
 ///
 /// # Errors
 /// If the file has another format, or is damaged elsewhere than at its end.
@@ -121,14 +121,15 @@ fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [
     let Some((head, rest)) = bytes.split_at_checked(FRAME_HEADER_LEN) else { return Ok(None) };
     // After an interrupted write, a file system has the beginning of the data, and maybe zeros
     // after it.
-    let ends = |rest: &[u8]| if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(CorruptFile) };
+    let torn_if_zeros =
+        |rest: &[u8]| if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(CorruptFile) };
     if frame_checksum(&head[..20])[..4] != head[20..] {
-        return ends(rest);
+        return torn_if_zeros(rest);
     }
     let len = u32::from_be_bytes(std::array::from_fn(|at| head[at])) as usize;
     let Some((content, after)) = rest.split_at_checked(len) else { return Ok(None) };
     if frame_checksum(content) != head[4..20] {
-        return ends(after);
+        return torn_if_zeros(after);
     }
     let mut pages = content;
     while let Some((len, rest)) = pages.split_at_checked(4) {
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_is_read_and_what_is_torn_is_left_out() {
+    fn a_torn_last_frame_is_dropped() {
         let mut catalog = some();
         let mut bytes = encode_file(&catalog);
         let (read_back, torn) = read(&bytes).expect("it is whole");

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_are_written_as_they_are_said() {
+    fn edits_round_trip_through_json() {
         let all = r#"[
             {"set_server": {"id": "d", "value": {"ip": "10.0.0.4", "systems": ["ip"]}}},
             {"set_server": {"id": "e", "value": {"ip": "10.0.0.5"}, "new": true}},

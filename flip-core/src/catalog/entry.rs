@@ -7,7 +7,7 @@ use bincode::{Decode, Encode};
 
 use crate::base::hash::finalize_u64;
 
-/// The subject of an entry.
+/// The key of a catalog entry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum CatalogKey {
     /// All settings of the whole cluster.
@@ -145,7 +145,7 @@ pub struct LamportStamp {
 pub const COUNT_MAX: u64 = 1 << 62;
 
 /// The value of a key. If there are two records for a key, the one with the later stamp wins. Equal
-/// stamps are possible only if a server lost its memory; then the larger hash wins.
+/// stamps are possible only if a server lost its state; then the larger hash wins.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CatalogRecord {
     /// The value as JSON; none if the key was removed.
@@ -155,7 +155,7 @@ pub struct CatalogRecord {
     /// The stamp with which the key was added. It determines the order of the list.
     pub born: LamportStamp,
     /// The version of the config file whose entry this record replaces or hides; none if no file
-    /// has the key. The record ends with that version.
+    /// has the key. The record expires when a higher version takes effect.
     pub bound: Option<u64>,
 }
 

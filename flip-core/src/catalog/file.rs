@@ -34,7 +34,8 @@ pub(super) struct FileParts {
     pub systems: Vec<FileLayerSystem>,
     /// All entries by key.
     pub by_key: BTreeMap<CatalogKey, Arc<str>>,
-    /// True if items of scripts are left out, because their key `global` gives them to a federation.
+    /// True if items of scripts are left out, because their key `global` gives them to a
+    /// federation.
     pub omits_global_script_items: bool,
 }
 
@@ -64,12 +65,12 @@ pub struct LocalSettings {
     /// The `interface` in this server's `config`, from its own file.
     pub(super) interface: Option<Value>,
     pub(super) scripts: Vec<ResolvedScript>,
-    /// The address at which the others may look for this server, and the one at which it listens
-    /// instead; none if it has not moved.
+    /// The old address of this server, which the others may still use, and the one at which it
+    /// listens now; none if it has not moved.
     pub(super) address_change: Option<(SocketAddr, SocketAddr)>,
     /// Addresses at which members may be, beside those in the cluster's config.
     pub(super) seed_addresses: Vec<SocketAddr>,
-    /// The addresses to which the host names in the cluster's config lead.
+    /// The resolved addresses of the host names in the cluster's config.
     pub(super) resolved_hosts: ResolvedHosts,
 }
 
@@ -117,11 +118,11 @@ impl LocalSettings {
     /// cluster's key.
     #[must_use]
     pub fn alone(id: &str, key: ClusterKey) -> Self {
-        let (id, top) = (id.to_owned(), Map::new());
+        let (id, top_level_keys) = (id.to_owned(), Map::new());
         Self {
             id,
             key,
-            top_level_keys: top,
+            top_level_keys,
             interface: None,
             scripts: Vec::new(),
             address_change: None,
@@ -154,13 +155,13 @@ impl LocalSettings {
         self
     }
 
-    /// Returns what the host names in the cluster's config lead to.
+    /// Returns the resolved addresses of the host names in the cluster's config.
     #[must_use]
     pub const fn answers(&self) -> &ResolvedHosts {
         &self.resolved_hosts
     }
 
-    /// Sets what the host names in the cluster's config lead to.
+    /// Sets the resolved addresses of the host names in the cluster's config.
     #[must_use]
     pub fn with_answers(mut self, answers: ResolvedHosts) -> Self {
         self.resolved_hosts = answers;
@@ -232,12 +233,12 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
         return (FileLayer::default(), LocalSettings { scripts, ..LocalSettings::alone(id, key) });
     };
     let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
-    let mut top = Map::new();
+    let mut top_level_keys = Map::new();
     for name in LOCAL_KEYS.iter().copied() {
         if let Some(value) = root.remove(name)
             && !["id", "key", "key_file"].contains(&name)
         {
-            top.insert(name.to_owned(), value);
+            top_level_keys.insert(name.to_owned(), value);
         }
     }
     let own = root.get("servers").and_then(|servers| servers.get(id));
@@ -247,11 +248,11 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
         let interface = root.remove("interface");
         return (
             FileLayer::default(),
-            LocalSettings { top_level_keys: top, interface, scripts, ..LocalSettings::alone(id, key) },
+            LocalSettings { top_level_keys, interface, scripts, ..LocalSettings::alone(id, key) },
         );
     }
     let file = FileLayer::new(version, &Value::Object(root)).unwrap_or_default();
-    let local = LocalSettings { top_level_keys: top, interface, scripts, ..LocalSettings::alone(id, key) };
+    let local = LocalSettings { top_level_keys, interface, scripts, ..LocalSettings::alone(id, key) };
     (file.localized(&local), local)
 }
 
@@ -357,31 +358,31 @@ fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
         }
         _ => Vec::new(),
     };
-    let (mut systems, mut leaves_out_scripts) = (Vec::new(), false);
+    let (mut systems, mut omits_global_script_items) = (Vec::new(), false);
     if let Some(Value::Object(cluster)) = root.get_mut("cluster") {
         let listed = cluster.remove("system").or_else(|| cluster.remove("systems"));
         if let Some(Value::Object(listed)) = listed {
             for (name, value) in &listed {
                 let (system, scripts) = split_system(name, value, federated);
                 systems.push(system);
-                leaves_out_scripts |= scripts;
+                omits_global_script_items |= scripts;
             }
         }
     }
     let cluster: Arc<str> = canonical_json(&Value::Object(root)).into();
-    let mut all = BTreeMap::from([(CatalogKey::Cluster, Arc::clone(&cluster))]);
-    all.extend(
+    let mut by_key = BTreeMap::from([(CatalogKey::Cluster, Arc::clone(&cluster))]);
+    by_key.extend(
         servers
             .iter()
             .map(|(id, value): &(String, Arc<str>)| (CatalogKey::Server(id.clone()), value.clone())),
     );
     for FileLayerSystem { name, value, items } in &systems {
-        all.insert(CatalogKey::System(name.clone()), Arc::clone(value));
+        by_key.insert(CatalogKey::System(name.clone()), Arc::clone(value));
         let items =
             items.iter().map(|(item, value)| (CatalogKey::Item(name.clone(), item.clone()), value.clone()));
-        all.extend(items);
+        by_key.extend(items);
     }
-    Some(FileParts { cluster, servers, systems, by_key: all, omits_global_script_items: leaves_out_scripts })
+    Some(FileParts { cluster, servers, systems, by_key, omits_global_script_items })
 }
 
 fn is_global(item: &Value) -> bool {
@@ -394,11 +395,11 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
     let data = value.as_object_mut().and_then(|system| system.shift_remove("data"));
     let is_ip = is_ip(name, &value);
     let mut items: Vec<(String, Arc<str>)> = Vec::new();
-    let (mut names, mut leaves_out_scripts) = (std::collections::BTreeSet::new(), false);
+    let (mut names, mut omits_global_script_items) = (std::collections::BTreeSet::new(), false);
     for item in data.as_ref().and_then(Value::as_array).into_iter().flatten() {
         // The federation puts it into the catalog of the site that holds it.
         if is_global(item) && (is_ip || federated) {
-            leaves_out_scripts |= !is_ip;
+            omits_global_script_items |= !is_ip;
             continue;
         }
         // If two items have one name, the first one counts, as in the file.
@@ -410,7 +411,7 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
     }
     (
         FileLayerSystem { name: name.to_owned(), value: canonical_json(&value).into(), items },
-        leaves_out_scripts,
+        omits_global_script_items,
     )
 }
 

@@ -200,7 +200,7 @@ mod tests {
     use crate::catalog::{CatalogTransaction, Edit, FileLayer};
 
     #[test]
-    fn the_list_says_what_counts_and_who_said_it() {
+    fn the_list_shows_effective_entries_and_their_origin() {
         let root = r#"{"profile": "fast", "servers": {"a": {"ip": "10.0.0.1", "systems": ["job"]}},
             "cluster": {"system": {"job": {"alive": "memory_up", "data": ["x", "y"]}}}}"#;
         let root = serde_json::from_str(root).expect("JSON");

@@ -12,8 +12,8 @@
 //! It has two layers. The **file layer** is the content of a config file: one whole set with a
 //! `version`. The highest version is in effect everywhere. Above it are **records**, one for each
 //! key that an edit changed. The last writer wins, by a stamp. A record that changes or hides an
-//! entry of the file is bound to the file's version and ends with it. A record of an entry that an
-//! edit added stays until an edit removes it.
+//! entry of the file is bound to the file's version and expires with it. A record of an entry that
+//! an edit added stays until an edit removes it.
 
 mod change;
 mod compare;
@@ -33,8 +33,8 @@ mod votes;
 #[cfg(test)]
 mod tests;
 
-/// Grows with each release that reads entries which the one before refuses. A server tells it to the
-/// others.
+/// Incremented by each release that accepts entries which the previous one rejects. Servers
+/// announce it to each other.
 pub const FEATURE_VERSION: u16 = 3;
 
 pub use crate::aliases::catalog::*;

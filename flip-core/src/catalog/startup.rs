@@ -23,9 +23,9 @@ pub struct StartupState {
 }
 
 impl StartupState {
-    /// Lets the server listen at an address that its host has: the one in the cluster's config, that
-    /// of its `own` file, or that of its `last` life. The config of the other servers follows when
-    /// they hear it. `is_here` tells which addresses the host has.
+    /// Chooses the listen address: the first one that exists on this host (`is_here`) among the
+    /// address in the cluster's config, that of the server's `own` file, and that of its `last`
+    /// run. The other servers update the config when they receive from there.
     pub fn listen(
         &mut self,
         local: &mut LocalSettings,
@@ -34,7 +34,7 @@ impl StartupState {
         is_here: impl Fn(SocketAddr) -> bool,
     ) {
         let (me, known) = (self.config.me, self.config.my().addr);
-        // The address of a host name is the one that was found on this host, and not in the config.
+        // A host name was resolved on this host, so its address needs no correction.
         if self.config.my().host.is_some() {
             return;
         }
@@ -65,8 +65,8 @@ pub fn is_removed_from_cluster(file: &FileLayer, local: &LocalSettings, stored: 
 }
 
 /// Merges the server's own file with the stored catalog. The file layer with the higher version
-/// counts. If the versions are equal, the server's own file counts, because an operator may just
-/// have changed it.
+/// wins. If the versions are equal, the server's own file wins, because an operator may just have
+/// changed it.
 ///
 /// # Errors
 /// If neither the catalog nor the file alone makes a valid config for this server.
@@ -80,18 +80,18 @@ pub fn load_at_start(
     catalog.set_file_tentatively(catalog.file().localized(local));
     let mut before = None;
     if !file.is_empty() {
-        let here = catalog.file();
-        if file.rank() < here.rank() {
+        let stored_file = catalog.file();
+        if file.rank() < stored_file.rank() {
             notes.push(format!(
                 "the config file has version {}, and the cluster runs version {}: the file is ignored",
-                file.version, here.version
+                file.version, stored_file.version
             ));
-        } else if file != here {
+        } else if file != stored_file {
             before = compose::config(&catalog, local).ok();
-            let voted = VoterSnapshot::of(&catalog);
+            let snapshot = VoterSnapshot::of(&catalog);
             catalog.set_file(file.clone());
             let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
-            CatalogTransaction::default().preserve_voters(&mut catalog, &voted, stamp);
+            CatalogTransaction::default().preserve_voters(&mut catalog, &snapshot, stamp);
         }
     }
     match compose::config(&catalog, local) {
@@ -124,15 +124,15 @@ fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String>
         config.voters.iter().map(|voter| config.servers[*voter].id.clone()).collect()
     };
     let (old, new) = (voters(before), voters(after));
-    let others: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();
+    let changed: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();
     let items = after.systems.iter().flat_map(|system| &system.items);
     let item = items.into_iter().find(|item| item.policy.isolated == IsolationPolicy::Drop)?;
-    (others.len() > 1).then(|| {
+    (changed.len() > 1).then(|| {
         format!(
             "the config file changes several voters at once ({}), and {} is \"drop\": if the network splits \
              before all servers have this file, both sides may hold it; `flip server add` and `flip server \
              remove` change one voter at a time",
-            others.join(", "),
+            changed.join(", "),
             item.name,
         )
     })
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
     use crate::config::ClusterKey;
 
-    /// A slip in the config, or a host that has moved, keeps no server from running.
+    /// A typo in the config, or a host that has moved, does not keep a server from starting.
     #[test]
     fn a_server_listens_where_its_host_is() {
         let [old, new, last]: [SocketAddr; 3] =
@@ -156,19 +156,19 @@ mod tests {
             [(&[old, new, last][..], old), (&[new, last], new), (&[last], last), (&[], old)]
         {
             let mut local = LocalSettings::alone("a", ClusterKey([1; 32]));
-            let mut begun = load_at_start(&file("10.0.0.1"), &local, None).expect("a config");
-            begun.listen(&mut local, new, Some(last), |addr| here.contains(&addr));
-            assert_eq!(begun.config.my().addr, expected, "{here:?}");
-            assert_eq!(begun.notes.len(), usize::from(expected != old), "{:?}", begun.notes);
+            let mut state = load_at_start(&file("10.0.0.1"), &local, None).expect("a config");
+            state.listen(&mut local, new, Some(last), |addr| here.contains(&addr));
+            assert_eq!(state.config.my().addr, expected, "{here:?}");
+            assert_eq!(state.notes.len(), usize::from(expected != old), "{:?}", state.notes);
             // It stays there while others edit the cluster, until somebody changes its address.
             let composed = |catalog: &Catalog| compose::config(catalog, &local).expect("a config").my().addr;
-            assert_eq!(composed(&begun.catalog), expected);
+            assert_eq!(composed(&state.catalog), expected);
             assert_eq!(composed(&Catalog::new(file("10.0.0.9"))).to_string(), "10.0.0.9:2200");
         }
     }
 
     #[test]
-    fn a_file_that_changes_several_votes_of_leased_items_is_spoken_of() {
+    fn changing_several_voters_with_leased_items_warns() {
         let file = |version, servers: &str, isolated: &str| {
             let servers: Vec<_> =
                 servers.chars().map(|id| format!(r#""{id}": {{"ip": "10.0.0.{}"}}"#, id as u32)).collect();

@@ -1,6 +1,6 @@
-//! The catalog itself: layers that merge. Merging is commutative, associative and idempotent, so
-//! all servers that have received the same entries have the same catalog, whatever the order and
-//! the number of messages.
+//! The catalog as a CRDT. Merging is commutative, associative and idempotent, so all servers that
+//! have received the same entries have the same catalog, whatever the order and the number of
+//! messages.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -23,11 +23,12 @@ pub struct Catalog {
     sums: Vec<u64>,
     /// The hash of all sums. It is cached, because every digest contains it.
     cached_records_hash: OnceLock<u64>,
-    /// All servers know the removals up to this counter, so they need not be remembered.
+    /// The garbage collection watermark: all servers have the tombstones up to this counter, so
+    /// they are purged.
     floor: u64,
     /// The largest counter seen.
     count: u64,
-    /// The largest counter of a record that has ended.
+    /// The largest counter of a tombstone.
     max_tombstone_count: u64,
     /// True if no edit is missing, except for those that are being sent.
     complete: bool,
@@ -102,15 +103,15 @@ impl Catalog {
         &self.file
     }
 
-    /// Returns the counter up to which removed keys are forgotten.
+    /// Returns the counter up to which tombstones are purged.
     #[must_use]
     pub const fn floor(&self) -> u64 {
         self.floor
     }
 
-    /// Returns whether the catalog has everything that the others have, or had when this server
-    /// last heard of them. An entry from before the floor that is missing in a complete catalog was
-    /// removed. A server that starts without a catalog is complete only after a comparison.
+    /// Returns whether the catalog has everything that the others have, or had at the last contact
+    /// with them. An entry from before the floor that is missing in a complete catalog was removed.
+    /// A server that starts without a catalog is complete only after a comparison.
     #[must_use]
     pub const fn is_complete(&self) -> bool {
         self.complete
@@ -134,14 +135,15 @@ impl Catalog {
         self.records.is_empty()
     }
 
-    /// Returns the counter up to which records can be forgotten once every server knows them; none
-    /// if there are no such records.
+    /// Returns the counter up to which tombstones can be purged once every server has them; none if
+    /// there are no such tombstones.
     #[must_use]
     pub fn to_forget(&self) -> Option<u64> {
-        Some(self.max_tombstone_count).filter(|over| *over > self.floor)
+        Some(self.max_tombstone_count).filter(|count| *count > self.floor)
     }
 
-    /// Returns the number of records that have ended and are still remembered.
+    /// Returns the number of tombstones: records of removed keys, and those of an earlier file
+    /// version.
     #[must_use]
     pub fn tombstones(&self) -> usize {
         self.records.values().filter(|record| self.is_tombstone(record)).count()
@@ -241,7 +243,7 @@ impl Catalog {
         let hash = key.hash();
         match self.records.get(&(bucket(hash), key.clone())) {
             // A record up to the floor may come from an old message and belong to a key whose
-            // removal is forgotten.
+            // tombstone is purged.
             None => record.stamp.count > self.floor,
             Some(known) => record.beats(known, hash),
         }
@@ -252,7 +254,7 @@ impl Catalog {
     /// not know that.
     fn is_tombstone(&self, record: &CatalogRecord) -> bool {
         match record.bound {
-            // A record that hides an entry of the file ends only with that file.
+            // A record that hides an entry of the file expires only with that file.
             Some(version) => version < self.file.version,
             None => record.value.is_none(),
         }
@@ -307,8 +309,8 @@ impl Catalog {
         self.put(key.clone(), None);
     }
 
-    /// Returns whether the catalog has a record from before this floor, or has forgotten one. If
-    /// not, it began after that, and knows nothing of what was before.
+    /// Returns whether the catalog has a record from before this floor, or has purged one. If not,
+    /// it was created later and lacks that history.
     pub(crate) fn has_history_up_to(&self, floor: u64) -> bool {
         self.floor > 0 || self.records.values().any(|record| record.stamp.count <= floor)
     }
@@ -320,8 +322,8 @@ impl Catalog {
 
     /// Restores the counters after a tentative change, so that a record which no server has does
     /// not count as known to all.
-    pub(crate) fn set_counters(&mut self, (count, over): (u64, u64)) {
-        (self.count, self.max_tombstone_count) = (count.max(self.floor), over);
+    pub(crate) fn set_counters(&mut self, (count, max_tombstone_count): (u64, u64)) {
+        (self.count, self.max_tombstone_count) = (count.max(self.floor), max_tombstone_count);
     }
 
     /// Merges the file layer of another server, or of this server's own file.
@@ -342,7 +344,8 @@ impl Catalog {
         &self.file_conflicts
     }
 
-    /// Notes such a server, with the hash of its file. Returns false if that was known.
+    /// Records that a server has a conflicting file with this hash. Returns false if that was
+    /// known.
     pub(crate) fn record_file_conflict(&mut self, server: ShortId, hash: u64) -> bool {
         if self.file_conflicts.get(&server).is_some_and(|other| other.hash == hash) {
             return false;
@@ -353,13 +356,13 @@ impl Catalog {
         true
     }
 
-    /// Notes that a server has the same file, or one of another version.
+    /// Clears the conflict with a server that now has the same file, or one of another version.
     pub(crate) fn clear_file_conflict(&mut self, server: ShortId) {
         self.file_conflicts.remove(&server);
     }
 
-    /// Returns whether this server should ask another one for its file, to tell the operator how the
-    /// two differ.
+    /// Returns whether this server should ask another one for its file, to show the operator how
+    /// the two differ.
     pub(crate) fn should_fetch_file_of(&self, server: ShortId) -> bool {
         let known = self.file_conflicts.values().filter(|other| other.file.is_some()).count();
         let other = self.file_conflicts.get(&server);
@@ -367,7 +370,7 @@ impl Catalog {
             && known < limits::MAX_PEER_CONFIG_FILES
     }
 
-    /// Takes in the file of such a server; none if its answer had no file.
+    /// Stores the conflicting file of a server; none if its response had no file.
     pub(crate) fn record_file_of(&mut self, server: ShortId, file: Option<FileLayer>) {
         if let Some(other) = self.file_conflicts.get_mut(&server) {
             other.answered = true;
@@ -380,19 +383,22 @@ impl Catalog {
     pub fn set_file(&mut self, file: FileLayer) {
         self.file = file;
         self.file_conflicts.clear();
-        let ended = self.records.values().filter(|record| self.is_tombstone(record));
-        self.max_tombstone_count =
-            ended.map(|record| record.stamp.count).max().unwrap_or_default().max(self.max_tombstone_count);
+        let tombstones = self.records.values().filter(|record| self.is_tombstone(record));
+        self.max_tombstone_count = tombstones
+            .map(|record| record.stamp.count)
+            .max()
+            .unwrap_or_default()
+            .max(self.max_tombstone_count);
         self.purge_tombstones();
     }
 
-    /// Replaces the file layer for a tentative change. Nothing is forgotten.
+    /// Replaces the file layer for a tentative change. No tombstone is purged.
     pub(crate) fn set_file_tentatively(&mut self, file: FileLayer) {
         self.file = file;
     }
 
-    /// Returns the keys whose records a file layer of this version would end: changes of entries in
-    /// the present file.
+    /// Returns the keys whose records a file layer of this version would expire: changes of entries
+    /// in the present file.
     #[must_use]
     pub fn ended_by(&self, version: u64) -> Vec<CatalogKey> {
         let ended = self
@@ -402,18 +408,18 @@ impl Catalog {
     }
 
     fn purge_tombstones(&mut self) {
-        let over: Vec<_> = self
+        let purgeable: Vec<_> = self
             .records
             .iter()
             .filter(|(_, record)| self.is_purgeable(record))
             .map(|(key, _)| key.1.clone())
             .collect();
-        for key in over {
+        for key in purgeable {
             self.put(key, None);
         }
     }
 
-    /// Forgets the removals up to this counter, because every server knows them. The floor never
+    /// Purges the tombstones up to this counter, because every server has them. The floor never
     /// goes down.
     pub fn raise_floor(&mut self, floor: u64) -> bool {
         if floor <= self.floor || floor >= COUNT_MAX {

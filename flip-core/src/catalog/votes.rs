@@ -51,11 +51,11 @@ impl FileLayer {
     }
 }
 
-/// The servers and their votes before another config file takes effect, which ends all edits of the
-/// settings.
+/// The servers and voters before a new config file takes effect. That discards all edits of the
+/// settings, including the list of voters.
 pub(crate) struct VoterSnapshot {
     servers: Vec<String>,
-    /// None if the file decided it, and the next one does so anew.
+    /// The list of voters that edits made; none if the config file determined the voters.
     voters: Option<Vec<String>>,
 }
 
@@ -98,8 +98,8 @@ impl Catalog {
 }
 
 impl CatalogTransaction {
-    /// Enters a server that is new. Until it has stored the catalog it has no vote, so a server that
-    /// never runs costs the others no quorum.
+    /// Sets the voting state of a new server. It has no vote until it has stored the catalog, so a
+    /// server that never starts cannot cost the others their quorum.
     pub(super) fn add_server(
         &mut self,
         catalog: &mut Catalog,
@@ -176,13 +176,14 @@ impl CatalogTransaction {
         before: &VoterSnapshot,
         stamp: LamportStamp,
     ) {
-        let said = parse_settings(catalog.value(&CatalogKey::Cluster).as_deref());
+        let settings = parse_settings(catalog.value(&CatalogKey::Cluster).as_deref());
         let ids = catalog.server_ids();
-        if said.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
+        if settings.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
             return;
         }
         let voters: Vec<_> = ids.iter().filter(|id| before.was_voter(id)).cloned().collect();
-        // Servers of the very first file vote unheard, and so does a cluster of other servers.
+        // No list is needed if all servers voted before. If none did, this is the first file or an
+        // entirely new set of servers, and all of them vote at once.
         if voters.is_empty() || voters.len() == ids.len() {
             return;
         }
@@ -215,7 +216,7 @@ mod tests {
         "c": {"ip": "10.0.0.3"}}}"#;
 
     #[test]
-    fn a_vote_is_said_in_the_list_of_voters() {
+    fn votes_are_stored_in_the_list_of_voters() {
         let mut all = catalog(THREE);
         let server = |id: &str, votes: &str| {
             format!(
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_servers_of_the_first_file_vote_unheard() {
+    fn only_servers_of_the_first_file_vote_at_once() {
         let of = |ids: &str| -> FileLayer {
             let servers: Vec<_> = ids.chars().map(|id| format!(r#""{id}": {{"ip": "10.0.0.1"}}"#)).collect();
             let text = format!(r#"{{"servers": {{{}}}}}"#, servers.join(", "));

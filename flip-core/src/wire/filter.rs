@@ -1,8 +1,8 @@
 //! Checks of the first bytes of a packet or frame. They need no cipher, and reject noise before it
 //! costs anything.
 //!
-//! The node uses its [`HeaderFilter`] for datagrams. The driver has the same one, and checks the header
-//! of a frame before it reads the rest.
+//! The node uses its [`HeaderFilter`] for datagrams. The driver has the same one, and checks the
+//! header of a frame before it reads the rest.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub struct HeaderFilter {
     newest_version: u8,
 }
 
-/// The header fields that a key has in one wire version.
+/// What is needed to check the headers for one key in one wire version.
 pub(super) struct HeaderKey {
     pub(super) wire: u8,
     /// Id of the key.
@@ -42,14 +42,14 @@ pub(super) struct HeaderKey {
 impl HeaderFilter {
     pub(super) const fn new(
         config: Arc<Config>,
-        here: SocketAddr,
-        known: Vec<HeaderKey>,
-        newest: u8,
+        local_addr: SocketAddr,
+        keys: Vec<HeaderKey>,
+        newest_version: u8,
     ) -> Self {
-        Self { config, local_addr: here, keys: known, newest_version: newest }
+        Self { config, local_addr, keys, newest_version }
     }
 
-    /// Checks version, key, mark and sender of a packet.
+    /// Checks version, key, header MAC and sender of a packet.
     ///
     /// # Errors
     /// The reason for the refusal.
@@ -58,9 +58,9 @@ impl HeaderFilter {
         if !(WIRE_VERSION..=self.newest_version).contains(&wire) {
             return Err(Refusal::Version);
         }
-        let mark =
+        let mac =
             self.key_of(head).ok_or(Refusal::Cluster)?.mac.compute(&associated_data(head, self.local_addr));
-        if mark != head[HEADER_MAC_RANGE] {
+        if mac != head[HEADER_MAC_RANGE] {
             return Err(Refusal::Cluster);
         }
         let sender = ShortId(u16::from_be_bytes([head[2], head[3]]));
@@ -80,8 +80,8 @@ impl HeaderFilter {
     /// # Errors
     /// The reason for the refusal.
     pub fn frame(&self, head: &[u8; HEADER_LEN], len: usize) -> Result<(), Refusal> {
-        let joins = head[0] == JOIN_MAGIC;
-        let lengths = if joins {
+        let is_join = head[0] == JOIN_MAGIC;
+        let lengths = if is_join {
             OVERHEAD..=limits::MAX_JOIN_REQUEST_LEN
         } else {
             limits::MIN_DATAGRAM_LEN..=limits::MAX_FRAME_LEN
@@ -89,7 +89,7 @@ impl HeaderFilter {
         if !lengths.contains(&len) {
             return Err(Refusal::Length);
         }
-        if !joins {
+        if !is_join {
             return self.packet(head).map(drop);
         }
         let known = |known: &HeaderKey| {
@@ -109,7 +109,7 @@ impl HeaderFilter {
         self.key_of(head).is_some()
     }
 
-    /// Returns whether a header has the mark of a packet that was sealed for `addr`.
+    /// Returns whether a header has the header MAC of a packet that was sealed for `addr`.
     pub(crate) fn is_sealed_for(&self, head: &[u8; HEADER_LEN], addr: SocketAddr) -> bool {
         self.key_of(head)
             .is_some_and(|known| known.mac.compute(&associated_data(head, addr)) == head[HEADER_MAC_RANGE])
@@ -146,10 +146,10 @@ mod tests {
         *frame.first_chunk().expect("a whole header")
     }
 
-    fn question(key: &ClusterKey, way: JoinDirection) -> [u8; HEADER_LEN] {
+    fn question(key: &ClusterKey, direction: JoinDirection) -> [u8; HEADER_LEN] {
         let question =
             JoinRequestFrame { attempt: [1; 16], challenge: [2; 16], wish: JoinRequest::Page(None) };
-        head(&seal(key, "test", way, &question, [3; 24]))
+        head(&seal(key, "test", direction, &question, [3; 24]))
     }
 
     #[test]

@@ -1,23 +1,23 @@
-//! Pieces of messages that are too long for one datagram.
+//! Fragments of messages that are too long for one datagram.
 
 use bincode::{Decode, Encode};
 
-/// One piece of a long message.
+/// One fragment of a long message.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Fragment {
     /// Number of the message, unique within the sender's process.
     pub id: u32,
-    /// The id of the question that the message answers; zero if it is a question.
+    /// The id of the request that the message answers; zero if it is a request.
     pub answers: u32,
     /// Length of the whole message in bytes.
     pub len: u32,
-    /// Position of this piece in the message, in bytes.
+    /// Position of this fragment in the message, in bytes.
     pub at: u32,
-    /// The content of this piece.
+    /// The content of this fragment.
     pub data: Vec<u8>,
 }
 
-/// Asks for more of a long message, after its first piece has arrived.
+/// Asks for more of a long message, after its first fragment has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FragmentRequest {
     /// From [`Fragment::id`].

@@ -284,9 +284,9 @@ fn packets_of_version_1_are_understood_and_made_again() {
     }
 }
 
-/// The fuzzers' corpus has questions of joining servers, and the answers.
+/// The fuzzers' corpus has requests of joining servers, and the answers.
 #[test]
-fn the_fuzzers_know_who_joins() {
+fn the_fuzz_corpus_has_join_frames() {
     let exchange = samples().into_iter().find_map(|message| match message {
         Message::Exchange(exchange) => Some(exchange),
         _ => None,

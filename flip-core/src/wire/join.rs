@@ -1,12 +1,12 @@
 //! The protocol for servers that are not in the cluster, or no longer. Each TCP connection carries
-//! one question and one answer, in frames of their own format.
+//! one request and one response, in frames of their own format.
 //!
 //! ```text
 //!  0  u8   0xE1                  join, version 1
 //!  1  u8   key id                as in a packet
-//!  2  u8   direction             0 question, 1 answer
+//!  2  u8   direction             0 request, 1 response
 //!  3  u8   zero
-//!  4  [4]  cluster tag           noise filter, compared before anything costs time
+//!  4  [4]  cluster tag           filters noise before any decryption
 //!  8  [24] nonce                 random
 //! 32  ...  ciphertext
 //!  +16     Poly1305 tag          associated data = bytes 0..32
@@ -14,7 +14,7 @@
 //!
 //! The keys are derived for this purpose and for each direction, so a frame can pass neither for a
 //! packet nor for a frame of the other direction. A frame that opens proves that its sender has the
-//! cluster's key. The echo of a challenge proves that it is no recording.
+//! cluster's key. The echo of a challenge proves that it is not a replay.
 
 use bincode::{Decode, Encode};
 
@@ -38,10 +38,10 @@ pub enum JoinDirection {
     Answer,
 }
 
-/// A question of a server that wants to join.
+/// A request of a server that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct JoinRequestFrame {
-    /// A random number for one attempt, the same in all its questions.
+    /// A random number for one attempt, the same in all its requests.
     pub attempt: [u8; 16],
     /// The challenge from the last answer; zero if there was none.
     pub challenge: [u8; 16],
@@ -68,14 +68,14 @@ pub enum JoinRequest {
         /// True if it has just released items.
         let_go: bool,
     },
-    /// Ask the program that runs the node. The core does not know its language.
+    /// Ask the program that runs the node. The text is opaque to the core.
     Ask(String),
 }
 
 /// An answer of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct JoinResponseFrame {
-    /// From the question.
+    /// From the request.
     pub attempt: [u8; 16],
     /// The response.
     pub said: JoinResponse,
@@ -84,7 +84,7 @@ pub struct JoinResponseFrame {
 /// The responses to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum JoinResponse {
-    /// Ask again with this challenge, to prove that the question is no recording.
+    /// Ask again with this challenge, to prove that the request is not a replay.
     Challenge([u8; 16]),
     /// The request is being processed. Ask again.
     Wait,
@@ -112,18 +112,18 @@ pub enum JoinResponse {
 pub fn seal(
     key: &ClusterKey,
     cluster_id: &str,
-    way: JoinDirection,
+    direction: JoinDirection,
     content: &impl Encode,
     random: [u8; 24],
 ) -> Vec<u8> {
     let mut frame = Vec::new();
-    frame.extend_from_slice(&[JOIN_MAGIC, key_id(key), way as u8, 0]);
+    frame.extend_from_slice(&[JOIN_MAGIC, key_id(key), direction as u8, 0]);
     frame.extend_from_slice(&cluster_tag(key, cluster_id));
     frame.extend_from_slice(&random);
     codec::encode(content, &mut frame);
     let (header, text) = frame.split_at_mut(HEADER_LEN);
-    let sum = cipher(key, cluster_id, way).seal(header, &random, text);
-    frame.extend_from_slice(&sum);
+    let tag = cipher(key, cluster_id, direction).seal(header, &random, text);
+    frame.extend_from_slice(&tag);
     frame
 }
 
@@ -132,31 +132,31 @@ pub fn seal(
 pub fn open<'k, T: Decode<()>>(
     keys: impl IntoIterator<Item = &'k ClusterKey>,
     cluster_id: &str,
-    way: JoinDirection,
+    direction: JoinDirection,
     frame: &[u8],
 ) -> Option<(&'k ClusterKey, T)> {
     if frame.len() > limits::MAX_FRAME_LEN {
         return None;
     }
     let (header, rest) = frame.split_at_checked(HEADER_LEN)?;
-    let (text, sum) = rest.split_at_checked(rest.len().checked_sub(TAG_LEN)?)?;
+    let (text, tag) = rest.split_at_checked(rest.len().checked_sub(TAG_LEN)?)?;
     let key = keys
         .into_iter()
-        .find(|key| header_matches(header, way, key_id(key), cluster_tag(key, cluster_id)))?;
+        .find(|key| header_matches(header, direction, key_id(key), cluster_tag(key, cluster_id)))?;
     let mut body = text.to_vec();
     let random = std::array::from_fn(|at| header[8 + at]);
-    let sum = std::array::from_fn(|at| sum[at]);
-    cipher(key, cluster_id, way).open(header, &random, &mut body, sum).ok()?;
+    let tag = std::array::from_fn(|at| tag[at]);
+    cipher(key, cluster_id, direction).open(header, &random, &mut body, tag).ok()?;
     Some((key, codec::decode(&body).ok()?))
 }
 
 /// Returns whether a header belongs to a frame with this direction, key id and cluster tag.
-pub(super) fn header_matches(header: &[u8], way: JoinDirection, key: u8, tag: [u8; 4]) -> bool {
-    header[..4] == [JOIN_MAGIC, key, way as u8, 0] && header[4..8] == tag
+pub(super) fn header_matches(header: &[u8], direction: JoinDirection, key: u8, tag: [u8; 4]) -> bool {
+    header[..4] == [JOIN_MAGIC, key, direction as u8, 0] && header[4..8] == tag
 }
 
-fn cipher(key: &ClusterKey, cluster_id: &str, way: JoinDirection) -> Cipher {
-    let context = match way {
+fn cipher(key: &ClusterKey, cluster_id: &str, direction: JoinDirection) -> Cipher {
+    let context = match direction {
         JoinDirection::Question => "flip join question v1",
         JoinDirection::Answer => "flip join answer v1",
     };
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_opens_with_its_key_cluster_and_way_alone() {
+    fn a_frame_opens_only_with_its_key_cluster_and_direction() {
         let key = ClusterKey([7; 32]);
         let frame = seal(&key, "flip", JoinDirection::Question, &question(), [3; 24]);
         let other = ClusterKey([8; 32]);

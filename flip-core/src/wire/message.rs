@@ -25,15 +25,15 @@ pub enum Message {
     Pong(Ping),
     /// A voter's ballot about one member.
     Ballot(Ballot),
-    /// Asks voters to examine a member.
+    /// A suspicion: asks voters to probe a member.
     Hint(MemberId),
     /// A verdict: a quorum of ballots.
     Verdict(Verdict),
     /// Acknowledges a verdict.
     VerdictAck(MemberId),
-    /// A goodbye: the sender leaves.
+    /// A leave message: the sender leaves the cluster.
     Leave(Leave),
-    /// Acknowledges a goodbye.
+    /// Acknowledges a leave message.
     LeaveAck(Leave),
     /// The items that the sender holds.
     Facts(FactsMessage),
@@ -56,7 +56,8 @@ pub enum Message {
     Release(LeaseRelease),
     /// Flags of servers and items: drained and unclean.
     Marks(Vec<Flag>),
-    /// The recent verdicts on the receiver, for a member that has returned. As in [`MemberSnapshot::flaps`].
+    /// The recent verdicts on the receiver, for a member that has returned. As in
+    /// [`MemberSnapshot::flaps`].
     Flaps(Vec<(u64, u32)>),
     /// The facts that a server's scripts published.
     Told(ScriptFacts),
@@ -76,18 +77,18 @@ pub enum Message {
     Propose(ProposalRequest),
     /// The answer to a proposal.
     Accepted(ProposalResponse),
-    /// A piece of a message that is too long for one datagram.
+    /// A fragment of a message that is too long for one datagram.
     Piece(Fragment),
-    /// Asks for more pieces of such a message.
+    /// Asks for more fragments of such a message.
     MorePieces(FragmentRequest),
-    /// How new the sender is.
+    /// The sender's feature version.
     Level(FeatureVersion),
-    /// By which ways the sender has heard the receiver lately, as a bit for each. Only servers with
-    /// several addresses get it.
+    /// A path report: a bit for each path on which the sender has recently received from the
+    /// receiver. Only servers with several paths get it.
     Ways(u8),
     /// Proves that the sender's session is alive, and asks the receiver to do the same.
     Hello(Hello),
-    /// Tells the receiver that another daemon was there first under its id.
+    /// Notifies the receiver that another daemon was using its id first.
     Duplicate(DuplicateNotice),
     /// The ids of the sender's keys.
     Keys(KeyIds),
@@ -104,12 +105,12 @@ pub struct Hello {
     pub challenge: [u8; 8],
     /// The receiver's challenge; zero if the sender has not received any.
     pub proof: [u8; 8],
-    /// The newest wire version that the sender speaks.
+    /// The newest wire version that the sender supports.
     pub wire: u8,
 }
 
-/// How new the sender is, so that a newer server writes nothing into the catalog that an older one
-/// cannot read. Releases up to a7e94e9 do not state it.
+/// The sender's feature version, so that a newer server writes nothing into the catalog that an
+/// older one cannot read. Releases up to a7e94e9 do not send it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FeatureVersion {
     /// As in [`FEATURE_VERSION`](crate::catalog::FEATURE_VERSION).
@@ -157,8 +158,8 @@ impl Drop for NewRing {
 /// Reports that two daemons have the receiver's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DuplicateNotice {
-    /// The receiver's session, a random number from its start. It proves that the sender has heard
-    /// this very process.
+    /// The receiver's session, a random number from its start. It proves that the sender has
+    /// received from this very process.
     pub session: u64,
     /// Time for which the sender has known the other daemon, in milliseconds; 0 if that daemon came
     /// after the receiver.
@@ -218,10 +219,10 @@ pub struct Verdict {
     pub ack: bool,
 }
 
-/// A goodbye.
+/// A leave message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Leave {
-    /// The generation that ends.
+    /// The generation that leaves.
     pub generation: u64,
 }
 
@@ -258,7 +259,7 @@ pub const STATES: [ItemState; 5] =
 /// Hashes of everything that a node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StateDigest {
-    /// Hash of the generations, verdicts and goodbyes of all servers.
+    /// Hash of the generations, verdicts and leave messages of all servers.
     pub members: u64,
     /// Hash of the facts of all members.
     pub facts: u64,
@@ -295,7 +296,7 @@ pub struct MemberSnapshot {
     pub up_ms: Option<u32>,
     /// The newest verdict.
     pub verdict: Option<Verdict>,
-    /// The newest generation that said goodbye; zero if none did.
+    /// The newest generation that sent a leave message; zero if none did.
     pub left: u64,
     /// The verdicts on it in the last ten minutes: generations, and ages in seconds.
     pub flaps: Vec<(u64, u32)>,
@@ -372,7 +373,7 @@ pub struct LeaseRelease {
 pub struct Flag {
     /// Short id of the server.
     pub server: u16,
-    /// The item that is unclean on the server; none if the flag says that the server is drained.
+    /// The item that is unclean on the server; none if the flag means that the server is drained.
     pub item: Option<u64>,
     /// Version of the flag. It grows with each change.
     pub version: u32,
@@ -459,11 +460,11 @@ pub struct ProposalResponse {
 pub struct CatalogExchange {
     /// A summary of the sender's catalog.
     pub brief: CatalogDigest,
-    /// In a question, the sender's sums: the answer contains entries from the buckets that differ.
-    /// Empty in an answer.
+    /// In a request, the sender's bucket sums: the response contains entries from the buckets that
+    /// differ. Empty in a response.
     pub sums: Vec<u64>,
-    /// The bucket and key after which the answer starts. An answer contains the value for the next
-    /// question.
+    /// The bucket and key after which the response starts. A response contains the value for the
+    /// next request.
     pub after: Option<(u16, Option<CatalogKey>)>,
     /// Version and text of the sender's file layer, if it has a higher version.
     pub file: Option<(u64, String)>,
@@ -471,13 +472,12 @@ pub struct CatalogExchange {
     pub entries: Vec<CatalogEntry>,
     /// As in [`EntriesPush::push`]; zero if no acknowledgement is needed.
     pub push: u64,
-    /// A number that the asking node chooses and the other one returns. It ties an answer to
-    /// its question.
+    /// A request id, which the response repeats.
     pub asker: u64,
 }
 
 impl CatalogExchange {
-    /// Returns a question for all differences from a catalog, after that bucket and key.
+    /// Returns a request for all differences from a catalog, after that bucket and key.
     #[must_use]
     pub fn question(catalog: &Catalog, after: Option<(u16, Option<CatalogKey>)>) -> Self {
         let (brief, sums) = (catalog.digest(), catalog.sums().to_vec());
@@ -659,7 +659,7 @@ pub fn hello(body: &[u8]) -> Option<Hello> {
     }
 }
 
-/// Returns whether a body has a message that may be too long for a datagram.
+/// Returns whether a body starts with a message that may be too long for a datagram.
 #[must_use]
 pub fn is_long(body: &[u8]) -> bool {
     first_message(body).is_some_and(|(kind, _)| matches!(kind, 13 | 27))
@@ -706,7 +706,7 @@ pub fn decode_all(mut body: &[u8]) -> Result<Vec<Message>, DecodeError> {
     let mut messages = Vec::new();
     while let [kind, high, low, rest @ ..] = body {
         // A state or an exchange is the only message of its frame, and may be longer than the
-        // length field can say.
+        // length field can express.
         let len = if matches!(*kind, 13 | 27) {
             rest.len()
         } else {

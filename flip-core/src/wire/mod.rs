@@ -1,4 +1,5 @@
-//! The wire format: messages, their encoding, and the seal around them.
+//! The wire format: messages, their encoding, and the authenticated encryption ("seal") around
+//! them.
 
 pub mod filter;
 pub mod fragments;

@@ -14,8 +14,8 @@ pub struct ReplayWindow {
 
 impl ReplayWindow {
     /// Returns the window of a session that proved itself with `counter`. All earlier counters
-    /// count as seen, whether their packets arrived or not, so that no earlier recording can pass
-    /// for new.
+    /// count as seen, whether their packets arrived or not, so that no earlier replay can pass for
+    /// new.
     #[must_use]
     pub const fn after(counter: u64) -> Self {
         Self { newest: counter, seen: [u64::MAX; WINDOW_WORDS] }

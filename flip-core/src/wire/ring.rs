@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_ring_is_refused() {
+    fn invalid_rings_are_refused() {
         let active = key_id(&key(1));
         assert!(KeyRing::from_parts(1, active, vec![[1; 32]]).is_some());
         assert!(KeyRing::from_parts(1, active, Vec::new()).is_none());

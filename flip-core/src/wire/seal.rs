@@ -1,10 +1,11 @@
-//! The seal of a datagram or frame, wire version 1: 48 bytes of overhead.
+//! The authenticated encryption ("seal") of a datagram or frame, wire version 1: 48 bytes of
+//! overhead.
 //!
 //! ```text
 //!  0  u8   version = 0xF1
 //!  1  u8   key id                first byte of blake3(cluster key), which selects the key
 //!  2  u16  sender                short id of the sending server
-//!  4  [4]  mark                  keyed hash of the rest of the header and the destination
+//!  4  [4]  header MAC            keyed hash of the rest of the header and the destination
 //!  8  u64  session               random at process start
 //! 16  u64  counter               +1 per packet of this session
 //! 24  u64  random                keeps the nonce unique if a machine's snapshot is run twice
@@ -20,10 +21,10 @@
 //! its own.
 //!
 //! A datagram gets the cheapest checks first, so that a flood costs a comparison or a short hash
-//! each. [`PacketSealer::header`] checks length, version, mark and sender, and allocates nothing. Before
-//! [`PacketSealer::open`], the caller checks the replay window and its budget. An attacker who copies
-//! headers from the network and changes their counters cannot compute the mark, and so uses up
-//! nobody's budget.
+//! each. [`PacketSealer::header`] checks length, version, header MAC and sender, and allocates
+//! nothing. Before [`PacketSealer::open`], the caller checks the replay window and its budget. An
+//! attacker who copies headers from the network and changes their counters cannot compute the
+//! header MAC, and so uses up nobody's budget.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -44,7 +45,7 @@ use crate::config::{ClusterKey, Config};
 #[cfg(feature = "harness")]
 use crate::sim::cipher::SimCipher as XChaCha20Poly1305;
 
-/// The wire version that this release speaks.
+/// The wire version that this release supports.
 pub const WIRE_VERSION: u8 = 1;
 /// The next wire version. It exists in tests only: its version byte and key derivation differ.
 #[cfg(any(test, feature = "sim"))]
@@ -56,7 +57,7 @@ pub const HEADER_LEN: usize = 32;
 /// Number of bytes that a seal adds to the plain text.
 pub const OVERHEAD: usize = HEADER_LEN + TAG_LEN;
 pub(super) const TAG_LEN: usize = 16;
-/// The position of the mark in a header.
+/// The position of the MAC in a header.
 pub(super) const HEADER_MAC_RANGE: std::ops::Range<usize> = 4..8;
 /// Length of a header and the destination address, in bytes.
 pub(super) const AAD_LEN: usize = HEADER_LEN + 18;
@@ -69,7 +70,7 @@ pub struct PacketSealer {
     keys: Vec<KeyMaterial>,
     /// The filter for headers. It is replaced when the keys or the config change.
     filter: Arc<HeaderFilter>,
-    /// The newest wire version that this node speaks and understands.
+    /// The newest wire version that this node supports.
     newest_version: u8,
     session: u64,
     counter: u64,
@@ -102,12 +103,12 @@ pub struct PacketHeader {
 }
 
 impl PacketSealer {
-    /// Creates the seals of this node. `session` must be random and never used before.
+    /// Creates the sealer of this node. `session` must be random and never used before.
     #[must_use]
     pub fn new(config: Arc<Config>, ring: KeyRing, session: u64) -> Self {
-        let here = config.my().addr;
-        let filter = Arc::new(HeaderFilter::new(Arc::clone(&config), here, Vec::new(), WIRE_VERSION));
-        let mut seals = Self {
+        let local_addr = config.my().addr;
+        let filter = Arc::new(HeaderFilter::new(Arc::clone(&config), local_addr, Vec::new(), WIRE_VERSION));
+        let mut sealer = Self {
             config,
             ring: ring.clone(),
             keys: Vec::new(),
@@ -115,10 +116,10 @@ impl PacketSealer {
             newest_version: WIRE_VERSION,
             session,
             counter: 0,
-            local_addr: here,
+            local_addr,
         };
-        seals.set_ring(ring);
-        seals
+        sealer.set_ring(ring);
+        sealer
     }
 
     /// Replaces the ring. Keys that are not in the new one still open packets until
@@ -138,7 +139,7 @@ impl PacketSealer {
             })
             .collect();
         let ids: Vec<_> = self.ring.ids().collect();
-        self.keys.extend(old.into_iter().filter(|keyed| !ids.contains(&keyed.id)));
+        self.keys.extend(old.into_iter().filter(|material| !ids.contains(&material.id)));
         self.rebuild_filter();
     }
 
@@ -154,16 +155,16 @@ impl PacketSealer {
     /// Drops all keys that are not in the ring.
     pub fn retire(&mut self) {
         let ids: Vec<_> = self.ring.ids().collect();
-        self.keys.retain(|keyed| ids.contains(&keyed.id));
+        self.keys.retain(|material| ids.contains(&material.id));
         self.rebuild_filter();
     }
 
     fn rebuild_filter(&mut self) {
-        let known = self.keys.iter().map(|keyed| HeaderKey {
-            wire: keyed.wire,
-            key: keyed.id,
-            mac: keyed.mac.clone(),
-            join_tag: cluster_tag(&keyed.key, &self.config.cluster_id),
+        let known = self.keys.iter().map(|material| HeaderKey {
+            wire: material.wire,
+            key: material.id,
+            mac: material.mac.clone(),
+            join_tag: cluster_tag(&material.key, &self.config.cluster_id),
         });
         self.filter = Arc::new(HeaderFilter::new(
             Arc::clone(&self.config),
@@ -186,7 +187,7 @@ impl PacketSealer {
         self.set_ring(self.ring.clone());
     }
 
-    /// Returns the newest wire version that this node speaks.
+    /// Returns the newest wire version that this node supports.
     #[must_use]
     pub const fn newest(&self) -> u8 {
         self.newest_version
@@ -216,23 +217,23 @@ impl PacketSealer {
     }
 
     /// Seals `body` for the server that listens at `to`. If the ring has no key with the id `key`,
-    /// its active key is used. If this node does not speak version `wire`, its own newest one is
+    /// its active key is used. If this node does not support version `wire`, its own newest one is
     /// used. `random` must be fresh for every call.
     pub fn seal(&mut self, to: SocketAddr, wire: u8, key: u8, body: &[u8], random: u64) -> Vec<u8> {
         self.counter += 1;
         let me = self.config.my().short;
         let (counter, session) = (self.counter, self.session);
         let position = self.key_index(wire, key);
-        let keyed = &self.keys[position];
+        let material = &self.keys[position];
         let mut out = Vec::with_capacity(body.len() + OVERHEAD);
-        out.extend_from_slice(&[VERSION_BASE + keyed.wire, keyed.id]);
+        out.extend_from_slice(&[VERSION_BASE + material.wire, material.id]);
         out.extend_from_slice(&me.0.to_be_bytes());
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&session.to_be_bytes());
         out.extend_from_slice(&counter.to_be_bytes());
         out.extend_from_slice(&random.to_be_bytes());
-        let mark = keyed.mac.compute(&associated_data(&out, to));
-        out[HEADER_MAC_RANGE].copy_from_slice(&mark);
+        let mac = material.mac.compute(&associated_data(&out, to));
+        out[HEADER_MAC_RANGE].copy_from_slice(&mac);
         out.extend_from_slice(body);
         let at = self.config.me;
         let cipher = self.cipher(position, at);
@@ -243,7 +244,7 @@ impl PacketSealer {
     }
 
     /// Performs the checks that cost nothing: length (`shortest` to `longest` bytes), version, key,
-    /// mark and sender.
+    /// header MAC and sender.
     ///
     /// # Errors
     /// The reason for the refusal.
@@ -254,8 +255,8 @@ impl PacketSealer {
         self.filter.packet(data.first_chunk().ok_or(Refusal::Length)?)
     }
 
-    /// Opens a packet into `body`, which must be empty. `header` is the result of [`PacketSealer::header`]
-    /// for this packet.
+    /// Opens a packet into `body`, which must be empty. `header` is the result of
+    /// [`PacketSealer::header`] for this packet.
     ///
     /// # Errors
     /// If the packet was forged or damaged, or is for another server. The content of `body` must
@@ -265,24 +266,25 @@ impl PacketSealer {
         let (text, tag) = rest.split_at_checked(rest.len().wrapping_sub(TAG_LEN)).ok_or(Refusal::Length)?;
         let tag = tag.try_into().map_err(|_| Refusal::Length)?;
         body.extend_from_slice(text);
-        let (keyed, bound) =
-            (self.key_index(header.wire, header.key), associated_data(head, self.local_addr));
-        self.cipher(keyed, header.server).open(&bound, &nonce(head), body, tag).map_err(|_| Refusal::Seal)
+        let aad = associated_data(head, self.local_addr);
+        let cipher = self.cipher(self.key_index(header.wire, header.key), header.server);
+        cipher.open(&aad, &nonce(head), body, tag).map_err(|_| Refusal::Seal)
     }
 
     /// Returns the position of the key with this id in this version. If there is none, the active
     /// key is used, in the oldest version if necessary.
     fn key_index(&self, wire: u8, key: u8) -> usize {
-        let find = |wire, key| self.keys.iter().position(|keyed| keyed.wire == wire && keyed.id == key);
+        let find =
+            |wire, key| self.keys.iter().position(|material| material.wire == wire && material.id == key);
         let active = self.ring.active();
         find(wire, key).or_else(|| find(wire, active)).or_else(|| find(WIRE_VERSION, active)).unwrap_or(0)
     }
 
-    fn cipher(&mut self, keyed: usize, server: usize) -> &Cipher {
-        let (config, keyed) = (&self.config, &mut self.keys[keyed]);
-        let (wire, key) = (keyed.wire, &keyed.key);
-        let fresh = || cipher(wire, key, &config.cluster_id, &config.servers[server].id);
-        keyed.ciphers.entry(server).or_insert_with(fresh)
+    fn cipher(&mut self, key_index: usize, server: usize) -> &Cipher {
+        let config = &self.config;
+        let KeyMaterial { wire, key, ciphers, .. } = &mut self.keys[key_index];
+        let derive = || cipher(*wire, key, &config.cluster_id, &config.servers[server].id);
+        ciphers.entry(server).or_insert_with(derive)
     }
 }
 
@@ -326,7 +328,7 @@ impl Cipher {
     }
 }
 
-/// The packet differs from the one that its sender sealed.
+/// Authentication failed: the packet is forged or damaged.
 pub(super) struct DecryptError;
 
 /// Returns the tag for frames of servers that want to join. It can be constant, because there is no
@@ -340,7 +342,7 @@ pub(super) fn cluster_tag(key: &ClusterKey, cluster_id: &str) -> [u8; 4] {
     [hash[0], hash[1], hash[2], hash[3]]
 }
 
-/// Computes the marks of headers.
+/// Computes the header MACs.
 #[derive(Clone)]
 pub(super) struct HeaderMac([u8; 32]);
 
@@ -353,14 +355,14 @@ impl HeaderMac {
         Self(hasher.finalize().into())
     }
 
-    /// Returns the mark of a header and its destination address. The bytes of the mark itself are
-    /// ignored.
-    pub(super) fn compute(&self, bound: &[u8; AAD_LEN]) -> [u8; 4] {
-        let mut rest = *bound;
+    /// Returns the MAC of a header and its destination address. The bytes of the header MAC itself
+    /// are ignored.
+    pub(super) fn compute(&self, aad: &[u8; AAD_LEN]) -> [u8; 4] {
+        let mut rest = *aad;
         rest[HEADER_MAC_RANGE].fill(0);
         #[cfg(feature = "harness")]
-        if let Some(mark) = crate::sim::cipher::mark(&self.0, &rest) {
-            return mark;
+        if let Some(mac) = crate::sim::cipher::mark(&self.0, &rest) {
+            return mac;
         }
         let hash = blake3::keyed_hash(&self.0, &rest);
         std::array::from_fn(|at| hash.as_bytes()[at])
@@ -490,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_version_is_understood_where_it_is_spoken() {
+    fn the_next_version_opens_where_it_is_enabled() {
         let (mut a, mut b) = (seals("abc", "a"), seals("abc", "b"));
         a.speak(NEXT_WIRE_VERSION);
         let key = a.ring.active();

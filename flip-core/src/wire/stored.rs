@@ -1,5 +1,5 @@
-//! The files that outlive the process: formats for a generation, a key ring and flags. The driver
-//! reads and writes the files, whose content can be anything.
+//! The formats of the state files: generation, key ring and flags. The driver reads and writes the
+//! files, so their content is untrusted.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use crate::wire::ring::KeyRing;
 
 /// Largest size of a stored file, in bytes. A longer one is damaged.
 pub const MAX_FILE_LEN: usize = 1024;
-/// The same for stored flags, because there may be one for each item.
+/// Largest size of the flags file, in bytes. There may be a flag for each item.
 pub const MAX_FLAGS_FILE_LEN: usize = 64 << 20;
 
 /// Reads a generation from its file, which has one line with a number.
@@ -47,9 +47,9 @@ impl StoredKeys {
         Self { config_key_fingerprint: fingerprint(config), ring }
     }
 
-    /// Returns the ring to use: the stored one, with the key in the config if that was replaced. The
-    /// present key stays in use until an operator changes that, so the servers of a cluster may get
-    /// a new key file one after the other.
+    /// Returns the ring to use: the stored one, with the key in the config if that was replaced.
+    /// The present key stays in use until an operator changes that, so the servers of a cluster may
+    /// get a new key file one after the other.
     #[must_use]
     pub fn ring_for(stored: Option<Self>, config: &ClusterKey) -> KeyRing {
         let Some(stored) = stored else { return KeyRing::new(config.clone()) };
@@ -130,7 +130,7 @@ impl StoredFlags {
         if lines.next() != Some(FLAGS_HEADER) {
             return Err(CorruptFile);
         }
-        let mark = |line: &str| -> Option<Flag> {
+        let parse_flag = |line: &str| -> Option<Flag> {
             let mut words = line.split(' ');
             let server = u16::from_str_radix(words.next()?, 16).ok()?;
             let item = match words.next()? {
@@ -144,7 +144,7 @@ impl StoredFlags {
                 set: words.next()?.parse().ok()?,
             })
         };
-        lines.map(mark).collect::<Option<_>>().map(Self).ok_or(CorruptFile)
+        lines.map(parse_flag).collect::<Option<_>>().map(Self).ok_or(CorruptFile)
     }
 }
 
@@ -201,11 +201,11 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_read_as_they_were() {
-        let mark = |item, set| Flag { server: 0xBEEF, item, version: u32::MAX, set };
-        let marks = StoredFlags(vec![mark(None, true), mark(Some(7), false), mark(Some(u64::MAX), true)]);
-        let bytes = marks.to_bytes();
-        assert_eq!(StoredFlags::from_bytes(&bytes), Ok(marks));
+    fn flags_round_trip() {
+        let flag = |item, set| Flag { server: 0xBEEF, item, version: u32::MAX, set };
+        let flags = StoredFlags(vec![flag(None, true), flag(Some(7), false), flag(Some(u64::MAX), true)]);
+        let bytes = flags.to_bytes();
+        assert_eq!(StoredFlags::from_bytes(&bytes), Ok(flags));
         assert_eq!(StoredFlags::from_bytes(&StoredFlags::default().to_bytes()), Ok(StoredFlags::default()));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_ring_counts_and_gets_the_key_of_the_config() {
+    fn the_stored_ring_wins_and_gets_the_key_of_the_config() {
         let (one, two) = (key(1), key(2));
         let ring = KeyRing::new(one.clone()).with(two.clone()).and_then(|ring| ring.using(ring.active()));
         let ring = ring.expect("a ring");

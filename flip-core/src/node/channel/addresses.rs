@@ -1,10 +1,10 @@
-//! Where the other servers are. The config says where to look first. What counts is where a server
-//! was found: its host may have moved, or its daemon may still listen at the address that it had
-//! before the config changed.
+//! The addresses of the other servers. The config gives the first address to try, but the one at
+//! which a server was found takes precedence: its host may have moved, or its daemon may still
+//! listen at the address from before a change of the config.
 //!
 //! ```text
-//!  the config's address ──► a challenge for another address comes back from there, and no daemon ──►
-//!                           with that id is up at the known one                     found there
+//!  configured address ──► observed address    when a challenge sent there is answered from there,
+//!                                             and no daemon with that id is up at the known address
 //! ```
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use crate::report::hint::{HintStep, OperatorHint, StepPrecondition};
 use crate::wire::message::{self, Hello, Message};
 use crate::wire::seal::WIRE_VERSION;
 
-/// The servers that are not where the config says.
+/// The servers that are not at their configured address.
 #[derive(Debug, Default)]
 pub(crate) struct PeerAddresses {
     observed: BTreeMap<usize, ObservedAddress>,
@@ -29,28 +29,28 @@ pub(crate) struct PeerAddresses {
     pub(crate) seed_addresses: Vec<SocketAddr>,
 }
 
-/// The place of one server.
+/// The address at which a server was found.
 #[derive(Clone, Copy, Debug)]
 struct ObservedAddress {
     addr: SocketAddr,
-    /// True if this node heard the server at the known address before it came here, so that the
-    /// config has to follow. Otherwise the config may have been changed, and the server has to be
-    /// restarted.
+    /// True if the server had a live session at its previous address, so the config must be
+    /// updated. Otherwise the config may have been changed, and the server must be restarted.
     moved: bool,
-    /// True if somebody was told that it has moved.
+    /// True once [`Ctx::take_address_change`] has returned it.
     reported: bool,
 }
 
 impl PeerAddresses {
-    /// Continues with another config. A server that `is_heard` stays where it is.
+    /// Switches to another config. A server that `is_heard` keeps its current address.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
         (old, new): (&Config, &Config),
         is_heard: impl Fn(usize) -> bool,
     ) {
-        let was =
-            |server: usize| self.observed.get(&server).map_or(old.servers[server].addr, |place| place.addr);
+        let was = |server: usize| {
+            self.observed.get(&server).map_or(old.servers[server].addr, |observed| observed.addr)
+        };
         let heard = (0..old.servers.len()).filter(|server| *server != old.me && is_heard(*server));
         let stays = heard.filter_map(|server| {
             let (now, at) = (to.server(server)?, was(server));
@@ -75,13 +75,13 @@ impl Ctx {
             return self.local_addr();
         }
         let found = self.channel.addresses.observed.get(&server);
-        found.map_or(self.config.servers[server].addr, |place| place.addr)
+        found.map_or(self.config.servers[server].addr, |observed| observed.addr)
     }
 
     /// Returns the other server at an address.
     pub(crate) fn server_at(&self, addr: SocketAddr) -> Option<usize> {
         let mut found = self.channel.addresses.observed.iter();
-        let found = found.find(|(_, place)| place.addr == addr).map(|(server, _)| *server);
+        let found = found.find(|(_, observed)| observed.addr == addr).map(|(server, _)| *server);
         let named = || self.config.servers.with_addr(addr).filter(|server| self.addr_of(*server) == addr);
         found.or_else(named).filter(|server| *server != self.config.me)
     }
@@ -93,14 +93,14 @@ impl Ctx {
             || self.addr_of(server).ip().is_unspecified()
     }
 
-    /// Returns whether this node has an address for each other server. Without one, nobody was
-    /// asked, so silence says nothing.
+    /// Returns whether this node has an address for each other server. A server without one was
+    /// never contacted, so its silence proves nothing.
     pub(crate) fn knows_all_addresses(&self) -> bool {
-        let mut lost = self.config.servers.unresolved();
-        lost.all(|server| server == self.config.me || !self.addr_of(server).ip().is_unspecified())
+        let mut unresolved = self.config.servers.unresolved();
+        unresolved.all(|server| server == self.config.me || !self.addr_of(server).ip().is_unspecified())
     }
 
-    /// Notes that a server was found at an address.
+    /// Records that a server was found at an address.
     pub(crate) fn record_address(&mut self, server: usize, at: SocketAddr) {
         self.channel.refused.seen_at_other_address.remove(&server);
         if at == self.config.servers[server].addr {
@@ -109,18 +109,18 @@ impl Ctx {
             // A host name stays in the config. Whoever runs the DNS changes its address.
             let is_named = self.config.servers[server].host.is_some();
             let moved = self.channel.sessions.is_live(server) && !is_named;
-            let place = ObservedAddress { addr: at, moved, reported: false };
-            self.channel.addresses.observed.insert(server, place);
+            let observed = ObservedAddress { addr: at, moved, reported: false };
+            self.channel.addresses.observed.insert(server, observed);
         }
     }
 
     /// Returns the new address of a server that has moved, once.
     pub(crate) fn take_address_change(&mut self, server: usize) -> Option<SocketAddr> {
-        let place = self.channel.addresses.observed.get_mut(&server).filter(|place| place.moved)?;
-        (!std::mem::replace(&mut place.reported, true)).then_some(place.addr)
+        let observed = self.channel.addresses.observed.get_mut(&server).filter(|observed| observed.moved)?;
+        (!std::mem::replace(&mut observed.reported, true)).then_some(observed.addr)
     }
 
-    /// Greets whoever is at the other addresses where the `missing` servers may be.
+    /// Sends a hello to the other addresses at which the `missing` servers may be.
     pub(crate) fn greet_other_addresses(&mut self, missing: &[usize]) {
         let moved = missing.iter().filter(|server| self.channel.addresses.observed.contains_key(*server));
         let mut all: Vec<_> = moved.map(|server| self.config.servers[*server].addr).collect();
@@ -139,7 +139,7 @@ impl Ctx {
         }
     }
 
-    /// Returns a hint for each server, this one too, that is not where the config says.
+    /// Returns a hint for each server, this one too, that is not at its configured address.
     pub(crate) fn address_hints(&self) -> Vec<OperatorHint> {
         let hint = |server: usize, at: SocketAddr| {
             let (id, addr) = (&self.config.servers[server].id, self.config.servers[server].addr);
@@ -158,11 +158,11 @@ impl Ctx {
                     .run(StepPrecondition::Wish(format!("if {at} is right")), correct)
             }
         };
-        let is_written = |server: usize| self.config.servers[server].host.is_none();
-        let own = (self.local_addr() != self.config.my().addr && is_written(self.config.me))
+        let has_literal_address = |server: usize| self.config.servers[server].host.is_none();
+        let own = (self.local_addr() != self.config.my().addr && has_literal_address(self.config.me))
             .then(|| hint(self.config.me, self.local_addr()));
         let others = self.channel.addresses.observed.iter();
-        let others = others.filter(|(server, place)| !place.moved && is_written(**server));
-        own.into_iter().chain(others.map(|(server, place)| hint(*server, place.addr))).collect()
+        let others = others.filter(|(server, observed)| !observed.moved && has_literal_address(**server));
+        own.into_iter().chain(others.map(|(server, observed)| hint(*server, observed.addr))).collect()
     }
 }

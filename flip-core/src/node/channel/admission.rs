@@ -1,11 +1,11 @@
 //! The checks of incoming datagrams, from the socket to a message. The cheapest ones come first:
 //!
-//! length → version → mark → sender → replay window → budget → decrypt → own id → session → parse
+//! length → version → MAC → sender → replay window → budget → decrypt → own id → session → parse
 //!
 //! Until its session has proven itself, a datagram gets no answer but a challenge, which is not
 //! longer than the datagram. It goes to the known address of the sender or to the datagram's source
-//! address, and opens only there. So an attacker who copies a server's datagrams cannot make it look
-//! like two daemons, or like one that has moved.
+//! address, and opens only there. So an attacker who copies a server's datagrams cannot make it
+//! look like two daemons, or like one that has moved.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ pub(crate) struct RefusedDatagrams {
     counts: [(u64, Option<Time>); Refusal::ALL.len()],
     /// Datagrams from the address of a server that did not open, by server.
     pub(crate) undecryptable: BTreeMap<usize, UndecryptableDatagrams>,
-    /// Servers that were heard at another address than the known one: the address, when, and whether
+    /// Servers that sent from another address than the known one: the address, when, and whether
     /// another daemon runs under the same id.
     pub(crate) seen_at_other_address: BTreeMap<usize, (SocketAddr, Time, bool)>,
     /// When a second daemon was last reported.
@@ -48,7 +48,6 @@ pub(crate) struct UndecryptableDatagrams {
 }
 
 impl RefusedDatagrams {
-    /// Creates the record of a node that has refused nothing yet.
     pub(crate) fn new() -> Self {
         Self {
             counts: [(0, None); Refusal::ALL.len()],
@@ -64,14 +63,9 @@ impl RefusedDatagrams {
     }
 
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self {
-            counts: _,
-            undecryptable: unopened,
-            seen_at_other_address: elsewhere,
-            duplicate_reported_at: _,
-        } = self;
-        to.by_server(unopened);
-        to.by_server(elsewhere);
+        let Self { counts: _, undecryptable, seen_at_other_address, duplicate_reported_at: _ } = self;
+        to.by_server(undecryptable);
+        to.by_server(seen_at_other_address);
     }
 
     /// Returns whether refused datagrams came from a server or in its name.
@@ -79,12 +73,12 @@ impl RefusedDatagrams {
         self.undecryptable.contains_key(&server) || self.seen_at_other_address.contains_key(&server)
     }
 
-    /// Returns whether such datagrams came lately, so that the server runs, whatever is wrong with
-    /// them.
+    /// Returns whether such datagrams came recently, so that the server runs, whatever is wrong
+    /// with them.
     pub(crate) fn has_recent_from(&self, server: usize, now: Time) -> bool {
-        let unopened = self.undecryptable.get(&server).map(|unopened| unopened.last_at);
+        let undecryptable = self.undecryptable.get(&server).map(|undecryptable| undecryptable.last_at);
         let elsewhere = self.seen_at_other_address.get(&server).map(|(_, last, _)| *last);
-        unopened.into_iter().chain(elsewhere).any(|last| now.since(last) <= limits::HINT_TTL)
+        undecryptable.into_iter().chain(elsewhere).any(|last| now.since(last) <= limits::HINT_TTL)
     }
 
     /// Returns the number of refused datagrams for each reason that occurred.
@@ -108,7 +102,7 @@ impl RefusedDatagrams {
         tell
     }
 
-    /// Notes that a datagram from a server's own address did not open. Allocates memory once per
+    /// Records that a datagram from a server's own address did not open. Allocates memory once per
     /// server.
     fn record_undecryptable(&mut self, config: &Config, from: SocketAddr, why: Refusal, now: Time) {
         let Some(server) = config.servers.speaking_from(from) else { return };
@@ -133,7 +127,7 @@ impl RefusedDatagrams {
 
 impl Ctx {
     /// Checks and opens a datagram, or the frame of a stream if `from` is none. Returns its header,
-    /// the standing of its session, and its body.
+    /// the status of its session, and its body.
     pub(crate) fn admit(
         &mut self,
         from: Option<SocketAddr>,
@@ -153,8 +147,8 @@ impl Ctx {
         if header.server == self.config.me {
             return Err(Refusal::OwnId);
         }
-        let standing = self.channel.sessions.mark_received(&header, self.now);
-        Ok((header, standing, body))
+        let status = self.channel.sessions.mark_received(&header, self.now);
+        Ok((header, status, body))
     }
 
     /// Informs two daemons with the same id about each other. The second one, at `at`, has just
@@ -193,8 +187,8 @@ impl Ctx {
     /// Counts a refused datagram. Reports it unless another one was reported for the same reason a
     /// moment ago.
     pub(crate) fn refuse(&mut self, from: SocketAddr, why: Refusal) {
-        // The config has another server at the address of this one, as when it gets another name.
-        // So this node hears what it sends to that server, and no second daemon.
+        // The config has another server at the address of this one, as when it is renamed. This
+        // node then receives its own datagrams to that server: there is no second daemon.
         if why == Refusal::OwnId && from == self.local_addr() {
             return;
         }
@@ -244,14 +238,14 @@ impl Ctx {
         false
     }
 
-    /// Answers a datagram of an unproven session with a challenge only, because it may be a
-    /// recording of any age. `vacant` is true if no daemon with the sender's id is up at the known
-    /// address. Returns true if the server has to be pinged, to see whether two daemons have its id.
+    /// Answers a datagram of an unproven session with a challenge only, because it may be a replay
+    /// of any age. `vacant` is true if no daemon with the sender's id is up at the known address.
+    /// Returns true if the server has to be pinged, to see whether two daemons have its id.
     pub(crate) fn challenge_sender(
         &mut self,
         from: Option<SocketAddr>,
         header: &PacketHeader,
-        standing: SessionStatus,
+        status: SessionStatus,
         hello: Option<Hello>,
         vacant: bool,
     ) -> bool {
@@ -261,11 +255,11 @@ impl Ctx {
         // A NAT rule may have rewritten the source address. In that case the daemon at the known
         // address answers. Only one of the two addresses gets a challenge at a time, so that nobody
         // receives more than they sent.
-        let answers = hello.is_some_and(|hello| hello.proof != [0; 8]);
-        let is_likely = from != addr && (answers || self.may_be_at(server, from));
+        let has_proof = hello.is_some_and(|hello| hello.proof != [0; 8]);
+        let is_likely = from != addr && (has_proof || self.may_be_at(server, from));
         let elsewhere =
             from != addr && (is_likely || !self.channel.sessions.alternate_challenge_target(server));
-        if standing == SessionStatus::Duplicate || elsewhere {
+        if status == SessionStatus::Duplicate || elsewhere {
             return self.verify_other_address(from, header, hello, vacant);
         }
         self.challenge_at(addr, header, hello);
@@ -287,7 +281,7 @@ impl Ctx {
 
     /// Examines a daemon that uses the id of a server beside the known one, or at another address.
     /// Only a daemon with this id at that address can open the challenge, and the answer must come
-    /// from there. If the known place is `vacant`, the server has moved. Otherwise, the challenge
+    /// from there. If the known address is `vacant`, the server has moved. Otherwise, the challenge
     /// contains no proof, so that the daemon does not count this node as a contact. Returns true if
     /// the server has to be pinged.
     pub(crate) fn verify_other_address(
@@ -298,28 +292,28 @@ impl Ctx {
         vacant: bool,
     ) -> bool {
         let server = header.server;
-        let bound = |number: [u8; 8]| bind_to_address(number, at);
-        let answer = hello.map(|hello| Hello { proof: bound(hello.proof), ..hello });
+        let bind = |number: [u8; 8]| bind_to_address(number, at);
+        let answer = hello.map(|hello| Hello { proof: bind(hello.proof), ..hello });
         if !self.channel.sessions.verify_other_address(header, answer, self.now) {
             let random = rand::RngExt::random(&mut self.rng);
             if let Some(challenge) = self.channel.sessions.challenge_other_address(server, random, self.now) {
                 let proof = hello.filter(|_| vacant).map_or([0; 8], |hello| hello.challenge);
-                let hello = Hello { challenge: bound(challenge), proof, wire: self.channel.seals.newest() };
+                let hello = Hello { challenge: bind(challenge), proof, wire: self.channel.seals.newest() };
                 self.reply_now(at, &Message::Hello(hello), header);
             }
             return false;
         }
-        let other_lives = self.channel.sessions.is_duplicate_session(header, self.now);
-        if vacant && !other_lives && at != self.addr_of(server) {
+        let is_duplicate = self.channel.sessions.is_duplicate_session(header, self.now);
+        if vacant && !is_duplicate && at != self.addr_of(server) {
             reached!("place: a server has moved");
             self.record_address(server, at);
             self.challenge_at(at, header, hello);
             return false;
         }
         if at != self.addr_of(server) {
-            self.channel.refused.seen_at_other_address.insert(server, (at, self.now, other_lives));
+            self.channel.refused.seen_at_other_address.insert(server, (at, self.now, is_duplicate));
         }
-        if other_lives {
+        if is_duplicate {
             self.report_duplicate(server, at);
             self.report_second_daemon(server, header.session, at, header);
             return false;
@@ -329,7 +323,7 @@ impl Ctx {
     }
 }
 
-/// Binds a challenge to the address that it is sent to. The same function gives it back.
+/// Binds a challenge to the address that it is sent to. The function is its own inverse.
 fn bind_to_address(number: [u8; 8], at: SocketAddr) -> [u8; 8] {
     let hash = blake3::hash(at.to_string().as_bytes());
     std::array::from_fn(|n| number[n] ^ hash.as_bytes()[n])

@@ -24,8 +24,8 @@ use crate::wire::message::MemberId;
 use crate::wire::seal::PacketSealer;
 
 /// Returns the digest of a config from its `voters_hash` and its `content_hash`.
-pub(crate) const fn fold_config_digest(electorate: u32, content: u64) -> u32 {
-    electorate ^ (content >> 32) as u32 ^ content as u32
+pub(crate) const fn fold_config_digest(voters_hash: u32, content_hash: u64) -> u32 {
+    voters_hash ^ (content_hash >> 32) as u32 ^ content_hash as u32
 }
 
 impl Ctx {
@@ -69,13 +69,12 @@ impl Ctx {
 
     /// Returns whether this digest from another server stands for the config that this node works
     /// with. Release a7e94e9 has a digest of its own for some configs.
-    pub(crate) const fn is_config_digest(&self, said: u32) -> bool {
-        said == self.config_digest()
-            || said == fold_config_digest(self.voters_hash, self.content_hash_of_a7e94e9)
+    pub(crate) const fn is_config_digest(&self, digest: u32) -> bool {
+        digest == self.config_digest()
+            || digest == fold_config_digest(self.voters_hash, self.content_hash_of_a7e94e9)
     }
 
-    /// Returns the time that servers have to show up after a start, before a case about them is
-    /// opened.
+    /// Returns the time that servers have to show up after a start, before they are suspected.
     pub(crate) fn startup_grace(&self) -> Duration {
         (self.config.timing.window() * 3).max(Duration::from_secs(1))
     }
@@ -132,8 +131,8 @@ impl Ctx {
         self.config.systems[at.system].release == ReleaseMechanism::Kernel
     }
 
-    /// Returns whether something of an item goes on here if its `down` hook fails. The kernel alone
-    /// ends an address, but not what runs before it (`first`).
+    /// Returns whether part of an item keeps running here if its `down` hook fails. The kernel
+    /// removes an address by itself, but does not stop what runs before it (`first`).
     pub(crate) fn needs_down_hook(&self, at: ItemRef) -> bool {
         !self.released_by_kernel(at) || !self.config.systems[at.system].items[at.item].first.is_empty()
     }
@@ -200,7 +199,7 @@ pub(crate) struct Ctx {
     pub(crate) started: Time,
     /// The current config, with leftovers of earlier ones that are still needed.
     pub(crate) config: Arc<Config>,
-    /// All items of the config in one row, so that tables about them are vectors.
+    /// All items of the config with consecutive indexes, so that tables about them are vectors.
     pub(crate) item_index: ItemIndex,
     /// True if any item has a health check.
     pub(crate) has_health_checks: bool,
@@ -210,8 +209,8 @@ pub(crate) struct Ctx {
     pub(crate) generation: u64,
     /// The config's `voters_hash`.
     pub(crate) voters_hash: u32,
-    /// Servers that get a vote as soon as they have stored the catalog, ascending. They grant leases
-    /// before that, so that no holder loses one when they begin to count.
+    /// Servers that get a vote as soon as they have stored the catalog, ascending. They grant
+    /// leases before that, so that no holder loses one when they begin to count.
     pub(crate) pending_voters: Vec<usize>,
     /// The config's `content_hash`, which covers everything that must be equal on all servers.
     pub(crate) content_hash: u64,
@@ -222,7 +221,7 @@ pub(crate) struct Ctx {
     pub(crate) outputs: VecDeque<Output>,
     pub(crate) channel: Channel,
     pub(crate) changes: PendingChanges,
-    /// Sequence number of the newest facts that this node stated.
+    /// Sequence number of the newest facts that this node published.
     pub(crate) facts_seq: u32,
     /// Recorded for the operator. No rule reads it.
     pub(crate) history: OperatorHistory,
@@ -230,10 +229,11 @@ pub(crate) struct Ctx {
     pub(crate) counters: Counters,
 }
 
-/// The timers of a node. Each name says what is due.
+/// The timers of a node. Each comment describes what is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeTimer {
-    /// The next step of the case about this server: a ping, a ballot or the end of a window.
+    /// The next step of the case (the suspicion) about this server: a ping, a ballot or the end of
+    /// a window.
     Case(usize),
     /// Check whether this server answered the ping of a turn.
     ProbeTimeout(usize),
@@ -253,7 +253,7 @@ pub(crate) enum NodeTimer {
     Verdict(usize),
     /// Repeat this node's facts.
     Facts,
-    /// State a long list of facts that changed shortly after it was last stated.
+    /// Publish a long list of facts that changed shortly after it was last published.
     PublishFacts,
     /// Compare digests with a random member.
     Digest,
@@ -261,9 +261,9 @@ pub(crate) enum NodeTimer {
     Fragments,
     /// Try again the paths to other servers that do not work.
     TransportProbe,
-    /// Tell servers with several addresses by which ways they are heard.
+    /// Send path reports to servers with several paths.
     PathReport,
-    /// Repeat the goodbye.
+    /// Retransmit the leave message.
     Leave,
     /// Release the items of this node, which is leaving: other servers had long enough to take
     /// them.
@@ -301,7 +301,7 @@ pub(crate) enum NodeTimer {
 }
 
 impl NodeTimer {
-    /// Returns the name under another config; none if its server, item or check is gone. `checks`
+    /// Returns this timer under another config; none if its server, item or check is gone. `checks`
     /// has the new position of each health check.
     pub(crate) fn reindex(self, to: &IndexMap, checks: &[Option<usize>]) -> Option<Self> {
         Some(match self {
@@ -341,7 +341,7 @@ impl NodeTimer {
     }
 }
 
-/// Changes that concern the items. The items take them in before they act.
+/// Changes that concern the items. They are processed before any item takes a step.
 #[derive(Debug, Default)]
 pub(crate) struct PendingChanges {
     /// True if a server came into reach or went out of it.

@@ -1,16 +1,16 @@
 //! Long messages: the state of a node, and pages of the catalog. They are sent by stream, and also
-//! in pieces by datagram if the stream fails or brings no answer soon. One way that works is
-//! enough.
+//! in fragments by datagram if the stream fails or brings no response soon. One working transport
+//! is enough.
 //!
 //! ```text
-//!  sender ── first piece, again until it is answered ─▶ receiver
-//!         ◀── asks for the next part, again when some of it was lost ──
-//!         ── up to PIECES pieces ─▶
-//!         ◀── has everything ──
+//!  sender ── first fragment, repeated until answered ─▶ receiver
+//!         ◀── requests the next range, again after a loss ──
+//!         ── up to FRAGMENTS_PER_BURST fragments ─▶
+//!         ◀── empty range: all received ──
 //! ```
 //!
 //! The receiver sets the pace, so that a list of 100,000 items floods nobody. An older server
-//! ignores pieces, but it still gets the message by stream if one works.
+//! ignores fragments, but it still gets the message by stream if one works.
 
 #[cfg(test)]
 mod tests;
@@ -28,45 +28,45 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::wire::fragments::{Fragment, FragmentRequest};
 use crate::wire::message::{Message, decode_all};
 
-/// Connection numbers from here on stand for questions that came in pieces.
+/// Connection numbers from here on stand for requests that came in fragments.
 pub(crate) const FRAGMENTED_CONN_BASE: u64 = 1 << 63;
 
-/// Number of complete messages that are remembered, so that none is taken in twice.
+/// Number of complete messages that are remembered, so that none is delivered twice.
 pub(crate) const MAX_COMPLETED_IDS: usize = 64;
 
-/// Time after which a question is given up.
+/// Time after which a request is given up.
 const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The long messages in transit.
 #[derive(Debug, Default)]
 pub(crate) struct LongMessages {
-    /// The newest question of each kind to each server.
+    /// The newest request of each kind to each server.
     pub(crate) requests: BTreeMap<(usize, u8), LongRequest>,
     pub(crate) outgoing: Vec<OutgoingFragments>,
     pub(crate) incoming: Vec<ReassemblyBuffer>,
     pub(crate) completed: VecDeque<(usize, u32)>,
 }
 
-/// A question that has no answer yet.
+/// A request that has no response yet.
 #[derive(Debug)]
 pub(crate) struct LongRequest {
     sent_at: Time,
-    /// Time after which the question is also sent in pieces; none if that happens only when the
+    /// Time after which the request is also sent in fragments; none if that happens only when the
     /// stream fails.
     fallback_delay: Option<Duration>,
     pub(crate) transport: LongTransport,
 }
 
-/// The way on which a question is sent.
+/// The transport by which a request is sent.
 #[derive(Debug)]
 pub(crate) enum LongTransport {
-    /// By stream only. Contains the encoded question.
+    /// By stream only. Contains the encoded request.
     Stream(Vec<u8>),
-    /// In pieces, with this message id. The stream may still bring the answer.
+    /// In fragments, with this message id. The stream may still bring the response.
     Fragments(u32),
 }
 
-/// A message that is sent in pieces.
+/// A message that is sent in fragments.
 #[derive(Debug)]
 pub(crate) struct OutgoingFragments {
     pub(crate) to: usize,
@@ -80,7 +80,7 @@ pub(crate) struct OutgoingFragments {
     due: Time,
 }
 
-/// A message that is received in pieces.
+/// A message that is received in fragments.
 #[derive(Debug)]
 pub(crate) struct ReassemblyBuffer {
     pub(crate) from: usize,
@@ -89,18 +89,18 @@ pub(crate) struct ReassemblyBuffer {
     pub(crate) len: usize,
     /// Its beginning, without gaps.
     pub(crate) data: Vec<u8>,
-    /// Pieces that arrived after a gap, by position.
+    /// Fragments that arrived after a gap, by position.
     out_of_order: BTreeMap<usize, Vec<u8>>,
-    /// Position up to which pieces were requested.
+    /// Position up to which fragments were requested.
     pub(crate) requested_up_to: usize,
-    /// When pieces were last requested.
+    /// When fragments were last requested.
     pub(crate) requested_at: Time,
     pub(crate) tries: u32,
     pub(crate) due: Time,
 }
 
 impl ReassemblyBuffer {
-    /// Adds a piece. Returns true if it contained something new.
+    /// Adds a fragment. Returns true if it contained something new.
     pub(crate) fn insert(&mut self, at: usize, data: Vec<u8>) -> bool {
         if at > self.data.len() {
             let room = self.out_of_order.len()
@@ -120,7 +120,7 @@ impl ReassemblyBuffer {
 }
 
 impl LongMessages {
-    /// Forgets all long messages, because the positions of servers change. Open questions are asked
+    /// Forgets all long messages, because the positions of servers change. Open requests are made
     /// again.
     pub(crate) fn clear(&mut self) {
         *self = Self::default();
@@ -128,18 +128,20 @@ impl LongMessages {
 
     /// Returns when the next step of a long message is due.
     fn next_deadline(&self) -> Option<Time> {
-        let asked = self.requests.values().map(|asked| match (&asked.transport, asked.fallback_delay) {
-            (LongTransport::Stream(_), Some(patience)) => asked.sent_at + patience,
-            _ => asked.sent_at + LONG_REQUEST_TIMEOUT,
-        });
-        let moving = self.outgoing.iter().map(|one| one.due).chain(self.incoming.iter().map(|one| one.due));
-        asked.chain(moving).min()
+        let request =
+            self.requests.values().map(|request| match (&request.transport, request.fallback_delay) {
+                (LongTransport::Stream(_), Some(fallback_delay)) => request.sent_at + fallback_delay,
+                _ => request.sent_at + LONG_REQUEST_TIMEOUT,
+            });
+        let transfers =
+            self.outgoing.iter().map(|one| one.due).chain(self.incoming.iter().map(|one| one.due));
+        request.chain(transfers).min()
     }
 }
 
 impl Ctx {
-    /// Sends a long message, or one with a long answer. `answered` is true if there will be an
-    /// answer.
+    /// Sends a long message, or one with a long response. `answered` is true if there will be a
+    /// response.
     pub(crate) fn send_long_request(&mut self, server: usize, message: &Message, answered: bool) {
         let mut body = Vec::new();
         message.encode(&mut body);
@@ -150,36 +152,34 @@ impl Ctx {
             self.open_stream(server, data);
         }
         let items = u32::try_from(self.config.item_count()).unwrap_or(u32::MAX);
-        let patience = limits::STREAM_FALLBACK_DELAY + limits::PER_ITEM_STREAM_FALLBACK_DELAY * items;
-        let patience = if by_stream { answered.then_some(patience) } else { Some(Duration::ZERO) };
-        let asked = LongRequest {
-            sent_at: self.now,
-            fallback_delay: patience,
-            transport: LongTransport::Stream(body),
-        };
+        let fallback_delay = limits::STREAM_FALLBACK_DELAY + limits::PER_ITEM_STREAM_FALLBACK_DELAY * items;
+        let fallback_delay =
+            if by_stream { answered.then_some(fallback_delay) } else { Some(Duration::ZERO) };
+        let request =
+            LongRequest { sent_at: self.now, fallback_delay, transport: LongTransport::Stream(body) };
         if let Some(LongRequest { transport: LongTransport::Fragments(id), .. }) =
-            self.channel.long_messages.requests.insert((server, message.kind()), asked)
+            self.channel.long_messages.requests.insert((server, message.kind()), request)
         {
             self.channel.long_messages.outgoing.retain(|one| (one.to, one.id) != (server, id));
         }
         self.run_fragment_timer();
     }
 
-    /// Answers a question on the way on which it came.
+    /// Answers a request by the transport on which it came.
     pub(crate) fn send_long_response(&mut self, conn: u64, server: usize, message: &Message) {
         let mut body = Vec::new();
         message.encode(&mut body);
         self.counters.sent.add(message.kind(), body.len());
         if conn >= FRAGMENTED_CONN_BASE {
-            let answers = u32::try_from(conn - FRAGMENTED_CONN_BASE).unwrap_or_default();
-            self.send_fragmented(server, answers, body);
+            let in_reply_to = u32::try_from(conn - FRAGMENTED_CONN_BASE).unwrap_or_default();
+            self.send_fragmented(server, in_reply_to, body);
         } else {
             let data = self.seal(server, &body);
             self.outputs.push_back(Output::StreamReply { conn, data });
         }
     }
 
-    /// Ends the question whose answer has arrived by stream.
+    /// Completes the request whose response has arrived by stream.
     pub(crate) fn on_stream_response(&mut self, server: usize, kind: u8) {
         if let Some(LongRequest { transport: LongTransport::Fragments(id), .. }) =
             self.channel.long_messages.requests.remove(&(server, kind))
@@ -188,14 +188,14 @@ impl Ctx {
         }
     }
 
-    /// Handles the end of a stream without an answer: the questions to this server are sent in
-    /// pieces. `closed` is true if the server had no answer to give. Then they are given up.
+    /// Handles the end of a stream without a response: the requests to this server are sent in
+    /// fragments. `closed` is true if the server had no response to give. Then they are given up.
     pub(crate) fn on_stream_unanswered(&mut self, server: usize, closed: bool) {
-        let asked = self.channel.long_messages.requests.range_mut((server, 0)..=(server, u8::MAX));
-        let waiting: Vec<_> = asked
-            .filter(|(_, asked)| matches!(asked.transport, LongTransport::Stream(_)))
-            .map(|(key, asked)| {
-                asked.fallback_delay = Some(Duration::ZERO);
+        let request = self.channel.long_messages.requests.range_mut((server, 0)..=(server, u8::MAX));
+        let waiting: Vec<_> = request
+            .filter(|(_, request)| matches!(request.transport, LongTransport::Stream(_)))
+            .map(|(key, request)| {
+                request.fallback_delay = Some(Duration::ZERO);
                 *key
             })
             .collect();
@@ -205,95 +205,98 @@ impl Ctx {
         self.run_fragment_timer();
     }
 
-    /// Starts to send a message in pieces, and returns its id. `answers` is the id of the question
-    /// that it answers; zero if it is a question.
-    pub(crate) fn send_fragmented(&mut self, to: usize, answers: u32, body: Vec<u8>) -> u32 {
+    /// Starts to send a message in fragments, and returns its id. `in_reply_to` is the id of the
+    /// request that it answers; zero if it is a request.
+    pub(crate) fn send_fragmented(&mut self, to: usize, in_reply_to: u32, body: Vec<u8>) -> u32 {
         let id = self.rng.random_range(1..=u32::MAX);
         let (piece, due) = (limits::MAX_FRAGMENT_LEN, self.now + limits::INITIAL_FRAGMENT_TIMEOUT);
-        let one = OutgoingFragments {
+        let outgoing = OutgoingFragments {
             to,
             id,
-            in_reply_to: answers,
+            in_reply_to,
             body,
             fragment_len: piece,
             tries: 1,
             acknowledged: false,
             due,
         };
-        self.send_fragments(&one, 0, 1);
-        self.channel.long_messages.outgoing.push(one);
+        self.send_fragments(&outgoing, 0, 1);
+        self.channel.long_messages.outgoing.push(outgoing);
         self.timers.set_earlier(NodeTimer::Fragments, due);
         id
     }
 
-    /// Sends the pieces between two positions of a message, but not more than `limits::FRAGMENTS_PER_BURST`.
-    pub(crate) fn send_fragments(&mut self, one: &OutgoingFragments, from: usize, to: usize) {
-        let len = u32::try_from(one.body.len()).unwrap_or(u32::MAX);
+    /// Sends the fragments between two positions of a message, but not more than
+    /// `limits::FRAGMENTS_PER_BURST`.
+    pub(crate) fn send_fragments(&mut self, outgoing: &OutgoingFragments, from: usize, to: usize) {
+        let len = u32::try_from(outgoing.body.len()).unwrap_or(u32::MAX);
         let mut at = from;
-        for data in one
+        for data in outgoing
             .body
             .get(from..)
             .unwrap_or_default()
-            .chunks(one.fragment_len)
+            .chunks(outgoing.fragment_len)
             .take(limits::FRAGMENTS_PER_BURST)
         {
             if at >= to {
                 break;
             }
-            let piece = Fragment {
-                id: one.id,
-                answers: one.in_reply_to,
+            let fragment = Fragment {
+                id: outgoing.id,
+                answers: outgoing.in_reply_to,
                 len,
                 at: u32::try_from(at).unwrap_or(u32::MAX),
                 data: data.to_vec(),
             };
-            self.send(one.to, &Message::Piece(piece));
+            self.send(outgoing.to, &Message::Piece(fragment));
             at += data.len();
         }
     }
 
-    /// Sends the pieces that the receiver asks for. If it has everything, the message is done.
-    pub(crate) fn on_fragment_request(&mut self, server: usize, more: FragmentRequest) {
-        let is = |one: &OutgoingFragments| (one.to, one.id) == (server, more.id);
+    /// Sends the fragments that the receiver asks for. If it has everything, the message is done.
+    pub(crate) fn on_fragment_request(&mut self, server: usize, wanted: FragmentRequest) {
+        let is = |outgoing: &OutgoingFragments| (outgoing.to, outgoing.id) == (server, wanted.id);
         let Some(at) = self.channel.long_messages.outgoing.iter().position(is) else { return };
-        let mut one = self.channel.long_messages.outgoing.swap_remove(at);
-        let (from, to) = (more.from as usize, more.to as usize);
-        if from < one.body.len() {
-            self.send_fragments(&one, from, to);
-            (one.acknowledged, one.due) = (true, self.now + LONG_REQUEST_TIMEOUT / 2);
-            self.channel.long_messages.outgoing.push(one);
+        let mut outgoing = self.channel.long_messages.outgoing.swap_remove(at);
+        let (from, to) = (wanted.from as usize, wanted.to as usize);
+        if from < outgoing.body.len() {
+            self.send_fragments(&outgoing, from, to);
+            (outgoing.acknowledged, outgoing.due) = (true, self.now + LONG_REQUEST_TIMEOUT / 2);
+            self.channel.long_messages.outgoing.push(outgoing);
         }
     }
 
     /// Asks the sender for the next part of a message.
-    pub(crate) fn request_fragments(&mut self, one: &mut ReassemblyBuffer) {
-        let from = one.data.len();
-        // Only the gap is requested. The pieces after it have arrived.
-        let gap = one.out_of_order.keys().next().copied().unwrap_or(one.len);
+    pub(crate) fn request_fragments(&mut self, buffer: &mut ReassemblyBuffer) {
+        let from = buffer.data.len();
+        // Only the gap is requested. The fragments after it have arrived.
+        let gap = buffer.out_of_order.keys().next().copied().unwrap_or(buffer.len);
         let to = gap.min(from + limits::FRAGMENTS_PER_BURST * limits::MAX_FRAGMENT_LEN);
-        one.requested_up_to = one.requested_up_to.max(to);
-        one.requested_at = self.now;
-        one.tries += 1;
-        one.due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT * (1 << one.tries.min(5) >> 1);
+        buffer.requested_up_to = buffer.requested_up_to.max(to);
+        buffer.requested_at = self.now;
+        buffer.tries += 1;
+        buffer.due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT * (1 << buffer.tries.min(5) >> 1);
         let number = |at: usize| u32::try_from(at).unwrap_or(u32::MAX);
-        let more = FragmentRequest { id: one.id, from: number(from), to: number(to) };
-        self.send(one.from, &Message::MorePieces(more));
+        let wanted = FragmentRequest { id: buffer.id, from: number(from), to: number(to) };
+        self.send(buffer.from, &Message::MorePieces(wanted));
     }
 
     /// Takes the steps that are due for all long messages, and sets the timer for the next one.
     pub(crate) fn run_fragment_timer(&mut self) {
         let keys: Vec<_> = self.channel.long_messages.requests.keys().copied().collect();
         for key in keys {
-            let Some(asked) = self.channel.long_messages.requests.get_mut(&key) else { continue };
-            if self.now.since(asked.sent_at) >= LONG_REQUEST_TIMEOUT {
+            let Some(request) = self.channel.long_messages.requests.get_mut(&key) else { continue };
+            if self.now.since(request.sent_at) >= LONG_REQUEST_TIMEOUT {
                 self.channel.long_messages.requests.remove(&key);
-            } else if let LongTransport::Stream(body) = &mut asked.transport
-                && asked.fallback_delay.is_some_and(|patience| asked.sent_at + patience <= self.now)
+            } else if let LongTransport::Stream(body) = &mut request.transport
+                && request
+                    .fallback_delay
+                    .is_some_and(|fallback_delay| request.sent_at + fallback_delay <= self.now)
             {
                 let body = std::mem::take(body);
                 let id = self.send_fragmented(key.0, 0, body);
-                if let Some(asked) = self.channel.long_messages.requests.get_mut(&key) {
-                    asked.transport = LongTransport::Fragments(id);
+                if let Some(request) = self.channel.long_messages.requests.get_mut(&key) {
+                    request.transport = LongTransport::Fragments(id);
                 }
             }
         }
@@ -329,49 +332,49 @@ impl Ctx {
 
 /// A long message that has arrived completely.
 pub(crate) enum ReassembledMessage {
-    /// A message that may want an answer, and the connection number for that answer.
+    /// A message that may want a response, and the connection number for that answer.
     Request(u64, Message),
-    /// The answer to a question of this node.
+    /// The response to a request of this node.
     Response(Message),
 }
 
 impl Ctx {
-    /// Takes in a piece of a long message. Returns the message if it is complete.
-    pub(crate) fn on_fragment(&mut self, server: usize, piece: Fragment) -> Option<ReassembledMessage> {
-        let (len, at) = (piece.len as usize, piece.at as usize);
-        if len > limits::MAX_FRAME_LEN || piece.data.is_empty() || at + piece.data.len() > len {
+    /// Handles a fragment of a long message. Returns the message if it is complete.
+    pub(crate) fn on_fragment(&mut self, server: usize, fragment: Fragment) -> Option<ReassembledMessage> {
+        let (len, at) = (fragment.len as usize, fragment.at as usize);
+        if len > limits::MAX_FRAME_LEN || fragment.data.is_empty() || at + fragment.data.len() > len {
             return None;
         }
-        if self.channel.long_messages.completed.contains(&(server, piece.id)) {
-            let more = FragmentRequest { id: piece.id, from: piece.len, to: piece.len };
-            self.send(server, &Message::MorePieces(more));
+        if self.channel.long_messages.completed.contains(&(server, fragment.id)) {
+            let wanted = FragmentRequest { id: fragment.id, from: fragment.len, to: fragment.len };
+            self.send(server, &Message::MorePieces(wanted));
             return None;
         }
-        let mut one = self.channel.long_messages.take_incoming(server, &piece, self.now);
-        if one.len != len {
+        let mut buffer = self.channel.long_messages.take_incoming(server, &fragment, self.now);
+        if buffer.len != len {
             return None;
         }
-        if one.insert(at, piece.data) {
-            (one.tries, one.due) = (0, self.now + limits::INITIAL_FRAGMENT_TIMEOUT);
+        if buffer.insert(at, fragment.data) {
+            (buffer.tries, buffer.due) = (0, self.now + limits::INITIAL_FRAGMENT_TIMEOUT);
         }
-        if one.data.len() >= len {
-            return self.finish_reassembly(one);
+        if buffer.data.len() >= len {
+            return self.finish_reassembly(buffer);
         }
-        if one.data.len() >= one.requested_up_to {
-            one.due = one.requested_at + limits::MIN_FRAGMENT_REQUEST_INTERVAL;
-            if one.due <= self.now {
-                self.request_fragments(&mut one);
+        if buffer.data.len() >= buffer.requested_up_to {
+            buffer.due = buffer.requested_at + limits::MIN_FRAGMENT_REQUEST_INTERVAL;
+            if buffer.due <= self.now {
+                self.request_fragments(&mut buffer);
             }
         }
-        self.timers.set_earlier(NodeTimer::Fragments, one.due);
-        self.channel.long_messages.incoming.push(one);
+        self.timers.set_earlier(NodeTimer::Fragments, buffer.due);
+        self.channel.long_messages.incoming.push(buffer);
         None
     }
 
     /// Acknowledges a complete message and decodes it. Returns none if it cannot be decoded, or
-    /// answers no open question.
-    fn finish_reassembly(&mut self, one: ReassemblyBuffer) -> Option<ReassembledMessage> {
-        let ReassemblyBuffer { from, id, in_reply_to: answers, len, data, .. } = one;
+    /// answers no open request.
+    fn finish_reassembly(&mut self, buffer: ReassemblyBuffer) -> Option<ReassembledMessage> {
+        let ReassemblyBuffer { from, id, in_reply_to, len, data, .. } = buffer;
         let long = &mut self.channel.long_messages;
         long.completed.push_back((from, id));
         if long.completed.len() > MAX_COMPLETED_IDS {
@@ -381,27 +384,26 @@ impl Ctx {
         self.send(from, &Message::MorePieces(FragmentRequest { id, from: len, to: len }));
         let message = decode_all(&data).ok().and_then(|mut all| all.pop())?;
         reached!("long: a message arrived in pieces");
-        if answers == 0 {
+        if in_reply_to == 0 {
             return Some(ReassembledMessage::Request(FRAGMENTED_CONN_BASE + u64::from(id), message));
         }
         let key = (from, message.kind());
-        let is_its =
-            |asked: &LongRequest| matches!(asked.transport, LongTransport::Fragments(id) if id == answers);
+        let is_answered = |request: &LongRequest| matches!(request.transport, LongTransport::Fragments(id) if id == in_reply_to);
         let long = &mut self.channel.long_messages;
-        if !long.requests.get(&key).is_some_and(is_its) {
+        if !long.requests.get(&key).is_some_and(is_answered) {
             return None;
         }
         long.requests.remove(&key);
-        long.outgoing.retain(|one| (one.to, one.id) != (from, answers));
+        long.outgoing.retain(|buffer| (buffer.to, buffer.id) != (from, in_reply_to));
         Some(ReassembledMessage::Response(message))
     }
 }
 
 impl LongMessages {
-    /// Takes out the message to which a piece belongs, or starts a new one. If there are too many
-    /// from one server, the oldest one is dropped.
-    fn take_incoming(&mut self, from: usize, piece: &Fragment, now: Time) -> ReassemblyBuffer {
-        let is = |one: &ReassemblyBuffer| (one.from, one.id) == (from, piece.id);
+    /// Takes out the message to which a fragment belongs, or starts a new one. If there are too
+    /// many from one server, the oldest one is dropped.
+    fn take_incoming(&mut self, from: usize, fragment: &Fragment, now: Time) -> ReassemblyBuffer {
+        let is = |one: &ReassemblyBuffer| (one.from, one.id) == (from, fragment.id);
         if let Some(known) = self.incoming.iter().position(is) {
             return self.incoming.swap_remove(known);
         }
@@ -413,9 +415,9 @@ impl LongMessages {
         }
         ReassemblyBuffer {
             from,
-            id: piece.id,
-            in_reply_to: piece.answers,
-            len: piece.len as usize,
+            id: fragment.id,
+            in_reply_to: fragment.answers,
+            len: fragment.len as usize,
             data: Vec::new(),
             out_of_order: BTreeMap::new(),
             requested_up_to: 0,

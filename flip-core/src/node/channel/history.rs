@@ -10,7 +10,7 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::report::why::MoveKind;
 
-/// The record. It has names instead of positions, because the config may have changed before it is
+/// The history. It has ids instead of positions, because the config may have changed before it is
 /// read.
 #[derive(Debug, Default)]
 pub(crate) struct OperatorHistory {
@@ -53,7 +53,7 @@ impl OperatorHistory {
         last
     }
 
-    /// Notes a voter's answer to a claim. `refuses` is the time for which it refuses; none if it
+    /// Records a voter's answer to a claim. `refuses` is the time for which it refuses; none if it
     /// granted the lease.
     pub(crate) fn record_claim_response(
         &mut self,
@@ -79,7 +79,7 @@ impl OperatorHistory {
         }
     }
 
-    /// Notes whether a server's digest differs from this node's.
+    /// Records whether a server's digest differs from this node's.
     pub(crate) fn record_digest_comparison(&mut self, server: ShortId, differs: bool, now: Time) {
         if differs {
             self.diverged.entry(server).or_insert(now);

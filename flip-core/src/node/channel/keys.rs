@@ -6,13 +6,13 @@
 //!  use, remove:   all who are up have the present ring? ──▶ the changed ring, sent as above
 //! ```
 //!
-//! A node states its keys in whatever it sends to a member that is not known to have the same ring.
-//! The one with the newer ring answers with it. So a server that was away learns about changes from
-//! any member with which it shares a key.
+//! A node piggybacks its key ids on everything it sends to a member that is not known to have the
+//! same ring. The one with the newer ring responds with it. So a server that was away learns about
+//! changes from any member with which it shares a key.
 //!
-//! Until a server has stated that it has the active key, messages to it are sealed with the key
-//! that it used last. For a server that was never heard, the key varies: if each side of a split
-//! cluster has changed to a new key, only an older one is known to both.
+//! Until a server has announced that it has the active key, messages to it are sealed with the key
+//! that it used last. For a server that never sent anything, the key varies: if each side of a
+//! split cluster has changed to a new key, only an older one is known to both.
 
 use std::collections::BTreeMap;
 
@@ -31,15 +31,15 @@ use crate::wire::stored::StoredKeys;
 /// The keys that other servers have, and the change of the ring that is in progress.
 #[derive(Debug, Default)]
 pub(crate) struct KeyDistribution {
-    /// The keys that each server stated.
+    /// The keys that each server announced.
     pub(crate) peer_keys: BTreeMap<usize, KeyIds>,
     pub(crate) change: Option<RingChange>,
 }
 
 impl KeyDistribution {
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self { peer_keys: have, change: _ } = self;
-        to.by_server(have);
+        let Self { peer_keys, change: _ } = self;
+        to.by_server(peer_keys);
     }
 }
 
@@ -85,13 +85,13 @@ impl Ctx {
     }
 
     /// Returns the wire version for messages to a server: the newest one if the server and all
-    /// voters speak it.
+    /// voters support it.
     pub(crate) fn wire_version_for(&self, to: usize) -> u8 {
         let newest = self.channel.seals.newest();
-        let speaks = |server: usize| {
+        let supports = |server: usize| {
             server == self.config.me || self.channel.sessions.wire_version(server) >= Some(newest)
         };
-        if newest > WIRE_VERSION && speaks(to) && self.config.voters.iter().all(|voter| speaks(*voter)) {
+        if newest > WIRE_VERSION && supports(to) && self.config.voters.iter().all(|voter| supports(*voter)) {
             newest
         } else {
             WIRE_VERSION
@@ -102,7 +102,7 @@ impl Ctx {
         self.channel.seals.ring().stamp()
     }
 
-    /// Returns the message that states this node's keys. `want` asks the receiver for the same.
+    /// Returns the message that announces this node's keys. `want` asks the receiver for the same.
     pub(crate) fn own_keys(&self, want: bool) -> KeyIds {
         let ring = self.channel.seals.ring();
         KeyIds { stamp: ring.stamp(), ids: ring.ids().collect(), active: ring.active(), want }
@@ -113,7 +113,7 @@ impl Ctx {
     }
 
     /// Returns the keys that go along with a datagram to a member; none if it is known to have the
-    /// same ring. A ring that was never changed is not stated.
+    /// same ring. A ring that was never changed is not announced.
     pub(crate) fn piggybacked_keys(&self, to: usize) -> Option<Message> {
         let changed = self.ring_stamp().version > 0;
         (changed && self.channel.sessions.is_live(to) && !self.has_current_ring(to))

@@ -46,7 +46,6 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
-    /// Creates the channel of a node that has not heard any server yet.
     pub(crate) fn new(seals: PacketSealer, config: &Config) -> Self {
         Self {
             seals,
@@ -63,8 +62,8 @@ impl Channel {
         }
     }
 
-    /// Continues with another config. Long messages are asked for again. A server that `is_heard`
-    /// stays where it is.
+    /// Switches to another config. Long messages are requested again. A server that `is_heard`
+    /// keeps its current address.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,

@@ -1,5 +1,5 @@
 //! Detects NAT rules and port forwards between servers, and names them in hints. They rewrite
-//! datagrams, which then come from another port than the config says, or were sealed for another
+//! datagrams, which then come from another port than the configured one, or were sealed for another
 //! address than the one at which this server listens.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub(crate) struct NatDetector {
 }
 
 /// The search for the address that a server's datagrams are sealed for. Its cost is bounded: every
-/// port is tried once in the life of a hint.
+/// port is tried once per [`limits::HINT_TTL`].
 #[derive(Debug)]
 struct SealSearch {
     started: Time,
@@ -51,11 +51,10 @@ pub(crate) enum SealMismatch {
 }
 
 impl NatDetector {
-    /// Continues with another config.
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self { rewritten_sources: from, searches: sealed } = self;
-        to.by_server(from);
-        to.by_server(sealed);
+        let Self { rewritten_sources, searches } = self;
+        to.by_server(rewritten_sources);
+        to.by_server(searches);
     }
 
     /// Returns why datagrams of a server do not open, if that was examined.
@@ -65,10 +64,10 @@ impl NatDetector {
 }
 
 impl Ctx {
-    /// Notes the address from which a live session sends.
+    /// Records the address from which a live session sends.
     pub(crate) fn record_source(&mut self, server: usize, from: SocketAddr) {
         if self.addr_of(server).ip().is_unspecified() {
-            // Its host name is not found, so this is the only place that is known.
+            // Its host name does not resolve, so this is the only known address.
             self.record_address(server, from);
         } else if from != self.addr_of(server) {
             self.channel.nat.rewritten_sources.insert(server, (from, self.now));
@@ -79,8 +78,8 @@ impl Ctx {
         }
     }
 
-    /// Looks for the address that a datagram was sealed for, because its mark does not fit this
-    /// server's.
+    /// Looks for the address that a datagram was sealed for, because its header MAC does not fit
+    /// this server's.
     pub(crate) fn diagnose_seal_mismatch(&mut self, from: SocketAddr, data: &[u8]) {
         let Some(head) = data.first_chunk::<HEADER_LEN>() else { return };
         let Some(server) = self.config.servers.speaking_from(from) else { return };
@@ -144,7 +143,7 @@ impl Ctx {
     }
 
     /// Returns a hint for each server whose messages are accepted though they come from another
-    /// address than the config says.
+    /// address than the configured one.
     pub(crate) fn nat_hints(&self, now: Time) -> Vec<OperatorHint> {
         let recent = self
             .channel
@@ -155,13 +154,13 @@ impl Ctx {
         let hint = |(server, (from, _)): (&usize, &(SocketAddr, Time))| {
             let (id, addr) = (&self.config.servers[*server].id, self.addr_of(*server));
             let port = addr.port();
-            let (is, instead) = match from.ip() == addr.ip() {
+            let (actual, expected) = match from.ip() == addr.ip() {
                 true => (format!("port {}", from.port()), format!("port {port}")),
                 false => (from.to_string(), addr.to_string()),
             };
             OperatorHint::new(format!(
-                "messages of server {id} come from {is} instead of {instead}: a NAT rule on the way rewrites \
-                 it. They are accepted all the same"
+                "messages of server {id} come from {actual} instead of {expected}: a NAT rule on the way rewrites \
+                 it. They are still accepted"
             ))
             .act(format!(
                 "to exempt them, run on the host with the rule: iptables -t nat -I POSTROUTING -p udp --sport \

@@ -42,7 +42,7 @@ impl Outbox {
         &mut self.bodies[at].1
     }
 
-    /// Notes that a destination gets a ping or a pong.
+    /// Records that a destination gets a ping or a pong.
     pub(crate) fn record_ping(&mut self, to: usize) {
         if !self.pinged.contains(&to) {
             self.pinged.push(to);
@@ -163,29 +163,29 @@ impl Ctx {
         if self.channel.paths.is_empty() {
             return self.send_on_path(PathTarget::by_udp(to), data);
         }
-        for way in self.channel.paths.route(to, self.now) {
-            self.send_on_path(way, data.clone());
+        for path in self.channel.paths.route(to, self.now) {
+            self.send_on_path(path, data.clone());
         }
     }
 
-    /// Sends a sealed datagram by one way to its receiver.
-    fn send_on_path(&mut self, way: PathTarget, data: Vec<u8>) {
+    /// Sends a sealed datagram on one path to its receiver.
+    fn send_on_path(&mut self, path: PathTarget, data: Vec<u8>) {
         self.channel.sent.0 += 1;
         self.channel.sent.1 += data.len() as u64;
-        let to = way.address;
-        self.outputs.push_back(match way.by_stream {
+        let to = path.address;
+        self.outputs.push_back(match path.by_stream {
             true => Output::Stream { to, data },
             false => Output::Datagram { to, data },
         });
     }
 
-    /// Sends to a server by TCP too, because UDP is blocked. Returns the position of that way.
+    /// Sends to a server by TCP too, because UDP is blocked. Returns the index of that path.
     pub(crate) fn open_stream_path(&mut self, server: usize) -> usize {
         self.timers.set_earlier(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
         self.channel.paths.open_stream(self.addr_of(server), self.now)
     }
 
-    /// Tells each server with several addresses by which ways it was heard lately, by all of them.
+    /// Sends a path report to each server with several paths.
     pub(crate) fn send_path_reports(&mut self) {
         if self.channel.paths.is_empty() {
             return;
@@ -195,17 +195,17 @@ impl Ctx {
         self.channel.paths.servers().into_iter().for_each(|addr| self.send_path_report(addr));
     }
 
-    /// Tells the server at its first address by which ways it was heard lately, by all of them.
+    /// Sends a path report, on all paths, to the server with this primary address.
     pub(crate) fn send_path_report(&mut self, addr: SocketAddr) {
         let server = self.server_at(addr).filter(|server| self.channel.sessions.is_live(*server));
         let Some(server) = server else { return };
-        let heard = self.channel.paths.report(addr, self.now);
+        let mask = self.channel.paths.report(addr, self.now);
         let mut body = Vec::new();
-        Message::Ways(heard).encode(&mut body);
+        Message::Ways(mask).encode(&mut body);
         message::pad(&mut body);
         let data = self.seal(server, &body);
-        let ways: Vec<_> = self.channel.paths.targets(addr).collect();
-        ways.into_iter().for_each(|way| self.send_on_path(way, data.clone()));
+        let paths: Vec<_> = self.channel.paths.targets(addr).collect();
+        paths.into_iter().for_each(|path| self.send_on_path(path, data.clone()));
     }
 
     /// Opens a stream to a server, if its address is known.

@@ -1,17 +1,18 @@
-//! The ways to servers that have several addresses, one for each network between the servers; and
-//! to those that only TCP reaches.
+//! Multipath: the network paths to servers that have several addresses, one for each network
+//! between the servers, and to servers that only TCP reaches.
 //!
 //! ```text
-//!  at rest                           the best way; every few seconds a report goes by all of them
-//!  a case about the server is open   all ways, until it is heard; and a report with each ping
-//!  it does not hear this node        all ways, until it says by which one it does
+//!  state of the peer               datagrams go on
+//!  healthy                         the best path; every few seconds a path report goes on all
+//!  suspected                       all paths, until it responds; with a report for each ping
+//!  not receiving from this node    all paths, until it reports one that works
 //! ```
 //!
-//! So detection believes whichever way works, and traffic does not double while all is well. A
-//! report says by which ways a server was heard lately. Without it, nobody would notice that a way
-//! carries datagrams in one direction only.
+//! So failure detection trusts whichever path works, and traffic does not double while all is well.
+//! A path report lists the paths on which its sender has recently received from the peer. Without
+//! it, nobody would notice that a path carries datagrams in one direction only.
 //!
-//! A server's first address names it: datagrams are sealed for it, whatever their way.
+//! A server's primary (first) address identifies it: datagrams are sealed for it on every path.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,33 +22,33 @@ use crate::base::event::Transport;
 use crate::base::time::Time;
 use crate::config::Config;
 
-/// How often a server reports by which ways it was heard.
+/// Interval between path reports.
 pub(crate) const PATH_REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a way counts as heard.
+/// Time without a datagram after which a path counts as dead.
 const PATH_IDLE_TIMEOUT: Duration = Duration::from_secs(16);
-/// How long a better way has to work before it carries everything again.
+/// How long a better path has to work before it carries everything again.
 const PATH_FAILBACK_DELAY: Duration = Duration::from_secs(15);
 
-/// The servers that have several addresses, as this one does, by their first one.
+/// The paths to the servers that have several, by primary address.
 #[derive(Debug, Default)]
 pub(crate) struct PathTable {
     servers: BTreeMap<SocketAddr, PeerPaths>,
-    /// The server's first address and the position of the way, by its other addresses.
+    /// The server's primary address and the index of the path, by secondary address.
     by_secondary_address: BTreeMap<SocketAddr, (SocketAddr, usize)>,
 }
 
-/// The ways to one server.
+/// The paths to one server.
 #[derive(Debug)]
 struct PeerPaths {
     paths: Vec<NetworkPath>,
     best: usize,
-    /// Since when there is a case about the server.
+    /// Since when the server is suspected.
     suspected_since: Option<Time>,
-    /// The last of these times that is over: its begin and its end.
+    /// Start and end of the last period in which it was suspected.
     last_silence: Option<(Time, Time)>,
-    /// Until when this node waits for the server to say by which ways it hears it again.
+    /// After a suspicion, datagrams go on all paths until this time or the server's next report.
     await_report_until: Time,
-    /// The ways by which the server hears this one, as it said last.
+    /// The server's last report: a bit for each path on which it receives from this node.
     reported_mask: Option<u8>,
 }
 
@@ -69,7 +70,7 @@ impl PathTarget {
 struct NetworkPath {
     target: PathTarget,
     last_heard: Option<Time>,
-    /// Since when it was heard without a longer pause.
+    /// Since when datagrams have arrived without a long gap.
     stable_since: Option<Time>,
 }
 
@@ -77,25 +78,25 @@ struct NetworkPath {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DatagramArrival {
     First,
-    /// It had come by another way before.
+    /// It had come on another path before.
     Duplicate,
-    /// It is a report, which goes by all ways anyway.
+    /// It is a report, which goes on all paths anyway.
     Report,
 }
 
-/// A way that carries nothing, in one direction at least.
+/// A path that carries nothing, in one direction at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeadPath {
-    /// The first address of the server.
+    /// The primary address of the server.
     pub(crate) server: SocketAddr,
-    /// Its address on this way.
+    /// Its address on this path.
     pub(crate) address: SocketAddr,
-    /// True if the server is heard by this way, and does not hear this one.
+    /// True if datagrams arrive from the server on this path, but do not reach it.
     pub(crate) one_way: bool,
 }
 
 impl PathTable {
-    /// Returns the ways to the servers of a config. What is known of the same ways stays.
+    /// Returns the paths to the servers of a config. Unchanged paths keep their state from `known`.
     pub(crate) fn new(config: &Config, mut known: Self) -> Self {
         let mut all = Self::default();
         let own = config.my().more.len();
@@ -106,20 +107,20 @@ impl PathTable {
             }
             let before = known.servers.remove(&server.addr);
             if more.is_empty() {
-                let streams = before.filter(|ways| ways.stream_index().is_some());
-                all.servers.extend(streams.map(|ways| (server.addr, ways)));
+                let streams = before.filter(|peer| peer.stream_index().is_some());
+                all.servers.extend(streams.map(|peer| (server.addr, peer)));
                 continue;
             }
             let addresses: Vec<_> = std::iter::once(server.addr).chain(more.iter().copied()).collect();
-            for (way, address) in addresses.iter().enumerate().skip(1) {
-                all.by_secondary_address.insert(*address, (server.addr, way));
+            for (index, address) in addresses.iter().enumerate().skip(1) {
+                all.by_secondary_address.insert(*address, (server.addr, index));
             }
-            let same = |ways: &PeerPaths| {
-                let by_udp = ways.paths.iter().filter(|way| !way.target.by_stream);
-                by_udp.map(|way| way.target.address).eq(addresses.iter().copied())
+            let same = |peer: &PeerPaths| {
+                let by_udp = peer.paths.iter().filter(|path| !path.target.by_stream);
+                by_udp.map(|path| path.target.address).eq(addresses.iter().copied())
             };
-            let ways = before.filter(same).unwrap_or_else(|| PeerPaths::new(&addresses));
-            all.servers.insert(server.addr, ways);
+            let peer = before.filter(same).unwrap_or_else(|| PeerPaths::new(&addresses));
+            all.servers.insert(server.addr, peer);
         }
         all
     }
@@ -128,155 +129,159 @@ impl PathTable {
         self.servers.is_empty()
     }
 
-    /// Returns the first address of the server that sent from an address, and the way if it has
+    /// Returns the primary address of the server that sent from an address, and the path if it has
     /// several.
     pub(crate) fn origin(&self, from: SocketAddr) -> (SocketAddr, Option<usize>) {
         match self.by_secondary_address.get(&from) {
-            Some((first, way)) => (*first, Some(*way)),
+            Some((primary, index)) => (*primary, Some(*index)),
             None => (from, self.servers.contains_key(&from).then_some(0)),
         }
     }
 
-    /// Adds the way by TCP to a server from which no datagram comes by UDP. Returns its position.
+    /// Adds the TCP path to a server from which no datagram comes by UDP. Returns its position.
     pub(crate) fn open_stream(&mut self, server: SocketAddr, now: Time) -> usize {
-        let ways = self.servers.entry(server).or_insert_with(|| PeerPaths::new(&[server]));
-        ways.stream_index().unwrap_or_else(|| {
-            ways.suspected_since.get_or_insert(now);
-            ways.paths.push(NetworkPath::new(PathTarget { address: server, by_stream: true }));
-            ways.paths.len() - 1
+        let peer = self.servers.entry(server).or_insert_with(|| PeerPaths::new(&[server]));
+        peer.stream_index().unwrap_or_else(|| {
+            peer.suspected_since.get_or_insert(now);
+            peer.paths.push(NetworkPath::new(PathTarget { address: server, by_stream: true }));
+            peer.paths.len() - 1
         })
     }
 
-    /// Returns whether a server is reached by a further network, because the first one has failed.
+    /// Returns whether a server is reached on a secondary network, because the first one has
+    /// failed.
     pub(crate) fn uses_secondary(&self, server: SocketAddr) -> bool {
-        self.servers.get(&server).is_some_and(|ways| ways.paths[ways.best].target.address != server)
+        self.servers.get(&server).is_some_and(|peer| peer.paths[peer.best].target.address != server)
     }
 
     /// Returns whether a server is reached by TCP too.
     pub(crate) fn has_stream(&self, server: SocketAddr) -> bool {
-        self.servers.get(&server).is_some_and(|ways| ways.stream_index().is_some())
+        self.servers.get(&server).is_some_and(|peer| peer.stream_index().is_some())
     }
 
-    /// Returns what is blocked if TCP has to take the place of UDP to a server, or from there. A
-    /// server that was never heard may also refuse this one.
+    /// Returns what is blocked if TCP has to take the place of UDP to a server, or from there. If
+    /// nothing ever arrived, the server may also be refusing this one.
     pub(crate) fn blocked(&self, server: SocketAddr, now: Time) -> Option<Transport> {
-        let ways = self.servers.get(&server).filter(|ways| ways.stream_index().is_some())?;
-        let comes_by_udp = ways.paths.iter().any(|way| !way.target.by_stream && way.is_alive(now));
-        let is_needed = ways.paths[ways.best].target.by_stream || !comes_by_udp;
-        let was_heard = ways.paths.iter().any(|way| way.last_heard.is_some());
+        let peer = self.servers.get(&server).filter(|peer| peer.stream_index().is_some())?;
+        let comes_by_udp = peer.paths.iter().any(|path| !path.target.by_stream && path.is_alive(now));
+        let is_needed = peer.paths[peer.best].target.by_stream || !comes_by_udp;
+        let was_heard = peer.paths.iter().any(|path| path.last_heard.is_some());
         is_needed.then_some(if was_heard { Transport::Udp } else { Transport::UdpOrRefused })
     }
 
     /// Gives up TCP where UDP has worked for a while.
     pub(crate) fn close_streams(&mut self, now: Time) {
-        for ways in self.servers.values_mut() {
-            let best = &ways.paths[ways.best];
+        for peer in self.servers.values_mut() {
+            let best = &peer.paths[peer.best];
             let works = best.stable_since.is_some_and(|since| now.since(since) >= 4 * PATH_FAILBACK_DELAY)
                 && best.is_alive(now);
-            if works && !best.target.by_stream && ways.suspected_since.is_none() {
-                ways.paths.retain(|way| !way.target.by_stream);
+            if works && !best.target.by_stream && peer.suspected_since.is_none() {
+                peer.paths.retain(|path| !path.target.by_stream);
             }
         }
-        self.servers.retain(|_, ways| ways.paths.len() > 1);
+        self.servers.retain(|_, peer| peer.paths.len() > 1);
     }
 
     /// Returns where a datagram for a server goes now.
     pub(crate) fn route(&self, to: SocketAddr, now: Time) -> Vec<PathTarget> {
-        let Some(ways) = self.servers.get(&to) else { return vec![PathTarget::by_udp(to)] };
-        let is_well =
-            ways.suspected_since.is_none() && ways.await_report_until <= now && ways.reaches_peer(ways.best);
-        let by = if is_well { ways.best..ways.best + 1 } else { 0..ways.paths.len() };
-        ways.paths[by].iter().map(|way| way.target).collect()
+        let Some(peer) = self.servers.get(&to) else { return vec![PathTarget::by_udp(to)] };
+        let is_healthy =
+            peer.suspected_since.is_none() && peer.await_report_until <= now && peer.reaches_peer(peer.best);
+        let by = if is_healthy { peer.best..peer.best + 1 } else { 0..peer.paths.len() };
+        peer.paths[by].iter().map(|path| path.target).collect()
     }
 
-    /// Notes that there is a case about a server.
+    /// Marks a server as suspected.
     pub(crate) fn suspect(&mut self, server: SocketAddr, now: Time) {
-        if let Some(ways) = self.servers.get_mut(&server) {
-            ways.suspected_since.get_or_insert(now);
+        if let Some(peer) = self.servers.get_mut(&server) {
+            peer.suspected_since.get_or_insert(now);
         }
     }
 
-    /// Notes that a datagram of a server came by a way. Returns whether a report is due, because
-    /// the server was told that it is not heard.
+    /// Records that a datagram of a server arrived on a path. Returns whether a report is due,
+    /// because the server was suspected and the last reports to it were empty.
     pub(crate) fn on_datagram(
         &mut self,
-        (server, way): (SocketAddr, usize),
-        came: DatagramArrival,
+        (server, index): (SocketAddr, usize),
+        arrival: DatagramArrival,
         now: Time,
     ) -> bool {
-        // The datagram may have brought another config, with fewer ways.
-        let Some(ways) = self.servers.get_mut(&server).filter(|ways| way < ways.paths.len()) else {
+        // The datagram may have brought another config, with fewer paths.
+        let Some(peer) = self.servers.get_mut(&server).filter(|peer| index < peer.paths.len()) else {
             return false;
         };
-        ways.paths[way].record_arrival(now);
-        let was_doubted = ways.suspected_since.take();
-        if let Some(since) = was_doubted {
-            ways.last_silence = Some((since, now));
-            ways.await_report_until = now + 2 * PATH_REPORT_INTERVAL;
+        peer.paths[index].record_arrival(now);
+        let suspected_since = peer.suspected_since.take();
+        if let Some(since) = suspected_since {
+            peer.last_silence = Some((since, now));
+            peer.await_report_until = now + 2 * PATH_REPORT_INTERVAL;
         }
         let is_steady =
-            ways.paths[way].stable_since.is_some_and(|since| now.since(since) >= PATH_FAILBACK_DELAY);
-        let is_better = way < ways.best && is_steady && ways.reaches_peer(way);
-        if way != ways.best && came != DatagramArrival::Duplicate && (is_better || was_doubted.is_some()) {
-            ways.paths[ways.best].stable_since = None;
-            ways.best = way;
+            peer.paths[index].stable_since.is_some_and(|since| now.since(since) >= PATH_FAILBACK_DELAY);
+        let is_better = index < peer.best && is_steady && peer.reaches_peer(index);
+        if index != peer.best
+            && arrival != DatagramArrival::Duplicate
+            && (is_better || suspected_since.is_some())
+        {
+            peer.paths[peer.best].stable_since = None;
+            peer.best = index;
         }
-        was_doubted.is_some()
+        suspected_since.is_some()
     }
 
-    /// Returns the first addresses of the servers.
+    /// Returns the primary addresses of the servers.
     pub(crate) fn servers(&self) -> Vec<SocketAddr> {
         self.servers.keys().copied().collect()
     }
 
-    /// Returns by which ways a server was heard lately, as a bit for each. If it was silent lately,
-    /// only what came after that counts.
+    /// Returns the path report for a server: a bit for each path on which it was recently received.
+    /// After a recent suspicion, only datagrams since its start count.
     pub(crate) fn report(&self, server: SocketAddr, now: Time) -> u8 {
-        let Some(ways) = self.servers.get(&server) else { return 0 };
-        let past = ways
+        let Some(peer) = self.servers.get(&server) else { return 0 };
+        let past = peer
             .last_silence
             .filter(|(_, until)| now.since(*until) < PATH_IDLE_TIMEOUT)
             .map(|(since, _)| since);
-        let is_heard = |way: &NetworkPath| match ways.suspected_since.or(past) {
-            Some(since) => way.last_heard.is_some_and(|heard| heard > since),
-            None => way.is_alive(now),
+        let is_heard = |path: &NetworkPath| match peer.suspected_since.or(past) {
+            Some(since) => path.last_heard.is_some_and(|heard| heard > since),
+            None => path.is_alive(now),
         };
-        let heard = ways.paths.iter().enumerate().filter(|(_, way)| is_heard(way));
-        heard.fold(0, |bits, (way, _)| bits | 1 << way)
+        let heard = peer.paths.iter().enumerate().filter(|(_, path)| is_heard(path));
+        heard.fold(0, |bits, (index, _)| bits | 1 << index)
     }
 
-    /// Returns the ways by which a report goes.
+    /// Returns the paths on which a report goes.
     pub(crate) fn targets(&self, server: SocketAddr) -> impl Iterator<Item = PathTarget> {
-        self.servers.get(&server).into_iter().flat_map(|ways| ways.paths.iter().map(|way| way.target))
+        self.servers.get(&server).into_iter().flat_map(|peer| peer.paths.iter().map(|path| path.target))
     }
 
-    /// Takes the report of a server about this one.
-    pub(crate) fn on_report(&mut self, server: SocketAddr, heard: u8) {
-        let Some(ways) = self.servers.get_mut(&server) else { return };
-        (ways.reported_mask, ways.await_report_until) = (Some(heard), Time::ZERO);
-        // It hears this node by another way only.
-        if !ways.reaches_peer(ways.best)
-            && let Some(way) = (0..ways.paths.len()).find(|way| ways.reaches_peer(*way))
+    /// Handles a path report from a server.
+    pub(crate) fn on_report(&mut self, server: SocketAddr, mask: u8) {
+        let Some(peer) = self.servers.get_mut(&server) else { return };
+        (peer.reported_mask, peer.await_report_until) = (Some(mask), Time::ZERO);
+        // The server receives from this node only on another path.
+        if !peer.reaches_peer(peer.best)
+            && let Some(index) = (0..peer.paths.len()).find(|index| peer.reaches_peer(*index))
         {
-            ways.best = way;
+            peer.best = index;
         }
     }
 
-    /// Returns the ways that carry nothing, to servers that are heard by another one.
+    /// Returns the paths that carry nothing, to servers that another path reaches.
     pub(crate) fn dead_paths(&self, now: Time) -> Vec<DeadPath> {
         let mut dead = Vec::new();
-        // Where UDP is blocked, another hint says so.
-        for (server, ways) in self.servers.iter().filter(|(_, ways)| ways.stream_index().is_none()) {
-            let lives = |way: &NetworkPath| {
-                way.stable_since.is_some_and(|since| now.since(since) >= PATH_FAILBACK_DELAY)
+        // Where UDP is blocked, another hint reports that.
+        for (server, peer) in self.servers.iter().filter(|(_, peer)| peer.stream_index().is_none()) {
+            let is_stable = |path: &NetworkPath| {
+                path.stable_since.is_some_and(|since| now.since(since) >= PATH_FAILBACK_DELAY)
             };
-            if !ways.paths.iter().any(|way| way.is_alive(now) && lives(way)) {
+            if !peer.paths.iter().any(|path| path.is_alive(now) && is_stable(path)) {
                 continue;
             }
-            for (at, way) in ways.paths.iter().enumerate() {
-                let is_heard = way.is_alive(now);
-                if !is_heard || !ways.reaches_peer(at) {
-                    dead.push(DeadPath { server: *server, address: way.target.address, one_way: is_heard });
+            for (at, path) in peer.paths.iter().enumerate() {
+                let is_heard = path.is_alive(now);
+                if !is_heard || !peer.reaches_peer(at) {
+                    dead.push(DeadPath { server: *server, address: path.target.address, one_way: is_heard });
                 }
             }
         }
@@ -286,9 +291,9 @@ impl PathTable {
 
 impl PeerPaths {
     fn new(addresses: &[SocketAddr]) -> Self {
-        let way = |address: &SocketAddr| NetworkPath::new(PathTarget::by_udp(*address));
+        let path = |address: &SocketAddr| NetworkPath::new(PathTarget::by_udp(*address));
         Self {
-            paths: addresses.iter().map(way).collect(),
+            paths: addresses.iter().map(path).collect(),
             best: 0,
             suspected_since: None,
             last_silence: None,
@@ -297,14 +302,14 @@ impl PeerPaths {
         }
     }
 
-    /// Returns the position of the way by TCP.
+    /// Returns the index of the TCP path.
     fn stream_index(&self) -> Option<usize> {
-        self.paths.iter().position(|way| way.target.by_stream)
+        self.paths.iter().position(|path| path.target.by_stream)
     }
 
-    /// Returns whether the server hears this node by a way, as far as it has said that.
-    fn reaches_peer(&self, way: usize) -> bool {
-        self.reported_mask.is_none_or(|bits| bits & 1 << way != 0)
+    /// Returns whether a path reaches the server, according to its last report.
+    fn reaches_peer(&self, index: usize) -> bool {
+        self.reported_mask.is_none_or(|bits| bits & 1 << index != 0)
     }
 }
 

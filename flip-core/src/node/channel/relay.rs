@@ -1,5 +1,5 @@
-//! Messages between the systems of different nodes. They are sealed like all others, sent once, and
-//! not stored.
+//! User messages, between the systems of different nodes. They are sealed like all others, sent
+//! once, and not stored.
 
 use crate::base::event::Refusal;
 use crate::base::limits;
@@ -10,15 +10,15 @@ use crate::wire::message::UserMessage;
 impl Ctx {
     /// Passes on a message from a system of another server, unless it is too long or that server
     /// sends too many.
-    pub(crate) fn on_relayed(&mut self, server: usize, aside: UserMessage) {
-        let allowed = if aside.data.len() > limits::MAX_USER_MESSAGE_LEN {
+    pub(crate) fn on_relayed(&mut self, server: usize, message: UserMessage) {
+        let allowed = if message.data.len() > limits::MAX_USER_MESSAGE_LEN {
             Err(Refusal::Malformed)
         } else {
             self.channel.sessions.charge_user_message(server, self.now)
         };
         match allowed {
             Ok(()) => {
-                let UserMessage { topic, data } = aside;
+                let UserMessage { topic, data } = message;
                 self.outputs.push_back(Output::Heard { from: server, topic, data });
             }
             Err(why) => self.refuse(self.addr_of(server), why),
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_heard_by_whom_it_is_for() {
+    fn a_message_reaches_only_its_recipients() {
         let mut net = Net::new("abc");
         net.say(0, None, b"all".to_vec());
         let all = |from| vec![(from, 9, b"all".to_vec())];
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_talker_is_heard_so_often_and_others_all_the_same() {
+    fn each_sender_has_its_own_rate_limit() {
         let mut net = Net::new("abc");
         for _ in 0..limits::USER_MESSAGE_BURST + 50 {
             net.say(0, Some(2), vec![1]);

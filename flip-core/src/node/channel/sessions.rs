@@ -11,7 +11,7 @@
 //!
 //! A session is the random number of one process. A datagram that opens proves only that a holder
 //! of the key sealed it at some time. The echo of a random number of this process proves that it
-//! was sealed after that number was drawn. So a recording from before a restart of the receiver
+//! was sealed after that number was drawn. So a replay from before a restart of the receiver
 //! changes nothing, not even this table.
 
 use std::net::SocketAddr;
@@ -62,7 +62,7 @@ struct PeerSessions {
     user_message_bucket: TokenBucket,
     /// Id of the key that the live session used last.
     key: Option<u8>,
-    /// The newest wire version that the server speaks.
+    /// The newest wire version that the server supports.
     wire: Option<u8>,
 }
 
@@ -72,7 +72,7 @@ struct SessionChallenge(Option<(u64, Time)>);
 
 impl SessionChallenge {
     /// Returns the challenge. It stays the same until it is answered or too old, so that nobody can
-    /// void it by asking for another.
+    /// invalidate it by asking for another.
     fn get(&mut self, random: u64, now: Time) -> [u8; 8] {
         let valid = self.0.filter(|(_, since)| now.since(*since) <= limits::CHALLENGE_TTL / 2);
         let (challenge, _) = *self.0.insert(valid.unwrap_or((random.max(1), now)));
@@ -91,11 +91,11 @@ impl SessionChallenge {
 
 /// Returns true if `last` was at least `pause` ago, and then sets it to `now`.
 fn pass_rate_limit(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
-    let is = last.is_none_or(|last| now.since(last) >= pause);
-    if is {
+    let passes = last.is_none_or(|last| now.since(last) >= pause);
+    if passes {
         *last = Some(now);
     }
-    is
+    passes
 }
 
 /// One process of another server.
@@ -130,7 +130,7 @@ impl TokenBucket {
     }
 }
 
-/// The standing of the session of an opened datagram.
+/// The status of the session of an opened datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionStatus {
     /// It has proven itself.
@@ -215,7 +215,7 @@ impl Sessions {
         }
     }
 
-    /// Marks an opened datagram as seen, if its session is known. Returns the standing of the
+    /// Marks an opened datagram as seen, if its session is known. Returns the status of the
     /// session.
     pub(crate) fn mark_received(&mut self, header: &PacketHeader, now: Time) -> SessionStatus {
         let peer = self.peer_mut(header.server);
@@ -317,8 +317,8 @@ impl Sessions {
         if proves {
             // If there are several, all count as known since the first one came.
             let known = peer.duplicate.map(|(_, since)| since);
-            let lately = known.filter(|since| now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
-            peer.duplicate = Some((header.session, lately.unwrap_or(now)));
+            let recent = known.filter(|since| now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
+            peer.duplicate = Some((header.session, recent.unwrap_or(now)));
         }
         proves
     }
@@ -353,8 +353,8 @@ impl Sessions {
         now: Time,
     ) -> Option<(u64, std::time::Duration)> {
         let live = self.get(header.server)?.live.as_ref()?;
-        let lately = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
-        (lately && live.id != header.session).then(|| (live.id, now.since(live.since)))
+        let recent = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
+        (recent && live.id != header.session).then(|| (live.id, now.since(live.since)))
     }
 
     /// Returns true if a session of this server has proven itself.
@@ -383,7 +383,7 @@ impl Sessions {
         self.get(server)?.key
     }
 
-    /// Returns the newest wire version that a server speaks, if it is known.
+    /// Returns the newest wire version that a server supports, if it is known.
     pub(crate) fn wire_version(&self, server: usize) -> Option<u8> {
         self.get(server)?.wire
     }

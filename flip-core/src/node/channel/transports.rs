@@ -1,6 +1,7 @@
-//! The state of the paths to other servers: which protocols pass. A firewall may let only one of
-//! them through, and a tunnel may lose full packets.
-//! [`membership::transports`](crate::node::membership::transports) tries the paths and reports what is blocked.
+//! Which transport protocols reach each server. A firewall may let only one of them through, and a
+//! tunnel may drop full-size packets.
+//! [`membership::transports`](crate::node::membership::transports) probes them and reports what is
+//! blocked.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ const CONFIRMATION_COUNT: u32 = 2;
 /// Length in bytes from which an exchange needed at least one full packet.
 pub(crate) const FULL_PACKET_LEN: usize = 1_500;
 
-/// The paths that are in doubt, by server.
+/// The state of the transports, for servers where one may be blocked.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTransports(pub(crate) BTreeMap<usize, TransportState>);
 
@@ -41,14 +42,14 @@ pub(crate) enum StreamOutcome {
 }
 
 impl TransportState {
-    /// Notes the result of a stream. `fresh` is false if the stream may have begun while the
+    /// Records the result of a stream. `fresh` is false if the stream may have begun while the
     /// network was away: then earlier results do not count together with it.
     pub(crate) fn record_result(&mut self, tcp: StreamOutcome, fresh: bool) {
         let before = self.tcp.filter(|(before, _)| *before == tcp && fresh);
         self.tcp = Some((tcp, before.map_or(1, |(_, count)| count.saturating_add(1))));
     }
 
-    /// Notes that a stream passed. That counts against UDP only if no datagram is heard meanwhile.
+    /// Records that a stream passed. That counts against UDP only if no datagram arrives meanwhile.
     pub(crate) fn record_success(&mut self, is_heard: bool) {
         if is_heard {
             self.tcp = None;
@@ -59,8 +60,8 @@ impl TransportState {
 
     /// Returns whether it is time for the next try.
     pub(crate) fn is_due(&self, now: Time) -> bool {
-        let sure = self.tcp.is_some_and(|(_, count)| count >= CONFIRMATION_COUNT);
-        let pause = limits::PATH_RETRY_BACKOFF[usize::from(sure)];
+        let is_confirmed = self.tcp.is_some_and(|(_, count)| count >= CONFIRMATION_COUNT);
+        let pause = limits::PATH_RETRY_BACKOFF[usize::from(is_confirmed)];
         self.last_attempt.is_none_or(|tried| now.since(tried) >= pause)
     }
 
@@ -83,14 +84,14 @@ impl PeerTransports {
 }
 
 impl Ctx {
-    /// Returns whether to try a stream for a long message. While streams fail, only one in a while
-    /// is tried.
+    /// Returns whether to try a stream for a long message. While streams fail, they are retried
+    /// with a backoff.
     pub(crate) fn may_stream(&mut self, server: usize) -> bool {
-        let Some(ways) = self.channel.transports.0.get_mut(&server) else { return true };
-        let fails = ways.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
-        let may = !fails || ways.is_due(self.now);
+        let Some(state) = self.channel.transports.0.get_mut(&server) else { return true };
+        let fails = state.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
+        let may = !fails || state.is_due(self.now);
         if may {
-            ways.last_attempt = Some(self.now);
+            state.last_attempt = Some(self.now);
         }
         may
     }
@@ -101,11 +102,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_blocked_takes_two_tries_and_what_is_heard() {
-        let ways = |tcp, count| {
-            let mut ways = TransportState::default();
-            (0..count).for_each(|_| ways.record_result(tcp, true));
-            ways
+    fn a_transport_counts_as_blocked_after_two_tries() {
+        let state = |tcp, count| {
+            let mut state = TransportState::default();
+            (0..count).for_each(|_| state.record_result(tcp, true));
+            state
         };
         // The result of the streams, how many in a row had it, and what is blocked: first if
         // datagrams arrive, then if they do not.
@@ -118,16 +119,16 @@ mod tests {
             (StreamOutcome::Passes, 2, None, Some(Transport::UdpOrRefused)),
         ];
         for (tcp, count, heard, unheard) in table {
-            let ways = ways(tcp, count);
-            assert_eq!((ways.blocked(true), ways.blocked(false)), (heard, unheard), "{tcp:?} {count}");
+            let state = state(tcp, count);
+            assert_eq!((state.blocked(true), state.blocked(false)), (heard, unheard), "{tcp:?} {count}");
         }
         let mut well = TransportState::default();
         (0..5).for_each(|_| well.record_success(true));
         assert_eq!(well.blocked(false), None, "they passed before the silence");
-        let mut changed = ways(StreamOutcome::Fails, 5);
+        let mut changed = state(StreamOutcome::Fails, 5);
         changed.record_result(StreamOutcome::Passes, true);
         assert_eq!(changed.blocked(true), None, "one that passes ends it");
-        let mut away = ways(StreamOutcome::Fails, 1);
+        let mut away = state(StreamOutcome::Fails, 1);
         (0..3).for_each(|_| away.record_result(StreamOutcome::Fails, false));
         assert_eq!(away.blocked(true), None, "they began while the network was away");
         away.record_result(StreamOutcome::Fails, true);

@@ -4,29 +4,29 @@
 //!  apply_config ──▶ merge: the wanted config, and the parts of the present one that cannot go yet
 //!      ▲              │
 //!      │              ▼
-//!      │            translate: every position in the state of every part, old to new
+//!      │            reindex: every position in the state of every part, old to new
 //!      │              │
 //!      │              ▼
-//!      │            Output::Config; begin_new: what is new begins, and every item gets a step
+//!      │            Output::Config; start_additions: starts what is new, steps every item
 //!      │
 //!      └─ can_drop_leftovers, after each input: a part that was kept is not needed
 //! ```
 //!
 //! The merged config ends with these leftovers. They come after everything that the wanted config
 //! names, so that all nodes place items alike, whatever each of them keeps:
-//! - Items that left the config (`Item::retired`), while one is here, a server that is up states
-//!   it, or this voter is bound to a promise of it. They belong nowhere, and their holder releases
-//!   them in their old form.
-//! - Servers that left the config (`Server::retired`), while they are up and heard, or something is
-//!   promised to them. They get no items and have no vote. Others take over the items that they
-//!   state only when they are ready to release them.
+//! - Items that left the config (`Item::retired`), while one is here, a server that is up reports
+//!   holding it, or this voter is bound to a promise of it. They belong nowhere, and their holder
+//!   releases them in their old form.
+//! - Servers that left the config (`Server::retired`), while they are up and responsive, or
+//!   something is promised to them. They get no items and have no vote. Others take over the items
+//!   that they hold only when they are ready to release them.
 //! - The old form of items that hooks would see differently in the new one (*outdated*), until they
 //!   are released here.
 //!
 //! Every node changes its config at its own moment, and some may keep the previous one
-//! ([`crate::node::items::config_skew`]). If the voters change, a voter makes no new promise before all
-//! those are over that a former quorum may have made (R9). So the voters of a cluster must change
-//! one server at a time, the next one only when a quorum of the previous voters has changed.
+//! ([`crate::node::items::config_skew`]). If the voters change, a voter makes no new promise before
+//! all those are over that a former quorum may have made (R9). So the voters of a cluster must
+//! change one server at a time, the next one only when a quorum of the previous voters has changed.
 
 #[cfg(test)]
 mod tests;
@@ -69,16 +69,16 @@ impl ConfigAdoption {
     }
 }
 
-/// Tells the merge which parts of the present config this node still needs.
+/// Shows the merge which parts of the present config this node still needs.
 struct LeftoverUsage<'a> {
     base: &'a LowerLayers,
     items: &'a Items,
-    cluster: &'a ReplicaManager,
+    manager: &'a ReplicaManager,
 }
 
 impl RetentionNeeds for LeftoverUsage<'_> {
     fn needs_server(&self, server: usize) -> bool {
-        self.cluster.is_server_needed(self.base, server, self.base.cx.now)
+        self.manager.is_server_needed(self.base, server, self.base.cx.now)
     }
 
     fn is_item_local(&self, item: ItemRef) -> bool {
@@ -102,43 +102,43 @@ impl ReplicaManager {
     ) -> Vec<usize> {
         let config = Arc::clone(&base.cx.config);
         let LowerLayers { cx, members, gossip, leases } = base;
-        // The items have taken in all news, so none is left that names a position.
+        // The pending changes contain positions in the old config.
         debug_assert!(
             cx.changes.fact_changes.is_empty()
                 && cx.changes.confirmed.is_empty()
                 && cx.changes.servers_down.is_empty()
         );
-        let before = std::mem::replace(&mut cx.voters_hash, self.adoption.wanted.voters_hash());
+        let old_voters_hash = std::mem::replace(&mut cx.voters_hash, self.adoption.wanted.voters_hash());
         cx.content_hash = self.adoption.wanted.content_hash();
         cx.content_hash_of_a7e94e9 = self.adoption.wanted.content_hash_of_a7e94e9();
         cx.pending_voters =
             self.replica.as_ref().map_or_else(Vec::new, |replica| replica.pending_voters(&config));
-        let row = std::mem::replace(&mut cx.item_index, ItemIndex::new(&config));
+        let old_index = std::mem::replace(&mut cx.item_index, ItemIndex::new(&config));
         if VoterSet::of(old) != VoterSet::of(&config) {
             reached!("adopt: other voters");
             leases.voter_set_changed(&config, cx.now);
         }
-        // Others may have said that a server is up that has moved meanwhile.
+        // A server that is up only by gossip may have moved meanwhile.
         let is_heard = |server| members.view.is_up(server) && members.last_heard(server).is_some();
         cx.channel.reindex(to, (old, &config), is_heard);
         cx.timers.set_earlier(NodeTimer::PathReport, cx.now + PATH_REPORT_INTERVAL);
         members.reindex(cx, to);
-        if cx.voters_hash != before {
-            members.former_voter_sets.add(before, VoterSet::of(old));
+        if cx.voters_hash != old_voters_hash {
+            members.former_voter_sets.add(old_voters_hash, VoterSet::of(old));
             members.discard_ballots(cx);
         }
         gossip.reindex(to, &config, &cx.item_index);
-        leases.reindex(to, (&row, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
+        leases.reindex(to, (&old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
         let (checks, fresh_checks) = items.reindex(to, (old, &config), cx.now);
         cx.has_health_checks = items.health.has_checks();
         cx.timers.rename(|timer| timer.reindex(to, &checks));
-        // Promises for a shorter time must be renewed before the new pace would do it. Addresses
-        // may need another lifetime, for which they outlive this daemon.
+        // Leases that were granted for a shorter time must be renewed before the new interval is
+        // over. Addresses may need another lifetime, by which they outlive this daemon.
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + Duration::from_millis(1));
         fresh_checks
     }
 
-    /// Begins with new servers, items and checks, and plans the search for leftovers.
+    /// Starts the new servers, items and checks, and schedules the search for leftovers.
     pub(crate) fn start_additions(
         &mut self,
         base: &mut LowerLayers,
@@ -202,7 +202,7 @@ impl ReplicaManager {
         base.cx.timers.set(NodeTimer::DropLeftovers, base.cx.now + self.leftover_check_interval(base));
     }
 
-    /// Returns whether a leftover of an earlier config can go.
+    /// Returns whether a leftover of an earlier config can be dropped.
     pub(crate) fn can_drop_leftovers(&self, base: &LowerLayers, items: &Items, now: Time) -> bool {
         if !items.table.adopting || now < self.adoption.next_cleanup {
             return false;
@@ -239,8 +239,8 @@ impl ReplicaManager {
         let short = base.cx.config.servers[server].short;
         let since = self.adoption.retired.get(&short).copied().unwrap_or(now);
         let heard = base.members.last_heard(server).map_or(since, |heard| heard.max(since));
-        let patience = base.cx.startup_grace() + base.cx.config.timing.ping_timeout;
-        base.members.view.is_up(server) && now.since(heard) < patience
+        let timeout = base.cx.startup_grace() + base.cx.config.timing.ping_timeout;
+        base.members.view.is_up(server) && now.since(heard) < timeout
             || base.leases.has_promised_to(server, now)
     }
 
@@ -250,7 +250,7 @@ impl ReplicaManager {
         // The addressees of waiting messages are positions in the present config.
         base.flush();
         let wanted = Arc::clone(&self.adoption.wanted);
-        let merged = merge(&base.cx.config, &wanted, &LeftoverUsage { base, items, cluster: self });
+        let merged = merge(&base.cx.config, &wanted, &LeftoverUsage { base, items, manager: self });
         let old = Arc::clone(&base.cx.config);
         let to = IndexMap::new(&old, &merged.config);
         base.cx.config = Arc::new(merged.config);
@@ -311,14 +311,14 @@ fn describe_difference(old: &Config, new: &Config) -> String {
     if parts.is_empty() { "settings or order changed".to_owned() } else { parts.join("; ") }
 }
 
-/// Describes the host names that lead to another address.
+/// Describes the host names that resolve to another address.
 fn describe_resolved_changes(old: &Config, new: &Config) -> Vec<String> {
     let moved = new.hosts().filter_map(|(server, host)| {
         let now = &new.servers[server];
         let before = &old.servers[old.servers.with_id(&now.id)?];
         let is_new =
             before.host.as_ref().is_some_and(|before| before.name == host.name) && before.addr != now.addr;
-        is_new.then(|| format!("{} leads to {}", host.name, now.addr.ip()))
+        is_new.then(|| format!("{} resolves to {}", host.name, now.addr.ip()))
     });
     moved.take(MAX_LISTED_NAMES).collect()
 }

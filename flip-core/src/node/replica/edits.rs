@@ -21,16 +21,16 @@ use crate::node::replica::{
 };
 use crate::wire::message::{EntriesAck, EntriesPush, Message};
 
-/// Results by asker.
+/// Results by requester.
 type EditResults = Vec<(u64, Result<String, String>)>;
 
-/// Number of edits that a cluster makes at most, on average, while a generation grows by one.
+/// An upper bound for the average number of edits in a cluster per increment of a generation.
 const MAX_EDITS_PER_GENERATION: u64 = 1_000;
 
 /// Number of warnings in the answer to a change.
 const MAX_WARNINGS: usize = 3;
 
-/// The file and the settings of this server that the requests of a batch bring.
+/// The config file and the local settings that the requests of a batch have staged.
 #[derive(Clone, Default)]
 pub(crate) struct StagedFile {
     file: Option<FileLayer>,
@@ -38,23 +38,23 @@ pub(crate) struct StagedFile {
 }
 
 impl ReplicaManager {
-    /// Queues the edits or the config file of a command, or refuses them.
-    /// With `force`, the operator answers for the servers that are silent.
+    /// Queues the edits or the config file of a command, or refuses them. With `force`, it does not
+    /// wait for unreachable servers.
     pub(crate) fn on_edit_command(
         &mut self,
         base: &mut LowerLayers,
-        asker: u64,
+        requester: u64,
         command: &Command,
         force: bool,
     ) {
         let Some(replica) = &mut self.replica else {
             let why = "this server has no catalog to change; change its config file and restart it";
-            return self.answer_edit(base, asker, Err(why.into()));
+            return self.answer_edit(base, requester, Err(why.into()));
         };
         if base.members.leaving.is_some() {
             return self.answer_edit(
                 base,
-                asker,
+                requester,
                 Err("this server is shutting down; ask another one".into()),
             );
         }
@@ -62,31 +62,31 @@ impl ReplicaManager {
         if self.adoption.wanted.servers.len() == 1 {
             replica.set_complete(true);
         }
-        // Without the whole catalog, the next stamp may be old for the others, and they take an old
-        // unknown entry for a removed one.
+        // With an incomplete catalog, the next stamp may be below the floor of the others, which
+        // would take the new entry for a removed one.
         if !replica.catalog.is_complete() && !force {
             let why = "this server still waits for the cluster's config from the others; try again when one \
                        of them is up, or ask another server. If they are gone for good, use --force";
-            return self.answer_edit(base, asker, Err(why.into()));
+            return self.answer_edit(base, requester, Err(why.into()));
         }
         if replica.queued.requests.len() + replica.pushes.len() >= limits::MAX_PENDING_EDITS {
             return self.answer_edit(
                 base,
-                asker,
-                Err("too many changes wait to be saved; try again later".into()),
+                requester,
+                Err("too many changes are waiting to be saved; try again later".into()),
             );
         }
-        let wish = match command {
+        let request = match command {
             Command::Edit { edits, .. } if edits.len() > limits::MAX_EDITS_PER_COMMAND => {
                 let why = format!(
                     "found {} edits, expected at most {} at once",
                     edits.len(),
                     limits::MAX_EDITS_PER_COMMAND
                 );
-                return self.answer_edit(base, asker, Err(why));
+                return self.answer_edit(base, requester, Err(why));
             }
             Command::Edit { edits, local, timeout, .. } => EditRequest {
-                requester: asker,
+                requester,
                 change: RequestedChange::Edits(edits.clone()),
                 local: *local,
                 force,
@@ -94,25 +94,18 @@ impl ReplicaManager {
                 voters_agreed: false,
             },
             Command::File { text, scripts } => {
-                let what = RequestedChange::File(text.clone(), scripts.clone());
-                let until = base.cx.now + limits::PROPOSAL_TTL;
-                EditRequest {
-                    requester: asker,
-                    change: what,
-                    local: true,
-                    force,
-                    deadline: until,
-                    voters_agreed: false,
-                }
+                let change = RequestedChange::File(text.clone(), scripts.clone());
+                let deadline = base.cx.now + limits::PROPOSAL_TTL;
+                EditRequest { requester, change, local: true, force, deadline, voters_agreed: false }
             }
             _ => return,
         };
         if let Some(why) =
-            lookups::host_names_unsupported(base, &self.adoption.wanted, &wish.change).filter(|_| !force)
+            lookups::host_names_unsupported(base, &self.adoption.wanted, &request.change).filter(|_| !force)
         {
-            return self.answer_edit(base, asker, Err(why));
+            return self.answer_edit(base, requester, Err(why));
         }
-        replica.queued.requests.push_back(wish);
+        replica.queued.requests.push_back(request);
         self.write_next(base);
     }
 
@@ -123,24 +116,24 @@ impl ReplicaManager {
             let server = server.map(|server| base.cx.config.servers[server].id.clone());
             (system.name.clone(), system.items[at.item].name.clone(), server)
         };
-        let what = RequestedChange::Stays(stays.iter().map(named).collect());
+        let change = RequestedChange::Stays(stays.iter().map(named).collect());
         let Some(replica) = self.replica.as_mut().filter(|replica| replica.catalog.is_complete()) else {
             return;
         };
-        let until = base.cx.now + limits::PROPOSAL_TTL;
-        let wish = EditRequest {
+        let deadline = base.cx.now + limits::PROPOSAL_TTL;
+        let request = EditRequest {
             requester: NO_REQUESTER,
-            change: what,
+            change,
             local: true,
             force: false,
-            deadline: until,
+            deadline,
             voters_agreed: false,
         };
-        replica.queued.requests.push_back(wish);
+        replica.queued.requests.push_back(request);
         self.write_next(base);
     }
 
-    /// Tells other servers that their entries are on this disk.
+    /// Acknowledges pushes whose entries are on this disk.
     ///
     /// A server that lost its catalog acknowledges nothing before it has everything again that it
     /// may have acknowledged earlier. Otherwise, a majority with it could contradict an earlier
@@ -157,31 +150,31 @@ impl ReplicaManager {
         }
     }
 
-    /// Sends entries that this node made and stored to all servers that are up. Answers the askers
-    /// that wait for no other disk.
+    /// Sends entries that this node made and stored to all servers that are up. Answers the
+    /// requesters that wait only for the local disk.
     pub(crate) fn push_own_entries(
         &mut self,
         base: &mut LowerLayers,
         own: Vec<CatalogEntry>,
-        askers: Vec<EditWaiter>,
+        waiters: Vec<EditWaiter>,
         former: Option<BTreeSet<ShortId>>,
     ) {
         let mut waiting = Vec::new();
-        for (asker, local, until, what) in askers {
+        for (requester, local, deadline, description) in waiters {
             if local {
-                // Without entries, only the file changed, and the description tells where it
+                // Without entries, only the file changed, and the description says where it
                 // applies.
-                let spreads =
+                let suffix =
                     if own.is_empty() { "" } else { " (saved on this server; the others get it from here)" };
-                let result = Ok(format!("{what}{spreads}"));
-                self.answer_edit(base, asker, result);
+                let result = Ok(format!("{description}{suffix}"));
+                self.answer_edit(base, requester, result);
             } else {
-                waiting.push((asker, until, what));
+                waiting.push((requester, deadline, description));
             }
         }
         if own.is_empty() {
-            for (asker, _, what) in waiting {
-                self.answer_edit(base, asker, Ok(format!("{what} (no difference to before)")));
+            for (requester, _, description) in waiting {
+                self.answer_edit(base, requester, Ok(format!("{description} (nothing changed)")));
             }
             return;
         }
@@ -205,12 +198,12 @@ impl ReplicaManager {
         self.schedule_catalog_timer(base);
     }
 
-    /// Sends pushes that are due again, and answers askers whose deadline has passed.
+    /// Sends pushes that are due again, and answers requesters whose deadline has passed.
     pub(crate) fn retransmit_pushes(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
         let (mut due, mut late) = (Vec::new(), Vec::new());
         for (id, push) in &mut replica.pushes {
-            if push.waiters.iter().any(|(_, until, _)| *until <= base.cx.now) {
+            if push.waiters.iter().any(|(_, deadline, _)| *deadline <= base.cx.now) {
                 late.push(*id);
             }
             if push.attempts < MAX_PUSH_ATTEMPTS && push.retransmit_at <= base.cx.now {
@@ -256,20 +249,20 @@ impl ReplicaManager {
     /// Returns how many voters have stored a push, and how many have to.
     pub(crate) fn ack_counts(&self, base: &LowerLayers, push: &EntryPush) -> (usize, usize) {
         let voters = base.cx.config.voters.iter().map(|voter| base.cx.config.servers[*voter].short);
-        let kept = voters.filter(|voter| push.acked_by.contains(voter)).count();
+        let acks = voters.filter(|voter| push.acked_by.contains(voter)).count();
         let needed = quorum::majority(base.cx.config.voters.len());
         // A majority of the previous voters has to store it as well.
         let missing = push.former_voters.as_ref().map_or(0, |former| {
-            let kept = former.iter().filter(|voter| push.acked_by.contains(voter)).count();
-            quorum::majority(former.len()).saturating_sub(kept)
+            let acks = former.iter().filter(|voter| push.acked_by.contains(voter)).count();
+            quorum::majority(former.len()).saturating_sub(acks)
         });
-        (kept, needed.max(kept + missing))
+        (acks, needed.max(acks + missing))
     }
 
-    /// Answers the askers of a push if enough voters have stored it.
+    /// Answers the requesters of a push if enough voters have stored it.
     pub(crate) fn check_push(&mut self, base: &mut LowerLayers, id: u64) {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
-        // An older server may be unable to apply it, and only its answer tells that.
+        // An older server may be unable to apply it, and only its acknowledgement shows that.
         let up = base.members.up_others(&base.cx);
         let older: Vec<_> =
             up.into_iter().filter(|server| base.members.runs_older_release(*server)).collect();
@@ -277,64 +270,64 @@ impl ReplicaManager {
         if push.attempts <= 1 && !older.iter().all(has_answered) {
             return;
         }
-        let (kept, needed) = self.ack_counts(base, push);
-        let everybody = push.acked_by.len() >= self.adoption.wanted.servers.len();
-        let of = base.cx.config.voters.len();
+        let (acks, needed) = self.ack_counts(base, push);
+        let acked_by_all = push.acked_by.len() >= self.adoption.wanted.servers.len();
+        let voters = base.cx.config.voters.len();
         let Some(replica) = &mut self.replica else { return };
         let Some(push) = replica.pushes.get_mut(&id) else { return };
-        let enough = kept >= needed;
-        let askers = if enough { std::mem::take(&mut push.waiters) } else { Vec::new() };
-        // A removed voter may have to store it as well, and the askers wait for that.
-        let is_over = everybody && push.waiters.is_empty();
-        let idle: Vec<_> =
+        let enough = acks >= needed;
+        let waiters = if enough { std::mem::take(&mut push.waiters) } else { Vec::new() };
+        // A removed voter may have to store it as well, and the requesters wait for that.
+        let is_done = acked_by_all && push.waiters.is_empty();
+        let not_applied: Vec<_> =
             push.not_applied_by.iter().filter_map(|server| base.cx.config.server_index(*server)).collect();
         let freezes =
             push.entries.iter().any(|(key, record)| *key == CatalogKey::frozen() && record.value.is_some());
-        if is_over {
+        if is_done {
             replica.pushes.remove(&id);
         }
-        let idle: Vec<_> =
-            idle.into_iter().map(|server| base.cx.config.servers[server].id.as_str()).collect();
-        let mut but = match &idle[..] {
+        let not_applied: Vec<_> =
+            not_applied.into_iter().map(|server| base.cx.config.servers[server].id.as_str()).collect();
+        let mut caveats = match &not_applied[..] {
             [] => String::new(),
-            idle => format!(
+            not_applied => format!(
                 ", but {} cannot apply it and still runs the previous config: see `flip status` there",
-                idle.join(" and ")
+                not_applied.join(" and ")
             ),
         };
         if freezes && !older.is_empty() {
             let older = base.cx.ids(&older).join(", ");
-            but.push_str(&format!("; an older release may move items all the same, and runs on {older}"));
+            caveats.push_str(&format!("; an older release, which may still move items, runs on {older}"));
         }
-        for (asker, _, what) in askers {
+        for (requester, _, description) in waiters {
             self.answer_edit(
                 base,
-                asker,
-                Ok(format!("{what} (saved on a majority: {kept} of {of} voters){but}")),
+                requester,
+                Ok(format!("{description} (saved on a majority: {acks} of {voters} voters){caveats}")),
             );
         }
     }
 
-    /// Answers the askers of a push whose deadline has passed.
+    /// Answers the requesters of a push whose deadline has passed.
     pub(crate) fn expire_waiters(&mut self, base: &mut LowerLayers, id: u64) {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
-        let (kept, needed) = self.ack_counts(base, push);
-        let of = base.cx.config.voters.len();
+        let (acks, needed) = self.ack_counts(base, push);
+        let voters = base.cx.config.voters.len();
         let Some(push) = self.replica.as_mut().and_then(|replica| replica.pushes.get_mut(&id)) else {
             return;
         };
-        let late: Vec<_> = push.waiters.extract_if(.., |(_, until, _)| *until <= base.cx.now).collect();
-        for (asker, _, what) in late {
+        let late: Vec<_> = push.waiters.extract_if(.., |(_, deadline, _)| *deadline <= base.cx.now).collect();
+        for (requester, _, description) in late {
             let how_far = format!(
-                "{what}, but saved on {kept} of {of} voters only ({needed} are needed); the others get it \
+                "{description}, but saved on {acks} of {voters} voters only ({needed} are needed); the others get it \
                  when they are back"
             );
-            self.answer_late(base, asker, how_far);
+            self.answer_late(base, requester, how_far);
         }
     }
 
-    /// Takes in the goodbye of a server. One that was removed leaves because it has the change on its
-    /// disk, and it may be gone before it says so.
+    /// Handles a leave message. From a removed server it counts as an acknowledgement: that server
+    /// leaves because it has stored its removal, and may exit before it acknowledges.
     pub(crate) fn on_leave(&mut self, base: &mut LowerLayers, server: usize) {
         let server = &base.cx.config.servers[server];
         let Some(replica) = self.replica.as_mut().filter(|_| server.retired) else { return };
@@ -348,31 +341,31 @@ impl ReplicaManager {
         pushes.into_iter().for_each(|id| self.check_push(base, id));
     }
 
-    /// Takes in another server's answer to a push.
-    pub(crate) fn on_entries_ack(&mut self, base: &mut LowerLayers, server: usize, kept: EntriesAck) {
+    /// Handles the acknowledgement of a push.
+    pub(crate) fn on_entries_ack(&mut self, base: &mut LowerLayers, server: usize, ack: EntriesAck) {
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return };
-        let Some(push) = replica.pushes.get_mut(&kept.push) else { return };
-        if kept.beaten {
-            let askers = std::mem::take(&mut push.waiters);
-            replica.pushes.remove(&kept.push);
-            for (asker, _, what) in askers {
+        let Some(push) = replica.pushes.get_mut(&ack.push) else { return };
+        if ack.beaten {
+            let waiters = std::mem::take(&mut push.waiters);
+            replica.pushes.remove(&ack.push);
+            for (requester, _, description) in waiters {
                 let why = "but another server changed the same entry at the same time, and its change \
-                           counts; check it and try again";
-                self.answer_edit(base, asker, Err(format!("{what}, {why}")));
+                           won; check it and try again";
+                self.answer_edit(base, requester, Err(format!("{description}, {why}")));
             }
         } else {
             push.acked_by.insert(short);
-            if !kept.runs {
+            if !ack.runs {
                 push.not_applied_by.insert(short);
             }
-            self.check_push(base, kept.push);
+            self.check_push(base, ack.push);
         }
         self.schedule_catalog_timer(base);
     }
 }
 
-/// Refuses a reload that would take a script from items that are here: their hooks could not run.
+/// Refuses a reload that would lose a script that running systems use: their hooks could not run.
 fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> {
     let is_lost = |name: &&String| {
         !before.lua.missing.contains(name)
@@ -380,8 +373,8 @@ fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> 
     };
     match after.lua.missing.iter().find(is_lost) {
         Some(name) => Err(format!(
-            "nothing was changed: the script \"{name}\" is gone from this server, and items here need it; put it \
-             back, or use --force"
+            "nothing was changed: the script \"{name}\" is missing on this server, and items here need it; \
+             restore it, or use --force"
         )),
         None => Ok(()),
     }
@@ -390,12 +383,12 @@ fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> 
 impl Replica {
     /// Begins a batch with everything that waits. Returns answers to the requests that are refused.
     pub(crate) fn start_batch(&mut self, running: &Config) -> EditResults {
-        let waiting = std::mem::take(&mut self.queued);
+        let queued = std::mem::take(&mut self.queued);
         let mut answers = EditResults::new();
-        let nothing = waiting.entries.is_empty() && waiting.file.is_none() && waiting.requests.is_empty();
+        let nothing = queued.entries.is_empty() && queued.file.is_none() && queued.requests.is_empty();
         if nothing && !self.completeness_unsaved {
-            self.queued.acks = waiting.acks;
-            self.record_synced_from(waiting.synced_from, running);
+            self.queued.acks = queued.acks;
+            self.record_synced_from(queued.synced_from, running);
             return answers;
         }
         let (before, counters) = (self.catalog.file().clone(), self.catalog.counters());
@@ -407,41 +400,41 @@ impl Replica {
             file: None,
             file_sender: None,
             local: None,
-            synced_from: waiting.synced_from,
-            acks: waiting.acks,
+            synced_from: queued.synced_from,
+            acks: queued.acks,
             waiters: Vec::new(),
             saves_completeness: std::mem::take(&mut self.completeness_unsaved),
             composed: None,
             former_voters: None,
         };
-        for (key, record) in &waiting.entries {
+        for (key, record) in &queued.entries {
             changes.merge(&mut self.catalog, key, record);
         }
-        if let Some((file, of)) = waiting.file
+        if let Some((file, sender)) = queued.file
             && file.rank() > self.catalog.file().rank()
         {
             self.catalog.set_file_tentatively(file.clone());
-            (batch.file, batch.file_sender) = (Some(file), Some(of));
+            (batch.file, batch.file_sender) = (Some(file), Some(sender));
         }
-        let base = changes.len();
+        let own_start = changes.len();
         // After a forced change, the previous voters may be gone for good.
-        let forced = waiting.requests.iter().any(|wish| wish.force);
-        let mut made = StagedFile::default();
+        let forced = queued.requests.iter().any(|request| request.force);
+        let mut staged = StagedFile::default();
         // The last composed config may be newer than the one that the node runs.
-        let before_it = self.composed.as_ref().map(|composed| Arc::clone(composed.config()));
-        let running = before_it.as_deref().unwrap_or(running);
+        let last_composed = self.composed.as_ref().map(|composed| Arc::clone(composed.config()));
+        let running = last_composed.as_deref().unwrap_or(running);
         let (accepted, composed) =
-            self.apply_requests(waiting.requests, &mut changes, &mut made, running, &mut answers);
+            self.apply_requests(queued.requests, &mut changes, &mut staged, running, &mut answers);
         if let Some(composed) = composed {
             batch.former_voters = voters::former_voters(running, composed.config()).filter(|_| !forced);
             batch.composed = Some(composed);
         }
-        if made.file.is_some() {
-            (batch.file, batch.file_sender) = (made.file, None);
+        if staged.file.is_some() {
+            (batch.file, batch.file_sender) = (staged.file, None);
         }
-        batch.local = made.local;
+        batch.local = staged.local;
         batch.entries = changes.entries(&self.catalog);
-        batch.own_entries = changes.entries_since(&self.catalog, base);
+        batch.own_entries = changes.entries_since(&self.catalog, own_start);
         changes.rollback_to(&mut self.catalog, 0);
         self.catalog.set_file_tentatively(before);
         self.catalog.set_counters(counters);
@@ -467,73 +460,77 @@ impl Replica {
     /// the voters, tries each request alone. Returns the accepted ones, and the config.
     fn apply_requests(
         &mut self,
-        wishes: impl IntoIterator<Item = EditRequest>,
+        requests: impl IntoIterator<Item = EditRequest>,
         changes: &mut CatalogTransaction,
-        made: &mut StagedFile,
+        staged: &mut StagedFile,
         running: &Config,
         answers: &mut EditResults,
     ) -> (Vec<EditWaiter>, Option<ComposedConfig>) {
-        let wishes: Vec<_> = wishes.into_iter().collect();
+        let requests: Vec<_> = requests.into_iter().collect();
         let (base, mut composed): (usize, Option<ComposedConfig>) = (changes.len(), None);
-        let alone =
-            wishes.len() <= 1 || wishes.iter().any(|wish| matches!(wish.change, RequestedChange::File(..)));
+        let one_by_one = requests.len() <= 1
+            || requests.iter().any(|request| matches!(request.change, RequestedChange::File(..)));
         let mut accepted = Vec::new();
-        if !alone {
+        if !one_by_one {
             let mut refused = EditResults::new();
-            for wish in &wishes {
-                let mark = changes.len();
-                match self.apply_request(wish, changes, made) {
-                    Ok(what) => accepted.push((wish.requester, wish.local, wish.deadline, what)),
+            for request in &requests {
+                let start = changes.len();
+                match self.apply_request(request, changes, staged) {
+                    Ok(description) => {
+                        accepted.push((request.requester, request.local, request.deadline, description))
+                    }
                     Err(why) => {
-                        changes.rollback_to(&mut self.catalog, mark);
-                        refused.push((wish.requester, Err(why)));
+                        changes.rollback_to(&mut self.catalog, start);
+                        refused.push((request.requester, Err(why)));
                     }
                 }
             }
             // Changes of the voters are tried one by one.
-            if let Ok(good) = self.compose_tentative(changes, base, made, running)
-                && voters::changed_voters(running, good.config()).is_empty()
-                && self.restart_warning(running, good.config()).is_empty()
-                && self.warnings(changes, base, &good).is_empty()
+            if let Ok(tentative) = self.compose_tentative(changes, base, staged, running)
+                && voters::changed_voters(running, tentative.config()).is_empty()
+                && self.restart_warning(running, tentative.config()).is_empty()
+                && self.warnings(changes, base, &tentative).is_empty()
             {
                 answers.append(&mut refused);
-                return (accepted, Some(good));
+                return (accepted, Some(tentative));
             }
             changes.rollback_to(&mut self.catalog, base);
             accepted.clear();
         }
-        for wish in wishes {
-            let (mark, was, file_before) = (changes.len(), made.clone(), self.catalog.file().clone());
-            let result = self.apply_request(&wish, changes, made).and_then(|what| {
+        for request in requests {
+            let (start, staged_before, file_before) =
+                (changes.len(), staged.clone(), self.catalog.file().clone());
+            let result = self.apply_request(&request, changes, staged).and_then(|description| {
                 let present = composed.as_ref().map_or(running, |composed| composed.config());
-                let good = self.compose_tentative(changes, mark, made, present)?;
-                match wish.change {
-                    RequestedChange::Edits(_) if !wish.force => {
-                        self.check_privileges(present, good.config())?
+                let tentative = self.compose_tentative(changes, start, staged, present)?;
+                match request.change {
+                    RequestedChange::Edits(_) if !request.force => {
+                        self.check_privileges(present, tentative.config())?
                     }
-                    RequestedChange::File(..) if !wish.force => {
-                        check_scripts_present(present, good.config())?
+                    RequestedChange::File(..) if !request.force => {
+                        check_scripts_present(present, tentative.config())?
                     }
                     RequestedChange::Edits(_) | RequestedChange::File(..) | RequestedChange::Stays(_) => {}
                 }
-                let ask = self.needs_voter_consent(running, good.config(), &wish)?;
-                let what = what + &self.restart_warning(present, good.config());
-                Ok((what, good, ask))
+                let needs_consent = self.needs_voter_consent(running, tentative.config(), &request)?;
+                let description = description + &self.restart_warning(present, tentative.config());
+                Ok((description, tentative, needs_consent))
             });
             if !matches!(result, Ok((_, _, false))) {
-                changes.rollback_to(&mut self.catalog, mark);
+                changes.rollback_to(&mut self.catalog, start);
                 self.catalog.set_file_tentatively(file_before);
-                *made = was;
+                *staged = staged_before;
             }
             match result {
-                Ok((_, _, true)) => self.voter_changes.start_proposal(wish),
-                Ok((what, good, false)) => {
-                    let warnings = self.warnings(changes, mark, &good);
-                    let what = what + &voters::describe_new_voters(running, good.config()) + &warnings;
-                    composed = Some(good);
-                    accepted.push((wish.requester, wish.local, wish.deadline, what));
+                Ok((_, _, true)) => self.voter_changes.start_proposal(request),
+                Ok((description, tentative, false)) => {
+                    let warnings = self.warnings(changes, start, &tentative);
+                    let description =
+                        description + &voters::describe_new_voters(running, tentative.config()) + &warnings;
+                    composed = Some(tentative);
+                    accepted.push((request.requester, request.local, request.deadline, description));
                 }
-                Err(why) => answers.push((wish.requester, Err(why))),
+                Err(why) => answers.push((request.requester, Err(why))),
             }
         }
         (accepted, composed)
@@ -542,11 +539,11 @@ impl Replica {
     /// Applies one request to the tentative catalog, and describes it for the operator.
     fn apply_request(
         &mut self,
-        wish: &EditRequest,
+        request: &EditRequest,
         changes: &mut CatalogTransaction,
-        made: &mut StagedFile,
+        staged: &mut StagedFile,
     ) -> Result<String, String> {
-        match &wish.change {
+        match &request.change {
             RequestedChange::Edits(edits) => {
                 for edit in edits {
                     let stamp = self.next_stamp(changes);
@@ -576,19 +573,19 @@ impl Replica {
                 Ok(String::new())
             }
             RequestedChange::File(text, scripts) => {
-                let voted = VoterSnapshot::of(&self.catalog);
-                let what = self.apply_file(text, scripts, made)?;
+                let snapshot = VoterSnapshot::of(&self.catalog);
+                let description = self.apply_file(text, scripts, staged)?;
                 let stamp = self.next_stamp(changes);
-                changes.preserve_voters(&mut self.catalog, &voted, stamp);
+                changes.preserve_voters(&mut self.catalog, &snapshot, stamp);
                 let own = changes.len();
                 let cleaned =
-                    changes.remove_dangling_references(&mut self.catalog, voted.servers(), own, stamp);
+                    changes.remove_dangling_references(&mut self.catalog, snapshot.servers(), own, stamp);
                 let named: Vec<_> = cleaned.iter().take(MAX_WARNINGS).map(ToString::to_string).collect();
                 Ok(match (&named[..], cleaned.len() - named.len()) {
-                    ([], _) => what,
-                    (_, 0) => format!("{what}; without names that lead nowhere in {}", named.join(", ")),
+                    ([], _) => description,
+                    (_, 0) => format!("{description}; removed dangling references from {}", named.join(", ")),
                     (_, more) => format!(
-                        "{what}; without names that lead nowhere in {} and {more} more",
+                        "{description}; removed dangling references from {} and {more} more",
                         named.join(", ")
                     ),
                 })
@@ -602,9 +599,9 @@ impl Replica {
         &mut self,
         text: &str,
         scripts: &[ResolvedScript],
-        made: &mut StagedFile,
+        staged: &mut StagedFile,
     ) -> Result<String, String> {
-        let local = made.local.as_ref().unwrap_or(&self.local).clone().with_scripts(scripts.to_vec());
+        let local = staged.local.as_ref().unwrap_or(&self.local).clone().with_scripts(scripts.to_vec());
         let source = ConfigSource { file: "the config file", text };
         let (file, own) = local.read(&source).map_err(|problems| {
             let errors = problems.iter().filter(|problem| problem.severity == crate::config::Severity::Error);
@@ -615,40 +612,42 @@ impl Replica {
                 .collect();
             format!("nothing was changed: {}", errors.join("; "))
         })?;
-        let here = self.catalog.file();
-        if !file.is_empty() && file.rank() < here.rank() {
+        let current = self.catalog.file();
+        if !file.is_empty() && file.rank() < current.rank() {
             let older = format!(
                 "the file has version {}, and the cluster runs version {}",
-                file.version, here.version
+                file.version, current.version
             );
             if local.resolved_scripts() == self.local.resolved_scripts() {
                 return Err(format!("nothing was changed: {older}; raise `version`"));
             }
-            // The cluster may wait for a script that is here now, so the scripts count without the
-            // file.
-            made.local = Some(local);
+            // The cluster may wait for a script that is here now, so the scripts are adopted
+            // without the file.
+            staged.local = Some(local);
             return Ok(format!("the config file is ignored: {older}"));
         }
-        let later = match own.differing_keys(&local).as_slice() {
+        let restart_note = match own.differing_keys(&local).as_slice() {
             [] => String::new(),
             keys => format!("; a restart is needed for: {}", keys.join(", ")),
         };
-        made.local = Some(own);
+        staged.local = Some(own);
         if file.is_empty() {
-            return Ok(format!("the config file is applied; it has settings of this server only{later}"));
+            return Ok(format!(
+                "the config file is applied; it has settings of this server only{restart_note}"
+            ));
         }
-        if file.hash == here.hash && file.text == here.text {
-            return Ok(format!("the config file is the same as the cluster's{later}"));
+        if file.hash == current.hash && file.text == current.text {
+            return Ok(format!("the config file is the same as the cluster's{restart_note}"));
         }
-        let (version, before) = (file.version, here.version);
+        let (version, before) = (file.version, current.version);
         self.catalog.set_file_tentatively(file.clone());
-        made.file = Some(file);
+        staged.file = Some(file);
         Ok(if version > before {
-            format!("version {version} of the config file applies to the whole cluster now{later}")
+            format!("version {version} of the config file applies to the whole cluster now{restart_note}")
         } else {
             format!(
                 "the config file applies to this server only, because its version is still {version}; raise \
-                 `version` to change all servers{later}"
+                 `version` to change all servers{restart_note}"
             )
         })
     }
@@ -668,63 +667,65 @@ impl Replica {
 
     /// Returns the stamp for the next edit of a batch.
     ///
-    /// While the others are silent, this server may not know their newest stamps: its disk may be
-    /// lost, or older than theirs. Then its edits are later than all that they can have made, so
-    /// that they take them when they are back. An empty catalog may also be a lost one.
+    /// While the others are unreachable, this server may not know their newest stamps: its disk may
+    /// be lost or stale. It then uses stamps above any that they can have made, so that its edits
+    /// win when they are back. An empty catalog may also be a lost one.
     fn next_stamp(&self, changes: &CatalogTransaction) -> LamportStamp {
         let next = self.catalog.next_stamp(self.own_short_id().0);
-        let knows = self.has_synced && self.catalog.count() > 0;
-        let least = if knows { 0 } else { self.generation.saturating_mul(MAX_EDITS_PER_GENERATION) };
+        let is_up_to_date = self.has_synced && self.catalog.count() > 0;
+        let least = if is_up_to_date { 0 } else { self.generation.saturating_mul(MAX_EDITS_PER_GENERATION) };
         LamportStamp { count: next.count.max(least) + changes.len() as u64, ..next }
     }
 
-    /// Returns what the config warns of in the entries that were changed after the first `mark`
-    /// changes, and did not warn of before.
-    fn warnings(&self, changes: &CatalogTransaction, mark: usize, composed: &ComposedConfig) -> String {
-        let new = self.new_warnings(changes, mark, composed);
-        new.take(MAX_WARNINGS).map(|warned| format!("; warning: {}", warned.text)).collect()
+    /// Formats the new warnings about the entries that were changed after the first `start`
+    /// changes.
+    fn warnings(&self, changes: &CatalogTransaction, start: usize, composed: &ComposedConfig) -> String {
+        let new = self.new_warnings(changes, start, composed);
+        new.take(MAX_WARNINGS).map(|warning| format!("; warning: {}", warning.text)).collect()
     }
 
     fn new_warnings<'c>(
         &'c self,
         changes: &CatalogTransaction,
-        mark: usize,
+        start: usize,
         composed: &'c ComposedConfig,
     ) -> impl Iterator<Item = &'c EntryWarning> + use<'c> {
         let known = self.composed.as_ref().map_or(&[][..], ComposedConfig::warnings);
-        let changed: BTreeSet<CatalogKey> = changes.keys().skip(mark).cloned().collect();
-        let is_new = move |warned: &&EntryWarning| changed.contains(&warned.key) && !known.contains(warned);
+        let changed: BTreeSet<CatalogKey> = changes.keys().skip(start).cloned().collect();
+        let is_new =
+            move |warning: &&EntryWarning| changed.contains(&warning.key) && !known.contains(warning);
         composed.warnings().iter().filter(is_new)
     }
 
     /// Composes a config from the tentative catalog. Adds the homes that keep items from moving
-    /// without need. The changes after the first `mark` may not bring in a name that leads nowhere.
+    /// without need. The changes after the first `start` must not add a dangling reference.
     fn compose_tentative(
         &mut self,
         changes: &mut CatalogTransaction,
-        mark: usize,
-        made: &StagedFile,
+        start: usize,
+        staged: &StagedFile,
         running: &Config,
     ) -> Result<ComposedConfig, String> {
-        if made.local.is_none()
+        if staged.local.is_none()
             && let Some(composed) = self.composed.as_ref().filter(|composed| composed.is_current())
             && changes.keys().all(CatalogKey::is_note)
         {
             return Ok(composed.clone());
         }
-        let composed = match (&made.local, &self.composed) {
+        let composed = match (&staged.local, &self.composed) {
             (None, Some(composed)) => composed.after(&self.catalog, &self.local, changes.keys()),
             (local, _) => ComposedConfig::new(&self.catalog, local.as_ref().unwrap_or(&self.local)),
         };
         let mut composed = composed.map_err(|invalid| invalid.to_string())?;
-        if made.file.is_none()
-            && let Some(stray) = self.new_warnings(changes, mark, &composed).find(|warned| warned.is_dangling)
+        if staged.file.is_none()
+            && let Some(dangling) =
+                self.new_warnings(changes, start, &composed).find(|warning| warning.is_dangling)
         {
-            return Err(stray.text.clone());
+            return Err(dangling.text.clone());
         }
-        let said = homes::preserve_homes(running, composed.config_mut(), &self.catalog);
+        let new_homes = homes::preserve_homes(running, composed.config_mut(), &self.catalog);
         let stamp = self.next_stamp(changes);
-        for (key, home) in said {
+        for (key, home) in new_homes {
             if self.catalog.value(&key).as_deref() != Some(home.as_str()) {
                 changes.set(&mut self.catalog, key, home.into(), stamp);
             }

@@ -1,5 +1,5 @@
-//! The comparison of two replicas. Servers send each other briefs of their catalogs. If two of them
-//! differ, each server fetches the records in the differing buckets, by stream and in pages.
+//! Anti-entropy between replicas. Servers send each other digests of their catalogs. If two differ,
+//! each server pulls the records of the differing buckets, by stream and in pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,60 +15,60 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
 use crate::wire::message::{CatalogExchange, EntriesAck, EntriesPush, Message};
 
-/// Time after which a question without an answer is asked again.
+/// Time after which an unanswered pull request is sent again.
 const PULL_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Number of times that a question is asked.
+/// Number of times that a pull request is sent.
 const MAX_PULL_ATTEMPTS: u32 = 4;
 
-/// Pause before a comparison begins.
+/// Pause before a pull begins.
 const PULL_DELAY: Duration = Duration::from_millis(30);
 
-/// Longest time that a comparison waits for the disk.
+/// Longest time that a pull waits for the disk.
 const PULL_DISK_BUSY_DELAY: Duration = Duration::from_secs(1);
 
-/// Shortest pause between the beginnings of two comparisons.
+/// Shortest pause between the beginnings of two pulls.
 const MIN_PULL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The bucket and key after which a page begins; none for the first page.
 type PageCursor = Option<(u16, Option<CatalogKey>)>;
 
-/// The comparisons that are under way or due.
+/// The pulls that are under way or due.
 #[derive(Default)]
 pub(crate) struct PullSchedule {
     in_flight: Option<PullRequest>,
-    /// When the last comparison began.
+    /// When the last pull began.
     last_started: Option<Time>,
     /// Servers to compare with, and when.
     scheduled: BTreeMap<ShortId, Time>,
-    /// Servers whose last comparison brought no new record, with the hashes of the records here and
-    /// there. A removal that only one of the two has forgotten remains a difference until both may
-    /// forget it.
+    /// Servers whose last pull brought no new record, with the hashes of the records here and
+    /// there. They are not pulled from again until a hash changes: a tombstone that only one side
+    /// has purged remains a difference until both may purge it.
     fruitless: BTreeMap<ShortId, (u64, u64)>,
-    /// True if comparisons go through all records, because this disk is old and may have some that
-    /// were removed.
+    /// True if pulls fetch all records, because this catalog is stale and may have some that were
+    /// removed.
     needs_full_sync: bool,
-    /// The number of questions so far.
+    /// The number of requests so far.
     request_count: u64,
     /// For each server, an entry that it has and that cannot be merged here, because it is older
     /// than the floor.
     pub(super) unmergeable: BTreeMap<ShortId, CatalogKey>,
 }
 
-/// A question that waits for its answer.
+/// A request that waits for its answer.
 struct PullRequest {
     server: ShortId,
-    /// The value of [`CatalogExchange::asker`] in the question and its answer. Only this tells whether an
-    /// answer is a difference or a full list, and which page of it.
+    /// The request id ([`CatalogExchange::asker`]). Nothing else shows whether a response is a
+    /// difference or a full list, and which page of it.
     id: u64,
     after: PageCursor,
-    /// Some if the comparison goes through all records.
+    /// Present if the pull fetches all records.
     full: Option<FullSyncProgress>,
     sent_at: Time,
     tries: u32,
 }
 
-/// The pages so far of the list of all records of another server.
+/// The keys received so far in a full sync.
 struct FullSyncProgress {
     keys: BTreeSet<CatalogKey>,
     /// The lowest floor of these pages; zero if one came from an incomplete catalog.
@@ -76,11 +76,11 @@ struct FullSyncProgress {
 }
 
 impl PullSchedule {
-    /// Returns when the next question is due. While the disk is busy, a new comparison waits,
-    /// because it would bring the same records again.
+    /// Returns when the next request is due. While the disk is busy, a new pull waits, because it
+    /// would bring the same records again.
     pub(crate) fn due(&self, busy: bool) -> Option<Time> {
         match &self.in_flight {
-            Some(asked) => Some(asked.sent_at + PULL_TIMEOUT),
+            Some(request) => Some(request.sent_at + PULL_TIMEOUT),
             None => {
                 let first = self.scheduled.values().min().map(|at| *at + disk_busy_delay(busy))?;
                 Some(self.last_started.map_or(first, |last| first.max(last + MIN_PULL_INTERVAL)))
@@ -88,63 +88,63 @@ impl PullSchedule {
         }
     }
 
-    /// Returns whether only a part of the pages of an answer is here.
+    /// Returns whether a pull has received some pages and waits for more.
     pub(crate) fn is_between_pages(&self) -> bool {
-        self.in_flight.as_ref().is_some_and(|asked| asked.after.is_some())
+        self.in_flight.as_ref().is_some_and(|request| request.after.is_some())
     }
 }
 
-/// Returns how long a comparison waits for the disk.
+/// Returns how long a pull waits for the disk.
 const fn disk_busy_delay(busy: bool) -> Duration {
     if busy { PULL_DISK_BUSY_DELAY } else { Duration::ZERO }
 }
 
 impl ReplicaManager {
-    /// Returns the brief as a message; none in a node without a catalog.
+    /// Returns the digest as a message; none in a node without a catalog.
     pub(crate) fn digest_message(&self) -> Option<Message> {
         self.catalog_digest().map(Message::Catalog)
     }
 
-    /// Sends the brief to all servers that are up, unless the cluster is too large for that.
+    /// Sends the digest to all servers that are up, unless the cluster is too large for that.
     pub(crate) fn broadcast_digest(&mut self, base: &mut LowerLayers) {
-        let Some(brief) = self.digest_message() else { return };
-        // In a large cluster, the brief travels with the digests.
+        let Some(digest) = self.digest_message() else { return };
+        // In a large cluster, it is piggybacked on the state digests.
         if base.members.is_full_mesh(&base.cx) {
             for server in base.members.up_others(&base.cx) {
-                base.cx.send(server, &brief);
+                base.cx.send(server, &digest);
             }
         }
     }
 
     /// Compares another server's catalog with this one, and asks for its records if they differ.
-    pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, brief: CatalogDigest) {
+    pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, theirs: CatalogDigest) {
         self.record_address_changes(base, server);
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return };
         let own = replica.catalog.digest();
-        let ranks = (replica.catalog.file().rank(), (brief.version, brief.file != 0));
+        let ranks = (replica.catalog.file().rank(), (theirs.version, theirs.file != 0));
         let mut events = Vec::new();
-        if ranks.0 == ranks.1 && own.file != brief.file {
-            if replica.catalog.record_file_conflict(short, brief.file) {
+        if ranks.0 == ranks.1 && own.file != theirs.file {
+            if replica.catalog.record_file_conflict(short, theirs.file) {
                 replica.conflict_count += 1;
-                events.push(Event::CatalogConflict { server, version: brief.version });
+                events.push(Event::CatalogConflict { server, version: theirs.version });
             }
         } else {
             replica.catalog.clear_file_conflict(short);
         }
-        let is_same = own.records == brief.records;
-        replica.has_synced |= is_same && brief.complete;
-        if replica.catalog.is_complete() && brief.floor > replica.known_count() {
-            // All servers knew everything up to the floor, and this disk does not. So it is older,
-            // like that of a machine that went back to a snapshot.
+        let is_same = own.records == theirs.records;
+        replica.has_synced |= is_same && theirs.complete;
+        if replica.catalog.is_complete() && theirs.floor > replica.known_count() {
+            // All servers had everything up to the floor, and this catalog does not. So it is
+            // stale, as after the restore of a snapshot.
             replica.set_complete(false);
             replica.pulls.needs_full_sync = true;
-            // An answer on its way would be a difference, which does not show what was removed.
-            replica.pulls.in_flight.take_if(|asked| asked.full.is_none());
+            // A response in flight would be a difference, which does not show what was removed.
+            replica.pulls.in_flight.take_if(|request| request.full.is_none());
         }
         // If nobody has ever changed anything, nothing can be missing.
-        let untouched = replica.catalog.is_empty() && own.floor.max(brief.floor) == 0;
-        if own.records == brief.records && (untouched || !brief.complete) {
+        let untouched = replica.catalog.is_empty() && own.floor.max(theirs.floor) == 0;
+        if own.records == theirs.records && (untouched || !theirs.complete) {
             replica.matching_incomplete.insert(short);
             if replica.matching_incomplete.len() + 1 >= quorum::majority(self.adoption.wanted.servers.len()) {
                 replica.set_complete(true);
@@ -152,43 +152,46 @@ impl ReplicaManager {
         } else {
             replica.matching_incomplete.remove(&short);
         }
-        if brief.floor > own.floor && replica.catalog.is_complete() {
-            if is_same || replica.catalog.has_history_up_to(brief.floor) {
+        if theirs.floor > own.floor && replica.catalog.is_complete() {
+            if is_same || replica.catalog.has_history_up_to(theirs.floor) {
                 // The sender has seen that all servers know everything up to its floor.
-                replica.catalog.raise_floor(brief.floor);
+                replica.catalog.raise_floor(theirs.floor);
             } else {
-                // This catalog began anew when a majority had lost its disks.
+                // This catalog was created after a majority had lost its disks.
                 replica.set_complete(false);
             }
         }
-        let (newer, mut stored) = (ranks.1 > ranks.0, false);
-        let idle = replica.pulls.fruitless.get(&short) == Some(&(own.records, brief.records));
-        let has_list = replica.pulls.needs_full_sync && brief.complete;
-        let worth_asking =
-            newer || has_list || !is_same && !idle || replica.catalog.should_fetch_file_of(short);
-        if own.records == brief.records && ranks.0 == ranks.1 {
+        let (newer, mut has_stored_catalog) = (ranks.1 > ranks.0, false);
+        let was_fruitless = replica.pulls.fruitless.get(&short) == Some(&(own.records, theirs.records));
+        let wants_full_sync = replica.pulls.needs_full_sync && theirs.complete;
+        let should_pull = newer
+            || wants_full_sync
+            || !is_same && !was_fruitless
+            || replica.catalog.should_fetch_file_of(short);
+        if own.records == theirs.records && ranks.0 == ranks.1 {
             replica.out_of_sync.remove(&short);
             replica.pulls.scheduled.remove(&short);
             replica.pulls.unmergeable.remove(&short);
-            if own.file == brief.file {
+            if own.file == theirs.file {
                 replica.in_sync.insert(short);
-                stored = brief.complete;
+                has_stored_catalog = theirs.complete;
             }
             self.purge_tombstones(base);
-        } else if own.records != brief.records || newer {
+        } else if own.records != theirs.records || newer {
             replica.out_of_sync.insert(short);
         }
         let Some(replica) = &mut self.replica else { return };
-        // The number of voters may have gone down since the last comparison.
+        // The number of voters may have gone down since the last pull.
         replica.record_synced_from(BTreeMap::new(), &self.adoption.wanted);
-        // A server that lost its catalog needs many others, and their briefs would come one by one.
-        let bereft = !replica.catalog.is_complete() && brief.complete;
-        let others = if bereft { base.members.up_others(&base.cx) } else { Vec::new() };
-        if bereft || worth_asking {
+        // A server that lost its catalog must sync with many others, so it does not wait for their
+        // digests.
+        let must_catch_up = !replica.catalog.is_complete() && theirs.complete;
+        let others = if must_catch_up { base.members.up_others(&base.cx) } else { Vec::new() };
+        if must_catch_up || should_pull {
             let others = others.into_iter().map(|other| base.cx.config.servers[other].short);
             let Some(replica) = &mut self.replica else { return };
-            let unheard = others.filter(|other| !replica.synced_from.contains_key(other));
-            for server in unheard.chain(worth_asking.then_some(short)) {
+            let unsynced = others.filter(|other| !replica.synced_from.contains_key(other));
+            for server in unsynced.chain(should_pull.then_some(short)) {
                 // The difference may already be on its way.
                 replica.pulls.scheduled.entry(server).or_insert(base.cx.now + PULL_DELAY);
             }
@@ -198,7 +201,7 @@ impl ReplicaManager {
         for event in events {
             base.cx.event(event);
         }
-        if stored {
+        if has_stored_catalog {
             self.schedule_promotion(base, server);
         }
         if self.replica.as_ref().is_some_and(|replica| replica.completeness_unsaved) {
@@ -206,15 +209,15 @@ impl ReplicaManager {
         }
     }
 
-    /// Notes that a server runs in a new process. It may have lost its disk, so nothing is
-    /// forgotten that it may have to learn, until it has sent its brief.
+    /// Handles the restart of a server. It may have lost its disk, so no tombstone is purged until
+    /// it has sent its digest.
     pub(crate) fn clear_in_sync(&mut self, cx: &Ctx, server: usize) {
         if let Some(replica) = &mut self.replica {
             replica.in_sync.remove(&cx.config.servers[server].short);
         }
     }
 
-    /// Forgets removals when all configured servers have the same catalog.
+    /// Purges tombstones when all configured servers have the same catalog.
     pub(crate) fn purge_tombstones(&mut self, base: &mut LowerLayers) {
         let servers = &self.adoption.wanted.servers;
         let me = base.cx.config.my().short;
@@ -228,30 +231,27 @@ impl ReplicaManager {
         }
     }
 
-    /// Asks the next server for its records, or repeats a question, if that is due.
+    /// Starts the next pull or retransmits the current request, if that is due.
     pub(crate) fn drive_pull(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
-        let patience = disk_busy_delay(replica.is_busy());
+        let delay = disk_busy_delay(replica.is_busy());
         let pulls = &mut replica.pulls;
-        if let Some(asked) = &mut pulls.in_flight {
-            if base.cx.now < asked.sent_at + PULL_TIMEOUT {
+        if let Some(request) = &mut pulls.in_flight {
+            if base.cx.now < request.sent_at + PULL_TIMEOUT {
                 return;
             }
             let server =
-                base.cx.config.server_index(asked.server).filter(|server| base.members.view.is_up(*server));
-            if let Some(server) = server.filter(|_| asked.tries < MAX_PULL_ATTEMPTS) {
+                base.cx.config.server_index(request.server).filter(|server| base.members.view.is_up(*server));
+            if let Some(server) = server.filter(|_| request.tries < MAX_PULL_ATTEMPTS) {
                 return self.send_pull(base, server);
             }
-            // The next brief of that server shows whether a difference is left.
-            pulls.scheduled.remove(&asked.server);
+            // The next digest of that server shows whether a difference is left.
+            pulls.scheduled.remove(&request.server);
             pulls.in_flight = None;
         }
         // The longest wait comes first, because some servers may differ again and again.
-        let due = pulls
-            .scheduled
-            .iter()
-            .filter(|(_, at)| **at + patience <= base.cx.now)
-            .min_by_key(|(_, at)| **at);
+        let due =
+            pulls.scheduled.iter().filter(|(_, at)| **at + delay <= base.cx.now).min_by_key(|(_, at)| **at);
         let Some(server) = due.map(|(server, _)| *server) else {
             return;
         };
@@ -280,7 +280,7 @@ impl ReplicaManager {
     ) {
         let Some(Replica { pulls, .. }) = &mut self.replica else { return };
         pulls.request_count += 1;
-        // The session is random, so no answer to an earlier process fits.
+        // The session is random, so no response to an earlier run matches.
         let id = base.cx.channel.seals.session().wrapping_add(pulls.request_count);
         let short = base.cx.config.servers[server].short;
         pulls.in_flight =
@@ -288,21 +288,21 @@ impl ReplicaManager {
         self.send_pull(base, server);
     }
 
-    /// Sends the question that waits for its answer.
+    /// Sends the request that waits for its answer.
     fn send_pull(&mut self, base: &mut LowerLayers, server: usize) {
         let Some(replica) = &mut self.replica else { return };
-        let Some(asked) = &mut replica.pulls.in_flight else { return };
-        asked.sent_at = base.cx.now;
-        asked.tries += 1;
-        let mut question = CatalogExchange {
-            asker: asked.id,
-            ..CatalogExchange::question(&replica.catalog, asked.after.clone())
+        let Some(request) = &mut replica.pulls.in_flight else { return };
+        request.sent_at = base.cx.now;
+        request.tries += 1;
+        let mut exchange = CatalogExchange {
+            asker: request.id,
+            ..CatalogExchange::question(&replica.catalog, request.after.clone())
         };
-        if asked.full.is_some() {
+        if request.full.is_some() {
             // Compared with nothing, every record differs.
-            question.sums.fill(0);
+            exchange.sums.fill(0);
         }
-        base.cx.send_long_request(server, &Message::Exchange(question), true);
+        base.cx.send_long_request(server, &Message::Exchange(exchange), true);
         self.schedule_catalog_timer(base);
     }
 
@@ -315,7 +315,7 @@ impl ReplicaManager {
         entries: &[CatalogEntry],
     ) {
         let Some(brief) = self.catalog_digest() else { return };
-        // If it is also too long for a frame, the brief makes the other server fetch the records.
+        // If it is also too long for a frame, the digest makes the other server fetch the records.
         let size: usize = entries.iter().map(size_of_entry).sum();
         if size > 2 * limits::MAX_CATALOG_PAGE_LEN {
             base.cx.send(server, &Message::Catalog(brief));
@@ -327,7 +327,7 @@ impl ReplicaManager {
         base.cx.send_long_request(server, &Message::Exchange(exchange), false);
     }
 
-    /// Answers a question for records that differ, or takes in entries to store.
+    /// Answers a request for records that differ, or accepts entries to store.
     pub(crate) fn on_exchange_request(
         &mut self,
         base: &mut LowerLayers,
@@ -343,12 +343,12 @@ impl ReplicaManager {
         if exchange.sums.len() != BUCKETS {
             return;
         }
-        let answer = Message::Exchange(replica.build_page(&exchange));
-        base.cx.send_long_response(conn, server, &answer);
+        let response = Message::Exchange(replica.build_page(&exchange));
+        base.cx.send_long_response(conn, server, &response);
         self.on_catalog_digest(base, server, exchange.brief);
     }
 
-    /// Takes in a page of another server's records. Returns true if nothing waits for the disk.
+    /// Handles a page of another server's records. Returns true if nothing waits for the disk.
     pub(crate) fn on_exchange_reply(
         &mut self,
         base: &mut LowerLayers,
@@ -357,8 +357,8 @@ impl ReplicaManager {
     ) -> bool {
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return false };
-        let is_answered = |asked: &mut PullRequest| asked.server == short && asked.id == exchange.asker;
-        let Some(mut asked) = replica.pulls.in_flight.take_if(is_answered) else { return false };
+        let is_answered = |request: &mut PullRequest| request.server == short && request.id == exchange.asker;
+        let Some(mut request) = replica.pulls.in_flight.take_if(is_answered) else { return false };
         if exchange.entries.iter().any(|entry| !Catalog::is_sound(entry)) {
             return false;
         }
@@ -372,7 +372,7 @@ impl ReplicaManager {
         }
         // Only in a complete catalog is a missing record one that was removed.
         let floor = if exchange.brief.complete { exchange.brief.floor } else { 0 };
-        if let Some(full) = &mut asked.full {
+        if let Some(full) = &mut request.full {
             full.keys.extend(exchange.entries.iter().map(|(key, _)| key.clone()));
             full.floor = full.floor.min(floor);
             if exchange.after.is_none() && exchange.brief.complete && full.floor == floor {
@@ -381,7 +381,7 @@ impl ReplicaManager {
             }
         }
         let catalog = &replica.catalog;
-        if asked.after.is_none() {
+        if request.after.is_none() {
             replica.pulls.unmergeable.remove(&short);
         }
         let is_refused = |(key, record): &&CatalogEntry| {
@@ -404,15 +404,15 @@ impl ReplicaManager {
             replica.queued.synced_from.insert(short, exchange.brief.floor);
         }
         match exchange.after {
-            Some(after) => self.pull(base, server, Some(after), asked.full),
-            // The next brief shows whether a difference is left.
+            Some(after) => self.pull(base, server, Some(after), request.full),
+            // The next digest shows whether a difference is left.
             None => self.schedule_catalog_timer(base),
         }
         self.write_next(base);
         self.replica.as_ref().is_some_and(|replica| !replica.is_busy())
     }
 
-    /// Takes in entries that this server has to store and acknowledge.
+    /// Handles pushed entries, which this server must store and acknowledge.
     pub(crate) fn on_entries(&mut self, base: &mut LowerLayers, server: usize, entries: EntriesPush) {
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return };
@@ -423,8 +423,8 @@ impl ReplicaManager {
         let is_beaten = |(key, record): &&CatalogEntry| {
             !catalog.wants(key, record) && catalog.get(key).is_none_or(|known| known.value != record.value)
         };
-        // Homes follow from other edits. If another edit set some of them at the same time, the
-        // rest of this one still counts, unless it contains nothing but those.
+        // Homes are derived from other edits. A push that loses only homes to a concurrent edit
+        // still succeeds, unless it contains nothing else.
         let lost: Vec<_> = entries.entries.iter().filter(is_beaten).collect();
         let is_home = |(key, _): &&CatalogEntry| matches!(key, CatalogKey::Home(..));
         let beaten = !lost.is_empty() && (lost.len() == entries.entries.len() || !lost.iter().all(is_home));
@@ -440,8 +440,8 @@ impl ReplicaManager {
             }
         } else {
             let storing = replica.storing.as_ref();
-            let on_its_way = storing.is_some_and(|batch| batch.acks.contains(&(short, push)));
-            if !on_its_way && !replica.queued.acks.contains(&(short, push)) {
+            let is_being_stored = storing.is_some_and(|batch| batch.acks.contains(&(short, push)));
+            if !is_being_stored && !replica.queued.acks.contains(&(short, push)) {
                 replica.queued.entries.extend(new);
                 replica.queued.acks.push((short, push));
             }
@@ -457,7 +457,8 @@ impl Replica {
         let key = CatalogKey::Server(id.to_owned());
         match page.entries.iter().find(|(entry, _)| *entry == key) {
             Some((key, record)) => record.value.is_none() && self.catalog.wants(key, record),
-            // The removal is forgotten, but not that it is older than the floor.
+            // The tombstone is purged: a record from before the floor that is missing there was
+            // removed.
             None => {
                 let own = self.catalog.get(&key).filter(|own| own.value.is_some());
                 page.brief.complete && own.is_some_and(|own| own.stamp.count <= page.brief.floor)
@@ -465,47 +466,49 @@ impl Replica {
         }
     }
 
-    /// Returns the records that the asker does not have, up to the length of a page.
-    pub(crate) fn build_page(&self, question: &CatalogExchange) -> CatalogExchange {
+    /// Returns the records that the requester does not have, up to the length of a page.
+    pub(crate) fn build_page(&self, request: &CatalogExchange) -> CatalogExchange {
         let file = self.catalog.file();
-        let asked = &question.brief;
-        // With a file of the same version, the asker only tells its operator how the two differ.
-        let is_news = file.rank() >= (asked.version, asked.file != 0) && file.hash != asked.file;
-        let mut answer = CatalogExchange {
+        let theirs = &request.brief;
+        // With a file of the same version, the requester only shows its operator how the two
+        // differ.
+        let sends_file = file.rank() >= (theirs.version, theirs.file != 0) && file.hash != theirs.file;
+        let mut page = CatalogExchange {
             brief: self.catalog.digest(),
             sums: Vec::new(),
             after: None,
-            file: (is_news && question.after.is_none()).then(|| (file.version, file.text.to_string())),
+            file: (sends_file && request.after.is_none()).then(|| (file.version, file.text.to_string())),
             entries: Vec::new(),
             push: 0,
-            asker: question.asker,
+            asker: request.asker,
         };
         // The file takes a part of the frame.
-        let most = limits::MAX_CATALOG_RESPONSE_LEN - answer.file.as_ref().map_or(0, |(_, text)| text.len());
-        let (first, mut after) = match &question.after {
+        let max_size =
+            limits::MAX_CATALOG_RESPONSE_LEN - page.file.as_ref().map_or(0, |(_, text)| text.len());
+        let (first, mut after) = match &request.after {
             Some((bucket, key)) => (*bucket, key.clone()),
             None => (0, None),
         };
         let mut size = 0;
-        let differs = (first..).take(BUCKETS.saturating_sub(usize::from(first))).filter(|bucket| {
+        let differing = (first..).take(BUCKETS.saturating_sub(usize::from(first))).filter(|bucket| {
             // A bucket that was begun is finished, even if its sums agree by now.
             let at = usize::from(*bucket);
-            self.catalog.sums()[at] != question.sums[at] || *bucket == first && question.after.is_some()
+            self.catalog.sums()[at] != request.sums[at] || *bucket == first && request.after.is_some()
         });
-        for number in differs {
+        for number in differing {
             for (key, record) in self.catalog.bucket_from(number, after.take().as_ref()) {
                 let entry = (key.clone(), record.clone());
                 // The receiver limits the decoded length, so that is what counts here.
                 size += size_of_entry(&entry) + size_of::<CatalogEntry>();
-                if size > most
-                    && let Some((last, _)) = answer.entries.last()
+                if size > max_size
+                    && let Some((last, _)) = page.entries.last()
                 {
-                    answer.after = Some((bucket(last.hash()), Some(CatalogKey::clone(last))));
-                    return answer;
+                    page.after = Some((bucket(last.hash()), Some(CatalogKey::clone(last))));
+                    return page;
                 }
-                answer.entries.push(entry);
+                page.entries.push(entry);
             }
         }
-        answer
+        page
     }
 }

@@ -14,8 +14,8 @@ use crate::report::hint::{OperatorHint, StepPrecondition};
 /// Number of hints of one kind that are shown one by one.
 const MAX_HINTS_PER_KIND: usize = 5;
 
-/// Says which servers have which file of one version, and what this server's would change on the
-/// others if it had a higher one.
+/// Returns the hint about conflicting files of one version: which servers have which, and what this
+/// server's file would change on the others if it had a higher version.
 fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ShortId) -> String) -> OperatorHint {
     let version = catalog.file().version;
     let mut by_hash: BTreeMap<u64, (Vec<String>, Option<EntryChanges>)> = BTreeMap::new();
@@ -29,13 +29,13 @@ fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ShortId) -> St
     }
     let files: Vec<_> =
         by_hash.iter().map(|(hash, (ids, _))| format!("{} ({hash:016x})", ids.join(", "))).collect();
-    let mut trouble = format!("config files of version {version} differ: {}", files.join(" and "));
+    let mut problem = format!("config files of version {version} differ: {}", files.join(" and "));
     let known = by_hash.values().filter_map(|(ids, changes)| Some((ids, changes.as_ref()?)));
     let changes = describe_changes_by_server(known);
     if !changes.is_empty() {
-        trouble += &format!(". With \"version\": {}, that of {me} would, {changes}", version + 1);
+        problem += &format!(". With \"version\": {}, that of {me} would, {changes}", version + 1);
     }
-    let hint = OperatorHint::new(trouble).act("raise `version` in the right one and run `flip reload` there");
+    let hint = OperatorHint::new(problem).act("raise `version` in the right one and run `flip reload` there");
     let has_interface = by_hash.values().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface));
     if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
 }
@@ -57,10 +57,10 @@ impl ReplicaManager {
             refused.find(|(server, _)| base.cx.config.server_index(**server).is_some())
         {
             let server = name(server);
-            let trouble =
-                format!("{key} is missing here, but {server} has it, and flip cannot tell who is right");
+            let problem =
+                format!("{key} is missing here, but {server} has it, and flip cannot tell which is correct");
             hints
-                .push(OperatorHint::new(trouble).act(format!("add it again here, or remove it on {server}")));
+                .push(OperatorHint::new(problem).act(format!("add it again here, or remove it on {server}")));
         }
         hints.extend(replica.config_error.iter().map(|why| {
             OperatorHint::new(format!(
@@ -85,15 +85,17 @@ impl ReplicaManager {
                     OperatorHint::new(format!(
                 "no server may hold {item}, by its `servers` or because none takes part in system {system}"
             ))
-            .run(StepPrecondition::Wish("to let all servers of the system have it".into()), command(all))
+            .run(StepPrecondition::Wish("to allow it on all servers of the system".into()), command(all))
             .run(StepPrecondition::Wish("to remove it".into()), command(none))
                 }),
         );
-        let strays =
-            || replica.composed.iter().flat_map(|it| it.warnings()).filter(|warned| warned.is_dangling);
-        hints.extend(strays().take(MAX_HINTS_PER_KIND).map(|warned| OperatorHint::new(warned.text.clone())));
-        if let Some(more @ 1..) = strays().count().checked_sub(MAX_HINTS_PER_KIND) {
-            hints.push(OperatorHint::new(format!("{more} more names lead nowhere: see `flip check`")));
+        let dangling =
+            || replica.composed.iter().flat_map(|it| it.warnings()).filter(|warning| warning.is_dangling);
+        hints.extend(
+            dangling().take(MAX_HINTS_PER_KIND).map(|warning| OperatorHint::new(warning.text.clone())),
+        );
+        if let Some(more @ 1..) = dangling().count().checked_sub(MAX_HINTS_PER_KIND) {
+            hints.push(OperatorHint::new(format!("{more} more dangling references: see `flip check`")));
         }
         hints.extend(
             replica.write_error.iter().map(|why| OperatorHint::new(format!("edits are refused: {why}"))),

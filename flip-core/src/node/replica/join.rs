@@ -1,9 +1,9 @@
 //! Servers that join: a server that has the cluster's key may ask any member to let it in. The
 //! member makes the edit and sends the catalog.
 //!
-//! A question changes nothing until its sender has returned a challenge. The challenge depends on
+//! A request changes nothing until its sender has returned a challenge. The challenge depends on
 //! this process, the attempt and the time, so this node need not remember it. An attempt makes only
-//! one edit, however often its question is repeated.
+//! one edit, however often its request is repeated.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -27,10 +27,10 @@ use crate::wire::join::{
 };
 use crate::wire::message::CatalogExchange;
 
-/// The first asker number for servers that join. Lower numbers belong to the driver.
+/// The first requester number for servers that join. Lower numbers belong to the driver.
 const FIRST_JOIN_REQUESTER: u64 = 1 << 63;
 
-/// The asker of an edit that this node makes for itself. Nobody waits for its answer.
+/// The requester of an edit that this node makes for itself. Nobody waits for its answer.
 pub(crate) const NO_REQUESTER: u64 = u64::MAX;
 
 /// Length of a period. A challenge is valid in the one in which it was made, and in the next.
@@ -43,12 +43,12 @@ pub(crate) struct JoinTable {
     secret: Option<[u8; 32]>,
     attempts: BTreeMap<[u8; 16], JoinProgress>,
     queries: BTreeMap<[u8; 16], PendingProgramQuery>,
-    /// Questions that the program has not taken yet, with their ids.
+    /// Requests that the program has not taken yet, with their ids.
     pub(crate) new_queries: VecDeque<(u64, String)>,
     last_id: u64,
 }
 
-/// A question to the program that runs this node.
+/// A request to the program that runs this node.
 struct PendingProgramQuery {
     since: Time,
     id: u64,
@@ -71,11 +71,11 @@ impl ReplicaManager {
         let ring = base.cx.channel.seals.ring().clone();
         let opened =
             open::<JoinRequestFrame>(ring.keys(), &base.cx.config.cluster_id, JoinDirection::Question, frame);
-        let Some((key, JoinRequestFrame { attempt, challenge, wish })) = opened else { return };
+        let Some((key, JoinRequestFrame { attempt, challenge, wish: request })) = opened else { return };
         let epoch = base.cx.now.as_nanos() / CHALLENGE_PERIOD.as_nanos() as u64;
         let valid = [epoch, epoch.saturating_sub(1)].map(|epoch| self.join_challenge(base, attempt, epoch));
-        // Without a valid challenge, the question may be a recording.
-        let said = match wish {
+        // Without a valid challenge, the request may be a replay.
+        let response = match request {
             _ if !valid.contains(&challenge) => JoinResponse::Challenge(valid[0]),
             JoinRequest::Enter { id, entry } => self.admit_server(base, attempt, id, &entry),
             JoinRequest::Page(after) => self.page_for_non_member(after),
@@ -83,16 +83,16 @@ impl ReplicaManager {
             JoinRequest::Ask(text) => self.query_program(base, attempt, text),
         };
         let random = base.cx.rng.random();
-        let answer = JoinResponseFrame { attempt, said };
-        let data = seal(key, &base.cx.config.cluster_id, JoinDirection::Answer, &answer, random);
+        let reply = JoinResponseFrame { attempt, said: response };
+        let data = seal(key, &base.cx.config.cluster_id, JoinDirection::Answer, &reply, random);
         base.cx.outputs.push_back(Output::StreamReply { conn, data });
     }
 
-    /// Hands a question to the program, once, or returns its answer.
+    /// Passes a query to the program that runs the node, once, or returns its answer.
     fn query_program(&mut self, base: &mut LowerLayers, attempt: [u8; 16], text: String) -> JoinResponse {
-        self.joins.queries.retain(|_, asked| base.cx.now.since(asked.since) <= CHALLENGE_PERIOD * 3);
-        if let Some(asked) = self.joins.queries.get(&attempt) {
-            return asked.answer.clone().map_or(JoinResponse::Wait, JoinResponse::Answered);
+        self.joins.queries.retain(|_, query| base.cx.now.since(query.since) <= CHALLENGE_PERIOD * 3);
+        if let Some(query) = self.joins.queries.get(&attempt) {
+            return query.answer.clone().map_or(JoinResponse::Wait, JoinResponse::Answered);
         }
         if self.joins.queries.len() >= limits::MAX_CONCURRENT_JOINS {
             return JoinResponse::Refused { why: "too many requests at once".into(), again: true };
@@ -106,8 +106,8 @@ impl ReplicaManager {
 
     /// Keeps the answer of the program until it is fetched.
     pub(crate) fn on_program_response(&mut self, id: u64, answer: String) {
-        if let Some(asked) = self.joins.queries.values_mut().find(|asked| asked.id == id) {
-            asked.answer = Some(answer);
+        if let Some(query) = self.joins.queries.values_mut().find(|query| query.id == id) {
+            query.answer = Some(answer);
         }
     }
 
@@ -134,8 +134,8 @@ impl ReplicaManager {
         id: String,
         entry: &str,
     ) -> JoinResponse {
-        let over = |since: Time| base.cx.now.since(since) > CHALLENGE_PERIOD * 3;
-        self.joins.attempts.retain(|_, attempt| attempt.result.is_none() || !over(attempt.since));
+        let is_expired = |since: Time| base.cx.now.since(since) > CHALLENGE_PERIOD * 3;
+        self.joins.attempts.retain(|_, attempt| attempt.result.is_none() || !is_expired(attempt.since));
         if let Some(attempt) = self.joins.attempts.get(&attempt) {
             return match &attempt.result {
                 None => JoinResponse::Wait,
@@ -145,10 +145,10 @@ impl ReplicaManager {
         }
         let refused = |why: String, again| JoinResponse::Refused { why, again };
         let Ok(Value::Object(value)) = serde_json::from_str(entry) else {
-            return refused("the request has no entry of a server".into(), false);
+            return refused("the request has no server entry".into(), false);
         };
         let Some(addr) = entry_address(&value) else {
-            return refused("the request names no address of a server".into(), false);
+            return refused("the request has no server address".into(), false);
         };
         let servers = &self.adoption.wanted.servers;
         if let Some(known) = servers.iter().find(|server| server.id == id && !server.retired) {
@@ -174,11 +174,11 @@ impl ReplicaManager {
             return refused(format!("server {} of the cluster has the address {addr}", other.id), false);
         }
         if self.joins.attempts.len() >= limits::MAX_CONCURRENT_JOINS {
-            return refused("too many servers join at once".into(), true);
+            return refused("too many servers are joining at once".into(), true);
         }
         let moves = servers.iter().any(|server| server.id == id && !server.retired);
         self.joins.last_id += 1;
-        let asker = FIRST_JOIN_REQUESTER + self.joins.last_id;
+        let requester = FIRST_JOIN_REQUESTER + self.joins.last_id;
         let edits = if moves {
             // The other settings of the server stay.
             let change = value.into_iter().filter(|(key, _)| key == "ip" || key == "port").collect();
@@ -186,16 +186,16 @@ impl ReplicaManager {
         } else {
             self.join_edits(base, &id, value)
         };
-        let begun =
-            JoinProgress { since: base.cx.now, id, addr: addr.to_string(), requester: asker, result: None };
-        self.joins.attempts.insert(attempt, begun);
+        let progress =
+            JoinProgress { since: base.cx.now, id, addr: addr.to_string(), requester, result: None };
+        self.joins.attempts.insert(attempt, progress);
         let command = Command::Edit { edits, local: false, force: false, timeout: limits::PROPOSAL_TTL };
-        self.on_edit_command(base, asker, &command, false);
+        self.on_edit_command(base, requester, &command, false);
         JoinResponse::Wait
     }
 
-    /// Writes into the catalog where this server is, or another one, if it has moved. So all others
-    /// look for it there.
+    /// Writes the new address of this server or of `server` into the catalog if it has moved, so
+    /// that all others use it.
     pub(crate) fn record_address_changes(&mut self, base: &mut LowerLayers, server: usize) {
         let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
             return;
@@ -229,9 +229,9 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns the edits that enter a joining server. Unless its file decides whether it votes, it
-    /// does so while fewer than three others do and the config file does not list them. So servers
-    /// that come and go do not cost the others their quorum.
+    /// Returns the edits that add a joining server. Unless its entry sets `votes`, it gets a vote
+    /// if there are fewer than three voters and the config file does not list them. So servers that
+    /// come and go do not cost the others their quorum.
     pub(crate) fn join_edits(
         &self,
         base: &LowerLayers,
@@ -253,31 +253,36 @@ impl ReplicaManager {
     }
 
     /// Answers an edit. Each edit gets one answer.
-    pub(crate) fn answer_edit(&mut self, base: &mut LowerLayers, asker: u64, result: Result<String, String>) {
-        if asker >= FIRST_JOIN_REQUESTER {
-            self.on_join_done(base, asker, result);
+    pub(crate) fn answer_edit(
+        &mut self,
+        base: &mut LowerLayers,
+        requester: u64,
+        result: Result<String, String>,
+    ) {
+        if requester >= FIRST_JOIN_REQUESTER {
+            self.on_join_done(base, requester, result);
         } else {
-            base.cx.complete_command(asker, result);
+            base.cx.complete_command(requester, result);
         }
     }
 
     /// Answers an edit that is in effect but was not stored by a majority in time.
-    pub(crate) fn answer_late(&mut self, base: &mut LowerLayers, asker: u64, how_far: String) {
-        if asker >= FIRST_JOIN_REQUESTER {
-            self.on_join_done(base, asker, Err(how_far));
+    pub(crate) fn answer_late(&mut self, base: &mut LowerLayers, requester: u64, how_far: String) {
+        if requester >= FIRST_JOIN_REQUESTER {
+            self.on_join_done(base, requester, Err(how_far));
         } else {
-            base.cx.outputs.push_back(Output::Late { asker, how_far });
+            base.cx.outputs.push_back(Output::Late { asker: requester, how_far });
         }
     }
 
-    /// Notes the result of the edit for an attempt to join.
+    /// Records the result of the edit for an attempt to join.
     pub(crate) fn on_join_done(
         &mut self,
         base: &mut LowerLayers,
-        asker: u64,
+        requester: u64,
         result: Result<String, String>,
     ) {
-        let Some(attempt) = self.joins.attempts.values_mut().find(|attempt| attempt.requester == asker)
+        let Some(attempt) = self.joins.attempts.values_mut().find(|attempt| attempt.requester == requester)
         else {
             return;
         };
@@ -290,7 +295,7 @@ impl ReplicaManager {
     pub(crate) fn page_for_non_member(&self, after: Option<(u16, Option<CatalogKey>)>) -> JoinResponse {
         let Some(replica) = &self.replica else {
             return JoinResponse::Refused {
-                why: "this server has no catalog to give; ask another".into(),
+                why: "this server has no catalog; ask another server".into(),
                 again: false,
             };
         };
@@ -298,8 +303,8 @@ impl ReplicaManager {
         JoinResponse::Page(replica.build_page(&CatalogExchange::question(&Catalog::default(), after)))
     }
 
-    /// Tells a server whether the config still names it. If it has just released items (`let_go`),
-    /// this node announces its own items again.
+    /// Answers a server's query whether the config still names it. If it has just released items
+    /// (`let_go`), this node announces its own items again.
     pub(crate) fn answer_membership_query(
         &mut self,
         base: &LowerLayers,

@@ -8,8 +8,9 @@
 //! ```
 //!
 //! Nothing waits for a lookup. A failed one changes nothing: the last answer stays in use. But a
-//! server that was never found was never asked either, so its silence says nothing, and this node
-//! takes no items alone ([`Ctx::knows_all_addresses`](crate::node::channel::ctx::Ctx::knows_all_addresses)).
+//! server whose name never resolved was never contacted either, so its silence proves nothing, and
+//! this node takes no items without a quorum
+//! ([`Ctx::knows_all_addresses`](crate::node::channel::ctx::Ctx::knows_all_addresses)).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -77,16 +78,16 @@ impl ReplicaManager {
         for (server, host) in
             cx.config.hosts().filter(|(_, host)| Some(&host.name) != own.map(|own| &own.name))
         {
-            let answers = members.view.is_up(server) && members.is_responsive(server);
-            let is_there = cx.config.servers[server].has_address(cx.addr_of(server));
-            *names.entry(Arc::clone(&host.name)).or_default() |= !answers || !is_there;
+            let is_responsive = members.view.is_up(server) && members.is_responsive(server);
+            let is_at_resolved_address = cx.config.servers[server].has_address(cx.addr_of(server));
+            *names.entry(Arc::clone(&host.name)).or_default() |= !is_responsive || !is_at_resolved_address;
         }
-        let HostLookups { by_name, queued: new, .. } = &mut self.lookups;
+        let HostLookups { by_name, queued, .. } = &mut self.lookups;
         by_name.retain(|name, _| names.contains_key(name));
         let mut running = by_name.values().filter(|lookup| lookup.in_flight).count();
-        for (name, is_missed) in names {
+        for (name, needs_lookup) in names {
             let lookup = by_name.entry(Arc::clone(&name)).or_default();
-            if lookup.resolved && !is_missed {
+            if lookup.resolved && !needs_lookup {
                 (lookup.next_at, lookup.backoff) = (cx.now, INITIAL_LOOKUP_BACKOFF);
             } else if !lookup.in_flight
                 && lookup.next_at <= cx.now
@@ -94,12 +95,12 @@ impl ReplicaManager {
             {
                 lookup.in_flight = true;
                 running += 1;
-                new.push_back(name.to_string());
+                queued.push_back(name.to_string());
             }
         }
     }
 
-    /// Returns a config from outside with the addresses to which its host names lead here.
+    /// Returns a config from outside with the addresses that its host names resolve to here.
     pub(crate) fn with_resolved_hosts(&self, config: Arc<Config>) -> Arc<Config> {
         if config.hosts().next().is_none() {
             return config;
@@ -109,8 +110,7 @@ impl ReplicaManager {
         Arc::new(config)
     }
 
-    /// Takes in the result of a lookup. Returns the config with the new addresses, if there are
-    /// any.
+    /// Handles the result of a lookup. Returns the config with the new addresses, if there are any.
     pub(crate) fn on_lookup_result(
         &mut self,
         base: &LowerLayers,
@@ -144,32 +144,32 @@ impl ReplicaManager {
         Some(present.unwrap_or_else(|| Arc::new(wanted)))
     }
 
-    /// Returns the host names that lead nowhere or to the wrong place, if that matters now or at
-    /// the next start.
+    /// Returns hints about host names that do not resolve, or resolve to the wrong address, if that
+    /// matters now or at the next start.
     pub(crate) fn lookup_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
         let (cx, members) = (&base.cx, &base.members);
         let hint = |(server, host): (usize, &HostName)| {
-            let (spec, place, name) = (&cx.config.servers[server], cx.addr_of(server), &host.name);
+            let (spec, addr, name) = (&cx.config.servers[server], cx.addr_of(server), &host.name);
             let is_up = members.view.is_up(server);
-            if server == cx.config.me || is_up && spec.has_address(place) {
+            if server == cx.config.me || is_up && spec.has_address(addr) {
                 return None;
             }
             let id = &spec.id;
-            let fault = self.lookups.by_name.get(name).and_then(|lookup| lookup.last_error.as_ref());
+            let error = self.lookups.by_name.get(name).and_then(|lookup| lookup.last_error.as_ref());
             let failed = || {
                 let help =
                     format!("correct {name} in DNS or in /etc/hosts, or give server {id} an address as `ip`");
-                fault.map(|why| (format!("cannot find {name} of server {id}: {why}"), help))
+                error.map(|why| (format!("cannot find {name} of server {id}: {why}"), help))
             };
-            let trouble = self.lookups.answers.problem(&cx.config, server).or_else(failed);
+            let problem = self.lookups.answers.problem(&cx.config, server).or_else(failed);
             if is_up && spec.is_resolved() {
                 let what =
-                    format!("server {id} is at {}, and {name} leads to {}", place.ip(), spec.addr.ip());
+                    format!("server {id} is at {}, and {name} resolves to {}", addr.ip(), spec.addr.ip());
                 return Some(OperatorHint::new(what).act(format!("correct {name} in DNS or in /etc/hosts")));
             }
-            let (what, help) = trouble?;
-            let then = if is_up {
-                format!("; it found this server by itself, and is at {}", place.ip())
+            let (what, help) = problem?;
+            let consequence = if is_up {
+                format!("; it contacted this server from {}", addr.ip())
             } else if spec.is_resolved() {
                 format!("; its last address {} stays in use", spec.addr.ip())
             } else if !members.has_quorum {
@@ -177,7 +177,7 @@ impl ReplicaManager {
             } else {
                 String::new()
             };
-            let hint = OperatorHint::new(what + &then).act(help);
+            let hint = OperatorHint::new(what + &consequence).act(help);
             Some(if is_up {
                 hint
             } else {
@@ -188,18 +188,18 @@ impl ReplicaManager {
     }
 }
 
-/// Returns why a change cannot bring in host names; none if it can. A server with an older release
-/// does not read such an entry, and after its next start it would run its config file alone.
+/// Returns why a change cannot add host names; none if it can. A server with an older release does
+/// not read such an entry, and after its next start it would run its config file alone.
 pub(super) fn host_names_unsupported(
     base: &LowerLayers,
     wanted: &Config,
-    what: &RequestedChange,
+    change: &RequestedChange,
 ) -> Option<String> {
     let is_new = |ip: Option<&Value>| {
         let name = ip.and_then(Value::as_str).filter(|ip| is_host_name(ip))?;
         (!wanted.hosts().any(|(_, host)| *host.name == *name)).then(|| name.to_owned())
     };
-    let name = match what {
+    let name = match change {
         RequestedChange::Edits(edits) => edits.iter().find_map(|edit| match edit {
             Edit::SetServer { value: entry, .. } | Edit::ChangeServer { change: entry, .. } => {
                 is_new(entry.get("ip"))

@@ -1,17 +1,17 @@
-//! The node's replica of the catalog: which changes it takes in, when they count, and which servers
-//! have them.
+//! The node's replica of the catalog: which changes it accepts, when they take effect, and which
+//! servers have stored them.
 //!
 //! ```text
 //!  edits, files ───┐             ┌─ refused: Done                     ┌─► the node runs it
 //!  others' entries ┴─► a batch ──┴─► StoreCatalog ─► Stored ─► merged ┼─► sent to the others; Done
 //!                      (one at a time)                                │   when a majority has it
-//!                                                                     └─► Kept, to the sender
+//!                                                                     └─► EntriesAck to the sender
 //! ```
 //!
-//! No change counts or is acknowledged here before it is on this node's disk. Changes that come
-//! while a batch is being written wait for the next one, so all of them cost one write and one new
-//! config. The node runs the stored catalog at once. It waits for a pause only if there are many
-//! items and some of them change shortly after others.
+//! No change takes effect or is acknowledged here before it is on this node's disk. Changes that
+//! come while a batch is being written wait for the next one, so all of them cost one write and one
+//! new config. The node runs the stored catalog at once. It waits for a pause only if there are
+//! many items and some of them change shortly after others.
 
 pub(crate) mod adoption;
 pub(crate) mod edits;
@@ -46,8 +46,7 @@ use crate::node::replica::exchange::PullSchedule;
 use crate::node::replica::join::JoinTable;
 use crate::node::replica::lookups::HostLookups;
 
-/// The composition of the cluster: the catalog, the config that follows from it, and servers that
-/// join.
+/// Manages the catalog replica, the config that follows from it, and servers that join.
 pub(crate) struct ReplicaManager {
     pub(crate) adoption: ConfigAdoption,
     /// None in a node without a catalog.
@@ -55,10 +54,10 @@ pub(crate) struct ReplicaManager {
     pub(crate) joins: JoinTable,
     pub(crate) lookups: HostLookups,
     /// True if this server had a vote when it started. Otherwise it has accepted no change of the
-    /// voters lately.
+    /// voters recently.
     was_voter_at_start: bool,
-    /// The list of voters at the start, if this server was the only one: for no other list can it
-    /// have accepted a change before.
+    /// The hash of the voters at the start, if this server was the only voter. It cannot have
+    /// accepted a proposal for any other voter set before its restart.
     sole_voter_hash: Option<u32>,
 }
 
@@ -74,13 +73,13 @@ pub(crate) struct Replica {
     next_id: u64,
     /// True if the next write must replace the file on disk, because it may be damaged.
     file_may_be_damaged: bool,
-    /// True if it must, because the file has records that were forgotten.
+    /// True if the next write must replace the file on disk, because it contains purged records.
     needs_compaction: bool,
     /// Bytes that were appended since the whole file was written.
     appended_bytes: usize,
     /// The reason why the last write failed.
     pub(crate) write_error: Option<String>,
-    /// The reason why the node does not run the catalog on its disk.
+    /// The reason why the stored catalog cannot be applied.
     pub(crate) config_error: Option<String>,
     pub(crate) pushes: BTreeMap<u64, EntryPush>,
     /// True from the end of a write until its edits are pushed.
@@ -88,33 +87,31 @@ pub(crate) struct Replica {
     pulls: PullSchedule,
     /// Servers that were seen to have the same catalog since it last changed.
     in_sync: BTreeSet<ShortId>,
-    /// Servers whose last brief showed another catalog.
+    /// Servers whose last digest showed another catalog.
     out_of_sync: BTreeSet<ShortId>,
-    /// When a brief of the present catalog goes to all servers.
+    /// When a digest of the present catalog goes to all servers.
     digest_due: Option<Time>,
     /// The last config that was composed from the catalog.
     composed: Option<ComposedConfig>,
-    /// True if the node does not run the catalog on its disk yet.
+    /// True if the stored catalog has not been applied yet.
     apply_pending: bool,
-    /// How urgently it has to.
+    /// How urgently it must be applied.
     urgency: ApplyUrgency,
-    /// When it last began to run another config.
+    /// When a config was last applied.
     last_applied: Option<Time>,
-    /// True if the disk does not say yet whether it counts when others ask for a majority
-    /// ([`Catalog::is_complete`]).
+    /// True if [`Catalog::is_complete`] has changed and is not on disk yet.
     completeness_unsaved: bool,
     /// This server's generation.
     generation: u64,
-    /// True if everything was here that another server with a complete catalog had, at some time
-    /// since this one started.
+    /// True if this node has caught up with a complete catalog of another server since its start.
     has_synced: bool,
-    /// The counter up to which the disk knew everything at the start.
+    /// The counter of the stored catalog at the start.
     count_at_start: u64,
-    /// Servers whose last brief showed the same records, and that do not know either whether any
-    /// are missing.
+    /// Servers whose last digest showed the same records, and whose catalogs are not known to be
+    /// complete either.
     matching_incomplete: BTreeSet<ShortId>,
-    /// Servers with a complete catalog from which this one got everything while its own may have
-    /// gaps, with their floors.
+    /// While this catalog is incomplete: the servers whose complete catalog it has caught up with,
+    /// and their floors.
     synced_from: BTreeMap<ShortId, u64>,
     /// How often another server had a file of the same version with different content.
     pub(crate) conflict_count: u64,
@@ -123,16 +120,16 @@ pub(crate) struct Replica {
     retained_privileges: Option<PrivilegePlan>,
 }
 
-/// How urgently the node has to run the catalog on its disk.
+/// How urgently the stored catalog must be applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ApplyUrgency {
-    /// Only items changed. The node waits for a pause, and for pages that are on their way.
+    /// Only items changed. Wait for the minimum interval, and for the rest of a pull in progress.
     #[default]
     Debounced,
-    /// The node waits only for such pages.
+    /// Wait only for the rest of a pull in progress.
     AfterPull,
-    /// The node waits for nothing. This server changed more than items, and the new config decides
-    /// which voters have to store that.
+    /// Apply at once. This server changed more than items, and the new config decides which voters
+    /// have to store that.
     Immediate,
 }
 
@@ -166,8 +163,8 @@ enum RequestedChange {
     File(String, Vec<ResolvedScript>),
 }
 
-/// An asker that waits for an answer: its number, whether this disk is enough, its deadline, and a
-/// description of the change.
+/// An requester that waits for an answer: its number, whether this disk is enough, its deadline,
+/// and a description of the change.
 type EditWaiter = (u64, bool, Time, String);
 
 /// The changes that are being written to disk.
@@ -183,7 +180,7 @@ struct WriteBatch {
     synced_from: BTreeMap<ShortId, u64>,
     acks: Vec<(ShortId, u64)>,
     waiters: Vec<EditWaiter>,
-    /// True if the disk learns by this batch whether it is complete.
+    /// True if this batch stores a change of [`Catalog::is_complete`].
     saves_completeness: bool,
     /// The config that follows, if the batch contains requests to this node.
     composed: Option<ComposedConfig>,
@@ -191,7 +188,7 @@ struct WriteBatch {
     former_voters: Option<BTreeSet<ShortId>>,
 }
 
-/// A batch that is on disk, as far as other servers and the askers have to learn of it.
+/// A stored batch that has yet to be acknowledged and replicated.
 pub(crate) struct WrittenBatch {
     acks: Vec<(ShortId, u64)>,
     own_entries: Vec<CatalogEntry>,
@@ -216,7 +213,7 @@ pub(crate) struct EntryPush {
     retransmit_at: Time,
 }
 
-/// Changes within this time share one brief.
+/// Delay of the digest broadcast after a change, so that several changes share one.
 const DIGEST_DELAY: Duration = Duration::from_millis(100);
 
 /// First pause before a push is sent again. It grows with each repetition.
@@ -227,16 +224,16 @@ const MAX_PUSH_ATTEMPTS: u32 = 8;
 
 impl ReplicaManager {
     pub(crate) fn new(config: Arc<Config>) -> Self {
-        let voted = config.voters.contains(&config.me);
-        let alone = (config.voters == [config.me]).then(|| config.voters_hash());
+        let was_voter_at_start = config.voters.contains(&config.me);
+        let sole_voter_hash = (config.voters == [config.me]).then(|| config.voters_hash());
         let (joins, lookups) = (JoinTable::default(), HostLookups::new(&config));
         Self {
             adoption: ConfigAdoption::new(config),
             replica: None,
             joins,
             lookups,
-            was_voter_at_start: voted,
-            sole_voter_hash: alone,
+            was_voter_at_start,
+            sole_voter_hash,
         }
     }
 
@@ -253,10 +250,10 @@ impl ReplicaManager {
 
     /// Returns whether an edit that is stored here still waits for other servers.
     pub(crate) fn awaits_majority(&self) -> bool {
-        let has_askers = |push: &EntryPush| !push.waiters.is_empty();
+        let has_waiters = |push: &EntryPush| !push.waiters.is_empty();
         self.replica
             .as_ref()
-            .is_some_and(|replica| replica.push_pending || replica.pushes.values().any(has_askers))
+            .is_some_and(|replica| replica.push_pending || replica.pushes.values().any(has_waiters))
     }
 
     /// Begins to write the changes that wait, unless a write is under way.
@@ -264,8 +261,8 @@ impl ReplicaManager {
         let Some(mut replica) = self.replica.take() else { return };
         if replica.storing.is_none() {
             let answers = replica.start_batch(&self.adoption.wanted);
-            for (asker, result) in answers {
-                self.answer_edit(base, asker, result);
+            for (requester, result) in answers {
+                self.answer_edit(base, requester, result);
             }
             if let Some((id, bytes, whole)) = replica.next_write() {
                 base.cx.outputs.push_back(Output::StoreCatalog { id, bytes, whole });
@@ -294,17 +291,16 @@ impl ReplicaManager {
             // A part of the batch may be on disk.
             replica.file_may_be_damaged = true;
             let line = format!("cannot write to the state dir: {why}; nothing was changed");
-            let news = replica.write_error.as_deref() != Some(&line);
+            let is_new_error = replica.write_error.as_deref() != Some(&line);
             replica.write_error = Some(line.clone());
-            if news {
+            if is_new_error {
                 base.cx.event(Event::CatalogNotStored { why });
             }
-            for (asker, ..) in batch.waiters {
-                self.answer_edit(base, asker, Err(line.clone()));
+            for (requester, ..) in batch.waiters {
+                self.answer_edit(base, requester, Err(line.clone()));
             }
             self.write_next(base);
-            // This comes with the next write, which something else has to begin: a disk that takes
-            // nothing would fail again at once.
+            // Retry with the next write. Starting one here would spin on a failing disk.
             if let Some(replica) = &mut self.replica {
                 replica.completeness_unsaved |= batch.saves_completeness;
             }
@@ -366,10 +362,9 @@ impl ReplicaManager {
         self.write_next(base);
     }
 
-    /// Returns the config that follows from the catalog, once the node has to run it. This is the
-    /// only place where the catalog changes the running config. It waits for pages that are on
-    /// their way, and for a pause after the last change of items, so that edits in a row do not
-    /// each cost a new config.
+    /// Returns the config that follows from the catalog, if it is due. This is the only place where
+    /// the catalog changes the running config. It waits for the rest of a pull in progress, and
+    /// debounces changes of items, so that a series of edits does not cost a new config each.
     pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
         let pause = self.min_apply_interval(base);
         let replica = self.replica.as_mut()?;
@@ -388,7 +383,7 @@ impl ReplicaManager {
             Ok(composed) => {
                 let config = Arc::clone(composed.config());
                 (replica.composed, replica.config_error) = (Some(composed), None);
-                // Notes change the catalog and not the config.
+                // A change of a note leaves the config as it is.
                 (!Arc::ptr_eq(&config, &self.adoption.wanted)).then_some(config)
             }
             Err(invalid) => {
@@ -402,8 +397,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns how long the node keeps one config at least if only items change. Applying a config
-    /// costs time for each item.
+    /// Returns the minimum time between two configs if only items change. Applying a config costs
+    /// time for each item.
     pub(crate) fn min_apply_interval(&self, base: &LowerLayers) -> Duration {
         let items = base.cx.config.item_count();
         if items <= limits::MAX_SMALL_CONFIG_ITEMS {
@@ -412,13 +407,13 @@ impl ReplicaManager {
         limits::PER_ITEM_ADOPTION_DELAY * u32::try_from(items).unwrap_or(u32::MAX)
     }
 
-    /// Sends pushes and questions without an answer again, and answers edits that waited too long.
+    /// Retransmits unanswered pushes and pull requests, and answers edits that timed out.
     pub(crate) fn retransmit_catalog(&mut self, base: &mut LowerLayers) {
         self.retransmit_pushes(base);
         self.drive_pull(base);
     }
 
-    /// Continues with proposals, briefs and writes that may have waited for the config.
+    /// Continues with proposals, digests and writes that may have waited for the config.
     pub(crate) fn continue_catalog(&mut self, base: &mut LowerLayers) {
         self.drive_proposal(base);
         self.propose_due_promotions(base);
@@ -433,7 +428,7 @@ impl ReplicaManager {
         self.schedule_catalog_timer(base);
     }
 
-    /// Sets the timer for the next repetition, deadline, brief or config.
+    /// Sets the timer for the next retransmission, deadline, digest or config.
     pub(crate) fn schedule_catalog_timer(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &self.replica else { return };
         let pushes = replica.pushes.values().flat_map(|push| {
@@ -454,16 +449,17 @@ impl Replica {
     /// Returns the replica of this catalog, which must be what the disk has.
     pub(crate) fn new(catalog: Catalog, local: LocalSettings, generation: u64) -> Self {
         // If the stored catalog makes no valid config, the node runs its file alone.
-        let (composed, invalid) = match (!catalog.is_empty()).then(|| ComposedConfig::new(&catalog, &local)) {
-            Some(Ok(composed)) => (Some(composed), None),
-            Some(Err(invalid)) => (None, Some(invalid.to_string())),
-            None => (None, None),
-        };
+        let (composed, config_error) =
+            match (!catalog.is_empty()).then(|| ComposedConfig::new(&catalog, &local)) {
+                Some(Ok(composed)) => (Some(composed), None),
+                Some(Err(invalid)) => (None, Some(invalid.to_string())),
+                None => (None, None),
+            };
         // A disk elsewhere may still delay the acknowledgement of a push from an earlier
         // generation, so no number is used twice.
         let next = generation << 16 | 1;
-        let begun = catalog.count();
         Self {
+            count_at_start: catalog.count(),
             catalog,
             local,
             queued: QueuedChanges::default(),
@@ -473,7 +469,7 @@ impl Replica {
             needs_compaction: false,
             appended_bytes: 0,
             write_error: None,
-            config_error: invalid,
+            config_error,
             pushes: BTreeMap::new(),
             push_pending: false,
             pulls: PullSchedule::default(),
@@ -487,7 +483,6 @@ impl Replica {
             completeness_unsaved: false,
             generation,
             has_synced: false,
-            count_at_start: begun,
             matching_incomplete: BTreeSet::new(),
             synced_from: BTreeMap::new(),
             conflict_count: 0,
@@ -496,8 +491,8 @@ impl Replica {
         }
     }
 
-    /// Sets the addresses to which host names lead. Returns the config that the node runs with
-    /// them; none if that is not the last one that was composed.
+    /// Sets the resolved addresses of host names. Returns the updated config; none if the running
+    /// config is not the last one that was composed.
     fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
         self.local.set_resolved_hosts(answers);
         if let Some(batch) = &mut self.storing {
@@ -509,27 +504,27 @@ impl Replica {
         (!self.apply_pending && composed.is_current()).then(|| Arc::clone(composed.config()))
     }
 
-    /// Notes that everything is here that these servers have, whose catalogs are complete.
+    /// Records that this node has caught up with these servers, whose catalogs are complete.
     ///
     /// Everything that this server acknowledged before it lost its catalog is on the disks of a
     /// majority. So this catalog is complete once it has the records of so many voters that every
-    /// majority with this server contains one of them. Removals that those servers have forgotten
-    /// are forgotten here too: otherwise an old message, or a server that was away for long, could
+    /// majority with this server contains one of them. Tombstones that those servers have purged
+    /// are purged here too: otherwise an old message, or a server that was away for long, could
     /// bring the entries back.
-    fn record_synced_from(&mut self, vouchers: BTreeMap<ShortId, u64>, servers: &Config) {
-        self.has_synced |= !vouchers.is_empty();
+    fn record_synced_from(&mut self, sources: BTreeMap<ShortId, u64>, config: &Config) {
+        self.has_synced |= !sources.is_empty();
         if self.catalog.is_complete() {
             return;
         }
-        if let Some(floor) = vouchers.values().max() {
+        if let Some(floor) = sources.values().max() {
             self.catalog.raise_floor(*floor);
         }
-        self.synced_from.extend(vouchers);
-        let me = servers.servers.with_id(&self.local.id).map(|at| servers.servers[at].short);
-        let voters: Vec<_> = servers.voters.iter().map(|voter| servers.servers[*voter].short).collect();
-        let heard = voters.iter().filter(|voter| self.synced_from.contains_key(voter)).count();
+        self.synced_from.extend(sources);
+        let me = config.servers.with_id(&self.local.id).map(|at| config.servers[at].short);
+        let voters: Vec<_> = config.voters.iter().map(|voter| config.servers[*voter].short).collect();
+        let synced = voters.iter().filter(|voter| self.synced_from.contains_key(voter)).count();
         let enough = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
-            heard > voters.len() - quorum::majority(voters.len())
+            synced > voters.len() - quorum::majority(voters.len())
         } else {
             // This server was in no majority, or was one by itself.
             !self.synced_from.is_empty()
@@ -540,8 +535,8 @@ impl Replica {
         }
     }
 
-    /// Notes whether this disk counts when others ask for a majority. The disk remembers it, or a
-    /// restart would look like the loss of the disk.
+    /// Sets whether the catalog is complete, and so counts towards a majority. This is persisted,
+    /// or a restart would look like the loss of the disk.
     pub(crate) fn set_complete(&mut self, complete: bool) {
         if self.catalog.is_complete() != complete {
             self.catalog.set_complete(complete);
@@ -549,13 +544,14 @@ impl Replica {
         }
     }
 
-    /// Returns the counter up to which this disk knows everything, as far as others can tell.
+    /// Returns the counter up to which this catalog is known to have no gaps. Before the first
+    /// sync, newer records prove nothing about older ones.
     const fn known_count(&self) -> u64 {
         if self.has_synced { self.catalog.count() } else { self.count_at_start }
     }
 
-    /// Forgets records that a complete catalog does not have, although they are from before its
-    /// floor: they were removed while this disk was away.
+    /// Purges records from before the floor that a complete catalog does not have: they were
+    /// removed while this server was away.
     fn purge_removed(&mut self, floor: u64, theirs: &BTreeSet<CatalogKey>) {
         let is_removed = |(key, record): &(&CatalogKey, &CatalogRecord)| {
             record.stamp.count <= floor && !theirs.contains(*key)
@@ -577,8 +573,8 @@ impl Replica {
         self.storing.is_some() || !self.queued.entries.is_empty()
     }
 
-    /// Returns when the node has to run the catalog on its disk; none if it does already, or if
-    /// pages are missing.
+    /// Returns when the stored catalog must be applied; none if it is applied already, or a pull is
+    /// between two pages.
     fn apply_due(&self, pause: Duration) -> Option<Time> {
         if !self.apply_pending || self.urgency < ApplyUrgency::Immediate && self.pulls.is_between_pages() {
             return None;
@@ -587,19 +583,20 @@ impl Replica {
         Some(last.map_or(Time::ZERO, |last| last + pause))
     }
 
-    /// Notes how the stored batch changes the config, and how urgent that is.
+    /// Records how the stored batch changes the config, and how urgent that is.
     fn track_config_change(&mut self, batch: &mut WriteBatch) {
         let is_item = |(key, _): &CatalogEntry| matches!(key, CatalogKey::Item(..) | CatalogKey::Home(..));
-        let more = batch.file.is_some() || batch.local.is_some() || !batch.entries.iter().all(is_item);
-        let haste = if !more && batch.former_voters.is_none() {
+        let beyond_items =
+            batch.file.is_some() || batch.local.is_some() || !batch.entries.iter().all(is_item);
+        let urgency = if !beyond_items && batch.former_voters.is_none() {
             ApplyUrgency::Debounced
         } else if batch.composed.is_some() {
             ApplyUrgency::Immediate
         } else {
             ApplyUrgency::AfterPull
         };
-        self.urgency = self.urgency.max(haste);
-        self.apply_pending |= more || !batch.entries.is_empty() || batch.composed.is_some();
+        self.urgency = self.urgency.max(urgency);
+        self.apply_pending |= beyond_items || !batch.entries.is_empty() || batch.composed.is_some();
         if let Some(composed) = batch.composed.take() {
             self.composed = Some(composed);
         } else if batch.file.is_some() || batch.local.is_some() {
@@ -614,9 +611,12 @@ impl Replica {
     fn next_write(&mut self) -> Option<(u64, Vec<u8>, bool)> {
         let batch = self.storing.as_ref()?;
         let bytes = catalog::disk::frame(batch.file.as_ref(), &self.catalog, batch.entries.clone());
-        // A file that is mostly history is replaced.
-        let live = self.catalog.len() * 64 + self.catalog.file().text.len();
-        if !self.file_may_be_damaged && !self.needs_compaction && self.appended_bytes < (1 << 20) + 4 * live {
+        // Compact the file if it consists mostly of overwritten records.
+        let live_bytes = self.catalog.len() * 64 + self.catalog.file().text.len();
+        if !self.file_may_be_damaged
+            && !self.needs_compaction
+            && self.appended_bytes < (1 << 20) + 4 * live_bytes
+        {
             self.appended_bytes += bytes.len();
             return Some((batch.id, bytes, false));
         }

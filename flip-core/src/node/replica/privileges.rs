@@ -1,10 +1,11 @@
-//! Changes for which a daemon lacks a privilege, because it gave up what its config did not need
-//! when it was started.
+//! Changes for which a daemon lacks a privilege, because at its start it dropped those that its
+//! config did not need.
 //!
-//! This daemon knows only what it kept itself. Another one has probably kept what the running config
-//! needs there, but it may have started with an earlier config that needed more. So an edit is
-//! refused if this daemon lacks something, or if no daemon is likely to have it. Otherwise the answer
-//! names the servers to restart. Until then they are unfit for the items that they cannot serve.
+//! This daemon knows only what it kept itself. Another one has probably kept what the running
+//! config needs there, but it may have started with an earlier config that needed more. So an edit
+//! is refused if this daemon lacks something, or if no daemon is likely to have it. Otherwise the
+//! answer names the servers to restart. Until then they are unfit for the items that they cannot
+//! serve.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +15,9 @@ use crate::node::replica::{Replica, ReplicaManager};
 use crate::report::hint::join_first_names;
 
 impl ReplicaManager {
-    pub(crate) fn set_retained_privileges(&mut self, kept: PrivilegePlan) {
+    pub(crate) fn set_retained_privileges(&mut self, retained: PrivilegePlan) {
         if let Some(replica) = &mut self.replica {
-            replica.retained_privileges = Some(kept);
+            replica.retained_privileges = Some(retained);
         }
     }
 }
@@ -24,14 +25,16 @@ impl ReplicaManager {
 impl Replica {
     /// Returns an error if a change of the running config could not be carried out.
     pub(super) fn check_privileges(&self, running: &Config, wanted: &Config) -> Result<(), String> {
-        self.retained_privileges.as_ref().map_or(Ok(()), |kept| check_privileges(kept, running, wanted))
+        self.retained_privileges
+            .as_ref()
+            .map_or(Ok(()), |retained| check_privileges(retained, running, wanted))
     }
 
     /// Returns the part of an answer that names the servers to restart after a change.
     pub(super) fn restart_warning(&self, running: &Config, wanted: &Config) -> String {
         self.retained_privileges
             .as_ref()
-            .map_or_else(String::new, |kept| restart_warning(kept, running, wanted))
+            .map_or_else(String::new, |retained| restart_warning(retained, running, wanted))
     }
 }
 
@@ -50,7 +53,7 @@ impl ServerPrivileges<'_> {
     /// Returns the capabilities that this change needs and that the daemon gave up.
     fn lacks(&self) -> Vec<Capability> {
         let mut lacks = self.retained.lacks(&self.needed);
-        lacks.retain(|one| self.before.lacks(&self.needed).contains(one));
+        lacks.retain(|capability| self.before.lacks(&self.needed).contains(capability));
         lacks
     }
 }
@@ -66,12 +69,12 @@ fn server_privileges<'a>(
         let Some(position) = running.servers.with_id(&spec.id) else { continue };
         let before = running.privilege_plan_of(position);
         let is_own = server == wanted.me;
-        let kept = if is_own { own.clone() } else { before.clone() };
+        let retained = if is_own { own.clone() } else { before.clone() };
         all.push(ServerPrivileges {
             id: &spec.id,
             is_own,
             before,
-            retained: kept,
+            retained,
             needed: wanted.privilege_plan_of(server),
         });
     }
@@ -130,9 +133,9 @@ mod tests {
 
     /// Returns the refusal or the warning for a change, from the names of the servers on.
     fn answer(started: &Config, running: &Config, wanted: &Config) -> String {
-        let kept = started.privilege_plan();
-        match check_privileges(&kept, running, wanted) {
-            Ok(()) => restart_warning(&kept, running, wanted).split("start: ").last().unwrap().to_owned(),
+        let retained = started.privilege_plan();
+        match check_privileges(&retained, running, wanted) {
+            Ok(()) => restart_warning(&retained, running, wanted).split("start: ").last().unwrap().to_owned(),
             Err(why) => {
                 format!("refused for {}", why.split("started on ").last().unwrap().split('.').next().unwrap())
             }
@@ -152,8 +155,8 @@ mod tests {
             ("c", "ip_up", "ip_up", ""),
         ];
         for (me, started, running, expected) in table {
-            let said = answer(&config(me, started), &config(me, running), &config(me, "ip_up"));
-            assert_eq!(said, expected, "{me} {started} {running}");
+            let actual = answer(&config(me, started), &config(me, running), &config(me, "ip_up"));
+            assert_eq!(actual, expected, "{me} {started} {running}");
         }
     }
 

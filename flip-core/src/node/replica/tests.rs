@@ -84,7 +84,7 @@ pub(crate) struct ClusterWorld {
     loss: f64,
     /// The longest time by which the answer in a stream is later than a datagram.
     stream_delay: Duration,
-    /// Results by asker.
+    /// Results by requester.
     answers: BTreeMap<u64, Result<String, String>>,
     asked: u64,
     events: Vec<(usize, Event)>,
@@ -102,13 +102,13 @@ impl ClusterWorld {
         Self::with(seed, "")
     }
 
-    /// Returns a world in which the entry of the system begins with these settings.
+    /// Returns a cluster in which the entry of the system begins with these settings.
     pub(crate) fn with(seed: u64, settings: &str) -> Self {
         let file = |id| file(id, 1, "\"x\", \"y\"").replace("{\"alive\"", &format!("{{{settings}\"alive\""));
         Self::from_files(seed, ["a", "b", "c"].map(file).to_vec())
     }
 
-    /// Returns a world with these servers alone, one letter each.
+    /// Returns a cluster with these servers alone, one letter each.
     fn of(seed: u64, servers: &str) -> Self {
         let file = |id: char| file_of(servers, &id.to_string(), 1, "\"x\", \"y\"");
         Self::from_files(seed, servers.chars().map(file).collect())
@@ -116,7 +116,7 @@ impl ClusterWorld {
 
     fn from_files(seed: u64, files: Vec<String>) -> Self {
         let count = files.len();
-        let mut world = Self {
+        let mut cluster = Self {
             rng: StdRng::seed_from_u64(seed),
             now: Time::from_millis(1000),
             files,
@@ -134,8 +134,8 @@ impl ClusterWorld {
             hosts: (0..count).map(host).collect(),
             hearsay: BTreeMap::new(),
         };
-        (0..count).for_each(|at| world.start(at));
-        world
+        (0..count).for_each(|at| cluster.start(at));
+        cluster
     }
 
     /// Starts a server from its file and its disk, unless it runs.
@@ -292,7 +292,7 @@ impl ClusterWorld {
         }
     }
 
-    /// Hands a command to a server. Returns the number of the asker.
+    /// Hands a command to a server. Returns the number of the requester.
     pub(crate) fn ask(&mut self, at: usize, command: Command) -> u64 {
         self.asked += 1;
         let asker = self.asked;
@@ -322,9 +322,12 @@ impl ClusterWorld {
     }
 
     fn is_one(&self) -> bool {
-        let brief = |at| self.node(at).catalog().expect("it has one").digest();
+        let digest = |at| self.node(at).catalog().expect("it has one").digest();
         let content = |at: usize| self.node(at).config().content_hash();
-        brief(0) == brief(1) && brief(1) == brief(2) && content(0) == content(1) && content(1) == content(2)
+        digest(0) == digest(1)
+            && digest(1) == digest(2)
+            && content(0) == content(1)
+            && content(1) == content(2)
     }
 
     /// Sends a frame from outside the cluster. Returns the answer.
@@ -334,8 +337,8 @@ impl ClusterWorld {
         self.reply.take()
     }
 
-    /// Repeats the questions of an attempt until it ends. Returns the catalog, or the reason for
-    /// the refusal and whether a later attempt may succeed.
+    /// Repeats the requests of an attempt until it ends. Returns the catalog, or the reason for the
+    /// refusal and whether a later attempt may succeed.
     fn join(&mut self, at: usize, joiner: &mut Joiner) -> Result<Catalog, (String, bool)> {
         for _ in 0..1_000 {
             let frame = joiner.question(self.rng.random());
@@ -392,48 +395,51 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn an_edit_is_everywhere_and_survives_the_power_cut_of_all() {
-    let mut world = ClusterWorld::new(1);
-    world.run(SECOND);
-    let said = world.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-    assert!(said.starts_with("item job/z set (saved on "), "{said}");
+    let mut cluster = ClusterWorld::new(1);
+    cluster.run(SECOND);
+    let message =
+        cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+    assert!(message.starts_with("item job/z set (saved on "), "{message}");
     for at in 0..3 {
-        assert_eq!(world.items(at), ["x", "y", "z"], "n{at}");
+        assert_eq!(cluster.items(at), ["x", "y", "z"], "n{at}");
     }
     let refused =
-        world.answer(1, r#"[{"set_item": {"system": "job", "value": {"name": "q", "prefer": "w"}}}]"#);
+        cluster.answer(1, r#"[{"set_item": {"system": "job", "value": {"name": "q", "prefer": "w"}}}]"#);
     assert!(refused.as_ref().is_err_and(|why| why.contains("item job/q")), "{refused:?}");
     // In one batch, only the invalid edits are refused.
-    let wrong = world.edit(2, r#"[{"set_item": {"system": "job", "value": {"name": "q", "prefer": "w"}}}]"#);
-    let first = world.edit(2, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#);
-    let second = world.edit(2, r#"[{"set_item": {"system": "job", "value": {"name": "p", "prefer": "w"}}}]"#);
-    let third = world.edit(2, r#"[{"set_item": {"system": "job", "value": "r"}}]"#);
-    world.run(SECOND);
-    assert!(world.answers[&wrong].is_err() && world.answers[&second].is_err());
-    assert!(world.answers[&first].is_ok() && world.answers[&third].is_ok(), "{:?}", world.answers);
-    (0..3).for_each(|at| world.kill(at));
-    (0..3).for_each(|at| world.start(at));
-    world.run(SECOND * 3);
+    let wrong =
+        cluster.edit(2, r#"[{"set_item": {"system": "job", "value": {"name": "q", "prefer": "w"}}}]"#);
+    let first = cluster.edit(2, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#);
+    let second =
+        cluster.edit(2, r#"[{"set_item": {"system": "job", "value": {"name": "p", "prefer": "w"}}}]"#);
+    let third = cluster.edit(2, r#"[{"set_item": {"system": "job", "value": "r"}}]"#);
+    cluster.run(SECOND);
+    assert!(cluster.answers[&wrong].is_err() && cluster.answers[&second].is_err());
+    assert!(cluster.answers[&first].is_ok() && cluster.answers[&third].is_ok(), "{:?}", cluster.answers);
+    (0..3).for_each(|at| cluster.kill(at));
+    (0..3).for_each(|at| cluster.start(at));
+    cluster.run(SECOND * 3);
     for at in 0..3 {
-        assert_eq!(world.items(at), ["y", "z", "r"], "n{at}");
+        assert_eq!(cluster.items(at), ["y", "z", "r"], "n{at}");
     }
-    assert!(world.is_one());
+    assert!(cluster.is_one());
     // Removals are forgotten once all servers know them.
-    world.run(SECOND * 8);
-    assert_eq!(world.node(0).catalog().map(catalog::Catalog::tombstones), Some(0));
+    cluster.run(SECOND * 8);
+    assert_eq!(cluster.node(0).catalog().map(catalog::Catalog::tombstones), Some(0));
     for at in 0..3 {
-        assert_eq!(world.items(at), ["y", "z", "r"], "n{at}: what hides an item of the file is not");
+        assert_eq!(cluster.items(at), ["y", "z", "r"], "n{at}: what hides an item of the file is not");
     }
-    assert!(world.is_one());
+    assert!(cluster.is_one());
 }
 
 #[test]
-fn without_a_majority_it_is_said_how_far_it_came() {
-    let mut world = ClusterWorld::new(2);
-    world.run(SECOND);
-    world.kill(1);
-    world.kill(2);
-    let asker = world.edit(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#);
-    let local = world.ask(
+fn without_a_majority_the_progress_is_reported() {
+    let mut cluster = ClusterWorld::new(2);
+    cluster.run(SECOND);
+    cluster.kill(1);
+    cluster.kill(2);
+    let asker = cluster.edit(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#);
+    let local = cluster.ask(
         0,
         Command::Edit {
             edits: serde_json::from_str(r#"[{"set_item": {"system": "job", "value": "l"}}]"#).expect("edits"),
@@ -442,30 +448,30 @@ fn without_a_majority_it_is_said_how_far_it_came() {
             timeout: SECOND,
         },
     );
-    world.run(SECOND * 4);
-    let why = world.answers[&asker].clone().expect_err("there is no majority");
+    cluster.run(SECOND * 4);
+    let why = cluster.answers[&asker].clone().expect_err("there is no majority");
     assert!(why.contains("1 of 3"), "{why}");
-    assert!(world.answers[&local].is_ok());
-    world.start(1);
-    world.start(2);
-    world.run(SECOND * 4);
-    assert_eq!(world.items(2), ["x", "y", "z", "l"], "it spreads on");
+    assert!(cluster.answers[&local].is_ok());
+    cluster.start(1);
+    cluster.start(2);
+    cluster.run(SECOND * 4);
+    assert_eq!(cluster.items(2), ["x", "y", "z", "l"], "it spreads on");
 }
 
 /// Nobody ever changed these clusters, so their disks had nothing to remember but that they count.
 #[test]
-fn the_last_server_goes_on_alone_after_a_power_cut() {
+fn the_last_server_continues_alone_after_a_power_cut() {
     for servers in ["ab", "abc"] {
-        let (mut world, last) = (ClusterWorld::of(1, servers), servers.len() - 1);
-        world.run(SECOND * 5);
-        (0..=last).for_each(|at| world.kill(at));
-        world.start(last);
-        world.run(SECOND * 5);
-        assert!(world.held(last).is_empty(), "it may be cut off");
+        let (mut cluster, last) = (ClusterWorld::of(1, servers), servers.len() - 1);
+        cluster.run(SECOND * 5);
+        (0..=last).for_each(|at| cluster.kill(at));
+        cluster.start(last);
+        cluster.run(SECOND * 5);
+        assert!(cluster.held(last).is_empty(), "it may be cut off");
         let others: Vec<_> = servers[..last].split("").filter(|id| !id.is_empty()).collect();
-        world.remove_by_force(last, &others).expect("the operator answers for them");
-        assert_eq!(world.servers(last), [&servers[last..]]);
-        assert_eq!(world.held(last), ["x", "y"]);
+        cluster.remove_by_force(last, &others).expect("the operator answers for them");
+        assert_eq!(cluster.servers(last), [&servers[last..]]);
+        assert_eq!(cluster.held(last), ["x", "y"]);
     }
 }
 
@@ -473,115 +479,115 @@ fn the_last_server_goes_on_alone_after_a_power_cut() {
 #[test]
 fn servers_that_were_given_up_together_hold_nothing_when_they_are_back() {
     for disks in ["old", "new"] {
-        let mut world = ClusterWorld::new(21);
-        world.run(SECOND * 11);
-        world.kill(1);
-        world.kill(2);
-        world.run(SECOND * 2);
-        world.remove_by_force(0, &["b", "c"]).expect("the operator knows");
-        assert_eq!(world.held(0), ["x", "y"]);
+        let mut cluster = ClusterWorld::new(21);
+        cluster.run(SECOND * 11);
+        cluster.kill(1);
+        cluster.kill(2);
+        cluster.run(SECOND * 2);
+        cluster.remove_by_force(0, &["b", "c"]).expect("the operator knows");
+        assert_eq!(cluster.held(0), ["x", "y"]);
         for at in [1, 2] {
             if disks == "new" {
-                world.disks[at] = TestDisk::default();
+                cluster.disks[at] = TestDisk::default();
             }
-            world.start(at);
+            cluster.start(at);
         }
         let mut two = Duration::ZERO;
         for _ in 0..400 {
-            world.run(SECOND / 20);
-            two += if world.held(1).is_empty() && world.held(2).is_empty() {
+            cluster.run(SECOND / 20);
+            two += if cluster.held(1).is_empty() && cluster.held(2).is_empty() {
                 Duration::ZERO
             } else {
                 SECOND / 20
             };
         }
-        assert_eq!(world.held(0), ["x", "y"], "{disks} disks");
+        assert_eq!(cluster.held(0), ["x", "y"], "{disks} disks");
         assert!(two < SECOND / 2, "{disks} disks: {two:?}");
         // The operator takes one of them back.
-        world
+        cluster
             .answer(0, r#"[{"set_server": {"id": "b", "value": {"ip": "10.0.0.2", "systems": ["job"]}}}]"#)
             .expect("acknowledged");
-        world.run(SECOND * 20);
-        assert!(!world.node(1).parts.base.members.is_removed(), "{disks} disks");
-        assert_eq!(world.servers(0), ["a", "b"], "{disks} disks");
-        assert_eq!(world.servers(1), ["a", "b"], "{disks} disks");
+        cluster.run(SECOND * 20);
+        assert!(!cluster.node(1).parts.base.members.is_removed(), "{disks} disks");
+        assert_eq!(cluster.servers(0), ["a", "b"], "{disks} disks");
+        assert_eq!(cluster.servers(1), ["a", "b"], "{disks} disks");
     }
 }
 
 #[test]
-fn a_server_that_lost_its_disk_obeys_who_answers_for_the_others() {
-    let mut world = ClusterWorld::new(1);
-    world.run(SECOND * 3);
-    world.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-    (0..3).for_each(|at| world.kill(at));
-    world.disks[2].bytes.clear();
-    world.start(2);
-    world.run(SECOND * 5);
+fn a_server_that_lost_its_disk_accepts_forced_edits() {
+    let mut cluster = ClusterWorld::new(1);
+    cluster.run(SECOND * 3);
+    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+    (0..3).for_each(|at| cluster.kill(at));
+    cluster.disks[2].bytes.clear();
+    cluster.start(2);
+    cluster.run(SECOND * 5);
     let set = r#"[{"set_item": {"system": "job", "value": "w"}}]"#;
-    let why = world.answer(2, set).expect_err("its next stamp may be old for the others");
+    let why = cluster.answer(2, set).expect_err("its next stamp may be old for the others");
     assert!(why.contains("waits for the cluster's config") && why.contains("--force"), "{why}");
     let text = file_of("c", "c", 2, "\"x\"");
-    let asker = world.ask(2, Command::File { text: text.clone(), scripts: Vec::new() });
-    world.run(SECOND);
-    assert!(world.answers[&asker].is_err());
+    let asker = cluster.ask(2, Command::File { text: text.clone(), scripts: Vec::new() });
+    cluster.run(SECOND);
+    assert!(cluster.answers[&asker].is_err());
     let by_force = Command::ByForce(Box::new(Command::File { text, scripts: Vec::new() }));
-    let asker = world.ask(2, by_force);
-    world.run(SECOND * 2);
-    assert!(world.answers[&asker].is_ok(), "{:?}", world.answers[&asker]);
-    assert_eq!(world.held(2), ["x"]);
-    world.answer(2, set).expect("it is alone, so nobody knows more");
+    let asker = cluster.ask(2, by_force);
+    cluster.run(SECOND * 2);
+    assert!(cluster.answers[&asker].is_ok(), "{:?}", cluster.answers[&asker]);
+    assert_eq!(cluster.held(2), ["x"]);
+    cluster.answer(2, set).expect("it is alone, so nobody knows more");
 }
 
 #[test]
 fn a_full_disk_refuses_edits_and_changes_nothing() {
-    let mut world = ClusterWorld::new(3);
-    world.run(SECOND);
-    world.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("room");
-    world.disks[0].full = true;
-    let why = world.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect_err("no room");
+    let mut cluster = ClusterWorld::new(3);
+    cluster.run(SECOND);
+    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("room");
+    cluster.disks[0].full = true;
+    let why = cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect_err("no room");
     assert!(why.contains("no space left"), "{why}");
-    assert_eq!(world.items(0), ["x", "y", "z"]);
-    let hints = world.node(0).status(world.now).hints;
+    assert_eq!(cluster.items(0), ["x", "y", "z"]);
+    let hints = cluster.node(0).status(cluster.now).hints;
     assert!(hints.iter().any(|hint| hint.contains("no space left")), "{hints:?}");
-    world.answer(1, r#"[{"set_item": {"system": "job", "value": "p"}}]"#).expect("two of three have room");
-    world.disks[0].full = false;
-    world.run(SECOND * 6);
-    assert_eq!(world.items(0), ["x", "y", "z", "p"]);
-    assert!(world.is_one());
+    cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "p"}}]"#).expect("two of three have room");
+    cluster.disks[0].full = false;
+    cluster.run(SECOND * 6);
+    assert_eq!(cluster.items(0), ["x", "y", "z", "p"]);
+    assert!(cluster.is_one());
 }
 
 #[test]
 fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
-    let mut world = ClusterWorld::new(4);
-    world.run(SECOND);
-    world.answer(2, r#"[{"remove_item": {"system": "job", "item": "x"}}, {"set_item": {"system": "job", "value": "z"}}]"#)
+    let mut cluster = ClusterWorld::new(4);
+    cluster.run(SECOND);
+    cluster.answer(2, r#"[{"remove_item": {"system": "job", "item": "x"}}, {"set_item": {"system": "job", "value": "z"}}]"#)
         .expect("acknowledged");
-    let reload = |world: &mut ClusterWorld, at: usize, version: u64, items: &str| {
+    let reload = |cluster: &mut ClusterWorld, at: usize, version: u64, items: &str| {
         let text = file(["a", "b", "c"][at], version, items);
-        let asker = world.ask(at, Command::File { text, scripts: Vec::new() });
-        world.run(SECOND * 3);
-        world.answers[&asker].clone()
+        let asker = cluster.ask(at, Command::File { text, scripts: Vec::new() });
+        cluster.run(SECOND * 3);
+        cluster.answers[&asker].clone()
     };
-    reload(&mut world, 0, 2, "\"x\", \"w\"").expect("a higher version");
+    reload(&mut cluster, 0, 2, "\"x\", \"w\"").expect("a higher version");
     for at in 0..3 {
-        assert_eq!(world.items(at), ["x", "w", "z"], "n{at}: the removal ended with its file");
+        assert_eq!(cluster.items(at), ["x", "w", "z"], "n{at}: the removal ended with its file");
     }
-    let told = world.events.iter().any(|(at, event)| {
+    let reported = cluster.events.iter().any(|(at, event)| {
         *at == 1
             && matches!(event, Event::CatalogFile { version: 2, from: Some(_), ended } if !ended.is_empty())
     });
-    assert!(told, "{:?}", world.events);
-    let why = reload(&mut world, 1, 1, "\"x\"").expect_err("a lower version");
+    assert!(reported, "{:?}", cluster.events);
+    let why = reload(&mut cluster, 1, 1, "\"x\"").expect_err("a lower version");
     assert!(why.contains("runs version 2"), "{why}");
-    let why = reload(&mut world, 1, 3, "\"x\", 5").expect_err("a bad file");
+    let why = reload(&mut cluster, 1, 3, "\"x\", 5").expect_err("a bad file");
     assert!(why.contains("line ") && why.contains("nothing was changed"), "{why}");
-    reload(&mut world, 1, 2, "\"x\", \"v\"").expect("its own file");
-    assert_eq!(world.items(1), ["x", "v", "z"]);
-    assert_eq!(world.items(0), ["x", "w", "z"], "neither wins");
+    reload(&mut cluster, 1, 2, "\"x\", \"v\"").expect("its own file");
+    assert_eq!(cluster.items(1), ["x", "v", "z"]);
+    assert_eq!(cluster.items(0), ["x", "w", "z"], "neither wins");
     for at in 0..3 {
-        let hints = world.node(at).status(world.now).hints;
+        let hints = cluster.node(at).status(cluster.now).hints;
         assert!(hints.iter().any(|hint| hint.contains("version 2 differ")), "n{at}: {hints:?}");
-        assert!(world.node(at).catalog_conflicts() > 0);
+        assert!(cluster.node(at).catalog_conflicts() > 0);
         let there =
             ["on b, add item job/w; remove item job/v", "on a and c, add item job/v; remove item job/w"];
         let would = there[usize::from(at == 1)];
@@ -589,57 +595,62 @@ fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
     }
 
     // Edits spread in spite of the conflict, and the next version ends it.
-    world.answer(0, r#"[{"set_item": {"system": "job", "value": "u"}}]"#).expect("acknowledged");
-    assert_eq!(world.items(1), ["x", "v", "z", "u"]);
-    reload(&mut world, 2, 3, "\"x\"").expect("a higher version");
-    world.run(SECOND * 4);
-    assert!(world.is_one());
-    assert_eq!(world.items(1), ["x", "z", "u"]);
-    assert!(world.node(1).status(world.now).hints.is_empty(), "{:?}", world.node(1).status(world.now).hints);
+    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "u"}}]"#).expect("acknowledged");
+    assert_eq!(cluster.items(1), ["x", "v", "z", "u"]);
+    reload(&mut cluster, 2, 3, "\"x\"").expect("a higher version");
+    cluster.run(SECOND * 4);
+    assert!(cluster.is_one());
+    assert_eq!(cluster.items(1), ["x", "z", "u"]);
+    assert!(
+        cluster.node(1).status(cluster.now).hints.is_empty(),
+        "{:?}",
+        cluster.node(1).status(cluster.now).hints
+    );
 }
 
 /// A script that only one server has blocks nothing but its system on the others, until they have
 /// read it. It does not matter that their config files are old.
 #[test]
 fn a_script_that_comes_late_is_read_though_the_file_is_old() {
-    let mut world = ClusterWorld::new(5);
-    world.run(SECOND);
+    let mut cluster = ClusterWorld::new(5);
+    cluster.run(SECOND);
     let functions = ["alive".to_owned(), "down".to_owned()];
     let found = crate::config::ScriptFileStatus::Functions(&functions);
     let scripts = vec![ResolvedScript::of(&crate::config::NamedScript { name: "late", found })];
-    let reload = |world: &mut ClusterWorld, at: usize, version: u64, scripts: &[ResolvedScript]| {
+    let reload = |cluster: &mut ClusterWorld, at: usize, version: u64, scripts: &[ResolvedScript]| {
         let text = file(["a", "b", "c"][at], version, "\"x\"");
-        let asker = world.ask(at, Command::File { text, scripts: scripts.to_vec() });
-        world.run(SECOND * 3);
-        world.answers[&asker].clone()
+        let asker = cluster.ask(at, Command::File { text, scripts: scripts.to_vec() });
+        cluster.run(SECOND * 3);
+        cluster.answers[&asker].clone()
     };
-    reload(&mut world, 0, 2, &scripts).expect("a higher version");
+    reload(&mut cluster, 0, 2, &scripts).expect("a higher version");
     let system = r#"{"alive": "late", "down": "late"}"#;
-    let said = world.answer(0, &format!(r#"[{{"set_system": {{"name": "later", "value": {system}}}}}]"#));
-    let said = said.expect("acknowledged");
-    assert!(!said.contains("previous config"), "{said}");
-    world.run(SECOND * 3);
-    let stuck = |world: &ClusterWorld, at: usize| {
-        world.node(at).status(world.now).hints.iter().any(|hint| hint.contains("found \"late\""))
+    let message =
+        cluster.answer(0, &format!(r#"[{{"set_system": {{"name": "later", "value": {system}}}}}]"#));
+    let message = message.expect("acknowledged");
+    assert!(!message.contains("previous config"), "{message}");
+    cluster.run(SECOND * 3);
+    let stuck = |cluster: &ClusterWorld, at: usize| {
+        cluster.node(at).status(cluster.now).hints.iter().any(|hint| hint.contains("found \"late\""))
     };
-    assert_eq!([0, 1, 2].map(|at| stuck(&world, at)), [false, true, true]);
-    world
+    assert_eq!([0, 1, 2].map(|at| stuck(&cluster, at)), [false, true, true]);
+    cluster
         .answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#)
         .expect("it has nothing to do with it");
     for at in [1, 2] {
-        let why = reload(&mut world, at, 1, &[]).expect_err("a lower version, and nothing new");
+        let why = reload(&mut cluster, at, 1, &[]).expect_err("a lower version, and nothing new");
         assert!(why.contains("raise `version`"), "{why}");
-        let said = reload(&mut world, at, 1, &scripts).expect("the script is new");
-        assert!(said.contains("the config file is ignored"), "{said}");
-        assert!(!stuck(&world, at));
+        let message = reload(&mut cluster, at, 1, &scripts).expect("the script is new");
+        assert!(message.contains("the config file is ignored"), "{message}");
+        assert!(!stuck(&cluster, at));
     }
-    assert!(world.is_one());
+    assert!(cluster.is_one());
 }
 
 #[test]
 fn votes_change_one_at_a_time() {
-    let mut world = ClusterWorld::new(5);
-    world.run(SECOND);
+    let mut cluster = ClusterWorld::new(5);
+    cluster.run(SECOND);
     let add = |id: &str| {
         format!(r#"[{{"set_server": {{"id": "{id}", "value": {{"ip": "10.0.0.4", "votes": false}}}}}}]"#)
     };
@@ -647,42 +658,42 @@ fn votes_change_one_at_a_time() {
         format!(r#"[{{"change_server": {{"id": "{id}", "change": {{"votes": {votes}}}}}}}]"#)
     };
     for id in ["d", "e"] {
-        world.answer(0, &add(id)).expect("no vote changes");
+        cluster.answer(0, &add(id)).expect("no vote changes");
     }
-    let young = world.edit(0, &vote("d", true));
-    world.run(SECOND * 4);
+    let young = cluster.edit(0, &vote("d", true));
+    cluster.run(SECOND * 4);
     assert!(
-        world.answers[&young].as_ref().is_err_and(|why| why.contains("just started")),
+        cluster.answers[&young].as_ref().is_err_and(|why| why.contains("just started")),
         "{:?}",
-        world.answers
+        cluster.answers
     );
-    world.run(SECOND * 8);
-    let why = world.answer(0, r#"[{"remove_server": {"id": "b"}}, {"remove_server": {"id": "c"}}]"#);
+    cluster.run(SECOND * 8);
+    let why = cluster.answer(0, r#"[{"remove_server": {"id": "b"}}, {"remove_server": {"id": "c"}}]"#);
     assert!(why.as_ref().is_err_and(|why| why.contains("2 voters at once")), "{why:?}");
     // If there are two changes at once, one waits until the other has reached all servers.
-    let one = world.edit(0, &vote("d", true));
-    let other = world.edit(1, &vote("e", true));
-    world.run(SECOND * 2);
-    assert!(world.answers[&one].is_ok() && world.answers[&other].is_ok(), "{:?}", world.answers);
-    let voters = |world: &ClusterWorld| [0, 1, 2].map(|at| world.node(at).config().voters.len());
-    assert_eq!(voters(&world), [5; 3]);
-    world.answer(2, &vote("d", false)).expect("all work with the change before");
-    world.answer(1, &vote("e", false)).expect("all work with the change before");
-    assert_eq!(voters(&world), [3; 3]);
-    // The voters are the same as before, and have lately accepted a proposal for that list.
-    let again = world.edit(0, &vote("d", true));
-    world.run(SECOND * 4);
-    let why = world.answers.get(&again);
+    let one = cluster.edit(0, &vote("d", true));
+    let other = cluster.edit(1, &vote("e", true));
+    cluster.run(SECOND * 2);
+    assert!(cluster.answers[&one].is_ok() && cluster.answers[&other].is_ok(), "{:?}", cluster.answers);
+    let voters = |cluster: &ClusterWorld| [0, 1, 2].map(|at| cluster.node(at).config().voters.len());
+    assert_eq!(voters(&cluster), [5; 3]);
+    cluster.answer(2, &vote("d", false)).expect("all work with the change before");
+    cluster.answer(1, &vote("e", false)).expect("all work with the change before");
+    assert_eq!(voters(&cluster), [3; 3]);
+    // The voters are the same as before, and have recently accepted a proposal for that list.
+    let again = cluster.edit(0, &vote("d", true));
+    cluster.run(SECOND * 4);
+    let why = cluster.answers.get(&again);
     assert!(
         why.is_some_and(|why| why
             .as_ref()
             .is_err_and(|why| why.contains("another server is changing the voters"))),
         "{why:?}"
     );
-    world.run(SECOND * 4);
-    world.answer(0, &vote("d", true)).expect("it is over");
+    cluster.run(SECOND * 4);
+    cluster.answer(0, &vote("d", true)).expect("it is over");
     // An edit that does not change the voters needs no consent.
-    world.answer(2, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("three of four have it");
+    cluster.answer(2, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("three of four have it");
 }
 
 /// Every acknowledged edit is in every catalog in the end, whatever the network, the disks and the
@@ -692,78 +703,80 @@ fn what_was_acknowledged_is_never_lost() {
     let mut acknowledged = 0;
     let seeds = std::env::var("FLIP_CATALOG_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(25);
     for seed in 0..seeds {
-        let mut world = ClusterWorld::new(100 + seed);
-        world.loss = *[0.0, 0.1, 0.3].choose(&mut world.rng).expect("one");
-        world.run(SECOND);
-        // For each item, the last asker and whether the item must exist. An item is changed again
-        // only after the answer to its last change.
+        let mut cluster = ClusterWorld::new(100 + seed);
+        cluster.loss = *[0.0, 0.1, 0.3].choose(&mut cluster.rng).expect("one");
+        cluster.run(SECOND);
+        // For each item, the last requester and whether the item must exist. An item is changed
+        // again only after the answer to its last change.
         let mut wanted: BTreeMap<String, (u64, bool)> = BTreeMap::new();
         for step in 0..60 {
-            let at = world.rng.random_range(0..3);
-            match world.rng.random_range(0..12) {
-                0 => world.kill(at),
-                1 | 2 => world.start(at),
-                3 => world.disks[at].full ^= true,
-                4 if world.rng.random_bool(0.1) => {
-                    (0..3).for_each(|at| world.kill(at));
-                    (0..3).for_each(|at| world.start(at));
+            let at = cluster.rng.random_range(0..3);
+            match cluster.rng.random_range(0..12) {
+                0 => cluster.kill(at),
+                1 | 2 => cluster.start(at),
+                3 => cluster.disks[at].full ^= true,
+                4 if cluster.rng.random_bool(0.1) => {
+                    (0..3).for_each(|at| cluster.kill(at));
+                    (0..3).for_each(|at| cluster.start(at));
                 }
                 5 => {
                     let known: Vec<_> = wanted
                         .iter()
                         .filter(|(_, (asker, set))| {
-                            *set && world.answers.get(asker).is_some_and(Result::is_ok)
+                            *set && cluster.answers.get(asker).is_some_and(Result::is_ok)
                         })
                         .map(|(name, _)| name.clone())
                         .collect();
                     // Its disk is replaced while the others have everything that it had.
-                    if world.rng.random_bool(0.3) && world.nodes.iter().all(Option::is_some) && world.is_one()
+                    if cluster.rng.random_bool(0.3)
+                        && cluster.nodes.iter().all(Option::is_some)
+                        && cluster.is_one()
                     {
-                        world.kill(at);
-                        world.disks[at].bytes.clear();
-                        world.start(at);
+                        cluster.kill(at);
+                        cluster.disks[at].bytes.clear();
+                        cluster.start(at);
                     }
-                    if let Some(name) = known.choose(&mut world.rng)
-                        && world.nodes[at].is_some()
+                    if let Some(name) = known.choose(&mut cluster.rng)
+                        && cluster.nodes[at].is_some()
                     {
                         let text = format!(r#"[{{"remove_item": {{"system": "job", "item": "{name}"}}}}]"#);
-                        let asker = world.edit(at, &text);
+                        let asker = cluster.edit(at, &text);
                         wanted.insert(name.clone(), (asker, false));
                     }
                 }
                 _ => {
                     let name = format!("i{seed}-{step}");
-                    if world.nodes[at].is_some() {
+                    if cluster.nodes[at].is_some() {
                         let text = format!(r#"[{{"set_item": {{"system": "job", "value": "{name}"}}}}]"#);
-                        let asker = world.edit(at, &text);
+                        let asker = cluster.edit(at, &text);
                         wanted.insert(name, (asker, true));
                     }
                 }
             }
-            let pause = Duration::from_millis(world.rng.random_range(0..300));
-            world.run(pause);
+            let pause = Duration::from_millis(cluster.rng.random_range(0..300));
+            cluster.run(pause);
         }
-        world.loss = 0.0;
-        world.disks.iter_mut().for_each(|disk| disk.full = false);
-        (0..3).for_each(|at| world.start(at));
-        world.run(SECOND * 8);
+        cluster.loss = 0.0;
+        cluster.disks.iter_mut().for_each(|disk| disk.full = false);
+        (0..3).for_each(|at| cluster.start(at));
+        cluster.run(SECOND * 8);
         if seed % 2 == 0 {
-            (0..3).for_each(|at| world.kill(at));
-            (0..3).for_each(|at| world.start(at));
-            world.run(SECOND * 6);
+            (0..3).for_each(|at| cluster.kill(at));
+            (0..3).for_each(|at| cluster.start(at));
+            cluster.run(SECOND * 6);
         }
         for (name, (asker, set)) in &wanted {
-            if world.answers.get(asker).is_some_and(Result::is_ok) {
+            if cluster.answers.get(asker).is_some_and(Result::is_ok) {
                 acknowledged += 1;
                 for at in 0..3 {
                     let key = CatalogKey::Item("job".into(), name.clone());
-                    let there = world.node(at).catalog().and_then(|catalog| catalog.value(&key)).is_some();
-                    assert_eq!(there, *set, "seed {seed}: {name} at n{at}: {:?}", world.answers[asker]);
-                    assert_eq!(world.items(at).contains(name), *set, "seed {seed}: {name} runs at n{at}");
+                    let there = cluster.node(at).catalog().and_then(|catalog| catalog.value(&key)).is_some();
+                    assert_eq!(there, *set, "seed {seed}: {name} at n{at}: {:?}", cluster.answers[asker]);
+                    assert_eq!(cluster.items(at).contains(name), *set, "seed {seed}: {name} runs at n{at}");
                 }
             }
         }
-        assert!(world.is_one(), "seed {seed}");
+        assert!(cluster.is_one(), "seed {seed}");
     }
     assert!(acknowledged > 200, "{acknowledged}");
 }
@@ -782,35 +795,35 @@ fn attempt_of(file: &JoinConfig, attempt: [u8; 16]) -> Joiner {
 
 /// No entry that names a dead server keeps the operator from removing it.
 #[test]
-fn a_name_that_leads_nowhere_stops_nobody() {
+fn a_dangling_reference_blocks_no_removal() {
     for edit in [
         r#"{"change_item": {"system": "job", "item": "x", "change": {"prefer": ["b", "c"]}}}"#,
         r#"{"change_server": {"id": "c", "change": {"votes": false}}}"#,
         r#"{"move_item": {"system": "job", "item": "x", "to": "b"}}"#,
     ] {
-        let mut world = ClusterWorld::new(19);
-        world.run(SECOND * 11);
-        world.answer(0, &format!("[{edit}]")).expect("acknowledged");
-        (1..3).for_each(|at| world.kill(at));
-        world.run(SECOND * 2);
-        let said = world.remove_by_force(0, &["b", "c"]);
-        assert!(said.is_ok(), "{edit}: {said:?}");
-        assert_eq!(world.held(0), ["x", "y"], "{edit}");
+        let mut cluster = ClusterWorld::new(19);
+        cluster.run(SECOND * 11);
+        cluster.answer(0, &format!("[{edit}]")).expect("acknowledged");
+        (1..3).for_each(|at| cluster.kill(at));
+        cluster.run(SECOND * 2);
+        let message = cluster.remove_by_force(0, &["b", "c"]);
+        assert!(message.is_ok(), "{edit}: {message:?}");
+        assert_eq!(cluster.held(0), ["x", "y"], "{edit}");
     }
-    let mut world = ClusterWorld::new(19);
-    world.run(SECOND);
-    let slip = r#"[{"change_item": {"system": "job", "item": "x", "change": {"failbak": "never"}}}]"#;
-    let said = world.answer(0, slip).expect("it may be a setting of hooks");
+    let mut cluster = ClusterWorld::new(19);
+    cluster.run(SECOND);
+    let typo = r#"[{"change_item": {"system": "job", "item": "x", "change": {"failbak": "never"}}}]"#;
+    let message = cluster.answer(0, typo).expect("it may be a setting of hooks");
     assert!(
-        said.contains("warning: item job/x: `failbak`") && said.contains("did you mean `failback`?"),
-        "{said}"
+        message.contains("warning: item job/x: `failbak`") && message.contains("did you mean `failback`?"),
+        "{message}"
     );
     let text = file("a", 2, r#"{"name": "x", "prefer": "web9"}, "y""#);
-    let asker = world.ask(0, Command::File { text, scripts: Vec::new() });
-    world.run(SECOND * 3);
-    let said = world.answers[&asker].clone().expect("the rest of the file counts");
-    assert!(said.contains("without names that lead nowhere in item job/x"), "{said}");
-    assert!(world.is_one());
+    let asker = cluster.ask(0, Command::File { text, scripts: Vec::new() });
+    cluster.run(SECOND * 3);
+    let message = cluster.answers[&asker].clone().expect("the rest of the file counts");
+    assert!(message.contains("removed dangling references from item job/x"), "{message}");
+    assert!(cluster.is_one());
 }
 
 /// A machine goes back to a snapshot. What was removed since then stays away, and what an operator
@@ -818,82 +831,82 @@ fn a_name_that_leads_nowhere_stops_nobody() {
 #[test]
 fn an_old_disk_brings_back_nothing() {
     for alone in [false, true] {
-        let mut world = ClusterWorld::new(18);
-        world.run(SECOND * 11);
+        let mut cluster = ClusterWorld::new(18);
+        cluster.run(SECOND * 11);
         for edit in [
             r#"[{"set_item": {"system": "job", "value": "z"}}]"#,
             r#"[{"set_server": {"id": "d", "value": {"ip": "10.0.0.4", "systems": ["job"], "votes": false}}}]"#,
         ] {
-            world.answer(0, edit).expect("acknowledged");
+            cluster.answer(0, edit).expect("acknowledged");
         }
-        world.run(SECOND * 3);
-        let old = world.disks[2].bytes.clone();
+        cluster.run(SECOND * 3);
+        let old = cluster.disks[2].bytes.clone();
         for edit in [
             r#"[{"remove_item": {"system": "job", "item": "z"}}, {"remove_item": {"system": "job", "item": "x"}}]"#,
             r#"[{"remove_server": {"id": "d"}}]"#,
             r#"[{"set_item": {"system": "job", "value": "w"}}]"#,
         ] {
-            world.answer(0, edit).expect("acknowledged");
+            cluster.answer(0, edit).expect("acknowledged");
         }
         // All of them know the removals, and forget them.
-        world.run(SECOND * 10);
-        world.kill(2);
-        world.disks[2].bytes = old;
+        cluster.run(SECOND * 10);
+        cluster.kill(2);
+        cluster.disks[2].bytes = old;
         if alone {
-            (0..2).for_each(|at| world.kill(at));
+            (0..2).for_each(|at| cluster.kill(at));
         }
-        world.start(2);
+        cluster.start(2);
         if alone {
-            world.run(SECOND * 2);
+            cluster.run(SECOND * 2);
             let edits = serde_json::from_str(r#"[{"set_item": {"system": "job", "value": "q"}}]"#);
             let edits = edits.expect("an edit");
-            world.ask(2, Command::Edit { edits, local: true, force: true, timeout: SECOND });
-            world.run(SECOND * 2);
-            (0..2).for_each(|at| world.start(at));
+            cluster.ask(2, Command::Edit { edits, local: true, force: true, timeout: SECOND });
+            cluster.run(SECOND * 2);
+            (0..2).for_each(|at| cluster.start(at));
         }
         let typed = ["y", "w", "q"];
         let expected = if alone { &typed[..] } else { &typed[..2] };
         for second in 0..10 {
-            world.run(SECOND);
-            assert!(!world.items(0).contains(&"z".to_owned()), "after {second} s");
+            cluster.run(SECOND);
+            assert!(!cluster.items(0).contains(&"z".to_owned()), "after {second} s");
         }
         for at in 0..3 {
-            assert_eq!(world.items(at), expected, "n{at}");
-            assert_eq!(world.servers(at), ["a", "b", "c"], "n{at}");
+            assert_eq!(cluster.items(at), expected, "n{at}");
+            assert_eq!(cluster.servers(at), ["a", "b", "c"], "n{at}");
         }
-        assert!(world.is_one());
+        assert!(cluster.is_one());
     }
 }
 
 /// The last but one server leaves, and its vote counted before.
 #[test]
 fn the_removal_of_the_last_other_server_is_answered() {
-    let mut world = ClusterWorld::new(15);
-    world.run(SECOND * 10);
+    let mut cluster = ClusterWorld::new(15);
+    cluster.run(SECOND * 10);
     for server in ["c", "b"] {
-        let remove = world.edit(0, &format!(r#"[{{"remove_server": {{"id": "{server}"}}}}]"#));
-        world.run(SECOND * 4);
-        let said = world.answers.get(&remove);
-        assert!(said.is_some_and(|said| said.is_ok()), "{server}: {said:?}");
+        let remove = cluster.edit(0, &format!(r#"[{{"remove_server": {{"id": "{server}"}}}}]"#));
+        cluster.run(SECOND * 4);
+        let message = cluster.answers.get(&remove);
+        assert!(message.is_some_and(|message| message.is_ok()), "{server}: {message:?}");
     }
-    assert_eq!(world.servers(0), ["a"]);
+    assert_eq!(cluster.servers(0), ["a"]);
 }
 
 /// A playbook runs on all servers at once.
 #[test]
-fn two_servers_may_say_the_same_at_the_same_time() {
+fn two_servers_may_make_the_same_edit_concurrently() {
     for (second, succeed) in [("b", 2), ("c", 1)] {
-        let mut world = ClusterWorld::new(19);
-        world.run(SECOND * 11);
+        let mut cluster = ClusterWorld::new(19);
+        cluster.run(SECOND * 11);
         let edit = |prefer: &str| {
             format!(
                 r#"[{{"change_item": {{"system": "job", "item": "z", "change": {{"prefer": "{prefer}"}}}}}}]"#
             )
         };
-        world.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-        let asked = [world.edit(0, &edit("b")), world.edit(1, &edit(second))];
-        world.run(SECOND * 4);
-        let answers = asked.map(|asker| world.answers[&asker].clone());
+        cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+        let asked = [cluster.edit(0, &edit("b")), cluster.edit(1, &edit(second))];
+        cluster.run(SECOND * 4);
+        let answers = asked.map(|asker| cluster.answers[&asker].clone());
         assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), succeed, "{answers:?}");
     }
 }
@@ -901,8 +914,8 @@ fn two_servers_may_say_the_same_at_the_same_time() {
 /// Pages of many short entries use the permitted length, and can be decoded.
 #[test]
 fn every_page_of_a_large_catalog_can_be_read() {
-    let mut world = ClusterWorld::new(14);
-    let mut node = world.nodes[0].take().expect("it runs");
+    let mut cluster = ClusterWorld::new(14);
+    let mut node = cluster.nodes[0].take().expect("it runs");
     let replica = node.parts.replica.replica.as_mut().expect("it has one");
     for n in 0..60_000_u64 {
         let stamp = LamportStamp { count: n + 1, writer: 1 };
@@ -929,19 +942,19 @@ fn every_page_of_a_large_catalog_can_be_read() {
 
 #[test]
 fn edits_in_a_row_do_not_look_like_a_stall() {
-    let mut world = ClusterWorld::new(1);
-    world.run(SECOND);
+    let mut cluster = ClusterWorld::new(1);
+    cluster.run(SECOND);
     let many: Vec<_> =
         (0..100).map(|n| format!(r#"{{"set_item": {{"system": "job", "value": "i{n}"}}}}"#)).collect();
-    world.answer(0, &format!("[{}]", many.join(", "))).expect("acknowledged");
-    world.run(SECOND * 2);
-    world.events.clear();
-    world.kill(2);
+    cluster.answer(0, &format!("[{}]", many.join(", "))).expect("acknowledged");
+    cluster.run(SECOND * 2);
+    cluster.events.clear();
+    cluster.kill(2);
     for n in 0..12 {
-        world.edit(0, &format!(r#"[{{"set_item": {{"system": "job", "value": "j{n}"}}}}]"#));
-        world.run(SECOND / 4);
+        cluster.edit(0, &format!(r#"[{{"set_item": {{"system": "job", "value": "j{n}"}}}}]"#));
+        cluster.run(SECOND / 4);
     }
-    let count = |wanted: fn(&Event) -> bool| world.events.iter().filter(|(_, event)| wanted(event)).count();
+    let count = |wanted: fn(&Event) -> bool| cluster.events.iter().filter(|(_, event)| wanted(event)).count();
     assert_eq!(count(|event| matches!(event, Event::Stalled { .. })), 0);
     assert_eq!(count(|event| matches!(event, Event::MemberDown { server: 2, .. })), 2);
 }

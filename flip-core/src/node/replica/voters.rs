@@ -9,8 +9,8 @@
 //! - E0 and E1 differ by one voter, so every majority of one shares a voter with every majority of
 //!   the other. The shared voter changes from E0 to E1 at one moment. Before, it answers only
 //!   claims that name E0, and afterwards only claims that name E1. When it changes, it promises
-//!   nothing new before all its earlier promises are over (`LeaseCounters::electorate_changed`). So the
-//!   two quorums never hold at the same instant.
+//!   nothing new before all its earlier promises are over (`voter_set_changed`). So the two quorums
+//!   never hold at the same instant.
 //! - E0 and E2 may have disjoint majorities. So the change to E2 must not begin while a majority
 //!   can still work with E0. A proposer needs the consent of a majority of E1, and a voter accepts
 //!   only proposals for the list that it works with itself. This majority has adopted E1, so at
@@ -25,10 +25,10 @@
 //!   just started does not know what it accepted before, so it accepts nothing for the same time,
 //!   unless it was the only voter at its start, and the list has changed since.
 //!
-//! A server that is new gets its vote by the same rules, and only when it has said that its disk has
-//! the catalog ([`ReplicaManager::schedule_promotion`]): a vote that nobody can cast would cost the others their
-//! quorum. It grants leases before that, and nobody counts them yet. So with its first vote it has
-//! granted all that the others hold.
+//! A server that is new gets its vote by the same rules, and only when its digest shows that it has
+//! stored the catalog ([`ReplicaManager::schedule_promotion`]): a vote that nobody can cast would
+//! cost the others their quorum. It grants leases before that, and nobody counts them yet. So with
+//! its first vote it has granted all that the others hold.
 //!
 //! One case remains. A proposer may be cut off between its own disk and all other servers for
 //! longer than that time, while another change is made. When it is back, it brings a second change.
@@ -54,8 +54,8 @@ use crate::wire::message::{Message, ProposalRequest, ProposalResponse};
 
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The most by which the pauses between two proposals of one vote differ among the servers, in
-/// times of [`limits::PROPOSAL_TTL`].
+/// Upper limit for the stagger between the servers' retries of a promotion, in multiples of
+/// [`limits::PROPOSAL_TTL`].
 const MAX_STAGGER_STEPS: u32 = 8;
 
 /// Time that a server has to grant the leases of all holders, once it may.
@@ -64,7 +64,7 @@ const LEASE_GRANT_MARGIN: Duration = Duration::from_millis(500);
 /// The changes of the voters that this node accepted, and the one that it proposes.
 pub(crate) struct VoterChanges {
     proposal: Option<VoterProposal>,
-    /// Proposals that were accepted lately, at most one for each list of voters.
+    /// Proposals that were accepted recently, at most one for each list of voters.
     accepted: Vec<AcceptedProposal>,
     last_id: u64,
     /// When to propose the votes of servers that were promised one and have stored the catalog.
@@ -76,7 +76,7 @@ struct AcceptedProposal {
     voters_hash: u32,
     proposer: ShortId,
     id: u64,
-    /// This node's own proposal.
+    /// When it was accepted.
     at: Time,
 }
 
@@ -98,11 +98,11 @@ impl VoterChanges {
     }
 
     /// Keeps a request until the voters have agreed to it.
-    pub(crate) fn start_proposal(&mut self, wish: EditRequest) {
+    pub(crate) fn start_proposal(&mut self, request: EditRequest) {
         self.last_id += 1;
         self.proposal = Some(VoterProposal {
             id: self.last_id,
-            request: wish,
+            request,
             first_sent: None,
             retransmit_at: Time::ZERO,
             accepted: BTreeSet::new(),
@@ -118,18 +118,18 @@ impl VoterChanges {
     /// Accepts a proposal, unless another one for the same voters may still be pending. Returns
     /// whether it is accepted. A later proposal of this node (`me`) replaces its earlier one, which
     /// it knows to be over.
-    fn accept(&mut self, vote: AcceptedProposal, me: ShortId) -> bool {
-        let now = vote.at;
+    fn accept(&mut self, new: AcceptedProposal, me: ShortId) -> bool {
+        let now = new.at;
         self.accepted.retain(|old| now.since(old.at) < limits::PROPOSAL_TTL);
-        match self.accepted.iter_mut().find(|old| old.voters_hash == vote.voters_hash) {
+        match self.accepted.iter_mut().find(|old| old.voters_hash == new.voters_hash) {
             Some(old)
-                if (old.proposer, old.id) == (vote.proposer, vote.id)
-                    || (old.proposer, vote.proposer) == (me, me) =>
+                if (old.proposer, old.id) == (new.proposer, new.id)
+                    || (old.proposer, new.proposer) == (me, me) =>
             {
-                *old = vote
+                *old = new
             }
             Some(_) => return false,
-            None => self.accepted.push(vote),
+            None => self.accepted.push(new),
         }
         true
     }
@@ -142,12 +142,13 @@ fn voter_ids(config: &Config) -> BTreeSet<&str> {
 /// Returns the ids of the servers that vote in only one of two configs. If the voters stay and only
 /// their quorum changes, that counts as the change of one vote.
 pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
-    let (was, is) = (voter_ids(before), voter_ids(after));
-    let own = |config: &Config| config.quorum != quorum::majority(config.voters.len());
-    if was == is && before.quorum != after.quorum && (own(before) || own(after)) {
-        return was.into_iter().take(1).map(str::to_owned).collect();
+    let (old, new) = (voter_ids(before), voter_ids(after));
+    let has_custom_quorum = |config: &Config| config.quorum != quorum::majority(config.voters.len());
+    if old == new && before.quorum != after.quorum && (has_custom_quorum(before) || has_custom_quorum(after))
+    {
+        return old.into_iter().take(1).map(str::to_owned).collect();
     }
-    was.symmetric_difference(&is).map(|id| (*id).to_owned()).collect()
+    old.symmetric_difference(&new).map(|id| (*id).to_owned()).collect()
 }
 
 /// Returns a note on the new voters for the operator; empty if they do not change.
@@ -188,10 +189,10 @@ impl Replica {
         &self,
         before: &Config,
         after: &Config,
-        wish: &EditRequest,
+        request: &EditRequest,
     ) -> Result<bool, String> {
         let changed = changed_voters(before, after);
-        if changed.is_empty() || wish.force {
+        if changed.is_empty() || request.force {
             return Ok(false);
         }
         if changed.len() > 1 {
@@ -204,7 +205,7 @@ impl Replica {
         if self.voter_changes.proposal.is_some() || self.storing.is_some() {
             return Err("this server is already changing the voters; wait until that is done".into());
         }
-        Ok(!wish.voters_agreed)
+        Ok(!request.voters_agreed)
     }
 }
 
@@ -216,8 +217,8 @@ impl ReplicaManager {
         may_forget && base.cx.now.since(base.cx.started) < limits::PROPOSAL_TTL
     }
 
-    /// Plans the vote of a server that has said that it has stored the catalog, if it was promised
-    /// one.
+    /// Schedules the promotion to voter of a server that has stored the catalog, if it was promised
+    /// a vote.
     pub(crate) fn schedule_promotion(&mut self, base: &mut LowerLayers, server: usize) {
         let (cx, members) = (&base.cx, &base.members);
         let Some(replica) = &mut self.replica else { return };
@@ -227,8 +228,8 @@ impl ReplicaManager {
         {
             return;
         }
-        // One server proposes: the first in the list. The others do it later, for it may run a
-        // release that does not know of this.
+        // The first server in the list proposes. The others follow later, in case it runs an older
+        // release that does not promote.
         let is_up = |other: &usize| *other != server && members.view.is_up(*other);
         let turn = u32::try_from((0..cx.config.me).filter(is_up).count()).unwrap_or(u32::MAX);
         let at = cx.now + limits::PROPOSAL_TTL.saturating_mul(turn);
@@ -252,30 +253,30 @@ impl ReplicaManager {
         !needs_it || cx.now >= grants_at || !cx.config.systems.iter().any(System::has_leases)
     }
 
-    /// Proposes the votes that are due.
+    /// Proposes the promotions that are due.
     pub(crate) fn propose_due_promotions(&mut self, base: &LowerLayers) {
         let newcomers = base.cx.pending_voters.iter().copied();
         let ready: Vec<_> = newcomers.filter(|server| self.may_promote(base, *server)).collect();
         let Some(replica) = &mut self.replica else { return };
-        let Replica { voter_changes: voters, queued: waiting, storing, .. } = replica;
+        let Replica { voter_changes, queued, storing, .. } = replica;
         let cx = &base.cx;
         let is_new =
             |short: &ShortId| cx.pending_voters.iter().any(|at| cx.config.servers[*at].short == *short);
-        voters.scheduled_promotions.retain(|short, _| is_new(short));
-        let mut is_busy = voters.proposal.is_some() || storing.is_some();
-        for (short, at) in voters.scheduled_promotions.iter_mut().filter(|(_, at)| **at <= cx.now) {
+        voter_changes.scheduled_promotions.retain(|short, _| is_new(short));
+        let mut is_busy = voter_changes.proposal.is_some() || storing.is_some();
+        for (short, at) in voter_changes.scheduled_promotions.iter_mut().filter(|(_, at)| **at <= cx.now) {
             let server = cx.config.server_index(*short).filter(|server| base.members.view.is_up(*server));
             let Some(server) = server.filter(|server| !is_busy && ready.contains(server)) else {
                 *at = cx.now + PROPOSAL_RETRY_INTERVAL;
                 continue;
             };
-            // If it is refused, it is proposed again, and not in step with the others: whoever
-            // proposes refuses their proposals for a while.
+            // A refused promotion is retried, staggered by server: a proposer refuses the proposals
+            // of the others for a while.
             let turn = u32::try_from(cx.config.me).unwrap_or(u32::MAX).min(MAX_STAGGER_STEPS);
             (*at, is_busy) = (cx.now + limits::PROPOSAL_TTL * (2 + turn), true);
             let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
             let edit = Edit::ChangeServer { id: cx.config.servers[server].id.clone(), change };
-            waiting.requests.push_back(EditRequest {
+            queued.requests.push_back(EditRequest {
                 requester: NO_REQUESTER,
                 change: RequestedChange::Edits(vec![edit]),
                 local: true,
@@ -297,12 +298,12 @@ impl ReplicaManager {
 
     /// Sends this node's proposal to the voters if that is due, or drops it after its deadline.
     pub(crate) fn drive_proposal(&mut self, base: &mut LowerLayers) {
-        let (me, electorate) = (base.cx.config.my().short, base.cx.voters_hash);
-        let votes = base.cx.is_voter();
-        let young = self.may_have_forgotten_proposal(base);
-        let hopeless = base.members.voter_change_refusal(&base.cx);
+        let (me, voters_hash) = (base.cx.config.my().short, base.cx.voters_hash);
+        let is_voter = base.cx.is_voter();
+        let may_have_forgotten = self.may_have_forgotten_proposal(base);
+        let refusal = base.members.voter_change_refusal(&base.cx);
         let Some(replica) = &mut self.replica else { return };
-        if let Some(why) = hopeless
+        if let Some(why) = refusal
             && let Some(proposal) =
                 replica.voter_changes.proposal.take_if(|proposal| proposal.first_sent.is_none())
         {
@@ -316,7 +317,7 @@ impl ReplicaManager {
         // The other half of the time is for the disks.
         if base.cx.now >= proposal.request.deadline || base.cx.now.since(since) >= limits::PROPOSAL_TTL / 2 {
             let why = describe_refusals(&proposal.refused);
-            let asker = proposal.request.requester;
+            let requester = proposal.request.requester;
             let (agreed, all) = (proposal.accepted.len(), base.cx.config.voters.len());
             let needed = quorum::majority(all);
             let result = Err(format!(
@@ -324,22 +325,22 @@ impl ReplicaManager {
                  {needed} have to: {why}"
             ));
             replica.voter_changes.proposal = None;
-            return self.answer_edit(base, asker, result);
+            return self.answer_edit(base, requester, result);
         }
         proposal.retransmit_at = base.cx.now + PROPOSAL_RETRY_INTERVAL;
         let id = proposal.id;
-        // A young voter may have forgotten what it accepted, which does not matter if it votes
-        // alone.
-        let may_vote = votes && (!young || base.cx.config.voters.len() == 1);
+        // A voter that has just started may have forgotten what it accepted, which does not matter
+        // if it is the only voter.
+        let may_vote = is_voter && (!may_have_forgotten || base.cx.config.voters.len() == 1);
         if may_vote
             && replica
                 .voter_changes
-                .accept(AcceptedProposal { voters_hash: electorate, proposer: me, id, at: base.cx.now }, me)
+                .accept(AcceptedProposal { voters_hash, proposer: me, id, at: base.cx.now }, me)
             && let Some(proposal) = &mut replica.voter_changes.proposal
         {
             proposal.accepted.insert(me);
         }
-        let message = Message::Propose(ProposalRequest { electorate, id });
+        let message = Message::Propose(ProposalRequest { electorate: voters_hash, id });
         for voter in base.cx.config.voters.clone() {
             if voter != base.cx.config.me && base.members.view.is_up(voter) {
                 base.cx.send(voter, &message);
@@ -351,20 +352,19 @@ impl ReplicaManager {
     /// Answers another server's proposal.
     pub(crate) fn on_propose(&mut self, base: &mut LowerLayers, server: usize, propose: ProposalRequest) {
         let (me, short) = (base.cx.config.my().short, base.cx.config.servers[server].short);
-        let young = self.may_have_forgotten_proposal(base);
-        let (electorate, votes) = (base.cx.voters_hash, base.cx.is_voter());
+        let may_have_forgotten = self.may_have_forgotten_proposal(base);
+        let (voters_hash, is_voter) = (base.cx.voters_hash, base.cx.is_voter());
         let Some(replica) = &mut self.replica else { return };
-        if !votes {
+        if !is_voter {
             return;
         }
-        let vote =
-            AcceptedProposal { voters_hash: electorate, proposer: short, id: propose.id, at: base.cx.now };
+        let vote = AcceptedProposal { voters_hash, proposer: short, id: propose.id, at: base.cx.now };
         // A write under way may contain such a change, and a node that cannot run its catalog would
         // not vote by this one.
         let behind = replica.storing.is_some() || replica.config_error.is_some();
-        let refused = if electorate != propose.electorate || behind {
+        let refused = if voters_hash != propose.electorate || behind {
             1
-        } else if young {
+        } else if may_have_forgotten {
             3
         } else if replica.voter_changes.accept(vote, me) {
             0
@@ -374,25 +374,25 @@ impl ReplicaManager {
         base.cx.send(server, &Message::Accepted(ProposalResponse { id: propose.id, refused }));
     }
 
-    /// Takes in a voter's answer to this node's proposal.
+    /// Handles a voter's answer to this node's proposal.
     pub(crate) fn on_proposal_response(
         &mut self,
         base: &mut LowerLayers,
         server: usize,
-        accepted: ProposalResponse,
+        response: ProposalResponse,
     ) {
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return };
         let Some(proposal) =
-            replica.voter_changes.proposal.as_mut().filter(|proposal| proposal.id == accepted.id)
+            replica.voter_changes.proposal.as_mut().filter(|proposal| proposal.id == response.id)
         else {
             return;
         };
-        if accepted.refused == 0 {
+        if response.refused == 0 {
             proposal.accepted.insert(short);
             self.commit_if_accepted(base);
         } else {
-            proposal.refused.insert(accepted.refused);
+            proposal.refused.insert(response.refused);
         }
     }
 

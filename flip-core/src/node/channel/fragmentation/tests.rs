@@ -61,7 +61,7 @@ fn long_lists_arrive_without_streams() {
 
 /// Pings pass, but no message that names an item does.
 #[test]
-fn nothing_is_taken_beside_a_server_whose_word_is_missing() {
+fn nothing_is_taken_while_the_facts_of_a_server_are_missing() {
     let mut cluster = TestCluster::new("abc", many_items);
     cluster.run(MS(5_000));
     cluster.longest = 300;
@@ -85,7 +85,7 @@ fn nothing_is_taken_beside_a_server_whose_word_is_missing() {
 
 /// A failed stream is reported, and the next long message does not wait for it.
 #[test]
-fn who_refuses_tcp_is_named_with_its_port() {
+fn a_server_that_refuses_tcp_is_reported_with_its_port() {
     let mut cluster = TestCluster::new("abc", many_items);
     // Streams of the start, before the servers heard each other, do not count.
     cluster.run(MS(2_000) + limits::STREAM_TIMEOUT);

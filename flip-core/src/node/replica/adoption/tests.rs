@@ -176,13 +176,13 @@ impl AdoptionNet {
         }
     }
 
-    /// Brings the answer to a stream's request to its asker, and delivers the other outputs.
-    fn deliver_stream(&mut self, asker: usize, to: usize) {
+    /// Brings the answer to a stream's request to its requester, and delivers the other outputs.
+    fn deliver_stream(&mut self, requester: usize, to: usize) {
         let mut others = Vec::new();
         while let Some(output) = self.nodes[to].poll_output() {
             match output {
                 Output::StreamReply { data, .. } => {
-                    self.nodes[asker].handle(Input::StreamReply { data: &data }, self.now);
+                    self.nodes[requester].handle(Input::StreamReply { data: &data }, self.now);
                 }
                 Output::Datagram { to: addr, data } => others.push((addr, data)),
                 Output::Event(event) => self.events.push((to, event)),
@@ -310,10 +310,10 @@ fn an_item_comes_and_the_others_are_not_touched() {
     net.run(SECOND);
     assert_eq!(net.ran(), [alive(0, "z", Reason::Home)]);
     let what = "item test/z added".to_owned();
-    let told: Vec<_> =
+    let reported: Vec<_> =
         net.events.iter().filter(|(_, event)| matches!(event, Event::ConfigChanged { .. })).collect();
     assert_eq!(
-        told,
+        reported,
         [&(0, Event::ConfigChanged { what: what.clone() }), &(1, Event::ConfigChanged { what })]
     );
     assert_eq!((net.holders("x"), net.holders("y"), net.holders("z")), (vec![0], vec![1], vec![0]));
@@ -325,7 +325,7 @@ fn an_item_that_is_held_goes_once_and_is_forgotten() {
     let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
     net.run(SECOND);
     net.ran();
-    // The first change is on another server. It keeps the item, because the holder states it.
+    // The first change is on another server. It keeps the item, because the holder reports it.
     net.adopt(0, config("abc", 'a', &["x", "z"]));
     assert_eq!(net.names(0).1, ["x", "z", "y+"]);
     net.held_up = Some(Vec::new());
@@ -462,7 +462,7 @@ fn sorted(net: &AdoptionNet, node: usize) -> (Vec<String>, Vec<String>) {
 }
 
 #[test]
-fn what_hooks_see_of_an_item_goes_as_it_was_and_comes_as_it_is() {
+fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
     let mut net = AdoptionNet::new("ab", &["x", "y", "z"], |_| {});
     net.run(SECOND);
     net.ran();
@@ -512,7 +512,7 @@ fn what_hooks_see_of_an_item_goes_as_it_was_and_comes_as_it_is() {
 
 /// A new `on_daemon_death` applies to addresses that are up, with and without a limit.
 #[test]
-fn addresses_that_are_up_hear_how_long_they_outlive_their_daemon() {
+fn active_addresses_get_the_new_lifetime() {
     let with = |orphan| {
         move |config: &mut Config| {
             (config.systems[0].release, config.systems[0].orphan) = (ReleaseMechanism::Kernel, orphan);
@@ -530,9 +530,9 @@ fn addresses_that_are_up_hear_how_long_they_outlive_their_daemon() {
     }
 }
 
-/// Two hosts with one hardware address answer alike, so a dead daemon must not leave one behind.
+/// Two hosts with one MAC address answer alike, so a dead daemon must not leave one behind.
 #[test]
-fn an_address_with_its_own_hardware_address_outlives_its_daemon_for_a_moment_only() {
+fn an_address_with_its_own_mac_outlives_its_daemon_only_briefly() {
     let with = |mac| {
         move |config: &mut Config| {
             let mut ip = IpItem::parse("10.0.0.9", &Interface::Auto).expect("an address");
@@ -707,7 +707,7 @@ fn dropped(config: &mut Config) {
 /// R9: after a change of the voters, no server gets a new lease for a while, and every holder keeps
 /// its own.
 #[test]
-fn with_other_voters_leases_go_on_and_new_ones_wait() {
+fn with_other_voters_leases_continue_and_new_ones_wait() {
     let mut net = AdoptionNet::new("abc", &["x", "y"], dropped);
     net.run(8 * SECOND);
     assert_eq!((net.holders("x"), net.holders("y")), (vec![0], vec![1]));
@@ -865,7 +865,7 @@ fn a_leased_item_is_released_before_it_is_forgotten() {
 
 /// If the policy for isolation changes, items stay, and only their leases begin or end.
 #[test]
-fn another_way_in_isolation_moves_nothing() {
+fn another_isolation_policy_moves_nothing() {
     for release in [ReleaseMechanism::Hook, ReleaseMechanism::Kernel] {
         let with = |me, isolated| {
             let mut config = config("abc", me, &["x", "y"]);
@@ -911,7 +911,7 @@ fn what_becomes_drop_where_nobody_grants_a_lease_goes() {
 }
 
 #[test]
-fn checks_that_stay_the_same_go_on_and_others_begin() {
+fn unchanged_checks_continue_and_new_ones_start() {
     let check = |name: &str| -> Check { testing::check(CheckKind::Lua { script: name.into() }) };
     let mut net = AdoptionNet::new("ab", &["x", "y"], |config| {
         config.systems[0].items[0].checks = vec![check("one")];

@@ -4,54 +4,57 @@ use super::*;
 
 #[test]
 fn a_server_joins_with_its_id_the_key_and_an_address() {
-    let mut world = ClusterWorld::new(11);
-    world.run(SECOND * 11);
+    let mut cluster = ClusterWorld::new(11);
+    cluster.run(SECOND * 11);
     // The catalog needs more than one page, and contains a removal.
     let long = "long".repeat(10_000);
     for n in 0..60 {
         let item = format!(r#"{{"system": "job", "value": {{"name": "i{n}", "note": "{long}"}}}}"#);
-        world.answer(1, &format!(r#"[{{"set_item": {item}}}]"#)).expect("acknowledged");
+        cluster.answer(1, &format!(r#"[{{"set_item": {item}}}]"#)).expect("acknowledged");
     }
-    world.answer(2, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#).expect("acknowledged");
+    cluster.answer(2, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#).expect("acknowledged");
     let (file, text) = joining("d", "10.0.0.4", r#", "systems": ["job"], "log_level": "debug""#);
     let mut joiner = attempt_of(&file, [1; 16]);
-    let catalog = world.join(0, &mut joiner).expect("it is taken in");
-    world.run(SECOND);
+    let catalog = cluster.join(0, &mut joiner).expect("it is taken in");
+    cluster.run(SECOND);
     for at in 0..3 {
-        assert_eq!(world.servers(at), ["a", "b", "c", "d"], "n{at}");
+        assert_eq!(cluster.servers(at), ["a", "b", "c", "d"], "n{at}");
     }
     let (own, local) = catalog::open(&text, &file.config, &[]);
     assert!(own.is_empty() && catalog.is_complete());
-    let begun = catalog::load_at_start(&own, &local, Some(catalog)).expect("a config");
-    assert_eq!(begun.config.my().addr, "10.0.0.4:2200".parse().expect("an address"));
-    assert_eq!(begun.config.content_hash(), world.node(0).config().content_hash());
-    assert_eq!(begun.config.log_level, config::LogLevel::Debug);
-    assert_eq!(begun.catalog.digest(), world.node(0).catalog().expect("it has one").digest());
-    let told = |(at, event): &(usize, Event)| {
+    let state = catalog::load_at_start(&own, &local, Some(catalog)).expect("a config");
+    assert_eq!(state.config.my().addr, "10.0.0.4:2200".parse().expect("an address"));
+    assert_eq!(state.config.content_hash(), cluster.node(0).config().content_hash());
+    assert_eq!(state.config.log_level, config::LogLevel::Debug);
+    assert_eq!(state.catalog.digest(), cluster.node(0).catalog().expect("it has one").digest());
+    let reported = |(at, event): &(usize, Event)| {
         *at == 0
             && matches!(event, Event::Asked { by, what, result: Ok(_), .. } if by == "server d" && what == "join")
     };
-    assert!(world.events.iter().any(told), "{:?}", world.events);
+    assert!(cluster.events.iter().any(reported), "{:?}", cluster.events);
     // Without its state dir, it asks again, and the catalog need not change.
-    let before = world.node(0).catalog().map(Catalog::count);
+    let before = cluster.node(0).catalog().map(Catalog::count);
     joiner.again([2; 16]);
-    world.join(2, &mut joiner).expect("it is one of them");
-    world.run(SECOND);
-    assert_eq!(world.node(0).catalog().map(Catalog::count), before);
+    cluster.join(2, &mut joiner).expect("it is one of them");
+    cluster.run(SECOND);
+    assert_eq!(cluster.node(0).catalog().map(Catalog::count), before);
     // A file without settings for the cluster can be read again, too.
     let started = Start { generation: 9, seed: [1; 32], keys: None };
-    let mut node = Node::new(Arc::new(begun.config), started, world.now);
-    node.set_catalog(begun.catalog, local);
+    let mut node = Node::new(Arc::new(state.config), started, cluster.now);
+    node.set_catalog(state.catalog, local);
     let text = text.replace("debug", "error");
-    node.handle(Input::Command { asker: 1, command: Command::File { text, scripts: Vec::new() } }, world.now);
+    node.handle(
+        Input::Command { asker: 1, command: Command::File { text, scripts: Vec::new() } },
+        cluster.now,
+    );
     while let Some(output) = node.poll_output() {
         if let Output::StoreCatalog { id, .. } = output {
-            node.handle(Input::Stored { id, result: Ok(()) }, world.now);
+            node.handle(Input::Stored { id, result: Ok(()) }, cluster.now);
         } else if let Output::Done { result, .. } = output {
-            let said = result.expect("it is good");
+            let reply = result.expect("it is good");
             assert!(
-                said.contains("has settings of this server only") && said.contains("log_level"),
-                "{said}"
+                reply.contains("has settings of this server only") && reply.contains("log_level"),
+                "{reply}"
             );
             return;
         }
@@ -60,9 +63,9 @@ fn a_server_joins_with_its_id_the_key_and_an_address() {
 }
 
 #[test]
-fn who_may_not_join_is_told_why() {
-    let mut world = ClusterWorld::new(12);
-    world.run(SECOND * 2);
+fn a_refused_join_gets_the_reason() {
+    let mut cluster = ClusterWorld::new(12);
+    cluster.run(SECOND * 2);
     for (id, bind, rest, expected, time_mends) in [
         ("a", "10.0.0.4", "", "has a server a at 10.0.0.1:2200, and not at 10.0.0.4:2200", false),
         ("d", "10.0.0.2", "", "server b of the cluster has the address 10.0.0.2:2200", false),
@@ -75,63 +78,64 @@ fn who_may_not_join_is_told_why() {
         ),
     ] {
         let (file, _) = joining(id, bind, rest);
-        let (why, again) = world.join(0, &mut attempt_of(&file, [2; 16])).expect_err(expected);
+        let (why, again) = cluster.join(0, &mut attempt_of(&file, [2; 16])).expect_err(expected);
         assert!(why.contains(expected), "{why}");
         assert_eq!(again, time_mends, "{why}");
-        world.run(SECOND * 100);
+        cluster.run(SECOND * 100);
     }
     let (other, _) = joining("d", "10.0.0.4", r#", "key": "another key than the cluster has""#);
     let frame = attempt_of(&other, [3; 16]).question([1; 24]);
-    assert!(world.stranger(0, &frame).is_none(), "who has another key learns nothing");
+    assert!(cluster.stranger(0, &frame).is_none(), "who has another key learns nothing");
     let (other, _) = joining("d", "10.0.0.4", r#", "cluster_id": "other""#);
-    assert!(world.stranger(0, &attempt_of(&other, [3; 16]).question([1; 24])).is_none());
+    assert!(cluster.stranger(0, &attempt_of(&other, [3; 16]).question([1; 24])).is_none());
     for len in 0..100 {
-        assert!(world.stranger(0, &vec![JOIN_MAGIC; len]).is_none());
+        assert!(cluster.stranger(0, &vec![JOIN_MAGIC; len]).is_none());
     }
-    assert_eq!(world.servers(0), ["a", "b", "c"]);
+    assert_eq!(cluster.servers(0), ["a", "b", "c"]);
 }
 
-/// A server that was never heard has no vote, whoever announced it.
+/// A server that never connected has no vote, whoever announced it.
 #[test]
 fn a_server_that_is_entered_in_advance_costs_no_quorum() {
-    let mut world = ClusterWorld::of(16, "a");
-    world.run(SECOND * 2);
-    let said = world.answer(0, r#"[{"set_server": {"id": "b", "value": {"ip": "10.0.0.22"}, "new": true}}]"#);
-    assert!(said.as_ref().is_ok_and(|said| said.contains("it votes as soon as it runs")), "{said:?}");
-    world.run(SECOND * 5);
-    assert!(world.node(0).has_quorum() && world.held(0) == ["x", "y"]);
-    world.answer(0, r#"[{"remove_server": {"id": "b"}}]"#).expect("the slip can be undone");
+    let mut cluster = ClusterWorld::of(16, "a");
+    cluster.run(SECOND * 2);
+    let reply =
+        cluster.answer(0, r#"[{"set_server": {"id": "b", "value": {"ip": "10.0.0.22"}, "new": true}}]"#);
+    assert!(reply.as_ref().is_ok_and(|reply| reply.contains("it votes as soon as it runs")), "{reply:?}");
+    cluster.run(SECOND * 5);
+    assert!(cluster.node(0).has_quorum() && cluster.held(0) == ["x", "y"]);
+    cluster.answer(0, r#"[{"remove_server": {"id": "b"}}]"#).expect("the typo can be undone");
     let text = file_of("abc", "a", 2, "\"x\"");
-    let asker = world.ask(0, Command::File { text, scripts: Vec::new() });
-    world.run(SECOND * 5);
-    assert!(world.answers[&asker].is_ok(), "{:?}", world.answers[&asker]);
-    assert!(world.node(0).has_quorum() && world.held(0) == ["x"], "a file announces servers, too");
+    let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
+    cluster.run(SECOND * 5);
+    assert!(cluster.answers[&requester].is_ok(), "{:?}", cluster.answers[&requester]);
+    assert!(cluster.node(0).has_quorum() && cluster.held(0) == ["x"], "a file announces servers, too");
 }
 
 /// Item `x` needs a lease from each majority, and there is always one.
 #[test]
 fn servers_join_one_by_one_and_no_lease_is_lost() {
-    let mut world = ClusterWorld::of(17, "a");
-    world.run(SECOND * 2);
-    world
+    let mut cluster = ClusterWorld::of(17, "a");
+    cluster.run(SECOND * 2);
+    cluster
         .answer(0, r#"[{"change_item": {"system": "job", "item": "x", "change": {"isolated": "drop", "prefer": "a"}}}]"#)
         .expect("it is alone");
-    world.run(SECOND * 8);
-    assert!(world.held(0).contains(&"x".to_owned()));
+    cluster.run(SECOND * 8);
+    assert!(cluster.held(0).contains(&"x".to_owned()));
     for (id, voters) in [('b', 2), ('c', 3), ('d', 3)] {
-        world.add(0, id);
+        cluster.add(0, id);
         for _ in 0..1_500 {
-            world.run(STEP * 5);
-            let holders = (0..world.nodes.len()).filter(|at| world.held(*at).contains(&"x".to_owned()));
-            assert_eq!(holders.count(), 1, "{id} joins, at {:?}", world.now);
-            assert!(world.node(0).has_quorum(), "{id} joins");
+            cluster.run(STEP * 5);
+            let holders = (0..cluster.nodes.len()).filter(|at| cluster.held(*at).contains(&"x".to_owned()));
+            assert_eq!(holders.count(), 1, "{id} joins, at {:?}", cluster.now);
+            assert!(cluster.node(0).has_quorum(), "{id} joins");
         }
-        assert_eq!(world.node(0).config().voters.len(), voters, "{id} joined");
+        assert_eq!(cluster.node(0).config().voters.len(), voters, "{id} joined");
     }
     // The last one has no vote, until another one is removed.
-    world.answer(0, r#"[{"remove_server": {"id": "b"}}]"#).expect("two others agree");
-    world.run(SECOND * 15);
-    let config = world.node(0).config();
+    cluster.answer(0, r#"[{"remove_server": {"id": "b"}}]"#).expect("two others agree");
+    cluster.run(SECOND * 15);
+    let config = cluster.node(0).config();
     let voters: Vec<_> = config.voters.iter().map(|voter| &config.servers[*voter].id[..]).collect();
     assert_eq!(voters, ["a", "c", "d"]);
 }
@@ -139,89 +143,89 @@ fn servers_join_one_by_one_and_no_lease_is_lost() {
 /// A healthy cluster of three has to survive the loss of its first server.
 #[test]
 fn a_cluster_is_not_healthy_before_those_who_joined_have_their_votes() {
-    let mut world = ClusterWorld::of(18, "a");
-    world.run(SECOND * 2);
-    world
+    let mut cluster = ClusterWorld::of(18, "a");
+    cluster.run(SECOND * 2);
+    cluster
         .answer(0, r#"[{"change_item": {"system": "job", "item": "x", "change": {"isolated": "drop"}}}]"#)
         .expect("it is alone");
-    world.run(SECOND * 8);
-    world.add(0, 'b');
-    world.add(0, 'c');
-    world.run(SECOND);
-    let troubles = |world: &ClusterWorld| world.node(0).status(world.now).problem_summary();
-    let first = troubles(&world).unwrap_or_default();
+    cluster.run(SECOND * 8);
+    cluster.add(0, 'b');
+    cluster.add(0, 'c');
+    cluster.run(SECOND);
+    let troubles = |cluster: &ClusterWorld| cluster.node(0).status(cluster.now).problem_summary();
+    let first = troubles(&cluster).unwrap_or_default();
     assert!(first.contains("(b: gets its vote in some seconds; c: gets its vote"), "{first}");
-    let end = world.now + SECOND * 30;
-    while let Some(troubles) = troubles(&world) {
-        assert!(world.now < end, "{troubles}");
-        world.run(STEP * 5);
+    let end = cluster.now + SECOND * 30;
+    while let Some(troubles) = troubles(&cluster) {
+        assert!(cluster.now < end, "{troubles}");
+        cluster.run(STEP * 5);
     }
-    assert_eq!(world.node(0).config().voters.len(), 3);
+    assert_eq!(cluster.node(0).config().voters.len(), 3);
 }
 
 #[test]
 fn servers_that_join_and_die_cost_the_others_no_quorum() {
-    let mut world = ClusterWorld::new(14);
-    world.run(SECOND * 11);
+    let mut cluster = ClusterWorld::new(14);
+    cluster.run(SECOND * 11);
     for (at, id) in ["d", "e", "f", "g"].into_iter().enumerate() {
         let (file, _) = joining(id, &format!("10.0.0.{}", 4 + at), "");
         let attempt = [u8::try_from(at + 1).expect("few"); 16];
-        world.join(at % 3, &mut attempt_of(&file, attempt)).expect("taken in");
+        cluster.join(at % 3, &mut attempt_of(&file, attempt)).expect("taken in");
     }
-    world.run(SECOND * 5);
-    let config = world.node(0).config();
+    cluster.run(SECOND * 5);
+    let config = cluster.node(0).config();
     assert_eq!((config.servers.len(), config.voters.len(), config.quorum), (7, 3, 2));
-    assert!(world.node(0).has_quorum());
+    assert!(cluster.node(0).has_quorum());
 }
 
 #[test]
 fn a_server_that_is_down_comes_back_at_another_address() {
-    let mut world = ClusterWorld::new(15);
-    world.run(SECOND * 11);
+    let mut cluster = ClusterWorld::new(15);
+    cluster.run(SECOND * 11);
     let (moved, _) = joining("c", "10.0.0.33", "");
-    let (why, _) = world.join(0, &mut attempt_of(&moved, [1; 16])).expect_err("it is up");
+    let (why, _) = cluster.join(0, &mut attempt_of(&moved, [1; 16])).expect_err("it is up");
     assert!(why.contains("it is up there"), "{why}");
-    world.kill(2);
-    world.run(SECOND * 5);
-    let catalog = world.join(0, &mut attempt_of(&moved, [2; 16])).expect("nobody is there any more");
+    cluster.kill(2);
+    cluster.run(SECOND * 5);
+    let catalog = cluster.join(0, &mut attempt_of(&moved, [2; 16])).expect("nobody is there any more");
     let entry = catalog.value(&CatalogKey::Server("c".into())).expect("it is there");
     assert!(entry.contains("10.0.0.33") && entry.contains("job"), "{entry}");
-    let present = world.join(1, &mut Joiner::of_member(&moved.config, [3; 16])).expect("the catalog alone");
+    let present = cluster.join(1, &mut Joiner::of_member(&moved.config, [3; 16])).expect("the catalog alone");
     assert_eq!(present.value(&CatalogKey::Server("c".into())), Some(entry));
 }
 
 #[test]
-fn recorded_questions_change_nothing() {
-    let mut world = ClusterWorld::new(13);
-    world.run(SECOND * 11);
+fn replayed_join_requests_change_nothing() {
+    let mut cluster = ClusterWorld::new(13);
+    cluster.run(SECOND * 11);
     let (file, _) = joining("d", "10.0.0.4", "");
     let mut joiner = attempt_of(&file, [1; 16]);
     let first = joiner.question([1; 24]);
-    let answer = world.stranger(0, &first).expect("a challenge");
+    let answer = cluster.stranger(0, &first).expect("a challenge");
     assert!(answer.len() < first.len() + 64, "it is not worth to be asked in another's name");
     assert!(matches!(joiner.answer(&answer), Ok(JoinStep::Ask)));
     assert!(joiner.answer(&first).is_err(), "a question is no answer");
     assert!(attempt_of(&file, [2; 16]).answer(&answer).is_err(), "it is another's");
     let entering = joiner.question([2; 24]);
-    // Other servers take this frame for a recording, and after a while this one does, too.
-    let mut said = |world: &mut ClusterWorld, at: usize| {
-        let answer = world.stranger(at, &entering).expect("an answer");
+    // Other servers take this frame for a replay, and after a while this one does, too.
+    let mut reply = |cluster: &mut ClusterWorld, at: usize| {
+        let answer = cluster.stranger(at, &entering).expect("an answer");
         joiner.answer(&answer).expect("it is one")
     };
-    assert!(matches!(said(&mut world, 1), JoinStep::Ask), "a challenge");
-    world.run(SECOND);
-    assert_eq!(world.servers(1), ["a", "b", "c"]);
-    assert!(matches!(said(&mut world, 0), JoinStep::Wait));
-    world.run(SECOND);
-    assert_eq!(world.servers(1), ["a", "b", "c", "d"]);
-    world.answer(0, r#"[{"remove_server": {"id": "d"}}]"#).expect("acknowledged");
-    assert_eq!(world.servers(1), ["a", "b", "c"]);
+    assert!(matches!(reply(&mut cluster, 1), JoinStep::Ask), "a challenge");
+    cluster.run(SECOND);
+    assert_eq!(cluster.servers(1), ["a", "b", "c"]);
+    assert!(matches!(reply(&mut cluster, 0), JoinStep::Wait));
+    cluster.run(SECOND);
+    assert_eq!(cluster.servers(1), ["a", "b", "c", "d"]);
+    cluster.answer(0, r#"[{"remove_server": {"id": "d"}}]"#).expect("acknowledged");
+    assert_eq!(cluster.servers(1), ["a", "b", "c"]);
     assert!(
-        matches!(said(&mut world, 0), JoinStep::Ask),
+        matches!(reply(&mut cluster, 0), JoinStep::Ask),
         "an attempt has one end, though it was entered once"
     );
-    world.run(SECOND * 120);
-    said(&mut world, 0);
-    world.run(SECOND * 2);
-    assert_eq!(world.servers(0), ["a", "b", "c"], "what was recorded is worth nothing");
+    cluster.run(SECOND * 120);
+    reply(&mut cluster, 0);
+    cluster.run(SECOND * 2);
+    assert_eq!(cluster.servers(0), ["a", "b", "c"], "what was recorded is worth nothing");
 }

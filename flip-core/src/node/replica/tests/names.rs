@@ -38,54 +38,56 @@ const NAMED: &str = r#"[{"change_server": {"id": "c", "change": {"ip": "c.exampl
 
 #[test]
 fn all_agree_on_a_name_whatever_they_find() {
-    let mut world = ClusterWorld::new(31);
-    world.run(SECOND * 2);
-    assert_eq!(world.run_with_dns(0, 5, "10.0.0.3"), 0, "a config of addresses needs no lookup");
-    world.answer(0, NAMED).expect("acknowledged");
-    assert!(world.run_with_dns(0, 5, "10.0.0.3") >= 2);
-    assert!(world.is_one() && world.all_up());
-    let found: Vec<_> = (0..3).map(|at| world.node(at).config().servers[2].is_resolved()).collect();
+    let mut cluster = ClusterWorld::new(31);
+    cluster.run(SECOND * 2);
+    assert_eq!(cluster.run_with_dns(0, 5, "10.0.0.3"), 0, "a config of addresses needs no lookup");
+    cluster.answer(0, NAMED).expect("acknowledged");
+    assert!(cluster.run_with_dns(0, 5, "10.0.0.3") >= 2);
+    assert!(cluster.is_one() && cluster.all_up());
+    let found: Vec<_> = (0..3).map(|at| cluster.node(at).config().servers[2].is_resolved()).collect();
     assert_eq!(found, [true, false, true], "b gets no answer, and c knows where it is");
-    assert!((0..3).all(|at| world.address(at, 2) == "10.0.0.3:2200"));
+    assert!((0..3).all(|at| cluster.address(at, 2) == "10.0.0.3:2200"));
 
     // A later edit composes the config anew, and the answers stay.
-    world.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-    world.run(SECOND);
-    assert!(world.is_one() && world.node(0).config().servers[2].is_resolved());
+    cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+    cluster.run(SECOND);
+    assert!(cluster.is_one() && cluster.node(0).config().servers[2].is_resolved());
 
     // Nobody writes an address over the name when the server moves.
-    world.kill(2);
-    world.run(SECOND * 3);
-    world.hosts[2] = ("10.0.0.9".parse().expect("an address"), None);
-    world.start(2);
-    world.run_with_dns(0, 20, "10.0.0.9");
-    assert!(world.is_one() && world.all_up(), "{:?}", world.events.last());
+    cluster.kill(2);
+    cluster.run(SECOND * 3);
+    cluster.hosts[2] = ("10.0.0.9".parse().expect("an address"), None);
+    cluster.start(2);
+    cluster.run_with_dns(0, 20, "10.0.0.9");
+    assert!(cluster.is_one() && cluster.all_up(), "{:?}", cluster.events.last());
     for at in 0..3 {
-        assert_eq!(world.address(at, 2), "10.0.0.9:2200");
-        assert_eq!(world.node(at).config().servers[2].written(), "c.example.net");
+        assert_eq!(cluster.address(at, 2), "10.0.0.9:2200");
+        assert_eq!(cluster.node(at).config().servers[2].written(), "c.example.net");
     }
 }
 
 #[test]
 fn a_name_waits_until_all_servers_can_read_it() {
-    let mut world = ClusterWorld::new(32);
-    world.run(SECOND * 2);
-    let base = &mut world.nodes[0].as_mut().expect("it runs").parts.base;
+    let mut cluster = ClusterWorld::new(32);
+    cluster.run(SECOND * 2);
+    let base = &mut cluster.nodes[0].as_mut().expect("it runs").parts.base;
     base.members.on_feature_version(
         &mut base.cx,
         1,
         FeatureVersion { level: FEATURE_VERSION - 1, want: false },
     );
-    let why = world.answer(0, NAMED).expect_err("b cannot read it");
+    let why = cluster.answer(0, NAMED).expect_err("b cannot read it");
     assert!(why.contains("b runs an older release, which cannot look up c.example.net"), "{why}");
-    let text = world.files[0].replace("10.0.0.3", "c.example.net");
-    assert_ne!(text, world.files[0]);
-    let asker = world.ask(0, Command::File { text, scripts: Vec::new() });
-    world.run(SECOND);
-    assert_eq!(world.answers[&asker], Err(why), "a file has to wait too");
-    world.answer(0, r#"[{"change_server": {"id": "c", "change": {"ip": "10.0.0.3"}}}]"#).expect("an address");
+    let text = cluster.files[0].replace("10.0.0.3", "c.example.net");
+    assert_ne!(text, cluster.files[0]);
+    let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
+    cluster.run(SECOND);
+    assert_eq!(cluster.answers[&requester], Err(why), "a file has to wait too");
+    cluster
+        .answer(0, r#"[{"change_server": {"id": "c", "change": {"ip": "10.0.0.3"}}}]"#)
+        .expect("an address");
     let edits = serde_json::from_str(NAMED).expect("edits");
-    let asker = world.ask(0, Command::Edit { edits, local: false, force: true, timeout: SECOND * 3 });
-    world.run(SECOND);
-    assert!(world.answers[&asker].is_ok(), "the operator may know better");
+    let requester = cluster.ask(0, Command::Edit { edits, local: false, force: true, timeout: SECOND * 3 });
+    cluster.run(SECOND);
+    assert!(cluster.answers[&requester].is_ok(), "the operator may know better");
 }

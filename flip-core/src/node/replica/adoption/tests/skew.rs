@@ -37,10 +37,10 @@ fn nothing_is_taken_from_who_works_with_another_config() {
 
 /// A difference between configs is reported once if it stays, but not while a change spreads.
 #[test]
-fn a_difference_is_told_when_it_stays() {
+fn a_lasting_difference_is_reported() {
     let mut net = AdoptionNet::new("abc", &["x", "y", "z"], |_| {});
     net.run(8 * SECOND);
-    let told = |net: &AdoptionNet| -> Vec<_> {
+    let reported = |net: &AdoptionNet| -> Vec<_> {
         let differs = |(node, event): &(usize, Event)| match event {
             Event::ConfigDiffers { server } => Some((*node, *server)),
             _ => None,
@@ -52,10 +52,10 @@ fn a_difference_is_told_when_it_stays() {
         net.run(MS(300));
     }
     net.run(20 * SECOND);
-    assert_eq!(told(&net), []);
+    assert_eq!(reported(&net), []);
     net.adopt(0, config("abc", 'a', &["x", "y", "z"]));
     net.run(60 * SECOND);
-    let mut all = told(&net);
+    let mut all = reported(&net);
     all.sort_unstable();
     assert_eq!(all, [(0, 1), (0, 2), (1, 0), (2, 0)]);
 }
@@ -219,10 +219,10 @@ fn who_was_removed_while_it_was_away_lets_go_when_it_is_back() {
         let taken = ran.iter().filter(|(node, action, ..)| *node == 2 && *action == HookAction::Alive);
         assert_eq!(taken.count(), 0, "it takes nothing on the way: {ran:?}");
         let gone = ran.iter().rposition(|(node, action, ..)| *node == 2 && *action == HookAction::Down);
-        let told = ran.iter().rposition(|(node, action, name, _)| {
+        let reported = ran.iter().rposition(|(node, action, name, _)| {
             *node != 2 && *action == HookAction::Announce && name == "z"
         });
-        assert!(gone.expect("it let go") < told.expect("its successor announces after that"), "{ran:?}");
+        assert!(gone.expect("it let go") < reported.expect("its successor announces after that"), "{ran:?}");
         assert!(net.nodes[2].status(net.now).hints.iter().any(|hint| hint.contains("flip server add")));
         assert_eq!(net.left, BTreeSet::new(), "it may be named again");
         for (node, me) in [(0, 'a'), (1, 'b')] {

@@ -248,7 +248,7 @@ impl Listing {
     /// Returns an item as a config file has it: what `flip move` set is `prefer` there.
     fn item_as_config(&self, system: &ListedSystem, item: &ListedItem) -> Value {
         let value = &item.entry.value;
-        let Some(home) = item.home.as_ref().filter(|_| item.moved) else { return value.clone() };
+        let ListedItem { home: Some(home), moved: true, .. } = item else { return value.clone() };
         let is_ip = file::is_ip(&system.name, &system.entry.value);
         let is_server = |name: &Value| self.servers.iter().any(|server| *name == *server.id);
         let name = if is_ip { "ip" } else { "name" };
@@ -379,9 +379,10 @@ impl FileChange {
     #[must_use]
     pub fn after(&self) -> String {
         let applies_to_all = self.version > self.running;
-        let groups = self.elsewhere.iter().filter_map(|(_, changes)| changes.as_ref());
-        let removed = groups.filter(|_| applies_to_all).chain([&self.here]).flat_map(|it| &it.removed);
-        let removed: BTreeSet<_> = removed.cloned().collect();
+        let mut removed: BTreeSet<_> = self.here.removed.iter().cloned().collect();
+        if applies_to_all {
+            removed.extend(self.changes_on_other_servers().flat_map(|(_, changes)| changes.removed.clone()));
+        }
         let mut text = match removed.into_iter().collect::<Vec<_>>().as_slice() {
             [] => String::new(),
             names => format!("; removed: {}", format_names(names)),
@@ -399,7 +400,9 @@ impl FileChange {
 impl fmt::Display for FileChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { version, running, here, .. } = self;
-        let (others, next, remarks) = (self.describe_other_servers(), running + 1, self.remarks());
+        let others = self.describe_other_servers();
+        let remarks = self.remarks();
+        let next = running + 1;
         if here.is_empty() && others.is_empty() {
             return write!(f, "would change nothing: the file is what the cluster runs{remarks}");
         }

@@ -183,7 +183,8 @@ fn retain_references(entry: &mut Map<String, Value>, key: &str, is_valid: impl F
     }
 }
 
-fn systems_of(server: &str) -> BTreeSet<String> {
+/// Returns the systems in which a server takes part, given its entry.
+pub(super) fn systems_of(server: &str) -> BTreeSet<String> {
     let server: Value = serde_json::from_str(server).unwrap_or(Value::Null);
     let given = ["systems", "system"].into_iter().filter_map(|key| server.get(key));
     let names = given.flat_map(|value| match value {

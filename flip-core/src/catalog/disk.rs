@@ -46,24 +46,23 @@ pub fn file_with_raw_frame(content: &[u8]) -> Vec<u8> {
 /// Returns a frame that adds these changes to a catalog's file.
 #[must_use]
 pub fn frame(file: Option<&FileLayer>, catalog: &Catalog, entries: Vec<CatalogEntry>) -> Vec<u8> {
-    let (floor, complete) = (catalog.floor(), catalog.is_complete());
+    let floor = catalog.floor();
+    let complete = catalog.is_complete();
+    let new_page = |file, entries| DiskPage { file, floor, complete, entries };
     let mut content = Vec::new();
     let file = file.map(|file| (file.version, file.text.to_string()));
-    encode_page(&DiskPage { file, floor, complete, entries: Vec::new() }, &mut content);
+    encode_page(&new_page(file, Vec::new()), &mut content);
     let (mut page, mut size) = (Vec::new(), 0);
     for entry in entries {
         size += size_of_entry(&entry);
         page.push(entry);
         if size > limits::MAX_CATALOG_PAGE_LEN {
-            encode_page(
-                &DiskPage { file: None, floor, complete, entries: std::mem::take(&mut page) },
-                &mut content,
-            );
+            encode_page(&new_page(None, std::mem::take(&mut page)), &mut content);
             size = 0;
         }
     }
     if !page.is_empty() {
-        encode_page(&DiskPage { file: None, floor, complete, entries: page }, &mut content);
+        encode_page(&new_page(None, page), &mut content);
     }
     with_frame_header(&content)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -119,6 +120,12 @@ pub enum Edit {
 }
 
 impl Edit {
+    /// Returns the edit that sets the address and port of a server.
+    pub(crate) fn set_server_address(id: &str, addr: SocketAddr) -> Self {
+        let change = [("ip".into(), addr.ip().to_string().into()), ("port".into(), addr.port().into())];
+        Self::ChangeServer { id: id.to_owned(), change: Map::from_iter(change) }
+    }
+
     /// Returns the completed change as one line for the operator: `item ip/10.0.0.9 added`.
     pub(crate) fn describe_done(&self) -> String {
         let set = |new: &bool| if *new { "added" } else { "set" };
@@ -232,11 +239,11 @@ mod tests {
             {"change_item": {"system": "dns", "item": "www", "change": {"password": "SECRET"}}}
         ]"#;
         let edits: Vec<Edit> = serde_json::from_str(edits).expect("edits");
-        let said: Vec<_> = edits.iter().map(ToString::to_string).collect();
-        assert_eq!(said[1], "change priority, config of server d");
-        assert_eq!(said[4], "set item dns/www");
+        let lines: Vec<_> = edits.iter().map(ToString::to_string).collect();
+        assert_eq!(lines[1], "change priority, config of server d");
+        assert_eq!(lines[4], "set item dns/www");
         assert_eq!(edits[4].describe_done(), "item dns/www set");
-        assert!(said.iter().all(|line| !line.contains("SECRET")), "{said:?}");
+        assert!(lines.iter().all(|line| !line.contains("SECRET")), "{lines:?}");
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! The file layer: splits a config file into the settings for the whole cluster and those for its
 //! own server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
 use super::entry::CatalogKey;
+use crate::base::hash::finalize_u64;
 use crate::base::limits;
 use crate::config::{
     self, ClusterKey, ConfigOverrides, ConfigProblem, ConfigSource, LOCAL_KEYS, ResolvedHosts,
@@ -118,11 +119,10 @@ impl LocalSettings {
     /// cluster's key.
     #[must_use]
     pub fn alone(id: &str, key: ClusterKey) -> Self {
-        let (id, top_level_keys) = (id.to_owned(), Map::new());
         Self {
-            id,
+            id: id.to_owned(),
             key,
-            top_level_keys,
+            top_level_keys: Map::new(),
             interface: None,
             scripts: Vec::new(),
             address_change: None,
@@ -203,17 +203,11 @@ impl LocalSettings {
         } else {
             config::load_with_key(source, &overrides, &self.key)?;
         }
-        let (file, local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
-        let (hearsay, answers) = (self.seed_addresses.clone(), self.resolved_hosts.clone());
-        Ok((
-            file,
-            Self {
-                address_change: self.address_change,
-                seed_addresses: hearsay,
-                resolved_hosts: answers,
-                ..local
-            },
-        ))
+        let (file, mut local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
+        local.address_change = self.address_change;
+        local.seed_addresses.clone_from(&self.seed_addresses);
+        local.resolved_hosts.clone_from(&self.resolved_hosts);
+        Ok((file, local))
     }
 }
 
@@ -229,30 +223,24 @@ pub fn open(
 }
 
 fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) -> (FileLayer, LocalSettings) {
-    let Some(Value::Object(mut root)) = config::to_json(text) else {
-        return (FileLayer::default(), LocalSettings { scripts, ..LocalSettings::alone(id, key) });
-    };
+    let mut local = LocalSettings::alone(id, key).with_scripts(scripts);
+    let Some(Value::Object(mut root)) = config::to_json(text) else { return (FileLayer::default(), local) };
     let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
-    let mut top_level_keys = Map::new();
     for name in LOCAL_KEYS.iter().copied() {
         if let Some(value) = root.remove(name)
             && !["id", "key", "key_file"].contains(&name)
         {
-            top_level_keys.insert(name.to_owned(), value);
+            local.top_level_keys.insert(name.to_owned(), value);
         }
     }
-    let own = root.get("servers").and_then(|servers| servers.get(id));
-    let interface = own.and_then(|own| own.get("config")?.get("interface")).cloned();
     // This key is valid only in the file of a server that joins.
     if root.contains_key(config::BIND) {
-        let interface = root.remove("interface");
-        return (
-            FileLayer::default(),
-            LocalSettings { top_level_keys, interface, scripts, ..LocalSettings::alone(id, key) },
-        );
+        local.interface = root.remove("interface");
+        return (FileLayer::default(), local);
     }
+    let own = root.get("servers").and_then(|servers| servers.get(id));
+    local.interface = own.and_then(|own| own.get("config")?.get("interface")).cloned();
     let file = FileLayer::new(version, &Value::Object(root)).unwrap_or_default();
-    let local = LocalSettings { top_level_keys, interface, scripts, ..LocalSettings::alone(id, key) };
     (file.localized(&local), local)
 }
 
@@ -330,8 +318,9 @@ impl FileLayer {
 pub(super) fn drop_interface(server: &mut Value) {
     if let Some(Value::Object(settings)) = server.get_mut("config") {
         settings.remove("interface");
-        let empty = settings.is_empty();
-        if let Some(server) = server.as_object_mut().filter(|_| empty) {
+        if settings.is_empty()
+            && let Some(server) = server.as_object_mut()
+        {
             server.remove("config");
         }
     }
@@ -345,20 +334,20 @@ fn hash_without_interfaces(version: u64, mut root: Value) -> u64 {
     let mut hasher = blake3::Hasher::new_derive_key("flip catalog file v1");
     hasher.update(&version.to_be_bytes());
     hasher.update(canonical_json(&root).as_bytes());
-    let bytes = hasher.finalize();
-    u64::from_be_bytes(std::array::from_fn(|at| bytes.as_bytes()[at]))
+    finalize_u64(&hasher)
 }
 
 /// Splits a file. `federated` is true if global items of scripts belong to a federation.
 fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
     let mut root = root.as_object()?.clone();
-    let servers = match root.remove("servers") {
+    let servers: Vec<(String, Arc<str>)> = match root.remove("servers") {
         Some(Value::Object(servers)) => {
             servers.iter().map(|(id, value)| (id.clone(), canonical_json(value).into())).collect()
         }
         _ => Vec::new(),
     };
-    let (mut systems, mut omits_global_script_items) = (Vec::new(), false);
+    let mut systems = Vec::new();
+    let mut omits_global_script_items = false;
     if let Some(Value::Object(cluster)) = root.get_mut("cluster") {
         let listed = cluster.remove("system").or_else(|| cluster.remove("systems"));
         if let Some(Value::Object(listed)) = listed {
@@ -371,16 +360,14 @@ fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
     }
     let cluster: Arc<str> = canonical_json(&Value::Object(root)).into();
     let mut by_key = BTreeMap::from([(CatalogKey::Cluster, Arc::clone(&cluster))]);
-    by_key.extend(
-        servers
-            .iter()
-            .map(|(id, value): &(String, Arc<str>)| (CatalogKey::Server(id.clone()), value.clone())),
-    );
+    for (id, value) in &servers {
+        by_key.insert(CatalogKey::Server(id.clone()), Arc::clone(value));
+    }
     for FileLayerSystem { name, value, items } in &systems {
         by_key.insert(CatalogKey::System(name.clone()), Arc::clone(value));
-        let items =
-            items.iter().map(|(item, value)| (CatalogKey::Item(name.clone(), item.clone()), value.clone()));
-        by_key.extend(items);
+        for (item, value) in items {
+            by_key.insert(CatalogKey::Item(name.clone(), item.clone()), Arc::clone(value));
+        }
     }
     Some(FileParts { cluster, servers, systems, by_key, omits_global_script_items })
 }
@@ -395,7 +382,8 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
     let data = value.as_object_mut().and_then(|system| system.shift_remove("data"));
     let is_ip = is_ip(name, &value);
     let mut items: Vec<(String, Arc<str>)> = Vec::new();
-    let (mut names, mut omits_global_script_items) = (std::collections::BTreeSet::new(), false);
+    let mut names = BTreeSet::new();
+    let mut omits_global_script_items = false;
     for item in data.as_ref().and_then(Value::as_array).into_iter().flatten() {
         // The federation puts it into the catalog of the site that holds it.
         if is_global(item) && (is_ip || federated) {

@@ -4,8 +4,9 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::change::{allowed_servers, takes_part};
-use super::entry::{CatalogKey, LamportStamp};
+use super::change::allowed_servers;
+use super::dangling::systems_of;
+use super::entry::CatalogKey;
 use super::store::Catalog;
 use crate::base::id::ShortId;
 
@@ -143,13 +144,14 @@ impl Catalog {
             let known = writers.iter().find(|(short, _)| *short == writer);
             known.map_or_else(|| format!("{writer:04x}"), |(_, id)| (*id).to_owned())
         };
-        let by = |LamportStamp { writer, .. }: LamportStamp| name(writer);
         let entry = |key: &CatalogKey, value: &str| ListedValue {
             value: serde_json::from_str(value).unwrap_or(Value::Null),
             from: match self.active(key) {
-                Some(record) if record.value.is_some() => {
-                    EntryOrigin::Edit { count: record.stamp.count, by: by(record.stamp), until: record.bound }
-                }
+                Some(record) if record.value.is_some() => EntryOrigin::Edit {
+                    count: record.stamp.count,
+                    by: name(record.stamp.writer),
+                    until: record.bound,
+                },
                 Some(_) | None => EntryOrigin::File(self.file().version),
             },
         };
@@ -158,7 +160,7 @@ impl Catalog {
             self.value(&CatalogKey::chosen(system, item)).is_some_and(|id| *id == *home)
                 && self
                     .value(&CatalogKey::Server(home.to_owned()))
-                    .is_some_and(|server| takes_part(&server, system))
+                    .is_some_and(|server| systems_of(&server).contains(system))
                 && allowed_servers(self, system, item).is_none_or(|ids| ids.iter().any(|id| id == home))
         };
         let servers = effective.servers.iter().map(|(id, value)| ListedServer {

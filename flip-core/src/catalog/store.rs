@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 
 use super::entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
 use super::file::FileLayer;
+use crate::base::hash::finalize_u64;
 use crate::base::id::ShortId;
 use crate::base::limits;
 
@@ -174,7 +175,7 @@ impl Catalog {
         self.get(key).filter(|record| self.is_in_effect(record))
     }
 
-    fn is_in_effect(&self, record: &CatalogRecord) -> bool {
+    pub(super) fn is_in_effect(&self, record: &CatalogRecord) -> bool {
         record.bound.is_none_or(|version| version == self.file.version)
     }
 
@@ -216,11 +217,10 @@ impl Catalog {
             for sum in &self.sums {
                 hasher.update(&sum.to_be_bytes());
             }
-            let bytes = hasher.finalize();
-            u64::from_be_bytes(std::array::from_fn(|at| bytes.as_bytes()[at]))
+            finalize_u64(&hasher)
         });
-        let (version, file) = (self.file.version, self.file.hash);
-        CatalogDigest { version, file, records, floor: self.floor, complete: self.complete }
+        let FileLayer { version, hash, .. } = self.file;
+        CatalogDigest { version, file: hash, records, floor: self.floor, complete: self.complete }
     }
 
     /// Returns whether a record is plausible: small enough, and with a counter that leaves room for
@@ -322,8 +322,9 @@ impl Catalog {
 
     /// Restores the counters after a tentative change, so that a record which no server has does
     /// not count as known to all.
-    pub(crate) fn set_counters(&mut self, (count, max_tombstone_count): (u64, u64)) {
-        (self.count, self.max_tombstone_count) = (count.max(self.floor), max_tombstone_count);
+    pub(crate) fn set_counters(&mut self, count: u64, max_tombstone_count: u64) {
+        self.count = count.max(self.floor);
+        self.max_tombstone_count = max_tombstone_count;
     }
 
     /// Merges the file layer of another server, or of this server's own file.
@@ -401,9 +402,8 @@ impl Catalog {
     /// in the present file.
     #[must_use]
     pub fn ended_by(&self, version: u64) -> Vec<CatalogKey> {
-        let ended = self
-            .records()
-            .filter(|(_, record)| record.bound == Some(self.file.version).filter(|now| *now < version));
+        let current = self.file.version;
+        let ended = self.records().filter(|(_, record)| current < version && record.bound == Some(current));
         ended.map(|(key, _)| key.clone()).collect()
     }
 

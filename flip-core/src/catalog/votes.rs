@@ -1,6 +1,8 @@
 //! The key `votes` of a server in an edit. The catalog keeps it in the list `voters` of the
 //! cluster's settings, which every release understands.
 
+use std::sync::Arc;
+
 use serde_json::{Map, Value};
 
 use super::change::CatalogTransaction;
@@ -23,23 +25,19 @@ pub(super) fn take_votes_setting(value: &mut Map<String, Value>) -> Result<Optio
     }
 }
 
-fn parse_settings(text: Option<&str>) -> Map<String, Value> {
-    match text.map(serde_json::from_str) {
-        Some(Ok(Value::Object(settings))) => settings,
-        _ => Map::new(),
-    }
-}
-
-fn listed_voters(settings: &Map<String, Value>) -> Option<Vec<String>> {
-    let voters = settings.get(VOTERS_KEY)?.as_array()?;
-    Some(voters.iter().filter_map(|id| Some(id.as_str()?.to_owned())).collect())
+fn parse_settings(text: Option<Arc<str>>) -> Map<String, Value> {
+    text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
 }
 
 impl Catalog {
-    /// Returns the list of voters that edits made; none if the config file has one.
-    pub(super) fn voters_by_edit(&self) -> Option<Vec<String>> {
-        let voters = listed_voters(&parse_settings(self.value(&CatalogKey::Cluster).as_deref()));
-        voters.filter(|_| !self.file().lists_voters())
+    fn cluster_settings(&self) -> Map<String, Value> {
+        parse_settings(self.value(&CatalogKey::Cluster))
+    }
+
+    /// Returns the list `voters` of the cluster's settings, from the file or from an edit.
+    fn listed_voters(&self) -> Option<Vec<String>> {
+        let voters = self.cluster_settings().remove(VOTERS_KEY)?;
+        Some(voters.as_array()?.iter().filter_map(|id| Some(id.as_str()?.to_owned())).collect())
     }
 }
 
@@ -47,7 +45,7 @@ impl FileLayer {
     /// Returns whether the file names the voters.
     #[must_use]
     pub fn lists_voters(&self) -> bool {
-        parse_settings(self.value(&CatalogKey::Cluster).as_deref()).contains_key(VOTERS_KEY)
+        parse_settings(self.value(&CatalogKey::Cluster)).contains_key(VOTERS_KEY)
     }
 }
 
@@ -61,7 +59,8 @@ pub(crate) struct VoterSnapshot {
 
 impl VoterSnapshot {
     pub(crate) fn of(catalog: &Catalog) -> Self {
-        Self { servers: catalog.server_ids(), voters: catalog.voters_by_edit() }
+        let voters = if catalog.file().lists_voters() { None } else { catalog.listed_voters() };
+        Self { servers: catalog.server_ids(), voters }
     }
 
     pub(crate) fn servers(&self) -> &[String] {
@@ -108,12 +107,12 @@ impl CatalogTransaction {
         stamp: LamportStamp,
     ) -> Result<(), String> {
         let ids = catalog.server_ids();
-        let listed = listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()));
+        let listed = catalog.listed_voters();
+        let has_room = listed.as_ref().map_or(ids.len(), Vec::len) < limits::MAX_ALL_VOTING_SERVERS;
+        let promised = has_room && votes.unwrap_or_else(|| !catalog.file().lists_voters());
         // In a large cluster, flip chooses the voters.
-        let count = listed.as_ref().map_or(ids.len(), Vec::len);
-        let promised =
-            votes.unwrap_or_else(|| !catalog.file().lists_voters()) && count < limits::MAX_ALL_VOTING_SERVERS;
-        if ids.is_empty() || listed.is_none() && count >= limits::MAX_ALL_VOTING_SERVERS {
+        let voters_are_automatic = listed.is_none() && !has_room;
+        if ids.is_empty() || voters_are_automatic {
             return votes.map_or(Ok(()), |votes| self.set_vote(catalog, id, votes, stamp));
         }
         if listed.is_none() {
@@ -134,17 +133,21 @@ impl CatalogTransaction {
         stamp: LamportStamp,
     ) -> Result<(), String> {
         self.remove_promised_vote(catalog, id, stamp);
-        let voters = listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()));
+        let voters = catalog.listed_voters();
         let is_listed = voters.is_some();
         let mut voters = voters.unwrap_or_else(|| {
             let ids = catalog.server_ids();
             let shorts = ShortId::of_all(ids.iter().map(String::as_str));
             quorum::voters(&shorts).into_iter().map(|at| ids[at].clone()).collect()
         });
-        let voted = voters.iter().any(|voter| voter == id);
-        if votes && !is_listed && (voted || voters.len() < limits::MAX_ALL_VOTING_SERVERS)
-            || is_listed && voted == votes
-        {
+        let is_voter = voters.iter().any(|voter| voter == id);
+        let nothing_to_do = if is_listed {
+            is_voter == votes
+        } else {
+            // Without a list, all servers of a small cluster vote.
+            votes && (is_voter || voters.len() < limits::MAX_ALL_VOTING_SERVERS)
+        };
+        if nothing_to_do {
             return Ok(());
         }
         voters.retain(|voter| voter != id);
@@ -163,7 +166,7 @@ impl CatalogTransaction {
     }
 
     fn set_voters(&mut self, catalog: &mut Catalog, voters: Vec<String>, stamp: LamportStamp) {
-        let mut settings = parse_settings(catalog.value(&CatalogKey::Cluster).as_deref());
+        let mut settings = catalog.cluster_settings();
         settings.insert(VOTERS_KEY.into(), voters.into());
         self.set(catalog, CatalogKey::Cluster, file::canonical_json(&Value::Object(settings)).into(), stamp);
     }
@@ -176,7 +179,7 @@ impl CatalogTransaction {
         before: &VoterSnapshot,
         stamp: LamportStamp,
     ) {
-        let settings = parse_settings(catalog.value(&CatalogKey::Cluster).as_deref());
+        let settings = catalog.cluster_settings();
         let ids = catalog.server_ids();
         if settings.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
             return;
@@ -208,8 +211,7 @@ mod tests {
     }
 
     fn voters(catalog: &Catalog) -> Option<String> {
-        listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()))
-            .map(|voters| voters.concat())
+        catalog.listed_voters().map(|voters| voters.concat())
     }
 
     const THREE: &str = r#"{"profile": "fast", "servers": {"a": {"ip": "10.0.0.1"}, "b": {"ip": "10.0.0.2"},
@@ -227,7 +229,7 @@ mod tests {
             [("d", r#", "votes": true"#, true), ("e", r#", "votes": false"#, false), ("f", "", true)]
         {
             edit(&mut all, &server(id, votes)).expect("it is new");
-            assert_eq!(voters(&all).as_deref(), Some("abc"), "{id} was never heard");
+            assert_eq!(voters(&all).as_deref(), Some("abc"), "{id} has never connected");
             assert_eq!(all.promises_vote(id), promised, "{id}");
             assert!(!all.value(&CatalogKey::Server(id.into())).expect("it is there").contains("votes"));
         }

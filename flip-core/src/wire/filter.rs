@@ -58,9 +58,7 @@ impl HeaderFilter {
         if !(WIRE_VERSION..=self.newest_version).contains(&wire) {
             return Err(Refusal::Version);
         }
-        let mac =
-            self.key_of(head).ok_or(Refusal::Cluster)?.mac.compute(&associated_data(head, self.local_addr));
-        if mac != head[HEADER_MAC_RANGE] {
+        if !self.is_sealed_for(head, self.local_addr) {
             return Err(Refusal::Cluster);
         }
         let sender = ShortId(u16::from_be_bytes([head[2], head[3]]));

@@ -480,8 +480,8 @@ impl CatalogExchange {
     /// Returns a request for all differences from a catalog, after that bucket and key.
     #[must_use]
     pub fn question(catalog: &Catalog, after: Option<(u16, Option<CatalogKey>)>) -> Self {
-        let (brief, sums) = (catalog.digest(), catalog.sums().to_vec());
-        Self { brief, sums, after, file: None, entries: Vec::new(), push: 0, asker: 0 }
+        let sums = catalog.sums().to_vec();
+        Self { brief: catalog.digest(), sums, after, file: None, entries: Vec::new(), push: 0, asker: 0 }
     }
 }
 
@@ -654,7 +654,7 @@ pub fn pad(body: &mut Vec<u8>) {
 #[must_use]
 pub fn hello(body: &[u8]) -> Option<Hello> {
     match first_message(body)? {
-        (32, content) => codec::decode(content).ok(),
+        (HELLO, content) => codec::decode(content).ok(),
         _ => None,
     }
 }
@@ -662,20 +662,20 @@ pub fn hello(body: &[u8]) -> Option<Hello> {
 /// Returns whether a body starts with a message that may be too long for a datagram.
 #[must_use]
 pub fn is_long(body: &[u8]) -> bool {
-    first_message(body).is_some_and(|(kind, _)| matches!(kind, 13 | 27))
+    first_message(body).is_some_and(|(kind, _)| matches!(kind, STATE | EXCHANGE))
 }
 
 /// Returns whether a body is a [`Message::Ways`].
 #[must_use]
 pub fn is_path_report(body: &[u8]) -> bool {
-    first_message(body).is_some_and(|(kind, _)| kind == 37)
+    first_message(body).is_some_and(|(kind, _)| kind == PATH_REPORT)
 }
 
 /// Returns the [`DuplicateNotice`] at the start of a body.
 #[must_use]
 pub fn duplicate(body: &[u8]) -> Option<DuplicateNotice> {
     match first_message(body)? {
-        (33, content) => codec::decode(content).ok(),
+        (DUPLICATE, content) => codec::decode(content).ok(),
         _ => None,
     }
 }
@@ -690,13 +690,19 @@ fn first_message(body: &[u8]) -> Option<(u8, &[u8])> {
 #[must_use]
 pub fn without_hello(body: &[u8]) -> &[u8] {
     match body {
-        [32, 0, len, rest @ ..] => rest.get(usize::from(*len)..).unwrap_or_default(),
+        [HELLO, 0, len, rest @ ..] => rest.get(usize::from(*len)..).unwrap_or_default(),
         _ => body,
     }
 }
 
 /// A kind that no release knows, so that every receiver skips it.
 const PADDING: u8 = 0;
+// The kinds that are looked for in a body before it is decoded.
+const STATE: u8 = 13;
+const EXCHANGE: u8 = 27;
+const HELLO: u8 = 32;
+const DUPLICATE: u8 = 33;
+const PATH_REPORT: u8 = 37;
 
 /// Splits a body into its messages. If one of them is malformed, none is returned.
 ///
@@ -707,7 +713,7 @@ pub fn decode_all(mut body: &[u8]) -> Result<Vec<Message>, DecodeError> {
     while let [kind, high, low, rest @ ..] = body {
         // A state or an exchange is the only message of its frame, and may be longer than the
         // length field can express.
-        let len = if matches!(*kind, 13 | 27) {
+        let len = if matches!(*kind, STATE | EXCHANGE) {
             rest.len()
         } else {
             usize::from(u16::from_be_bytes([*high, *low]))

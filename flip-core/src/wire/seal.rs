@@ -222,21 +222,19 @@ impl PacketSealer {
     pub fn seal(&mut self, to: SocketAddr, wire: u8, key: u8, body: &[u8], random: u64) -> Vec<u8> {
         self.counter += 1;
         let me = self.config.my().short;
-        let (counter, session) = (self.counter, self.session);
         let position = self.key_index(wire, key);
         let material = &self.keys[position];
         let mut out = Vec::with_capacity(body.len() + OVERHEAD);
         out.extend_from_slice(&[VERSION_BASE + material.wire, material.id]);
         out.extend_from_slice(&me.0.to_be_bytes());
         out.extend_from_slice(&[0; 4]);
-        out.extend_from_slice(&session.to_be_bytes());
-        out.extend_from_slice(&counter.to_be_bytes());
+        out.extend_from_slice(&self.session.to_be_bytes());
+        out.extend_from_slice(&self.counter.to_be_bytes());
         out.extend_from_slice(&random.to_be_bytes());
         let mac = material.mac.compute(&associated_data(&out, to));
         out[HEADER_MAC_RANGE].copy_from_slice(&mac);
         out.extend_from_slice(body);
-        let at = self.config.me;
-        let cipher = self.cipher(position, at);
+        let cipher = self.cipher(position, self.config.me);
         let (header, text) = out.split_at_mut(HEADER_LEN);
         let tag = cipher.seal(&associated_data(header, to), &nonce(header), text);
         out.extend_from_slice(&tag);

@@ -10,15 +10,13 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use serde_json::Value;
-
 use crate::catalog::Edit;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
 use crate::report::hint::{HintStep, OperatorHint, StepPrecondition};
-use crate::wire::message::{self, Hello, Message};
+use crate::wire::message::{Hello, Message};
 use crate::wire::seal::WIRE_VERSION;
 
 /// The servers that are not at their configured address.
@@ -45,21 +43,23 @@ impl PeerAddresses {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        (old, new): (&Config, &Config),
+        old: &Config,
+        new: &Config,
         is_heard: impl Fn(usize) -> bool,
     ) {
-        let was = |server: usize| {
-            self.observed.get(&server).map_or(old.servers[server].addr, |observed| observed.addr)
-        };
-        let heard = (0..old.servers.len()).filter(|server| *server != old.me && is_heard(*server));
-        let stays = heard.filter_map(|server| {
-            let (now, at) = (to.server(server)?, was(server));
-            let addr = new.servers[now].addr;
-            let before = self.observed.get(&server).filter(|_| old.servers[server].addr == addr);
-            let fresh = ObservedAddress { addr: at, moved: false, reported: false };
-            (at != addr && !at.ip().is_unspecified()).then(|| (now, before.copied().unwrap_or(fresh)))
-        });
-        self.observed = stays.collect();
+        let previous = std::mem::take(&mut self.observed);
+        for server in (0..old.servers.len()).filter(|server| *server != old.me && is_heard(*server)) {
+            let Some(index) = to.server(server) else { continue };
+            let addr = previous.get(&server).map_or(old.servers[server].addr, |observed| observed.addr);
+            let configured = new.servers[index].addr;
+            if addr != configured && !addr.ip().is_unspecified() {
+                let observed = match previous.get(&server) {
+                    Some(observed) if old.servers[server].addr == configured => *observed,
+                    _ => ObservedAddress { addr, moved: false, reported: false },
+                };
+                self.observed.insert(index, observed);
+            }
+        }
     }
 }
 
@@ -129,12 +129,7 @@ impl Ctx {
         for to in all {
             if to != self.local_addr() && self.server_at(to).is_none() {
                 let hello = Hello { challenge: [0; 8], proof: [0; 8], wire: self.channel.seals.newest() };
-                let mut body = Vec::new();
-                Message::Hello(hello).encode(&mut body);
-                message::pad(&mut body);
-                let (random, key) = (self.random_number(), self.channel.seals.ring().active());
-                let data = self.channel.seals.seal(to, WIRE_VERSION, key, &body, random);
-                self.send_datagram(to, data);
+                self.send_now(to, &Message::Hello(hello), WIRE_VERSION, self.channel.seals.ring().active());
             }
         }
     }
@@ -144,9 +139,7 @@ impl Ctx {
         let hint = |server: usize, at: SocketAddr| {
             let (id, addr) = (&self.config.servers[server].id, self.config.servers[server].addr);
             let has_moved = at.ip() != addr.ip();
-            let change = [("ip", Value::from(at.ip().to_string())), ("port", at.port().into())];
-            let change = change.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-            let edit = Edit::ChangeServer { id: id.clone(), change };
+            let edit = Edit::set_server_address(id, at);
             let hint =
                 OperatorHint::new(format!("server {id} listens at {at}, and the config has {addr} for it"));
             let correct = Command::from_edits(vec![edit], false);

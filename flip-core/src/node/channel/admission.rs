@@ -17,7 +17,7 @@ use crate::base::time::Time;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
-use crate::node::channel::sessions::SessionStatus;
+use crate::node::channel::sessions::{SessionStatus, pass_rate_limit};
 use crate::wire::message::{self, DuplicateNotice, Hello, Message};
 use crate::wire::seal::{OVERHEAD, PacketHeader};
 
@@ -93,13 +93,9 @@ impl RefusedDatagrams {
     /// Counts a refused datagram. Returns true if it is to be reported.
     fn count(&mut self, why: Refusal, now: Time) -> bool {
         let Some(at) = Refusal::ALL.iter().position(|each| *each == why) else { return false };
-        let (count, told) = &mut self.counts[at];
+        let (count, reported_at) = &mut self.counts[at];
         *count += 1;
-        let tell = told.is_none_or(|last| now.since(last) >= limits::MIN_REFUSAL_EVENT_INTERVAL);
-        if tell {
-            *told = Some(now);
-        }
-        tell
+        pass_rate_limit(reported_at, limits::MIN_REFUSAL_EVENT_INTERVAL, now)
     }
 
     /// Records that a datagram from a server's own address did not open. Allocates memory once per
@@ -164,7 +160,7 @@ impl Ctx {
         let Some((first, known)) = self.channel.sessions.other_live_session(&second, self.now) else {
             return;
         };
-        if self.channel.sessions.may_notify_duplicate(server, self.now) {
+        if self.channel.sessions.admit_duplicate_notice(server, self.now) {
             let known_ms = u32::try_from(known.as_millis()).unwrap_or(u32::MAX).max(1);
             let other = self.addr_of(server);
             self.reply_now(at, &Message::Duplicate(DuplicateNotice { session, known_ms, other }), header);
@@ -176,11 +172,16 @@ impl Ctx {
 
     /// Sends a message at once, with the key and wire version of the datagram that it answers.
     pub(crate) fn reply_now(&mut self, to: SocketAddr, message: &Message, header: &PacketHeader) {
+        self.send_now(to, message, header.wire, header.key);
+    }
+
+    /// Sends a message to an address in a datagram of its own, bypassing the outbox.
+    pub(super) fn send_now(&mut self, to: SocketAddr, message: &Message, wire: u8, key: u8) {
         let mut body = Vec::new();
         message.encode(&mut body);
         message::pad(&mut body);
         let random = self.random_number();
-        let data = self.channel.seals.seal(to, header.wire, header.key, &body, random);
+        let data = self.channel.seals.seal(to, wire, key, &body, random);
         self.send_datagram(to, data);
     }
 
@@ -205,35 +206,24 @@ impl Ctx {
 
     /// Reports that two daemons use the id of a server, unless that was done recently.
     pub(crate) fn report_duplicate(&mut self, server: usize, from: SocketAddr) {
-        if self
-            .channel
-            .refused
-            .duplicate_reported_at
-            .is_none_or(|last| self.now.since(last) >= limits::DUPLICATE_ID_WINDOW)
-        {
-            self.channel.refused.duplicate_reported_at = Some(self.now);
+        let reported_at = &mut self.channel.refused.duplicate_reported_at;
+        if pass_rate_limit(reported_at, limits::DUPLICATE_ID_WINDOW, self.now) {
             self.event(Event::DuplicateId { server, from });
         }
     }
-}
 
-impl Ctx {
     /// Answers the challenge of a live session, and sends again what the server has ignored until
     /// now. Returns true if there was nothing to send again.
     pub(crate) fn answer_challenge(&mut self, server: usize, challenge: [u8; 8]) -> bool {
         let hello = Message::Hello(self.hello(server, challenge));
         self.send(server, &hello);
-        match self.channel.sessions.take_resend_buffer(server, self.now) {
-            Some(content) => {
-                let body = self.channel.outbox.body_for(server);
-                if body.len() + content.len() + OVERHEAD <= limits::MAX_DATAGRAM_LEN {
-                    body.extend_from_slice(&content);
-                } else {
-                    let full = std::mem::replace(body, content);
-                    self.seal_and_send(server, full);
-                }
-            }
-            None => return true,
+        let Some(content) = self.channel.sessions.take_resend_buffer(server, self.now) else { return true };
+        let body = self.channel.outbox.body_for(server);
+        if body.len() + content.len() + OVERHEAD <= limits::MAX_DATAGRAM_LEN {
+            body.extend_from_slice(&content);
+        } else {
+            let full = std::mem::replace(body, content);
+            self.seal_and_send(server, full);
         }
         false
     }
@@ -269,7 +259,7 @@ impl Ctx {
     /// Asks the daemon at the known address of a server to prove its session, and proves this one.
     fn challenge_at(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
         let server = header.server;
-        if self.channel.sessions.may_answer(server, self.now) {
+        if self.channel.sessions.admit_challenge(server, self.now) {
             let proof = hello.map_or([0; 8], |hello| hello.challenge);
             // An earlier session of the sender may have proven itself, but not this one.
             let random = rand::RngExt::random(&mut self.rng);
@@ -297,7 +287,7 @@ impl Ctx {
         if !self.channel.sessions.verify_other_address(header, answer, self.now) {
             let random = rand::RngExt::random(&mut self.rng);
             if let Some(challenge) = self.channel.sessions.challenge_other_address(server, random, self.now) {
-                let proof = hello.filter(|_| vacant).map_or([0; 8], |hello| hello.challenge);
+                let proof = if vacant && let Some(hello) = hello { hello.challenge } else { [0; 8] };
                 let hello = Hello { challenge: bind(challenge), proof, wire: self.channel.seals.newest() };
                 self.reply_now(at, &Message::Hello(hello), header);
             }

@@ -133,8 +133,11 @@ impl LongMessages {
                 (LongTransport::Stream(_), Some(fallback_delay)) => request.sent_at + fallback_delay,
                 _ => request.sent_at + LONG_REQUEST_TIMEOUT,
             });
-        let transfers =
-            self.outgoing.iter().map(|one| one.due).chain(self.incoming.iter().map(|one| one.due));
+        let transfers = self
+            .outgoing
+            .iter()
+            .map(|transfer| transfer.due)
+            .chain(self.incoming.iter().map(|transfer| transfer.due));
         request.chain(transfers).min()
     }
 }
@@ -146,7 +149,7 @@ impl Ctx {
         let mut body = Vec::new();
         message.encode(&mut body);
         self.counters.sent.add(message.kind(), body.len());
-        let by_stream = self.may_stream(server);
+        let by_stream = self.admit_stream(server);
         if by_stream {
             let data = self.seal(server, &body);
             self.open_stream(server, data);
@@ -160,7 +163,7 @@ impl Ctx {
         if let Some(LongRequest { transport: LongTransport::Fragments(id), .. }) =
             self.channel.long_messages.requests.insert((server, message.kind()), request)
         {
-            self.channel.long_messages.outgoing.retain(|one| (one.to, one.id) != (server, id));
+            self.channel.long_messages.outgoing.retain(|transfer| (transfer.to, transfer.id) != (server, id));
         }
         self.run_fragment_timer();
     }
@@ -184,24 +187,20 @@ impl Ctx {
         if let Some(LongRequest { transport: LongTransport::Fragments(id), .. }) =
             self.channel.long_messages.requests.remove(&(server, kind))
         {
-            self.channel.long_messages.outgoing.retain(|one| (one.to, one.id) != (server, id));
+            self.channel.long_messages.outgoing.retain(|transfer| (transfer.to, transfer.id) != (server, id));
         }
     }
 
     /// Handles the end of a stream without a response: the requests to this server are sent in
     /// fragments. `closed` is true if the server had no response to give. Then they are given up.
     pub(crate) fn on_stream_unanswered(&mut self, server: usize, closed: bool) {
-        let request = self.channel.long_messages.requests.range_mut((server, 0)..=(server, u8::MAX));
-        let waiting: Vec<_> = request
-            .filter(|(_, request)| matches!(request.transport, LongTransport::Stream(_)))
-            .map(|(key, request)| {
-                request.fallback_delay = Some(Duration::ZERO);
-                *key
-            })
-            .collect();
-        if closed {
-            waiting.iter().for_each(|key| drop(self.channel.long_messages.requests.remove(key)));
-        }
+        self.channel.long_messages.requests.retain(|(to, _), request| {
+            if *to != server || !matches!(request.transport, LongTransport::Stream(_)) {
+                return true;
+            }
+            request.fallback_delay = Some(Duration::ZERO);
+            !closed
+        });
         self.run_fragment_timer();
     }
 
@@ -209,13 +208,13 @@ impl Ctx {
     /// request that it answers; zero if it is a request.
     pub(crate) fn send_fragmented(&mut self, to: usize, in_reply_to: u32, body: Vec<u8>) -> u32 {
         let id = self.rng.random_range(1..=u32::MAX);
-        let (piece, due) = (limits::MAX_FRAGMENT_LEN, self.now + limits::INITIAL_FRAGMENT_TIMEOUT);
+        let due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT;
         let outgoing = OutgoingFragments {
             to,
             id,
             in_reply_to,
             body,
-            fragment_len: piece,
+            fragment_len: limits::MAX_FRAGMENT_LEN,
             tries: 1,
             acknowledged: false,
             due,
@@ -231,13 +230,8 @@ impl Ctx {
     pub(crate) fn send_fragments(&mut self, outgoing: &OutgoingFragments, from: usize, to: usize) {
         let len = u32::try_from(outgoing.body.len()).unwrap_or(u32::MAX);
         let mut at = from;
-        for data in outgoing
-            .body
-            .get(from..)
-            .unwrap_or_default()
-            .chunks(outgoing.fragment_len)
-            .take(limits::FRAGMENTS_PER_BURST)
-        {
+        let rest = outgoing.body.get(from..).unwrap_or_default();
+        for data in rest.chunks(outgoing.fragment_len).take(limits::FRAGMENTS_PER_BURST) {
             if at >= to {
                 break;
             }
@@ -300,28 +294,28 @@ impl Ctx {
                 }
             }
         }
-        for mut one in std::mem::take(&mut self.channel.long_messages.outgoing) {
-            if one.due <= self.now {
-                if one.acknowledged || one.tries >= limits::MAX_FRAGMENT_ATTEMPTS {
+        for mut transfer in std::mem::take(&mut self.channel.long_messages.outgoing) {
+            if transfer.due <= self.now {
+                if transfer.acknowledged || transfer.tries >= limits::MAX_FRAGMENT_ATTEMPTS {
                     continue;
                 }
-                one.tries += 1;
-                one.due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT * one.tries;
-                if one.tries > limits::MAX_FRAGMENT_ATTEMPTS / 2 {
-                    one.fragment_len = limits::SMALL_FRAGMENT_LEN;
+                transfer.tries += 1;
+                transfer.due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT * transfer.tries;
+                if transfer.tries > limits::MAX_FRAGMENT_ATTEMPTS / 2 {
+                    transfer.fragment_len = limits::SMALL_FRAGMENT_LEN;
                 }
-                self.send_fragments(&one, 0, 1);
+                self.send_fragments(&transfer, 0, 1);
             }
-            self.channel.long_messages.outgoing.push(one);
+            self.channel.long_messages.outgoing.push(transfer);
         }
-        for mut one in std::mem::take(&mut self.channel.long_messages.incoming) {
-            if one.due <= self.now {
-                if one.tries >= limits::MAX_FRAGMENT_ATTEMPTS {
+        for mut transfer in std::mem::take(&mut self.channel.long_messages.incoming) {
+            if transfer.due <= self.now {
+                if transfer.tries >= limits::MAX_FRAGMENT_ATTEMPTS {
                     continue;
                 }
-                self.request_fragments(&mut one);
+                self.request_fragments(&mut transfer);
             }
-            self.channel.long_messages.incoming.push(one);
+            self.channel.long_messages.incoming.push(transfer);
         }
         match self.channel.long_messages.next_deadline() {
             Some(next) => self.timers.set(NodeTimer::Fragments, next),
@@ -403,14 +397,14 @@ impl LongMessages {
     /// Takes out the message to which a fragment belongs, or starts a new one. If there are too
     /// many from one server, the oldest one is dropped.
     fn take_incoming(&mut self, from: usize, fragment: &Fragment, now: Time) -> ReassemblyBuffer {
-        let is = |one: &ReassemblyBuffer| (one.from, one.id) == (from, fragment.id);
+        let is = |transfer: &ReassemblyBuffer| (transfer.from, transfer.id) == (from, fragment.id);
         if let Some(known) = self.incoming.iter().position(is) {
             return self.incoming.swap_remove(known);
         }
-        let mut same = (0..self.incoming.len()).filter(|n| self.incoming[*n].from == from);
-        if let Some(oldest) =
-            same.clone().nth(limits::MAX_REASSEMBLIES_PER_PEER - 1).and_then(|_| same.next())
-        {
+        let is_from_sender = |buffer: &ReassemblyBuffer| buffer.from == from;
+        let is_full = self.incoming.iter().filter(|buffer| is_from_sender(buffer)).count()
+            >= limits::MAX_REASSEMBLIES_PER_PEER;
+        if is_full && let Some(oldest) = self.incoming.iter().position(is_from_sender) {
             self.incoming.remove(oldest);
         }
         ReassemblyBuffer {

@@ -67,7 +67,8 @@ impl Channel {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        (old, config): (&Config, &Arc<Config>),
+        old: &Config,
+        config: &Arc<Config>,
         is_heard: impl Fn(usize) -> bool,
     ) {
         // The outbox was emptied before.
@@ -78,20 +79,20 @@ impl Channel {
             outbox: _,
             refused,
             nat,
-            long_messages: long,
-            transports: paths,
-            addresses: places,
-            paths: ways,
+            long_messages,
+            transports,
+            addresses,
+            paths,
             sent: _,
         } = self;
-        places.reindex(to, (old, config), is_heard);
-        *ways = PathTable::new(config, std::mem::take(ways));
+        addresses.reindex(to, old, config, is_heard);
+        *paths = PathTable::new(config, std::mem::take(paths));
         seals.reindex(to, Arc::clone(config));
         sessions.reindex(to);
         keys.reindex(to);
         refused.reindex(to);
         nat.reindex(to);
-        long.clear();
-        paths.reindex(to);
+        long_messages.clear();
+        transports.reindex(to);
     }
 }

@@ -192,7 +192,9 @@ impl Ctx {
         }
         self.timers.set(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
         self.channel.paths.close_streams(self.now);
-        self.channel.paths.servers().into_iter().for_each(|addr| self.send_path_report(addr));
+        for addr in self.channel.paths.servers() {
+            self.send_path_report(addr);
+        }
     }
 
     /// Sends a path report, on all paths, to the server with this primary address.
@@ -205,7 +207,9 @@ impl Ctx {
         message::pad(&mut body);
         let data = self.seal(server, &body);
         let paths: Vec<_> = self.channel.paths.targets(addr).collect();
-        paths.into_iter().for_each(|path| self.send_on_path(path, data.clone()));
+        for path in paths {
+            self.send_on_path(path, data.clone());
+        }
     }
 
     /// Opens a stream to a server, if its address is known.

@@ -47,7 +47,8 @@ struct PeerSessions {
     last_challenged: Option<Time>,
     /// The same two for senders at other addresses than the config's. Their proof makes no session
     /// live.
-    other_address_challenge: (SessionChallenge, Option<Time>),
+    other_address_challenge: SessionChallenge,
+    other_address_challenged: Option<Time>,
     /// True if the next sender at another address is challenged at the address in the config
     /// instead.
     challenge_configured_address: bool,
@@ -90,7 +91,7 @@ impl SessionChallenge {
 }
 
 /// Returns true if `last` was at least `pause` ago, and then sets it to `now`.
-fn pass_rate_limit(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
+pub(super) fn pass_rate_limit(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
     let passes = last.is_none_or(|last| now.since(last) >= pause);
     if passes {
         *last = Some(now);
@@ -120,7 +121,7 @@ impl TokenBucket {
     /// Takes a token, if there is one. This is the "virtual scheduling" form of the leaky bucket
     /// (ITU-T I.371 annex A).
     pub(crate) fn take(&mut self, rate: u32, burst: u32, now: Time) -> bool {
-        let each = std::time::Duration::from_secs(1) / rate;
+        let each = Duration::from_secs(1) / rate;
         let full = self.full_at.max(now);
         if full.since(now) > each * (burst - 1) {
             return false;
@@ -197,11 +198,8 @@ impl Sessions {
 
     /// Takes a token for a message from a system of another server.
     pub(crate) fn charge_user_message(&mut self, server: usize, now: Time) -> Result<(), Refusal> {
-        let taken = self.peer_mut(server).user_message_bucket.take(
-            limits::USER_MESSAGE_RATE,
-            limits::USER_MESSAGE_BURST,
-            now,
-        );
+        let bucket = &mut self.peer_mut(server).user_message_bucket;
+        let taken = bucket.take(limits::USER_MESSAGE_RATE, limits::USER_MESSAGE_BURST, now);
         if taken { Ok(()) } else { Err(Refusal::Budget) }
     }
 
@@ -300,8 +298,9 @@ impl Sessions {
         random: u64,
         now: Time,
     ) -> Option<[u8; 8]> {
-        let (challenge, answered) = &mut self.peer_mut(server).other_address_challenge;
-        pass_rate_limit(answered, limits::MIN_CHALLENGE_INTERVAL, now).then(|| challenge.get(random, now))
+        let peer = self.peer_mut(server);
+        pass_rate_limit(&mut peer.other_address_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
+            .then(|| peer.other_address_challenge.get(random, now))
     }
 
     /// Returns whether a hello proves that a daemon with a server's id runs at another address than
@@ -313,7 +312,7 @@ impl Sessions {
         now: Time,
     ) -> bool {
         let peer = self.peer_mut(header.server);
-        let proves = hello.is_some_and(|hello| peer.other_address_challenge.0.verify(&hello, now));
+        let proves = hello.is_some_and(|hello| peer.other_address_challenge.verify(&hello, now));
         if proves {
             // If there are several, all count as known since the first one came.
             let known = peer.duplicate.map(|(_, since)| since);
@@ -331,27 +330,21 @@ impl Sessions {
         !*turn
     }
 
-    /// Returns whether a session that has not proven itself may be answered now.
-    pub(crate) fn may_answer(&mut self, server: usize, now: Time) -> bool {
+    /// Applies the rate limit for challenges to unproven sessions. Returns true if one may be sent
+    /// now.
+    pub(crate) fn admit_challenge(&mut self, server: usize, now: Time) -> bool {
         pass_rate_limit(&mut self.peer_mut(server).last_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
     }
 
-    /// Returns whether two daemons with this id may be informed about each other now.
-    pub(crate) fn may_notify_duplicate(&mut self, server: usize, now: Time) -> bool {
-        pass_rate_limit(
-            &mut self.peer_mut(server).duplicate_notified_at,
-            limits::MIN_CHALLENGE_INTERVAL * 10,
-            now,
-        )
+    /// Applies the rate limit for duplicate notices. Returns true if one may be sent now.
+    pub(crate) fn admit_duplicate_notice(&mut self, server: usize, now: Time) -> bool {
+        let last = &mut self.peer_mut(server).duplicate_notified_at;
+        pass_rate_limit(last, limits::MIN_CHALLENGE_INTERVAL * 10, now)
     }
 
     /// Returns the live session of a server and for how long it is known, if it was heard recently
     /// and is not the one in the header.
-    pub(crate) fn other_live_session(
-        &self,
-        header: &PacketHeader,
-        now: Time,
-    ) -> Option<(u64, std::time::Duration)> {
+    pub(crate) fn other_live_session(&self, header: &PacketHeader, now: Time) -> Option<(u64, Duration)> {
         let live = self.get(header.server)?.live.as_ref()?;
         let recent = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
         (recent && live.id != header.session).then(|| (live.id, now.since(live.since)))

@@ -84,9 +84,9 @@ impl PeerTransports {
 }
 
 impl Ctx {
-    /// Returns whether to try a stream for a long message. While streams fail, they are retried
-    /// with a backoff.
-    pub(crate) fn may_stream(&mut self, server: usize) -> bool {
+    /// Returns whether to try a stream for a long message, and records the attempt. While streams
+    /// fail, they are retried with a backoff.
+    pub(crate) fn admit_stream(&mut self, server: usize) -> bool {
         let Some(state) = self.channel.transports.0.get_mut(&server) else { return true };
         let fails = state.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
         let may = !fails || state.is_due(self.now);

@@ -120,7 +120,7 @@ impl ReplicaManager {
         }
         // A server that is up only by gossip may have moved meanwhile.
         let is_heard = |server| members.view.is_up(server) && members.last_heard(server).is_some();
-        cx.channel.reindex(to, (old, &config), is_heard);
+        cx.channel.reindex(to, old, &config, is_heard);
         cx.timers.set_earlier(NodeTimer::PathReport, cx.now + PATH_REPORT_INTERVAL);
         members.reindex(cx, to);
         if cx.voters_hash != old_voters_hash {

@@ -1,7 +1,7 @@
 //! Edits of the catalog. They are applied together, refused one by one, and acknowledged once a
 //! majority of the voters has stored them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::base::id::ShortId;
@@ -14,7 +14,6 @@ use crate::config::{Config, ConfigSource};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
-use crate::node::replica::join::NO_REQUESTER;
 use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
     RequestedChange, WriteBatch, lookups, voters,
@@ -47,16 +46,24 @@ impl ReplicaManager {
         command: &Command,
         force: bool,
     ) {
+        match self.queue_edit(base, requester, command, force) {
+            Ok(()) => self.write_next(base),
+            Err(why) => self.answer_edit(base, requester, Err(why)),
+        }
+    }
+
+    fn queue_edit(
+        &mut self,
+        base: &LowerLayers,
+        requester: u64,
+        command: &Command,
+        force: bool,
+    ) -> Result<(), String> {
         let Some(replica) = &mut self.replica else {
-            let why = "this server has no catalog to change; change its config file and restart it";
-            return self.answer_edit(base, requester, Err(why.into()));
+            return Err("this server has no catalog to change; change its config file and restart it".into());
         };
         if base.members.leaving.is_some() {
-            return self.answer_edit(
-                base,
-                requester,
-                Err("this server is shutting down; ask another one".into()),
-            );
+            return Err("this server is shutting down; ask another one".into());
         }
         // A server without others is a majority by itself.
         if self.adoption.wanted.servers.len() == 1 {
@@ -67,46 +74,31 @@ impl ReplicaManager {
         if !replica.catalog.is_complete() && !force {
             let why = "this server still waits for the cluster's config from the others; try again when one \
                        of them is up, or ask another server. If they are gone for good, use --force";
-            return self.answer_edit(base, requester, Err(why.into()));
+            return Err(why.into());
         }
         if replica.queued.requests.len() + replica.pushes.len() >= limits::MAX_PENDING_EDITS {
-            return self.answer_edit(
-                base,
-                requester,
-                Err("too many changes are waiting to be saved; try again later".into()),
-            );
+            return Err("too many changes are waiting to be saved; try again later".into());
         }
-        let request = match command {
+        let (change, local, timeout) = match command {
             Command::Edit { edits, .. } if edits.len() > limits::MAX_EDITS_PER_COMMAND => {
-                let why = format!(
-                    "found {} edits, expected at most {} at once",
-                    edits.len(),
-                    limits::MAX_EDITS_PER_COMMAND
-                );
-                return self.answer_edit(base, requester, Err(why));
+                let max = limits::MAX_EDITS_PER_COMMAND;
+                return Err(format!("found {} edits, expected at most {max} at once", edits.len()));
             }
-            Command::Edit { edits, local, timeout, .. } => EditRequest {
-                requester,
-                change: RequestedChange::Edits(edits.clone()),
-                local: *local,
-                force,
-                deadline: base.cx.now + *timeout,
-                voters_agreed: false,
-            },
+            Command::Edit { edits, local, timeout, .. } => {
+                (RequestedChange::Edits(edits.clone()), *local, *timeout)
+            }
             Command::File { text, scripts } => {
-                let change = RequestedChange::File(text.clone(), scripts.clone());
-                let deadline = base.cx.now + limits::PROPOSAL_TTL;
-                EditRequest { requester, change, local: true, force, deadline, voters_agreed: false }
+                (RequestedChange::File(text.clone(), scripts.clone()), true, limits::PROPOSAL_TTL)
             }
-            _ => return,
+            _ => return Ok(()),
         };
-        if let Some(why) =
-            lookups::host_names_unsupported(base, &self.adoption.wanted, &request.change).filter(|_| !force)
-        {
-            return self.answer_edit(base, requester, Err(why));
+        if !force && let Some(why) = lookups::host_names_unsupported(base, &self.adoption.wanted, &change) {
+            return Err(why);
         }
+        let deadline = base.cx.now + timeout;
+        let request = EditRequest { requester, change, local, force, deadline, voters_agreed: false };
         replica.queued.requests.push_back(request);
-        self.write_next(base);
+        Ok(())
     }
 
     /// Writes into the catalog where items stay.
@@ -120,16 +112,7 @@ impl ReplicaManager {
         let Some(replica) = self.replica.as_mut().filter(|replica| replica.catalog.is_complete()) else {
             return;
         };
-        let deadline = base.cx.now + limits::PROPOSAL_TTL;
-        let request = EditRequest {
-            requester: NO_REQUESTER,
-            change,
-            local: true,
-            force: false,
-            deadline,
-            voters_agreed: false,
-        };
-        replica.queued.requests.push_back(request);
+        replica.queued.requests.push_back(EditRequest::internal(change, base.cx.now));
         self.write_next(base);
     }
 
@@ -159,36 +142,27 @@ impl ReplicaManager {
         waiters: Vec<EditWaiter>,
         former: Option<BTreeSet<ShortId>>,
     ) {
-        let mut waiting = Vec::new();
-        for (requester, local, deadline, description) in waiters {
-            if local {
-                // Without entries, only the file changed, and the description says where it
-                // applies.
-                let suffix =
-                    if own.is_empty() { "" } else { " (saved on this server; the others get it from here)" };
-                let result = Ok(format!("{description}{suffix}"));
-                self.answer_edit(base, requester, result);
-            } else {
-                waiting.push((requester, deadline, description));
-            }
+        let (local, waiters): (Vec<_>, Vec<_>) = waiters.into_iter().partition(|waiter| waiter.local);
+        // Without entries, only the file changed, and the description says where it applies.
+        let suffix = if own.is_empty() { "" } else { " (saved on this server; the others get it from here)" };
+        for waiter in local {
+            self.answer_edit(base, waiter.requester, Ok(waiter.description + suffix));
         }
         if own.is_empty() {
-            for (requester, _, description) in waiting {
-                self.answer_edit(base, requester, Ok(format!("{description} (nothing changed)")));
+            for waiter in waiters {
+                self.answer_edit(base, waiter.requester, Ok(waiter.description + " (nothing changed)"));
             }
             return;
         }
         let Some(replica) = &mut self.replica else { return };
         let id = replica.next_id;
         replica.next_id += 1;
-        let kept = BTreeSet::from([base.cx.config.my().short]);
-        let idle = BTreeSet::new();
         let push = EntryPush {
             entries: own,
-            acked_by: kept,
-            not_applied_by: idle,
+            acked_by: BTreeSet::from([base.cx.config.my().short]),
+            not_applied_by: BTreeSet::new(),
             former_voters: former,
-            waiters: waiting,
+            waiters,
             attempts: 0,
             retransmit_at: base.cx.now,
         };
@@ -203,7 +177,7 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
         let (mut due, mut late) = (Vec::new(), Vec::new());
         for (id, push) in &mut replica.pushes {
-            if push.waiters.iter().any(|(_, deadline, _)| *deadline <= base.cx.now) {
+            if push.waiters.iter().any(|waiter| waiter.deadline <= base.cx.now) {
                 late.push(*id);
             }
             if push.attempts < MAX_PUSH_ATTEMPTS && push.retransmit_at <= base.cx.now {
@@ -226,12 +200,8 @@ impl ReplicaManager {
     /// Sends a push to the servers that are up and have not stored it.
     pub(crate) fn send_push(&mut self, base: &mut LowerLayers, id: u64) {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
-        let missing: Vec<_> = base
-            .members
-            .up_others(&base.cx)
-            .into_iter()
-            .filter(|server| !push.acked_by.contains(&base.cx.config.servers[*server].short))
-            .collect();
+        let mut missing = base.members.up_others(&base.cx);
+        missing.retain(|server| !push.acked_by.contains(&base.cx.config.servers[*server].short));
         let entries = push.entries.clone();
         let size: usize = entries.iter().map(catalog::disk::size_of_entry).sum();
         if size > limits::MAX_CATALOG_DATAGRAM_LEN {
@@ -263,9 +233,8 @@ impl ReplicaManager {
     pub(crate) fn check_push(&mut self, base: &mut LowerLayers, id: u64) {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
         // An older server may be unable to apply it, and only its acknowledgement shows that.
-        let up = base.members.up_others(&base.cx);
-        let older: Vec<_> =
-            up.into_iter().filter(|server| base.members.runs_older_release(*server)).collect();
+        let mut older = base.members.up_others(&base.cx);
+        older.retain(|server| base.members.runs_older_release(*server));
         let has_answered = |server: &usize| push.acked_by.contains(&base.cx.config.servers[*server].short);
         if push.attempts <= 1 && !older.iter().all(has_answered) {
             return;
@@ -286,9 +255,7 @@ impl ReplicaManager {
         if is_done {
             replica.pushes.remove(&id);
         }
-        let not_applied: Vec<_> =
-            not_applied.into_iter().map(|server| base.cx.config.servers[server].id.as_str()).collect();
-        let mut caveats = match &not_applied[..] {
+        let mut caveats = match &base.cx.ids(&not_applied)[..] {
             [] => String::new(),
             not_applied => format!(
                 ", but {} cannot apply it and still runs the previous config: see `flip status` there",
@@ -299,12 +266,9 @@ impl ReplicaManager {
             let older = base.cx.ids(&older).join(", ");
             caveats.push_str(&format!("; an older release, which may still move items, runs on {older}"));
         }
-        for (requester, _, description) in waiters {
-            self.answer_edit(
-                base,
-                requester,
-                Ok(format!("{description} (saved on a majority: {acks} of {voters} voters){caveats}")),
-            );
+        for EditWaiter { requester, description, .. } in waiters {
+            let answer = format!("{description} (saved on a majority: {acks} of {voters} voters){caveats}");
+            self.answer_edit(base, requester, Ok(answer));
         }
     }
 
@@ -316,11 +280,11 @@ impl ReplicaManager {
         let Some(push) = self.replica.as_mut().and_then(|replica| replica.pushes.get_mut(&id)) else {
             return;
         };
-        let late: Vec<_> = push.waiters.extract_if(.., |(_, deadline, _)| *deadline <= base.cx.now).collect();
-        for (requester, _, description) in late {
+        let late: Vec<_> = push.waiters.extract_if(.., |waiter| waiter.deadline <= base.cx.now).collect();
+        for EditWaiter { requester, description, .. } in late {
             let how_far = format!(
-                "{description}, but saved on {acks} of {voters} voters only ({needed} are needed); the others get it \
-                 when they are back"
+                "{description}, but saved on {acks} of {voters} voters only ({needed} are needed); the \
+                 others get it when they are back"
             );
             self.answer_late(base, requester, how_far);
         }
@@ -330,7 +294,10 @@ impl ReplicaManager {
     /// leaves because it has stored its removal, and may exit before it acknowledges.
     pub(crate) fn on_leave(&mut self, base: &mut LowerLayers, server: usize) {
         let server = &base.cx.config.servers[server];
-        let Some(replica) = self.replica.as_mut().filter(|_| server.retired) else { return };
+        let Some(replica) = &mut self.replica else { return };
+        if !server.retired {
+            return;
+        }
         let mut pushes = Vec::new();
         for (id, push) in &mut replica.pushes {
             if push.former_voters.as_ref().is_some_and(|former| former.contains(&server.short)) {
@@ -338,7 +305,9 @@ impl ReplicaManager {
                 pushes.push(*id);
             }
         }
-        pushes.into_iter().for_each(|id| self.check_push(base, id));
+        for id in pushes {
+            self.check_push(base, id);
+        }
     }
 
     /// Handles the acknowledgement of a push.
@@ -349,7 +318,7 @@ impl ReplicaManager {
         if ack.beaten {
             let waiters = std::mem::take(&mut push.waiters);
             replica.pushes.remove(&ack.push);
-            for (requester, _, description) in waiters {
+            for EditWaiter { requester, description, .. } in waiters {
                 let why = "but another server changed the same entry at the same time, and its change \
                            won; check it and try again";
                 self.answer_edit(base, requester, Err(format!("{description}, {why}")));
@@ -391,7 +360,8 @@ impl Replica {
             self.record_synced_from(queued.synced_from, running);
             return answers;
         }
-        let (before, counters) = (self.catalog.file().clone(), self.catalog.counters());
+        let file_before = self.catalog.file().clone();
+        let (count, max_tombstone_count) = self.catalog.counters();
         let mut changes = CatalogTransaction::default();
         let mut batch = WriteBatch {
             id: self.next_id,
@@ -426,7 +396,8 @@ impl Replica {
         let (accepted, composed) =
             self.apply_requests(queued.requests, &mut changes, &mut staged, running, &mut answers);
         if let Some(composed) = composed {
-            batch.former_voters = voters::former_voters(running, composed.config()).filter(|_| !forced);
+            batch.former_voters =
+                if forced { None } else { voters::former_voters(running, composed.config()) };
             batch.composed = Some(composed);
         }
         if staged.file.is_some() {
@@ -436,16 +407,16 @@ impl Replica {
         batch.entries = changes.entries(&self.catalog);
         batch.own_entries = changes.entries_since(&self.catalog, own_start);
         changes.rollback_to(&mut self.catalog, 0);
-        self.catalog.set_file_tentatively(before);
-        self.catalog.set_counters(counters);
+        self.catalog.set_file_tentatively(file_before);
+        self.catalog.set_counters(count, max_tombstone_count);
         batch.waiters = accepted;
-        if batch.entries.is_empty()
+        let is_empty = batch.entries.is_empty()
             && batch.file.is_none()
             && batch.local.is_none()
             && batch.waiters.is_empty()
             && batch.composed.is_none()
-            && !batch.saves_completeness
-        {
+            && !batch.saves_completeness;
+        if is_empty {
             // Everything was here already.
             self.queued.acks = batch.acks;
             self.record_synced_from(batch.synced_from, running);
@@ -460,14 +431,13 @@ impl Replica {
     /// the voters, tries each request alone. Returns the accepted ones, and the config.
     fn apply_requests(
         &mut self,
-        requests: impl IntoIterator<Item = EditRequest>,
+        requests: VecDeque<EditRequest>,
         changes: &mut CatalogTransaction,
         staged: &mut StagedFile,
         running: &Config,
         answers: &mut EditResults,
     ) -> (Vec<EditWaiter>, Option<ComposedConfig>) {
-        let requests: Vec<_> = requests.into_iter().collect();
-        let (base, mut composed): (usize, Option<ComposedConfig>) = (changes.len(), None);
+        let first = changes.len();
         let one_by_one = requests.len() <= 1
             || requests.iter().any(|request| matches!(request.change, RequestedChange::File(..)));
         let mut accepted = Vec::new();
@@ -476,9 +446,7 @@ impl Replica {
             for request in &requests {
                 let start = changes.len();
                 match self.apply_request(request, changes, staged) {
-                    Ok(description) => {
-                        accepted.push((request.requester, request.local, request.deadline, description))
-                    }
+                    Ok(description) => accepted.push(request.waiter(description)),
                     Err(why) => {
                         changes.rollback_to(&mut self.catalog, start);
                         refused.push((request.requester, Err(why)));
@@ -486,20 +454,22 @@ impl Replica {
                 }
             }
             // Changes of the voters are tried one by one.
-            if let Ok(tentative) = self.compose_tentative(changes, base, staged, running)
+            if let Ok(tentative) = self.compose_tentative(changes, first, staged, running)
                 && voters::changed_voters(running, tentative.config()).is_empty()
                 && self.restart_warning(running, tentative.config()).is_empty()
-                && self.warnings(changes, base, &tentative).is_empty()
+                && self.warnings(changes, first, &tentative).is_empty()
             {
                 answers.append(&mut refused);
                 return (accepted, Some(tentative));
             }
-            changes.rollback_to(&mut self.catalog, base);
+            changes.rollback_to(&mut self.catalog, first);
             accepted.clear();
         }
+        let mut composed: Option<ComposedConfig> = None;
         for request in requests {
-            let (start, staged_before, file_before) =
-                (changes.len(), staged.clone(), self.catalog.file().clone());
+            let start = changes.len();
+            let staged_before = staged.clone();
+            let file_before = self.catalog.file().clone();
             let result = self.apply_request(&request, changes, staged).and_then(|description| {
                 let present = composed.as_ref().map_or(running, |composed| composed.config());
                 let tentative = self.compose_tentative(changes, start, staged, present)?;
@@ -528,7 +498,7 @@ impl Replica {
                     let description =
                         description + &voters::describe_new_voters(running, tentative.config()) + &warnings;
                     composed = Some(tentative);
-                    accepted.push((request.requester, request.local, request.deadline, description));
+                    accepted.push(request.waiter(description));
                 }
                 Err(why) => answers.push((request.requester, Err(why))),
             }

@@ -122,12 +122,14 @@ impl ReplicaManager {
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return };
         let own = replica.catalog.digest();
-        let ranks = (replica.catalog.file().rank(), (theirs.version, theirs.file != 0));
-        let mut events = Vec::new();
-        if ranks.0 == ranks.1 && own.file != theirs.file {
+        let their_rank = (theirs.version, theirs.file != 0);
+        let same_version = their_rank == replica.catalog.file().rank();
+        let newer = their_rank > replica.catalog.file().rank();
+        let mut conflict = None;
+        if same_version && own.file != theirs.file {
             if replica.catalog.record_file_conflict(short, theirs.file) {
                 replica.conflict_count += 1;
-                events.push(Event::CatalogConflict { server, version: theirs.version });
+                conflict = Some(Event::CatalogConflict { server, version: theirs.version });
             }
         } else {
             replica.catalog.clear_file_conflict(short);
@@ -144,7 +146,7 @@ impl ReplicaManager {
         }
         // If nobody has ever changed anything, nothing can be missing.
         let untouched = replica.catalog.is_empty() && own.floor.max(theirs.floor) == 0;
-        if own.records == theirs.records && (untouched || !theirs.complete) {
+        if is_same && (untouched || !theirs.complete) {
             replica.matching_incomplete.insert(short);
             if replica.matching_incomplete.len() + 1 >= quorum::majority(self.adoption.wanted.servers.len()) {
                 replica.set_complete(true);
@@ -161,14 +163,14 @@ impl ReplicaManager {
                 replica.set_complete(false);
             }
         }
-        let (newer, mut has_stored_catalog) = (ranks.1 > ranks.0, false);
+        let mut has_stored_catalog = false;
         let was_fruitless = replica.pulls.fruitless.get(&short) == Some(&(own.records, theirs.records));
         let wants_full_sync = replica.pulls.needs_full_sync && theirs.complete;
         let should_pull = newer
             || wants_full_sync
             || !is_same && !was_fruitless
             || replica.catalog.should_fetch_file_of(short);
-        if own.records == theirs.records && ranks.0 == ranks.1 {
+        if is_same && same_version {
             replica.out_of_sync.remove(&short);
             replica.pulls.scheduled.remove(&short);
             replica.pulls.unmergeable.remove(&short);
@@ -177,7 +179,7 @@ impl ReplicaManager {
                 has_stored_catalog = theirs.complete;
             }
             self.purge_tombstones(base);
-        } else if own.records != theirs.records || newer {
+        } else if !is_same || newer {
             replica.out_of_sync.insert(short);
         }
         let Some(replica) = &mut self.replica else { return };
@@ -189,7 +191,6 @@ impl ReplicaManager {
         let others = if must_catch_up { base.members.up_others(&base.cx) } else { Vec::new() };
         if must_catch_up || should_pull {
             let others = others.into_iter().map(|other| base.cx.config.servers[other].short);
-            let Some(replica) = &mut self.replica else { return };
             let unsynced = others.filter(|other| !replica.synced_from.contains_key(other));
             for server in unsynced.chain(should_pull.then_some(short)) {
                 // The difference may already be on its way.
@@ -198,7 +199,7 @@ impl ReplicaManager {
             self.drive_pull(base);
             self.schedule_catalog_timer(base);
         }
-        for event in events {
+        if let Some(event) = conflict {
             base.cx.event(event);
         }
         if has_stored_catalog {
@@ -242,7 +243,9 @@ impl ReplicaManager {
             }
             let server =
                 base.cx.config.server_index(request.server).filter(|server| base.members.view.is_up(*server));
-            if let Some(server) = server.filter(|_| request.tries < MAX_PULL_ATTEMPTS) {
+            if let Some(server) = server
+                && request.tries < MAX_PULL_ATTEMPTS
+            {
                 return self.send_pull(base, server);
             }
             // The next digest of that server shows whether a difference is left.

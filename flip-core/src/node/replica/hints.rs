@@ -40,6 +40,18 @@ fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ShortId) -> St
     if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
 }
 
+fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
+    let problem =
+        format!("no server may hold {item}, by its `servers` or because none takes part in system {system}");
+    let change = Map::from_iter([("servers".to_owned(), Value::Null)]);
+    let allow_all = Edit::ChangeItem { system: system.into(), item: item.into(), change };
+    let remove = Edit::RemoveItem { system: system.into(), item: item.into() };
+    let command = |edit| Command::from_edits(vec![edit], false);
+    OperatorHint::new(problem)
+        .run(StepPrecondition::Wish("to allow it on all servers of the system".into()), command(allow_all))
+        .run(StepPrecondition::Wish("to remove it".into()), command(remove))
+}
+
 impl ReplicaManager {
     /// Returns the problems of the catalog that need an operator.
     pub(crate) fn catalog_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
@@ -68,27 +80,11 @@ impl ReplicaManager {
             ))
             .act("if a script is missing, put it there and run `flip reload`")
         }));
-        hints.extend(
-            base.cx
-                .item_refs()
-                .filter(|at| base.cx.has_no_eligible_server(*at))
-                .take(MAX_HINTS_PER_KIND)
-                .map(|at| {
-                    let system = &base.cx.config.systems[at.system];
-                    let (system, item) = (system.name.clone(), system.items[at.item].name.clone());
-                    let command = |edit| Command::from_edits(vec![edit], false);
-                    let change = Map::from_iter([("servers".to_owned(), Value::Null)]);
-                    let (all, none) = (
-                        Edit::ChangeItem { system: system.clone(), item: item.clone(), change },
-                        Edit::RemoveItem { system: system.clone(), item: item.clone() },
-                    );
-                    OperatorHint::new(format!(
-                "no server may hold {item}, by its `servers` or because none takes part in system {system}"
-            ))
-            .run(StepPrecondition::Wish("to allow it on all servers of the system".into()), command(all))
-            .run(StepPrecondition::Wish("to remove it".into()), command(none))
-                }),
-        );
+        let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
+        for at in unplaceable.take(MAX_HINTS_PER_KIND) {
+            let system = &base.cx.config.systems[at.system];
+            hints.push(no_eligible_server_hint(&system.name, &system.items[at.item].name));
+        }
         let dangling =
             || replica.composed.iter().flat_map(|it| it.warnings()).filter(|warning| warning.is_dangling);
         hints.extend(

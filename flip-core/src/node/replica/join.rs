@@ -218,9 +218,7 @@ impl ReplicaManager {
             let done = format!("the address of {id} in the config is {at} now");
             let (by, from) = (format!("server {id}"), at.to_string());
             base.cx.event(Event::Asked { by, from, what: "move".into(), result: Ok(done) });
-            let change = [("ip", Value::from(at.ip().to_string())), ("port", at.port().into())];
-            let change = change.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-            edits.push(Edit::ChangeServer { id, change });
+            edits.push(Edit::set_server_address(&id, at));
         }
         if !edits.is_empty() {
             base.members.removal.address_changed &= !own;

@@ -43,7 +43,7 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::adoption::ConfigAdoption;
 use crate::node::replica::exchange::PullSchedule;
-use crate::node::replica::join::JoinTable;
+use crate::node::replica::join::{JoinTable, NO_REQUESTER};
 use crate::node::replica::lookups::HostLookups;
 
 /// Manages the catalog replica, the config that follows from it, and servers that join.
@@ -156,6 +156,18 @@ pub(crate) struct EditRequest {
     voters_agreed: bool,
 }
 
+impl EditRequest {
+    /// Returns a request that this node makes for itself.
+    fn internal(change: RequestedChange, now: Time) -> Self {
+        let deadline = now + limits::PROPOSAL_TTL;
+        Self { requester: NO_REQUESTER, change, local: true, force: false, deadline, voters_agreed: false }
+    }
+
+    const fn waiter(&self, description: String) -> EditWaiter {
+        EditWaiter { requester: self.requester, local: self.local, deadline: self.deadline, description }
+    }
+}
+
 enum RequestedChange {
     Edits(Vec<Edit>),
     /// By system and item, the id of the server where it stays; none if it goes home.
@@ -163,9 +175,15 @@ enum RequestedChange {
     File(String, Vec<ResolvedScript>),
 }
 
-/// An requester that waits for an answer: its number, whether this disk is enough, its deadline,
-/// and a description of the change.
-type EditWaiter = (u64, bool, Time, String);
+/// The requester of an accepted change, who waits for the answer.
+pub(crate) struct EditWaiter {
+    requester: u64,
+    /// True if the answer is due as soon as this server has stored the change.
+    local: bool,
+    deadline: Time,
+    /// The change, described for the operator.
+    description: String,
+}
 
 /// The changes that are being written to disk.
 struct WriteBatch {
@@ -207,7 +225,7 @@ pub(crate) struct EntryPush {
     not_applied_by: BTreeSet<ShortId>,
     /// The previous voters, if they changed. A majority of them must have the entries as well.
     former_voters: Option<BTreeSet<ShortId>>,
-    waiters: Vec<(u64, Time, String)>,
+    waiters: Vec<EditWaiter>,
     /// How often the push was sent, and when it is sent again.
     attempts: u32,
     retransmit_at: Time,
@@ -224,16 +242,13 @@ const MAX_PUSH_ATTEMPTS: u32 = 8;
 
 impl ReplicaManager {
     pub(crate) fn new(config: Arc<Config>) -> Self {
-        let was_voter_at_start = config.voters.contains(&config.me);
-        let sole_voter_hash = (config.voters == [config.me]).then(|| config.voters_hash());
-        let (joins, lookups) = (JoinTable::default(), HostLookups::new(&config));
         Self {
-            adoption: ConfigAdoption::new(config),
+            was_voter_at_start: config.voters.contains(&config.me),
+            sole_voter_hash: (config.voters == [config.me]).then(|| config.voters_hash()),
             replica: None,
-            joins,
-            lookups,
-            was_voter_at_start,
-            sole_voter_hash,
+            joins: JoinTable::default(),
+            lookups: HostLookups::new(&config),
+            adoption: ConfigAdoption::new(config),
         }
     }
 
@@ -296,7 +311,7 @@ impl ReplicaManager {
             if is_new_error {
                 base.cx.event(Event::CatalogNotStored { why });
             }
-            for (requester, ..) in batch.waiters {
+            for EditWaiter { requester, .. } in batch.waiters {
                 self.answer_edit(base, requester, Err(line.clone()));
             }
             self.write_next(base);
@@ -337,17 +352,10 @@ impl ReplicaManager {
             let ended = ended.iter().map(ToString::to_string).collect();
             base.cx.event(Event::CatalogFile { version, from, ended });
         }
-        let few = base.cx.config.item_count() <= limits::MAX_SMALL_CONFIG_ITEMS;
-        let at_once = few || self.replica.as_ref().is_some_and(|it| it.urgency > ApplyUrgency::Debounced);
-        let (acks, own, askers, former) = (batch.acks, batch.own_entries, batch.waiters, batch.former_voters);
-        Some(WrittenBatch {
-            acks,
-            own_entries: own,
-            waiters: askers,
-            former_voters: former,
-            count,
-            apply_now: at_once,
-        })
+        let apply_now = base.cx.config.item_count() <= limits::MAX_SMALL_CONFIG_ITEMS
+            || replica.urgency > ApplyUrgency::Debounced;
+        let WriteBatch { acks, own_entries, waiters, former_voters, .. } = batch;
+        Some(WrittenBatch { acks, own_entries, waiters, former_voters, count, apply_now })
     }
 
     /// Sends a stored batch to the others, after the config that follows from it took effect.
@@ -371,8 +379,9 @@ impl ReplicaManager {
         if replica.apply_due(pause).is_none_or(|due| base.cx.now < due) {
             return None;
         }
-        (replica.apply_pending, replica.urgency, replica.last_applied) =
-            (false, ApplyUrgency::default(), Some(base.cx.now));
+        replica.apply_pending = false;
+        replica.urgency = ApplyUrgency::default();
+        replica.last_applied = Some(base.cx.now);
         let (catalog, local) = (&replica.catalog, &replica.local);
         let composed = match replica.composed.take() {
             Some(composed) if composed.is_current() => Ok(composed),
@@ -417,10 +426,8 @@ impl ReplicaManager {
     pub(crate) fn continue_catalog(&mut self, base: &mut LowerLayers) {
         self.drive_proposal(base);
         self.propose_due_promotions(base);
-        if self
-            .replica
-            .as_mut()
-            .is_some_and(|replica| replica.digest_due.take_if(|at| *at <= base.cx.now).is_some())
+        if let Some(replica) = &mut self.replica
+            && replica.digest_due.take_if(|at| *at <= base.cx.now).is_some()
         {
             self.broadcast_digest(base);
         }
@@ -433,7 +440,7 @@ impl ReplicaManager {
         let Some(replica) = &self.replica else { return };
         let pushes = replica.pushes.values().flat_map(|push| {
             let again = (push.attempts < MAX_PUSH_ATTEMPTS).then_some(push.retransmit_at);
-            push.waiters.iter().map(|(_, until, _)| *until).chain(again)
+            push.waiters.iter().map(|waiter| waiter.deadline).chain(again)
         });
         let run = replica.apply_due(self.min_apply_interval(base));
         let pull = replica.pulls.due(replica.is_busy());
@@ -496,8 +503,12 @@ impl Replica {
     fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
         self.local.set_resolved_hosts(answers);
         if let Some(batch) = &mut self.storing {
-            batch.local.iter_mut().for_each(|local| local.set_resolved_hosts(answers));
-            batch.composed.iter_mut().for_each(|composed| answers.apply(composed.config_mut()));
+            if let Some(local) = &mut batch.local {
+                local.set_resolved_hosts(answers);
+            }
+            if let Some(composed) = &mut batch.composed {
+                answers.apply(composed.config_mut());
+            }
         }
         let composed = self.composed.as_mut()?;
         answers.apply(composed.config_mut());
@@ -560,11 +571,15 @@ impl Replica {
         if removed.is_empty() {
             return;
         }
-        removed.iter().for_each(|key| self.catalog.purge(key));
+        for key in &removed {
+            self.catalog.purge(key);
+        }
         if let Some(composed) = &mut self.composed {
             composed.outdate(removed);
         }
-        (self.needs_compaction, self.completeness_unsaved, self.apply_pending) = (true, true, true);
+        self.needs_compaction = true;
+        self.completeness_unsaved = true;
+        self.apply_pending = true;
         self.urgency = self.urgency.max(ApplyUrgency::AfterPull);
     }
 
@@ -576,11 +591,14 @@ impl Replica {
     /// Returns when the stored catalog must be applied; none if it is applied already, or a pull is
     /// between two pages.
     fn apply_due(&self, pause: Duration) -> Option<Time> {
-        if !self.apply_pending || self.urgency < ApplyUrgency::Immediate && self.pulls.is_between_pages() {
+        let awaits_pages = self.urgency < ApplyUrgency::Immediate && self.pulls.is_between_pages();
+        if !self.apply_pending || awaits_pages {
             return None;
         }
-        let last = self.last_applied.filter(|_| self.urgency == ApplyUrgency::Debounced);
-        Some(last.map_or(Time::ZERO, |last| last + pause))
+        Some(match self.last_applied {
+            Some(last) if self.urgency == ApplyUrgency::Debounced => last + pause,
+            _ => Time::ZERO,
+        })
     }
 
     /// Records how the stored batch changes the config, and how urgent that is.

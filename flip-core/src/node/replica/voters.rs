@@ -47,10 +47,15 @@ use crate::base::{limits, quorum};
 use crate::catalog::{Edit, VOTES};
 use crate::config::{Config, System};
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::join::NO_REQUESTER;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 use crate::wire::message::{Message, ProposalRequest, ProposalResponse};
+
+// The values of `ProposalResponse::refused`.
+const ACCEPTED: u8 = 0;
+const OTHER_VOTER_SET: u8 = 1;
+const OTHER_PROPOSAL: u8 = 2;
+const JUST_STARTED: u8 = 3;
 
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -122,10 +127,7 @@ impl VoterChanges {
         let now = new.at;
         self.accepted.retain(|old| now.since(old.at) < limits::PROPOSAL_TTL);
         match self.accepted.iter_mut().find(|old| old.voters_hash == new.voters_hash) {
-            Some(old)
-                if (old.proposer, old.id) == (new.proposer, new.id)
-                    || (old.proposer, new.proposer) == (me, me) =>
-            {
+            Some(old) if old.proposer == new.proposer && (old.id == new.id || new.proposer == me) => {
                 *old = new
             }
             Some(_) => return false,
@@ -273,17 +275,11 @@ impl ReplicaManager {
             // A refused promotion is retried, staggered by server: a proposer refuses the proposals
             // of the others for a while.
             let turn = u32::try_from(cx.config.me).unwrap_or(u32::MAX).min(MAX_STAGGER_STEPS);
-            (*at, is_busy) = (cx.now + limits::PROPOSAL_TTL * (2 + turn), true);
+            *at = cx.now + limits::PROPOSAL_TTL * (2 + turn);
+            is_busy = true;
             let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
             let edit = Edit::ChangeServer { id: cx.config.servers[server].id.clone(), change };
-            queued.requests.push_back(EditRequest {
-                requester: NO_REQUESTER,
-                change: RequestedChange::Edits(vec![edit]),
-                local: true,
-                force: false,
-                deadline: cx.now + limits::PROPOSAL_TTL,
-                voters_agreed: false,
-            });
+            queued.requests.push_back(EditRequest::internal(RequestedChange::Edits(vec![edit]), cx.now));
         }
     }
 
@@ -298,7 +294,8 @@ impl ReplicaManager {
 
     /// Sends this node's proposal to the voters if that is due, or drops it after its deadline.
     pub(crate) fn drive_proposal(&mut self, base: &mut LowerLayers) {
-        let (me, voters_hash) = (base.cx.config.my().short, base.cx.voters_hash);
+        let me = base.cx.config.my().short;
+        let voters_hash = base.cx.voters_hash;
         let is_voter = base.cx.is_voter();
         let may_have_forgotten = self.may_have_forgotten_proposal(base);
         let refusal = base.members.voter_change_refusal(&base.cx);
@@ -332,10 +329,9 @@ impl ReplicaManager {
         // A voter that has just started may have forgotten what it accepted, which does not matter
         // if it is the only voter.
         let may_vote = is_voter && (!may_have_forgotten || base.cx.config.voters.len() == 1);
+        let own = AcceptedProposal { voters_hash, proposer: me, id, at: base.cx.now };
         if may_vote
-            && replica
-                .voter_changes
-                .accept(AcceptedProposal { voters_hash, proposer: me, id, at: base.cx.now }, me)
+            && replica.voter_changes.accept(own, me)
             && let Some(proposal) = &mut replica.voter_changes.proposal
         {
             proposal.accepted.insert(me);
@@ -353,9 +349,9 @@ impl ReplicaManager {
     pub(crate) fn on_propose(&mut self, base: &mut LowerLayers, server: usize, propose: ProposalRequest) {
         let (me, short) = (base.cx.config.my().short, base.cx.config.servers[server].short);
         let may_have_forgotten = self.may_have_forgotten_proposal(base);
-        let (voters_hash, is_voter) = (base.cx.voters_hash, base.cx.is_voter());
+        let voters_hash = base.cx.voters_hash;
         let Some(replica) = &mut self.replica else { return };
-        if !is_voter {
+        if !base.cx.is_voter() {
             return;
         }
         let vote = AcceptedProposal { voters_hash, proposer: short, id: propose.id, at: base.cx.now };
@@ -363,13 +359,13 @@ impl ReplicaManager {
         // not vote by this one.
         let behind = replica.storing.is_some() || replica.config_error.is_some();
         let refused = if voters_hash != propose.electorate || behind {
-            1
+            OTHER_VOTER_SET
         } else if may_have_forgotten {
-            3
+            JUST_STARTED
         } else if replica.voter_changes.accept(vote, me) {
-            0
+            ACCEPTED
         } else {
-            2
+            OTHER_PROPOSAL
         };
         base.cx.send(server, &Message::Accepted(ProposalResponse { id: propose.id, refused }));
     }
@@ -388,7 +384,7 @@ impl ReplicaManager {
         else {
             return;
         };
-        if response.refused == 0 {
+        if response.refused == ACCEPTED {
             proposal.accepted.insert(short);
             self.commit_if_accepted(base);
         } else {
@@ -402,13 +398,9 @@ impl ReplicaManager {
         let voters: BTreeSet<_> =
             base.cx.config.voters.iter().map(|voter| base.cx.config.servers[*voter].short).collect();
         let Some(replica) = &mut self.replica else { return };
-        let Some(proposal) = replica
-            .voter_changes
-            .proposal
-            .take_if(|proposal| proposal.accepted.intersection(&voters).count() >= needed)
-        else {
-            return;
-        };
+        let has_majority =
+            |proposal: &mut VoterProposal| proposal.accepted.intersection(&voters).count() >= needed;
+        let Some(proposal) = replica.voter_changes.proposal.take_if(has_majority) else { return };
         // It comes before all requests that wait.
         replica.queued.requests.push_front(EditRequest { voters_agreed: true, ..proposal.request });
         self.write_next(base);
@@ -417,10 +409,10 @@ impl ReplicaManager {
 
 /// Returns the reasons for refusals, for the operator.
 fn describe_refusals(refused: &BTreeSet<u8>) -> String {
-    let why = |code: &u8| match code {
-        1 => "an earlier change has not reached all of them",
-        2 => "another server is changing the voters",
-        3 => "some have just started",
+    let why = |code: &u8| match *code {
+        OTHER_VOTER_SET => "an earlier change has not reached all of them",
+        OTHER_PROPOSAL => "another server is changing the voters",
+        JUST_STARTED => "some have just started",
         _ => "some refuse",
     };
     if refused.is_empty() {

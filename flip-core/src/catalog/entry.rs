@@ -19,24 +19,70 @@ pub enum CatalogKey {
     /// One item: its system's name and its own.
     Item(String, String),
     /// The id of the server that is an item's home, if placement would choose another one.
+    /// [`CatalogKey::stay`], [`CatalogKey::chosen`], [`CatalogKey::frozen`] and
+    /// [`CatalogKey::note`] make keys of this variant too.
     Home(String, String),
 }
 
-/// The end of an item's name in [`CatalogKey::stay`]. No real item has such a name.
-const STAY_SUFFIX: char = '\u{1}';
-/// The end of an item's name in [`CatalogKey::chosen`].
-const CHOSEN_SUFFIX: char = '\u{2}';
-/// The item's name in [`CatalogKey::frozen`].
-const FROZEN_NAME: &str = "\u{3}";
-/// The beginning of an item's name in [`CatalogKey::note`].
-const NOTE_PREFIX: char = '\u{4}';
+/// What a [`CatalogKey::Home`] stands for.
+///
+/// Four other kinds of entries are stored as homes, of items whose names contain a control
+/// character. No real item has such a name, so a release that does not know a kind takes it for the
+/// home of an unknown item: it stores and replicates the entry, and otherwise ignores it. Only
+/// [`HomeKey::encode`] and [`HomeKey::decode`] use these characters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HomeKey<'k> {
+    /// The home of an item.
+    Home { system: &'k str, item: &'k str },
+    /// The server on which an item stays instead of failing back to its home.
+    Stay { system: &'k str, item: &'k str },
+    /// The server that an operator chose as an item's home.
+    Chosen { system: &'k str, item: &'k str },
+    /// The freeze of the whole cluster.
+    Freeze,
+    /// A note with this name, such as a promised vote or the state of a federation.
+    Note(&'k str),
+}
+
+impl<'k> HomeKey<'k> {
+    const STAY_SUFFIX: char = '\u{1}';
+    const CHOSEN_SUFFIX: char = '\u{2}';
+    const FREEZE_NAME: &'static str = "\u{3}";
+    const NOTE_PREFIX: char = '\u{4}';
+
+    pub(crate) fn encode(self) -> CatalogKey {
+        let (system, name) = match self {
+            Self::Home { system, item } => (system, item.to_owned()),
+            Self::Stay { system, item } => (system, format!("{item}{}", Self::STAY_SUFFIX)),
+            Self::Chosen { system, item } => (system, format!("{item}{}", Self::CHOSEN_SUFFIX)),
+            Self::Freeze => ("", Self::FREEZE_NAME.to_owned()),
+            Self::Note(name) => ("", format!("{}{name}", Self::NOTE_PREFIX)),
+        };
+        CatalogKey::Home(system.to_owned(), name)
+    }
+
+    /// Accepts any names, because they may come from the network or the disk.
+    fn decode(system: &'k str, name: &'k str) -> Self {
+        if system.is_empty() && name == Self::FREEZE_NAME {
+            Self::Freeze
+        } else if let ("", Some(note)) = (system, name.strip_prefix(Self::NOTE_PREFIX)) {
+            Self::Note(note)
+        } else if let Some(item) = name.strip_suffix(Self::STAY_SUFFIX) {
+            Self::Stay { system, item }
+        } else if let Some(item) = name.strip_suffix(Self::CHOSEN_SUFFIX) {
+            Self::Chosen { system, item }
+        } else {
+            Self::Home { system, item: name }
+        }
+    }
+}
 
 impl CatalogKey {
     /// Returns the key for the server where an item stays away from its home (`failback`). Servers
     /// of older releases take it for the home of an unknown item, so they store it and pass it on.
     #[must_use]
     pub fn stay(system: &str, item: &str) -> Self {
-        Self::Home(system.to_owned(), format!("{item}{STAY_SUFFIX}"))
+        HomeKey::Stay { system, item }.encode()
     }
 
     /// Returns the key for the server that an operator chose as an item's home (`flip move`). While
@@ -44,35 +90,41 @@ impl CatalogKey {
     /// they do with [`CatalogKey::stay`].
     #[must_use]
     pub fn chosen(system: &str, item: &str) -> Self {
-        Self::Home(system.to_owned(), format!("{item}{CHOSEN_SUFFIX}"))
+        HomeKey::Chosen { system, item }.encode()
     }
 
     /// Returns the key for a freeze of the whole cluster. Older releases keep it too, as they do
     /// with [`CatalogKey::stay`].
     #[must_use]
     pub fn frozen() -> Self {
-        Self::Home(String::new(), FROZEN_NAME.to_owned())
+        HomeKey::Freeze.encode()
     }
 
     /// Returns the key for a note that the program of a server left for those of all others. Older
     /// releases keep it too, as they do with [`CatalogKey::stay`].
     #[must_use]
     pub fn note(name: &str) -> Self {
-        Self::Home(String::new(), format!("{NOTE_PREFIX}{name}"))
+        HomeKey::Note(name).encode()
+    }
+
+    /// Returns what this key stands for, if it is stored as a home.
+    pub(crate) fn as_home(&self) -> Option<HomeKey<'_>> {
+        let Self::Home(system, name) = self else { return None };
+        Some(HomeKey::decode(system, name))
     }
 
     /// Returns whether [`CatalogKey::note`] made this key. The config does not depend on notes.
     #[must_use]
     pub fn is_note(&self) -> bool {
-        matches!(self, Self::Home(system, item) if system.is_empty() && item.starts_with(NOTE_PREFIX))
+        matches!(self.as_home(), Some(HomeKey::Note(_)))
     }
 
     /// Returns the item's name, if [`CatalogKey::stay`] or [`CatalogKey::chosen`] made this key.
     #[must_use]
     pub fn beside_home(&self) -> Option<&str> {
-        match self {
-            Self::Home(_, item) => item.strip_suffix([STAY_SUFFIX, CHOSEN_SUFFIX]),
-            Self::Cluster | Self::Server(_) | Self::System(_) | Self::Item(..) => None,
+        match self.as_home()? {
+            HomeKey::Stay { item, .. } | HomeKey::Chosen { item, .. } => Some(item),
+            HomeKey::Home { .. } | HomeKey::Freeze | HomeKey::Note(_) => None,
         }
     }
 
@@ -120,12 +172,12 @@ impl fmt::Display for CatalogKey {
             Self::Server(id) => write!(f, "server {id}"),
             Self::System(name) => write!(f, "system {name}"),
             Self::Item(system, item) => write!(f, "item {system}/{item}"),
-            Self::Home(_, item) if item == FROZEN_NAME => f.write_str("freeze of the cluster"),
-            Self::Home(_, item) if item.starts_with(NOTE_PREFIX) => write!(f, "note {}", &item[1..]),
-            Self::Home(system, item) => match self.beside_home() {
-                Some(name) if item.ends_with(STAY_SUFFIX) => write!(f, "place of {system}/{name}"),
-                Some(name) => write!(f, "chosen home of {system}/{name}"),
-                None => write!(f, "home of {system}/{item}"),
+            Self::Home(system, name) => match HomeKey::decode(system, name) {
+                HomeKey::Home { system, item } => write!(f, "home of {system}/{item}"),
+                HomeKey::Stay { system, item } => write!(f, "place of {system}/{item}"),
+                HomeKey::Chosen { system, item } => write!(f, "chosen home of {system}/{item}"),
+                HomeKey::Freeze => f.write_str("freeze of the cluster"),
+                HomeKey::Note(name) => write!(f, "note {name}"),
             },
         }
     }
@@ -185,3 +237,57 @@ impl CatalogRecord {
 
 /// A key and its record, as they are stored and sent.
 pub type CatalogEntry = (CatalogKey, CatalogRecord);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::codec;
+
+    /// Released servers have these bytes on their disks, and send them.
+    #[test]
+    fn each_kind_of_home_keeps_its_bytes() {
+        let (system, item) = ("ip", "x");
+        let cases: [(CatalogKey, HomeKey<'_>, &[u8], &str); 5] = [
+            (
+                CatalogKey::Home("ip".into(), "x".into()),
+                HomeKey::Home { system, item },
+                b"\x04\x02ip\x01x",
+                "home of ip/x",
+            ),
+            (
+                CatalogKey::stay("ip", "x"),
+                HomeKey::Stay { system, item },
+                b"\x04\x02ip\x02x\x01",
+                "place of ip/x",
+            ),
+            (
+                CatalogKey::chosen("ip", "x"),
+                HomeKey::Chosen { system, item },
+                b"\x04\x02ip\x02x\x02",
+                "chosen home of ip/x",
+            ),
+            (CatalogKey::frozen(), HomeKey::Freeze, b"\x04\x00\x01\x03", "freeze of the cluster"),
+            (CatalogKey::note("n"), HomeKey::Note("n"), b"\x04\x00\x02\x04n", "note n"),
+        ];
+        for (key, kind, bytes, text) in cases {
+            let mut encoded = Vec::new();
+            codec::encode(&key, &mut encoded);
+            assert_eq!(encoded, bytes, "{text}");
+            assert_eq!(codec::decode(bytes), Ok(kind.encode()), "{text}");
+            assert_eq!(key.as_home(), Some(kind));
+            assert_eq!(key.to_string(), text);
+        }
+    }
+
+    #[test]
+    fn any_names_decode_without_loss() {
+        let parts = ["", "é", "\u{1}", "\u{2}", "\u{3}", "\u{4}"];
+        for name in parts.iter().flat_map(|first| parts.map(|second| format!("{first}{second}"))) {
+            for system in ["", "ip"] {
+                let key = CatalogKey::Home(system.into(), name.clone());
+                assert_eq!(key.as_home().map(HomeKey::encode), Some(key.clone()));
+            }
+            assert_eq!(CatalogKey::note(&name).as_home(), Some(HomeKey::Note(&name)));
+        }
+    }
+}

@@ -46,6 +46,7 @@ pub(crate) use compose::EntryWarning;
 pub use compose::{InvalidCatalog, config, script_names};
 pub use composed::ComposedConfig;
 pub use edit::Edit;
+pub(crate) use entry::HomeKey;
 pub use entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
 pub use file::{FileLayer, LocalSettings, ResolvedScript, open};
 pub use list::{

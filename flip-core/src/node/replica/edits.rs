@@ -8,7 +8,7 @@ use crate::base::id::ShortId;
 use crate::base::{limits, quorum};
 use crate::catalog::{
     self, CatalogEntry, CatalogKey, CatalogTransaction, ComposedConfig, Edit, EntryWarning, FileLayer,
-    LamportStamp, LocalSettings, ResolvedScript, VoterSnapshot, homes,
+    HomeKey, LamportStamp, LocalSettings, ResolvedScript, VoterSnapshot, homes,
 };
 use crate::config::{Config, ConfigSource};
 use crate::io::Command;
@@ -250,8 +250,10 @@ impl ReplicaManager {
         let is_done = acked_by_all && push.waiters.is_empty();
         let not_applied: Vec<_> =
             push.not_applied_by.iter().filter_map(|server| base.cx.config.server_index(*server)).collect();
-        let freezes =
-            push.entries.iter().any(|(key, record)| *key == CatalogKey::frozen() && record.value.is_some());
+        let freezes = push
+            .entries
+            .iter()
+            .any(|(key, record)| key.as_home() == Some(HomeKey::Freeze) && record.value.is_some());
         if is_done {
             replica.pushes.remove(&id);
         }

@@ -426,8 +426,8 @@ impl ReplicaManager {
         let is_beaten = |(key, record): &&CatalogEntry| {
             !catalog.wants(key, record) && catalog.get(key).is_none_or(|known| known.value != record.value)
         };
-        // Homes are derived from other edits. A push that loses only homes to a concurrent edit
-        // still succeeds, unless it contains nothing else.
+        // Homes are derived from other edits. A push that loses only entries stored as homes (any
+        // `HomeKey`) to a concurrent edit still succeeds, unless it contains nothing else.
         let lost: Vec<_> = entries.entries.iter().filter(is_beaten).collect();
         let is_home = |(key, _): &&CatalogEntry| matches!(key, CatalogKey::Home(..));
         let beaten = !lost.is_empty() && (lost.len() == entries.entries.len() || !lost.iter().all(is_home));

@@ -1,4 +1,4 @@
-//! Questions and changes that only the simulator and tests need.
+//! Queries and changes that only the simulator and tests need.
 
 use std::hash::Hash;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::node::parts::NodeParts;
 use crate::sim::trace::TraceDigest;
 
 impl NodeParts {
-    /// Returns the digest of the config that this node works with.
+    /// Returns the digest of the config that this node runs.
     pub(crate) const fn config_digest(&self) -> u32 {
         self.base.cx.config_digest()
     }
@@ -61,7 +61,7 @@ impl NodeParts {
         self.base.gossip.sync.take_first_contact();
     }
 
-    /// Returns whether something of an earlier config is left.
+    /// Returns whether retired or redefined parts of an earlier config remain.
     pub(crate) fn is_adopting(&self) -> bool {
         self.items.table.adopting || !self.items.table.outdated.is_empty()
     }
@@ -103,7 +103,7 @@ impl NodeParts {
             .all(|at| self.items.item_state(at).0 == crate::base::event::ItemState::Standby)
     }
 
-    /// Returns whether the cluster goes on without this server.
+    /// Returns whether the cluster continues without this server.
     pub(crate) fn is_removed(&self) -> bool {
         self.base.members.is_removed()
     }

@@ -1,7 +1,7 @@
 //! The parts of a node, and the path of every input through them.
 //!
 //! ```text
-//!  input ─▶ one part changes its state ─▶ news for the items ─▶ settle: quorum, steps ─▶ outputs
+//!  input ─▶ one part changes its state ─▶ pending changes ─▶ settle: quorum, steps ─▶ outputs
 //! ```
 
 use std::net::SocketAddr;
@@ -41,7 +41,7 @@ impl NodeParts {
     /// Handles one input completely, as [`Node::handle`](crate::node::Node::handle) says.
     pub(crate) fn handle(&mut self, input: Input<'_>, now: Time) {
         let late = self.prepare_input(now);
-        let Self { base, items, replica: cluster } = self;
+        let Self { base, items, replica } = self;
         match input {
             Input::Datagram { from, data } => {
                 // A refused datagram changes nothing, and must not cost as much as an accepted one.
@@ -82,15 +82,15 @@ impl NodeParts {
             Input::Looked { item, answered } => items.on_probe_result(base, item, answered),
             Input::Say { to, topic, data } => base.members.relay(&mut base.cx, to, topic, data),
             Input::Command { asker, command } => self.on_command(asker, &command),
-            Input::Answered { id, text } => cluster.on_program_response(id, text),
+            Input::Answered { id, text } => replica.on_program_response(id, text),
             Input::LookedUp { name, result } => {
-                if let Some(config) = cluster.on_lookup_result(base, &name, result) {
+                if let Some(config) = replica.on_lookup_result(base, &name, result) {
                     items.apply_pending_changes(base);
                     self.adopt(config, now);
                 }
             }
             Input::Stored { id, result } => {
-                if let Some(written) = cluster.on_stored(base, id, result) {
+                if let Some(written) = replica.on_stored(base, id, result) {
                     if written.apply_now {
                         self.adopt_due_config();
                     }
@@ -102,7 +102,7 @@ impl NodeParts {
         self.settle();
     }
 
-    /// Continues with another config, as [`Node::adopt`](crate::node::Node::adopt) says.
+    /// Switches to another config, as [`Node::adopt`](crate::node::Node::adopt) says.
     pub(crate) fn adopt(&mut self, config: Arc<Config>, now: Time) {
         self.prepare_input(now);
         let what = self.replica.set_wanted_config(config);
@@ -129,19 +129,19 @@ impl NodeParts {
     /// items, and sends the messages.
     fn settle(&mut self) {
         self.drain_swim();
-        let Self { base, items, replica: cluster } = self;
+        let Self { base, items, replica } = self;
         items.apply_pending_changes(base);
         loop {
             base.members.update_quorum(&mut base.cx);
             items.apply_pending_changes(base);
             if let Some(leaving) = &mut base.members.leaving {
-                leaving.awaits_edit = base.cx.config.my().retired && cluster.awaits_majority();
+                leaving.awaits_edit = base.cx.config.my().retired && replica.awaits_majority();
             }
             items.step_all(base);
-            if !cluster.can_drop_leftovers(base, items, base.cx.now) {
+            if !replica.can_drop_leftovers(base, items, base.cx.now) {
                 break;
             }
-            cluster.apply_config(base, items);
+            replica.apply_config(base, items);
         }
         items.send_new_releases(base);
         base.gossip.store_flags(&mut base.cx);
@@ -165,7 +165,7 @@ impl NodeParts {
 
     /// Hands a timer to the part that set it.
     fn on_timer(&mut self, timer: NodeTimer) {
-        let Self { base, items, replica: cluster } = self;
+        let Self { base, items, replica } = self;
         let LowerLayers { cx, members, gossip, .. } = base;
         match timer {
             NodeTimer::Case(server) => members.advance_case(cx, server),
@@ -174,7 +174,7 @@ impl NodeParts {
             NodeTimer::ProbeTurn(server) => members.on_probe_timer(cx, server),
             NodeTimer::Greet => {
                 members.discover_peers(cx);
-                cluster.start_due_lookups(base);
+                replica.start_due_lookups(base);
             }
             NodeTimer::StallProbe => members.probe_voters_after_stall(cx),
             NodeTimer::NeverSeen => members.open_never_seen_cases(cx),
@@ -194,7 +194,7 @@ impl NodeParts {
                 }
             }
             NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
-            // Facts are stated when all items have been looked at.
+            // Facts are published once all items have had a step.
             NodeTimer::PublishFacts | NodeTimer::Handover | NodeTimer::OwnAddress => {
                 items.table.schedule_all()
             }
@@ -207,29 +207,29 @@ impl NodeParts {
             NodeTimer::Stay => {
                 let stays = items.collect_stay_updates(base);
                 if !stays.is_empty() {
-                    cluster.record_stays(base, &stays);
+                    replica.record_stays(base, &stays);
                 }
             }
-            NodeTimer::DropLeftovers => cluster.run_adoption_timer(base, items),
+            NodeTimer::DropLeftovers => replica.run_adoption_timer(base, items),
             NodeTimer::Catalog => {
-                cluster.retransmit_catalog(base);
+                replica.retransmit_catalog(base);
                 self.adopt_due_config();
                 self.replica.continue_catalog(&mut self.base);
             }
         }
     }
 
-    /// Continues with the config that follows from the catalog, once it is due.
+    /// Switches to the config that follows from the catalog, once it is due.
     fn adopt_due_config(&mut self) {
         if let Some(config) = self.replica.due_config(&mut self.base) {
             self.adopt(config, self.base.cx.now);
         }
     }
 
-    /// Runs a command and answers it. Statements, key changes and edits are answered by their
+    /// Runs a command and answers it. Script facts, key changes and edits are answered by their
     /// parts.
     fn on_command(&mut self, asker: u64, command: &Command) {
-        let Self { base, items, replica: cluster } = self;
+        let Self { base, items, replica } = self;
         let LowerLayers { cx, members, gossip, .. } = base;
         let (command, force) = command.split_force();
         let result = match command {
@@ -262,7 +262,7 @@ impl NodeParts {
                 return gossip.on_key_command(cx, members, asker, command, force);
             }
             Command::Edit { .. } | Command::File { .. } | Command::ByForce(_) => {
-                return cluster.on_edit_command(base, asker, command, force);
+                return replica.on_edit_command(base, asker, command, force);
             }
         };
         items.apply_pending_changes(base);
@@ -270,32 +270,35 @@ impl NodeParts {
     }
 }
 
+/// Classifies a datagram that arrives for the first time.
+fn first_arrival(body: &[u8]) -> DatagramArrival {
+    if message::is_path_report(body) { DatagramArrival::Report } else { DatagramArrival::First }
+}
+
 /// Messages of the other servers.
 impl NodeParts {
     /// Handles a datagram. Returns false if it was refused: then nothing has changed.
     fn on_datagram(&mut self, from: SocketAddr, data: &[u8]) -> bool {
-        let (from, way) = self.base.cx.channel.paths.origin(from);
+        let (from, path) = self.base.cx.channel.paths.origin(from);
         let admitted = self.base.cx.admit(Some(from), data, limits::MAX_DATAGRAM_LEN);
-        let done = admitted.and_then(|(header, standing, body)| {
-            let done = self.on_decrypted(from, data.len(), &header, standing, &body);
-            let kind =
-                if message::is_path_report(&body) { DatagramArrival::Report } else { DatagramArrival::First };
-            let done = done.map(|()| kind);
+        let done = admitted.and_then(|(header, status, body)| {
+            let done = self.on_decrypted(from, data.len(), &header, status, &body);
+            let arrival = done.map(|()| first_arrival(&body));
             self.base.cx.channel.outbox.recycle_buffer(body);
-            done
+            arrival
         });
         let cx = &mut self.base.cx;
-        let came = match done {
-            Ok(came) => Some(came),
-            // It came by another way before.
+        let arrival = match done {
+            Ok(arrival) => Some(arrival),
+            // It has already arrived by another path.
             Err(Refusal::Replay) => Some(DatagramArrival::Duplicate),
             Err(_) => None,
         };
-        if let (Some(way), Some(came)) = (way, came) {
-            if cx.channel.paths.on_datagram((from, way), came, cx.now) {
+        if let (Some(path), Some(arrival)) = (path, arrival) {
+            if cx.channel.paths.on_datagram((from, path), arrival, cx.now) {
                 cx.send_path_report(from);
             }
-            if came == DatagramArrival::Duplicate {
+            if arrival == DatagramArrival::Duplicate {
                 return false;
             }
         }
@@ -308,14 +311,14 @@ impl NodeParts {
         done.is_ok()
     }
 
-    /// Handles a datagram that was sealed with a valid key. It may be an old recording until its
-    /// session has proven itself.
+    /// Handles a datagram that was sealed with a valid key. It may be a replay until its session
+    /// has answered a challenge.
     fn on_decrypted(
         &mut self,
         from: SocketAddr,
         len: usize,
         header: &PacketHeader,
-        standing: SessionStatus,
+        status: SessionStatus,
         body: &[u8],
     ) -> Result<(), Refusal> {
         let server = header.server;
@@ -327,7 +330,7 @@ impl NodeParts {
             return Ok(());
         }
         let hello = message::hello(body);
-        let proof = match hello.filter(|_| standing != SessionStatus::Duplicate) {
+        let proof = match hello.filter(|_| status != SessionStatus::Duplicate) {
             Some(hello) => cx.channel.sessions.verify_proof(header, &hello, Some(from), cx.now),
             None => ProofOutcome::Unchanged,
         };
@@ -341,9 +344,9 @@ impl NodeParts {
             cx.report_duplicate(server, at);
             cx.report_second_daemon(server, second, at, header);
         }
-        if standing != SessionStatus::Live && !proved {
-            let vacant = members.may_have_moved(cx, server, from);
-            if cx.challenge_sender(Some(from), header, standing, hello, vacant) {
+        if status != SessionStatus::Live && !proved {
+            let may_have_moved = members.may_have_moved(cx, server, from);
+            if cx.challenge_sender(Some(from), header, status, hello, may_have_moved) {
                 // Nothing else follows from a refused datagram.
                 members.ping(cx, server, PingPurpose::Probe);
                 self.base.flush();
@@ -378,7 +381,7 @@ impl NodeParts {
 
     /// Hands a message to the part that it is for.
     fn on_message(&mut self, server: usize, message: Message) {
-        let Self { base, replica: cluster, .. } = self;
+        let Self { base, replica, .. } = self;
         let LowerLayers { cx, members, gossip, leases } = base;
         match message {
             Message::Swim(data) => {
@@ -393,7 +396,7 @@ impl NodeParts {
                 let known = self.accept_sender(server, ping.generation);
                 let LowerLayers { cx, members, gossip, .. } = &mut self.base;
                 if known {
-                    // The answer has the form of the question.
+                    // This comes first, so that the pong uses the same digest format as the ping.
                     members.note_config(cx, server, ping.config);
                 }
                 cx.send(server, &Message::Pong(members.build_ping(cx, server, ping.nonce)));
@@ -434,7 +437,7 @@ impl NodeParts {
             }
             Message::FactsWanted => gossip.send_facts(cx, server),
             Message::Digest(digest) => {
-                let changing = cluster.catalog_differs(cx, server);
+                let changing = replica.catalog_differs(cx, server);
                 gossip.on_digest(cx, members, server, digest, changing);
             }
             Message::Marks(flags) => gossip.merge_flags(cx, &flags),
@@ -447,22 +450,22 @@ impl NodeParts {
             Message::Renew(renew) => leases.on_renew(cx, members, server, &renew),
             Message::Renewed(renewed) => leases.on_renewed(cx, server, renewed),
             Message::Release(release) => leases.on_release(cx, server, &release),
-            Message::Catalog(brief) => cluster.on_catalog_digest(base, server, brief),
-            Message::Entries(entries) => cluster.on_entries(base, server, entries),
-            Message::Kept(kept) => cluster.on_entries_ack(base, server, kept),
-            Message::Propose(propose) => cluster.on_propose(base, server, propose),
-            Message::Accepted(accepted) => cluster.on_proposal_response(base, server, accepted),
+            Message::Catalog(digest) => replica.on_catalog_digest(base, server, digest),
+            Message::Entries(entries) => replica.on_entries(base, server, entries),
+            Message::Kept(ack) => replica.on_entries_ack(base, server, ack),
+            Message::Propose(propose) => replica.on_propose(base, server, propose),
+            Message::Accepted(accepted) => replica.on_proposal_response(base, server, accepted),
             Message::Aside(relayed) => cx.on_relayed(server, relayed),
-            Message::Piece(piece) => match cx.on_fragment(server, piece) {
+            Message::Piece(fragment) => match cx.on_fragment(server, fragment) {
                 Some(ReassembledMessage::Request(conn, message)) => self.on_request(conn, server, message),
                 Some(ReassembledMessage::Response(message)) => self.on_response(server, message),
                 None => {}
             },
-            Message::MorePieces(more) => cx.on_fragment_request(server, more),
-            Message::Level(stated) => members.on_feature_version(cx, server, stated),
-            Message::Ways(heard) => {
+            Message::MorePieces(request) => cx.on_fragment_request(server, request),
+            Message::Level(version) => members.on_feature_version(cx, server, version),
+            Message::Ways(report) => {
                 let addr = cx.addr_of(server);
-                cx.channel.paths.on_report(addr, heard);
+                cx.channel.paths.on_report(addr, report);
             }
             // A datagram is too short for these.
             Message::State(_) | Message::Exchange(_) => {}
@@ -473,38 +476,31 @@ impl NodeParts {
 
     /// Handles the frame with which a peer, or a server that wants to join, opened a stream.
     fn on_stream_request(&mut self, conn: u64, data: &[u8]) {
-        let Self { base, items, replica: cluster } = self;
+        let Self { base, items, replica } = self;
         if data.first() == Some(&JOIN_MAGIC) {
-            return cluster.on_join(base, items, conn, data);
+            return replica.on_join(base, items, conn, data);
         }
-        let Ok(opened) = base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
-        if !message::is_long(&opened.2) {
-            // It is a datagram that finds no way by UDP.
-            let (header, standing, body) = opened;
+        let Ok((header, status, body)) = base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
+        if !message::is_long(&body) {
+            // It is a datagram tunnelled over TCP, because UDP is blocked.
             let from = base.cx.addr_of(header.server);
-            let way = base.cx.open_stream_path(header.server);
-            if self.on_decrypted(from, data.len(), &header, standing, &body).is_ok() {
-                self.note_arrival_path((from, way), &body);
+            let path = base.cx.open_stream_path(header.server);
+            if self.on_decrypted(from, data.len(), &header, status, &body).is_ok() {
+                let cx = &mut self.base.cx;
+                if cx.channel.paths.on_datagram((from, path), first_arrival(&body), cx.now) {
+                    cx.send_path_report(from);
+                }
             }
             self.base.cx.outputs.push_back(Output::StreamReply { conn, data: Vec::new() });
-        } else if let Some((server, message)) = base.members.read_frame(&mut base.cx, &opened) {
+        } else if let Some((server, message)) = base.members.read_frame(&mut base.cx, &header, status, &body)
+        {
             self.on_request(conn, server, message);
-        }
-    }
-
-    /// Notes by which way a datagram came for the first time.
-    fn note_arrival_path(&mut self, way: (SocketAddr, usize), body: &[u8]) {
-        let came =
-            if message::is_path_report(body) { DatagramArrival::Report } else { DatagramArrival::First };
-        let cx = &mut self.base.cx;
-        if cx.channel.paths.on_datagram(way, came, cx.now) {
-            cx.send_path_report(way.0);
         }
     }
 
     /// Handles the frame that answers a stream of this node.
     fn on_stream_reply(&mut self, data: &[u8]) {
-        // It says that a datagram has arrived.
+        // An empty reply only acknowledges a tunnelled datagram.
         if data.is_empty() {
             return;
         }
@@ -587,36 +583,36 @@ impl NodeParts {
     }
 
     /// Merges what another server knows of one member.
-    fn on_member_record(&mut self, from: usize, known: MemberSnapshot) {
+    fn on_member_record(&mut self, from: usize, record: MemberSnapshot) {
         let LowerLayers { cx, members, .. } = &mut self.base;
-        let Some(server) = cx.server_of(known.about) else { return };
-        members.merge_flaps(cx, server, &known.flaps);
-        if let Some(verdict) = known.verdict
+        let Some(server) = cx.server_of(record.about) else { return };
+        members.merge_flaps(cx, server, &record.flaps);
+        if let Some(verdict) = record.verdict
             && members.is_valid_verdict(cx, &verdict)
-            && verdict.about.id == known.about.id
+            && verdict.about.id == record.about.id
         {
             members.accept_verdict(cx, server, verdict);
         }
-        if known.left > 0 {
-            members.accept_leave(cx, server, known.left);
+        if record.left > 0 {
+            members.accept_leave(cx, server, record.left);
         }
         self.items.apply_pending_changes(&mut self.base);
         let LowerLayers { cx, members, .. } = &mut self.base;
         if server == cx.config.me {
             return;
         }
-        let generation = known.about.generation;
-        let Some(up_ms) = known.up_ms else { return members.view.heard_of(server, generation) };
+        let generation = record.about.generation;
+        let Some(up_ms) = record.up_ms else { return members.view.heard_of(server, generation) };
         if !members.view.is_up(server) {
             members.clear_last_heard(server, cx.now);
         }
         self.note_alive(server, generation);
         let LowerLayers { cx, members, .. } = &mut self.base;
         let since = cx.now - Duration::from_millis(up_ms.into());
-        // A server's statement about itself counts only for the time before this node could see it:
-        // others may have heard it later than that.
+        // A server's claim about its own uptime counts only for the time before this node could see
+        // it: others may have heard it later than that.
         if server != from || since < members.first_quorum_at.unwrap_or(cx.now) {
-            members.merge_up_since(cx, (server, generation), since);
+            members.merge_up_since(cx, server, generation, since);
             self.items.apply_pending_changes(&mut self.base);
         }
     }
@@ -633,8 +629,8 @@ impl NodeParts {
         self.note_alive(server, generation)
     }
 
-    /// Notes that a generation of a member is alive, by its answer or the statement of another.
-    /// Returns false if it is over.
+    /// Records that a generation of a member is alive, by its own answer or another server's
+    /// report. Returns false if it is over.
     fn note_alive(&mut self, server: usize, generation: u64) -> bool {
         match self.base.members.record_alive(&mut self.base.cx, server, generation) {
             AliveOutcome::Known => true,
@@ -656,8 +652,8 @@ impl NodeParts {
         }
         gossip.send_facts(cx, server);
         gossip.send_script_facts(cx, server, cx.config.me);
-        if let Some(brief) = self.replica.digest_message() {
-            cx.send(server, &brief);
+        if let Some(digest) = self.replica.digest_message() {
+            cx.send(server, &digest);
         }
         members.send_flaps(cx, server);
         self.items.member_joined(&mut self.base);
@@ -711,8 +707,8 @@ impl NodeParts {
     /// it differs, the others will differ too.
     fn send_digest(&mut self, to: usize) {
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-        if let Some(brief) = self.replica.digest_message() {
-            cx.send(to, &brief);
+        if let Some(digest) = self.replica.digest_message() {
+            cx.send(to, &digest);
         }
         gossip.send_digest(cx, members, to);
     }

@@ -3,7 +3,7 @@
 
 mod keys;
 mod names;
-mod ways;
+mod paths;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -136,8 +136,9 @@ impl RecordedLan {
                 + self.jitter.as_mut().map_or(Duration::ZERO, |rng| rng.random_range(MILLI..MAX_DELAY));
             match output {
                 Output::Datagram { to, data } => {
-                    let from =
-                        self.network_of(to).map_or(from, |way| self.nodes[n].1.config().my().more[way]);
+                    let from = self
+                        .network_of(to)
+                        .map_or(from, |network| self.nodes[n].1.config().my().more[network]);
                     self.air.push_back(Packet { from, to, data, stream: None, due });
                 }
                 Output::Stream { to, data } => {
@@ -261,7 +262,7 @@ impl RecordedLan {
     /// Returns everything that a datagram could change in a node, as text.
     fn state(&self, n: usize) -> String {
         let node = &self.nodes[n].1;
-        let lives: Vec<_> = (0..node.parts.base.cx.config.servers.len())
+        let liveness: Vec<_> = (0..node.parts.base.cx.config.servers.len())
             .map(|server| {
                 (
                     node.parts.base.members.view.get(server).clone(),
@@ -269,11 +270,12 @@ impl RecordedLan {
                 )
             })
             .collect();
-        let sessions: Vec<_> =
-            (0..lives.len()).map(|server| node.parts.base.cx.channel.sessions.live_session(server)).collect();
+        let sessions: Vec<_> = (0..liveness.len())
+            .map(|server| node.parts.base.cx.channel.sessions.live_session(server))
+            .collect();
         let cases: Vec<_> = node.parts.base.members.cases.keys().collect();
         format!(
-            "{lives:?} {sessions:?} {cases:?} {:?} {}",
+            "{liveness:?} {sessions:?} {cases:?} {:?} {}",
             node.parts.base.members.swim.poll_timeout(),
             node.parts.base.cx.generation
         )
@@ -328,10 +330,10 @@ fn what_was_recorded_before_a_restart_changes_nothing() {
 
 /// Neither packets of old sessions nor recorded ones of the live session can end the live session.
 #[test]
-fn a_replay_of_former_lives_leaves_the_live_session_alone() {
+fn a_replay_of_former_generations_leaves_the_live_session_alone() {
     let mut lan = RecordedLan::new("abc");
-    for life in 0..3 {
-        lan.restart(1, 50 + life);
+    for run in 0..3 {
+        lan.restart(1, 50 + run);
         lan.run(2 * SECOND);
     }
     let from_b: Vec<_> = lan
@@ -442,7 +444,7 @@ fn a_flood_spends_its_own_budget() {
             && lan.nodes[0].1.parts.base.members.view.iter().all(|record| record.life == Liveness::Up)
     );
     let events = lan.events.iter().filter(|(n, event)| *n == 0 && matches!(event, Event::Refused { .. }));
-    assert!(events.count() < 20, "refusals are counted, not told one by one");
+    assert!(events.count() < 20, "refusals are counted, not reported one by one");
 }
 
 /// An eavesdropper can copy the header of a live session, or whole datagrams. Neither keeps the
@@ -451,11 +453,11 @@ fn a_flood_spends_its_own_budget() {
 fn a_listener_spends_nobodys_budget() {
     let mut lan = RecordedLan::new("abc");
     let (from, to) = (lan.nodes[0].0, lan.nodes[1].0);
-    let heard =
+    let captured =
         lan.record.iter().rfind(|packet| (packet.from, packet.to) == (from, to) && packet.stream.is_none());
-    let heard = heard.expect("they speak").clone();
+    let captured = captured.expect("they speak").clone();
     for counter in 0..50_000u64 {
-        let mut forged = heard.clone();
+        let mut forged = captured.clone();
         if counter % 2 == 0 {
             forged.data[16..24].copy_from_slice(&(1_000_000 + counter).to_be_bytes());
         }
@@ -490,7 +492,7 @@ fn a_new_key_in_the_file_cuts_nobody_off() {
 /// A machine that continues from a snapshot also continues its old counters, so all others refuse
 /// its datagrams as replays.
 #[test]
-fn a_snapshot_that_goes_on_is_heard_again() {
+fn a_resumed_snapshot_is_accepted_again() {
     let mut lan = RecordedLan::new("abc");
     // These are more datagrams than the window of a session has counters.
     lan.run(150 * SECOND);
@@ -504,7 +506,7 @@ fn a_snapshot_that_goes_on_is_heard_again() {
 
 /// A server that restarts at another address is no second daemon beside its earlier generation.
 #[test]
-fn who_comes_back_at_another_address_goes_on() {
+fn a_server_may_restart_at_another_address() {
     let mut lan = RecordedLan::new("abc");
     let elsewhere = addr("127.0.0.1:2998");
     let mut config = testing::config("abc", "a");
@@ -562,17 +564,17 @@ fn the_address_that_datagrams_were_sealed_for_is_found() {
     assert!(hints.iter().any(|hint| hint.contains(&named)), "{hints:?}");
 }
 
-/// One member may belong to a copy of the cluster with the same key and ids. Its statement alone
-/// must not end a server that others accept.
+/// One member may belong to a copy of the cluster with the same key and ids. Its report alone must
+/// not stop a server that others accept.
 #[test]
-fn the_word_of_one_member_ends_no_server_that_others_accept() {
+fn the_report_of_one_member_stops_no_server_that_others_accept() {
     let mut lan = RecordedLan::new("abc");
     let other = addr("127.0.0.1:2999");
     let node = &mut lan.nodes[0].1;
-    let word = DuplicateNotice { session: 1, known_ms: 1_000_000, other };
-    node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 1, word);
+    let notice = DuplicateNotice { session: 1, known_ms: 1_000_000, other };
+    node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 1, notice);
     assert!(!node.is_leaving(), "c accepts it");
-    node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 2, word);
+    node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 2, notice);
     assert!(node.is_leaving(), "nobody does");
 }
 
@@ -588,10 +590,13 @@ fn a_second_daemon_gives_way() {
     let second = lan.add(config, None);
     lan.run(SECOND);
     assert_eq!(lan.refused, [(second, lan.nodes[0].0)]);
-    assert!([second, 0, 1].iter().all(|n| lan.duplicates(*n) == 1), "both say so, and who hears both");
+    assert!(
+        [second, 0, 1].iter().all(|n| lan.duplicates(*n) == 1),
+        "both daemons report it, and so does a server that hears both"
+    );
     assert!(!lan.nodes[second].1.parts.base.members.ever_had_quorum);
     for (n, before) in (1..3).zip(before) {
-        let (was, is) = (before.split_once('[').expect("lives"), lan.state(n));
+        let (was, is) = (before.split_once('[').expect("liveness"), lan.state(n));
         assert_eq!(Some(was.0), is.split('[').next());
         assert_eq!(lan.nodes[n].1.parts.base.members.view.get(0).generation, 1, "the first keeps all");
     }
@@ -625,8 +630,8 @@ fn a_copy_is_no_second_daemon() {
     copies(&mut lan, &old);
     let mut answers = 0;
     for _ in 0..12 {
-        let said: Vec<_> = lan.air.iter().cloned().collect();
-        copies(&mut lan, &said);
+        let in_flight: Vec<_> = lan.air.iter().cloned().collect();
+        copies(&mut lan, &in_flight);
         for packet in lan.air.iter_mut().filter(|packet| packet.to == copier) {
             (packet.from, packet.to) = (copier, own);
             answers += 1;
@@ -816,15 +821,15 @@ fn active(active: bool, reason: &str) -> Command {
 }
 
 #[test]
-fn what_scripts_tell_reaches_everybody_also_whoever_missed_it() {
+fn script_facts_reach_all_servers_despite_loss() {
     let mut lan = RecordedLan::new("abc");
     let (a, c) = (lan.nodes[0].0, lan.nodes[2].0);
     lan.cut.push((a, c));
-    lan.command(0, fact("load", Some("0.5"))).expect("said");
-    lan.command(0, fact("gone", Some("1"))).expect("said");
-    lan.command(0, fact("gone", None)).expect("said");
-    lan.command(0, active(false, "disk full")).expect("said");
-    assert_eq!(lan.command(0, active(false, "disk full")).expect("said"), "said already");
+    lan.command(0, fact("load", Some("0.5"))).expect("accepted");
+    lan.command(0, fact("gone", Some("1"))).expect("accepted");
+    lan.command(0, fact("gone", None)).expect("accepted");
+    lan.command(0, active(false, "disk full")).expect("accepted");
+    assert_eq!(lan.command(0, active(false, "disk full")).expect("accepted"), "unchanged");
     // With its digests, b passes on the script facts that c missed.
     lan.run(10 * SECOND);
     for n in 0..3 {
@@ -848,13 +853,13 @@ fn what_scripts_tell_reaches_everybody_also_whoever_missed_it() {
     let event = Event::Inactive { server: 0, reason: "disk full".into(), inactive: true };
     assert_eq!(lan.events.iter().filter(|(n, e)| *n == 2 && *e == event).count(), 1);
     lan.cut.clear();
-    lan.command(0, active(true, "disk full")).expect("said");
+    lan.command(0, active(true, "disk full")).expect("accepted");
     lan.run(SECOND);
     assert!((0..3).all(|n| !lan.nodes[n].1.is_inactive(0)));
 }
 
 #[test]
-fn what_the_daemon_tells_gives_way_to_scripts() {
+fn facts_of_the_daemon_make_room_for_script_facts() {
     let mut lan = RecordedLan::new("ab");
     let long = "x".repeat(limits::MAX_SCRIPT_FACTS_LEN / 2);
     lan.command(0, fact(PROBLEMS_FACT, Some(&long))).expect("there is room");
@@ -869,10 +874,10 @@ fn what_the_daemon_tells_gives_way_to_scripts() {
 }
 
 #[test]
-fn what_an_earlier_life_told_is_void() {
+fn script_facts_of_an_earlier_generation_are_void() {
     let mut lan = RecordedLan::new("abc");
-    lan.command(0, active(false, "disk")).expect("said");
-    lan.command(0, fact("x", Some("1"))).expect("said");
+    lan.command(0, active(false, "disk")).expect("accepted");
+    lan.command(0, fact("x", Some("1"))).expect("accepted");
     lan.run(SECOND);
     assert!(lan.nodes[1].1.is_inactive(0));
     lan.restart(0, 9);
@@ -880,36 +885,36 @@ fn what_an_earlier_life_told_is_void() {
     lan.run(5 * SECOND);
     for n in 0..3 {
         assert!(!lan.nodes[n].1.is_inactive(0), "at {n}");
-        assert!(told_facts(&lan.nodes[n].1).is_empty(), "at {n}");
+        assert!(script_facts_of_first(&lan.nodes[n].1).is_empty(), "at {n}");
     }
 }
 
 #[test]
-fn what_scripts_tell_has_limits() {
+fn script_facts_have_limits() {
     let mut lan = RecordedLan::new("abc");
     for name in ["", "a\nb", "ä", &"x".repeat(limits::MAX_SCRIPT_FACT_NAME_LEN + 1)] {
         let error = lan.command(0, fact(name, Some("1"))).expect_err("no name");
         assert!(error.contains("is not a valid name"), "{error}");
     }
     for n in 0..limits::MAX_SCRIPT_FACTS {
-        lan.command(0, fact(&n.to_string(), Some("1"))).expect("said");
+        lan.command(0, fact(&n.to_string(), Some("1"))).expect("accepted");
     }
     assert!(lan.command(0, fact("one more", Some("1"))).is_err());
     assert!(lan.command(0, fact("0", Some(&"x".repeat(limits::MAX_SCRIPT_FACTS_LEN)))).is_err());
     assert_eq!(
-        told_facts(&lan.nodes[0].1).len(),
+        script_facts_of_first(&lan.nodes[0].1).len(),
         limits::MAX_SCRIPT_FACTS,
         "what was refused changes nothing"
     );
     // The longest script facts that are allowed fit into one datagram.
     let rest = limits::MAX_SCRIPT_FACTS_LEN
-        - told_facts(&lan.nodes[0].1).iter().map(|(k, v)| k.len() + v.len() + 4).sum::<usize>();
-    lan.command(0, fact("0", Some(&"x".repeat(rest + 1)))).expect("said");
+        - script_facts_of_first(&lan.nodes[0].1).iter().map(|(k, v)| k.len() + v.len() + 4).sum::<usize>();
+    lan.command(0, fact("0", Some(&"x".repeat(rest + 1)))).expect("accepted");
     lan.run(SECOND);
-    assert_eq!(told_facts(&lan.nodes[2].1).len(), limits::MAX_SCRIPT_FACTS);
+    assert_eq!(script_facts_of_first(&lan.nodes[2].1).len(), limits::MAX_SCRIPT_FACTS);
 }
 
-/// Returns the facts that the first server stated, as this node knows them.
-fn told_facts(node: &Node) -> std::collections::BTreeMap<String, String> {
+/// Returns the facts that the first server published, as this node knows them.
+fn script_facts_of_first(node: &Node) -> std::collections::BTreeMap<String, String> {
     node.parts.base.gossip.script_facts(&node.parts.base.members, 0)
 }

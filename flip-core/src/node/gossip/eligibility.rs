@@ -1,5 +1,5 @@
-//! Tells which servers have to release their items, and which of them may keep an item that belongs
-//! elsewhere.
+//! Decides which servers have to release their items, and which of them may keep an item that
+//! belongs elsewhere.
 
 use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
@@ -15,7 +15,7 @@ impl Gossip {
 
     /// Returns whether a holder may keep an item that belongs to this server by this node's config.
     /// By another config, the item may belong to the holder. A removed server keeps its items until
-    /// it states that it is leaving.
+    /// it reports that it is leaving.
     pub(crate) fn may_keep(&self, cx: &Ctx, members: &Membership, holder: usize) -> bool {
         if cx.config.servers.get(holder).is_none_or(|server| server.retired) {
             return !self.is_departing(cx, members, holder);
@@ -35,7 +35,7 @@ impl Gossip {
         })
     }
 
-    /// Returns whether a server is leaving, as it states in its current generation.
+    /// Returns whether a server is leaving, by the facts of its current generation.
     pub(crate) fn is_departing(&self, cx: &Ctx, members: &Membership, server: usize) -> bool {
         if server == cx.config.me {
             return members.leaving.is_some();

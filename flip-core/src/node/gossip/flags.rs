@@ -34,12 +34,12 @@ impl FlagStore {
     }
 
     /// Merges a flag, unless a newer version is known. Returns true if this changes its value.
-    pub(crate) fn merge(&mut self, mark: &Flag) -> bool {
-        let known = self.by_subject.entry((mark.server, mark.item)).or_default();
+    pub(crate) fn merge(&mut self, flag: &Flag) -> bool {
+        let known = self.by_subject.entry((flag.server, flag.item)).or_default();
         let before = known.1;
-        *known = (*known).max((mark.version, mark.set));
+        *known = (*known).max((flag.version, flag.set));
         let changed = known.1 != before;
-        if let (Some(item), true) = (mark.item, changed) {
+        if let (Some(item), true) = (flag.item, changed) {
             let set = self.by_subject.iter().any(|((_, other), (_, set))| *other == Some(item) && *set);
             if set {
                 self.unclean.insert(item)
@@ -52,21 +52,21 @@ impl FlagStore {
 
     /// Returns all flags as they are sent and stored.
     fn all(&self) -> Vec<Flag> {
-        let mark = |((server, item), (version, set)): (&(u16, Option<u64>), &(u32, bool))| Flag {
+        let flag = |((server, item), (version, set)): (&(u16, Option<u64>), &(u32, bool))| Flag {
             server: *server,
             item: *item,
             version: *version,
             set: *set,
         };
-        self.by_subject.iter().map(mark).collect()
+        self.by_subject.iter().map(flag).collect()
     }
 
     /// Forgets the flags of servers and items that are not `known`.
     pub(crate) fn retain(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
         let is_known = |server: &u16, item: &Option<u64>| known(ShortId(*server), item.map(ItemId));
         self.by_subject.retain(|(server, item), _| is_known(server, item));
-        let marked = &self.by_subject;
-        self.unclean.retain(|item| marked.iter().any(|((_, of), (_, set))| *set && *of == Some(*item)));
+        let remaining = &self.by_subject;
+        self.unclean.retain(|item| remaining.iter().any(|((_, of), (_, set))| *set && *of == Some(*item)));
     }
 
     /// Returns a hash of all flags, to compare them with those of other servers.
@@ -98,13 +98,13 @@ impl Gossip {
             .find(|server| self.flags.is_set(cx.config.servers[*server].short.0, Some(item.0)))
     }
 
-    /// Takes over the last content of `Output::StoreMarks` from an earlier generation, except for
+    /// Restores the last content of `Output::StoreMarks` from an earlier generation, except for
     /// flags of servers and items that the config does not name.
-    pub(crate) fn load_flags(&mut self, cx: &Ctx, marks: &StoredFlags) {
-        for mark in &marks.0 {
+    pub(crate) fn load_flags(&mut self, cx: &Ctx, stored: &StoredFlags) {
+        for flag in &stored.0 {
             let known = |item: u64| cx.item_index.find(ItemId(item)).is_some();
-            if cx.config.server_index(ShortId(mark.server)).is_some() && mark.item.is_none_or(known) {
-                self.flags.merge(mark);
+            if cx.config.server_index(ShortId(flag.server)).is_some() && flag.item.is_none_or(known) {
+                self.flags.merge(flag);
             }
         }
     }
@@ -132,9 +132,9 @@ impl Gossip {
         let server = cx.config.servers[server].short.0;
         let item = item.map(|id| id.0);
         let version = self.flags.by_subject.get(&(server, item)).map_or(0, |(version, _)| *version);
-        let mark = Flag { server, item, version: version.saturating_add(1), set };
+        let flag = Flag { server, item, version: version.saturating_add(1), set };
         self.flags.retransmits_left = 2;
-        self.merge_flags(cx, &[mark]);
+        self.merge_flags(cx, &[flag]);
         self.send_flags(cx, members);
     }
 
@@ -154,21 +154,21 @@ impl Gossip {
 
     /// Merges flags, and reports those that change. Ignores servers and items that are not in the
     /// config.
-    pub(crate) fn merge_flags(&mut self, cx: &mut Ctx, marks: &[Flag]) {
+    pub(crate) fn merge_flags(&mut self, cx: &mut Ctx, flags: &[Flag]) {
         let mut changed = false;
-        for mark in marks {
-            let Some(server) = cx.config.server_index(ShortId(mark.server)) else { continue };
-            let item = mark.item.map(|id| cx.item_index.find(ItemId(id)));
-            if item == Some(None) || !self.flags.merge(mark) {
+        for flag in flags {
+            let Some(server) = cx.config.server_index(ShortId(flag.server)) else { continue };
+            let item = flag.item.map(|id| cx.item_index.find(ItemId(id)));
+            if item == Some(None) || !self.flags.merge(flag) {
                 continue;
             }
             changed = true;
             match item.flatten() {
-                None => cx.event(Event::Drained { server, drained: mark.set }),
+                None => cx.event(Event::Drained { server, drained: flag.set }),
                 Some(at) => {
                     let at = cx.item_index.item(at);
-                    cx.event(Event::Unclean { server, item: at, unclean: mark.set });
-                    if server == cx.config.me && !mark.set {
+                    cx.event(Event::Unclean { server, item: at, unclean: flag.set });
+                    if server == cx.config.me && !flag.set {
                         cx.changes.confirmed.push(at);
                     }
                 }

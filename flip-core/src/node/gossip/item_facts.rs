@@ -1,4 +1,5 @@
-//! Exchanges facts about items: each server states its own, and digests show which were lost.
+//! Gossip of item facts: each server publishes which items it holds and which it is unfit for, and
+//! digests reveal lost updates (anti-entropy).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::rules::facts::MemberFacts;
 use crate::wire::message::{FullState, Message, StateDigest};
 
 impl Gossip {
-    /// Returns another server that states that it holds an item which only one server may hold.
+    /// Returns another server that reports that it holds an item which only one server may hold.
     pub(crate) fn other_holder(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<usize> {
         self.other_holders(cx, members, at).first().copied()
     }
@@ -38,18 +39,18 @@ impl Gossip {
         if spec.kind == SystemKind::Shard { cx.others().filter(holds).collect() } else { Vec::new() }
     }
 
-    /// Returns the state of an item on a server and when it began, as the server states it in its
-    /// current generation. Facts of earlier generations are void: a server that died and came back
-    /// holds nothing.
+    /// Returns the state of an item on a server and when it began, as the server has published it
+    /// in its current generation. Facts of earlier generations are void: a server that died and
+    /// came back holds nothing.
     pub(crate) fn published_state(
         &self,
         members: &Membership,
         server: usize,
         item: ItemId,
     ) -> Option<(ItemState, Time)> {
-        let stated = self.facts.of(server);
-        let current = stated.generation == members.view.get(server).generation;
-        stated.held.get(&item).copied().filter(|_| current)
+        let published = self.facts.of(server);
+        let current = published.generation == members.view.get(server).generation;
+        published.held.get(&item).copied().filter(|_| current)
     }
 
     pub(crate) fn has_published_state(
@@ -59,21 +60,21 @@ impl Gossip {
         item: ItemId,
         state: ItemState,
     ) -> bool {
-        self.published_state(members, server, item).is_some_and(|(stated, _)| stated == state)
+        self.published_state(members, server, item).is_some_and(|(published, _)| published == state)
     }
 
     /// Records for the operator which items a server held when it was declared down.
     pub(crate) fn record_lost_items(&mut self, cx: &mut Ctx, server: usize, at: Time) {
         let held = self.facts.of(server).held.iter();
-        let there = |state: &ItemState| !matches!(state, ItemState::Standby | ItemState::Failing);
-        let held = held.filter(|(_, (state, _))| there(state)).map(|(item, _)| *item);
+        let is_held = |state: &ItemState| !matches!(state, ItemState::Standby | ItemState::Failing);
+        let held = held.filter(|(_, (state, _))| is_held(state)).map(|(item, _)| *item);
         let server = cx.config.servers[server].short;
         for item in held {
             cx.history.record_move(PastMove { item, server, kind: MoveKind::Died, trigger: None, at });
         }
     }
 
-    /// Tries the paths to other servers again that failed or are in doubt, and reports changes.
+    /// Retries failed or doubtful paths to other servers, and reports changes.
     pub(crate) fn run_path_timer(&mut self, cx: &mut Ctx, members: &mut Membership) {
         let Some(doubtful) = members.probe_transports(cx) else { return };
         for server in doubtful {
@@ -96,7 +97,7 @@ impl Gossip {
         }
     }
 
-    /// Sends this node's facts to one server, if it has stated any.
+    /// Sends this node's facts to one server, if it has published any.
     pub(crate) fn send_facts(&mut self, cx: &mut Ctx, to: usize) {
         if self.facts.of(cx.config.me).seq > 0 {
             let facts = self.facts.to_wire(cx.config.me, cx.now, false);
@@ -122,32 +123,34 @@ impl Gossip {
         self.merge_facts(cx, server, facts);
     }
 
-    /// Merges the facts of a server if they are newer, and notes what the items have to know of.
+    /// Merges the facts of a server if they are newer, and queues the resulting changes for the
+    /// items.
     pub(crate) fn merge_facts(
         &mut self,
         cx: &mut Ctx,
         server: usize,
         facts: &crate::wire::message::FactsMessage,
     ) {
-        let departed = self.facts.of(server).departing;
+        let was_departing = self.facts.of(server).departing;
         let host_had = self.facts.of(server).host_has.clone();
         let before = (self.facts.of(server).generation, self.facts.of(server).unfit.clone());
         let Some(changes) = self.facts.update(server, facts, cx.now) else { return };
         self.note_facts_received(server, cx.now);
         // A successor may have confirmed an item that this node was keeping until then.
         cx.changes.step_all_items = true;
-        let stated = self.facts.of(server);
-        let may_differ = cx.has_health_checks || !stated.unfit.is_empty();
-        let unfit_changed = before.1 != stated.unfit || may_differ && before.0 != stated.generation;
-        let mut failing_changed = departed != facts.departing || unfit_changed || host_had != stated.host_has;
+        let published = self.facts.of(server);
+        let may_differ = cx.has_health_checks || !published.unfit.is_empty();
+        let unfit_changed = before.1 != published.unfit || may_differ && before.0 != published.generation;
+        let mut affects_placement =
+            was_departing != facts.departing || unfit_changed || host_had != published.host_has;
         for (id, before, after) in &changes {
-            failing_changed |= [before, after].contains(&&Some(ItemState::Failing));
+            affects_placement |= [before, after].contains(&&Some(ItemState::Failing));
             // A server that was about to take the item may have announced it meanwhile, even if its
             // facts about that were overtaken by newer ones.
-            let was_there =
+            let was_held =
                 matches!(before, Some(ItemState::Acquiring | ItemState::Active | ItemState::Releasing));
-            let is_there = matches!(after, Some(ItemState::Active | ItemState::Releasing));
-            if was_there && !is_there {
+            let is_held_now = matches!(after, Some(ItemState::Active | ItemState::Releasing));
+            if was_held && !is_held_now {
                 // The other server released the item. Neighbours that still send to it must learn
                 // the present holder.
                 cx.changes.released.push(*id);
@@ -155,7 +158,7 @@ impl Gossip {
         }
         cx.changes.fitness_changed |= unfit_changed;
         cx.changes.fact_changes.push((server, changes));
-        if failing_changed {
+        if affects_placement {
             cx.changes.needs_placement = true;
         }
     }
@@ -209,8 +212,8 @@ impl Gossip {
     }
 
     /// Compares a server's digest with this node's. Reports a different config, and requests the
-    /// whole state if anything else differs. `changing` is true while a change of the config is on
-    /// its way between the two.
+    /// whole state if anything else differs. `changing` is true while a change of the config is
+    /// still being replicated between the two.
     pub(crate) fn on_digest(
         &mut self,
         cx: &mut Ctx,
@@ -220,8 +223,7 @@ impl Gossip {
         changing: bool,
     ) {
         let own = self.digest(cx, members, server);
-        let said = (digest.electorate, digest.content);
-        members.on_config_hashes(cx, server, said, changing);
+        members.on_config_hashes(cx, server, digest.electorate, digest.content, changing);
         let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
         cx.history.record_digest_comparison(cx.config.servers[server].short, differs, cx.now);
         if differs {
@@ -272,8 +274,8 @@ impl Gossip {
         })
     }
 
-    /// States which items this node holds, for which it is not fit, and which its host has by
-    /// itself.
+    /// Publishes which items this node holds, which it is unfit for, and which its host has outside
+    /// of flip.
     pub(crate) fn publish_own_facts(
         &mut self,
         cx: &mut Ctx,
@@ -292,7 +294,7 @@ impl Gossip {
     }
 
     /// Returns the server that gets a digest now, and schedules the next one. If SWIM probes the
-    /// servers, the digest goes along with its next datagram instead.
+    /// servers, the digest is piggybacked on its next datagram instead.
     pub(crate) fn on_digest_timer(&mut self, cx: &mut Ctx, members: &Membership) -> Option<usize> {
         let jitter = cx.rng.random_range(0.8..1.2);
         cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval.mul_f64(jitter));
@@ -304,7 +306,7 @@ impl Gossip {
         None
     }
 
-    /// Returns true if a digest is due and can go along with a datagram to this member. It then
+    /// Returns true if a digest is due and can be piggybacked on a datagram to this member. It then
     /// counts as sent.
     pub(crate) fn take_piggyback_digest(&mut self, members: &Membership, to: usize) -> bool {
         members.view.is_up(to) && std::mem::take(&mut self.sync.digest_due)
@@ -329,14 +331,14 @@ pub(crate) struct SyncState {
     state_requested_at: Option<Time>,
     /// The server that has not answered that request yet.
     state_requested_from: Option<usize>,
-    /// True if a digest waits for a datagram to go along with.
+    /// True if a digest waits to be piggybacked on a datagram.
     digest_due: bool,
     /// When lost facts were last requested, by server.
     facts_requested_at: BTreeMap<usize, Time>,
 }
 
 impl SyncState {
-    /// Notes that a server has sent its state.
+    /// Records that a server has sent its state.
     pub(crate) fn on_state_response(&mut self, server: usize) {
         self.state_requested_from.take_if(|asked| *asked == server);
     }
@@ -346,12 +348,12 @@ impl SyncState {
             facts_retransmits_left: _,
             contacted: _,
             state_requested_at: _,
-            state_requested_from: asked,
+            state_requested_from,
             digest_due: _,
-            facts_requested_at: facts_asked,
+            facts_requested_at,
         } = self;
-        *asked = asked.and_then(|server| to.server(server));
-        to.by_server(facts_asked);
+        *state_requested_from = state_requested_from.and_then(|server| to.server(server));
+        to.by_server(facts_requested_at);
     }
 
     /// Returns true on the first call in each generation.
@@ -359,7 +361,7 @@ impl SyncState {
         !std::mem::replace(&mut self.contacted, true)
     }
 
-    /// Begins another generation, whose first contact is still to come.
+    /// Resets the first contact for a new generation.
     pub(crate) fn reset_first_contact(&mut self) {
         self.contacted = false;
     }

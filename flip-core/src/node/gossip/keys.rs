@@ -84,7 +84,7 @@ impl Gossip {
             | Command::File { .. }
             | Command::ByForce(_) => return,
         };
-        let (what, next) = match plan {
+        let (description, next) = match plan {
             Ok(plan) => plan,
             Err(error) => {
                 let next = match (command, &error) {
@@ -105,7 +105,7 @@ impl Gossip {
                          would split the cluster. If the others are gone for good, use --force";
             return cx.complete_command(asker, Err(error.into()));
         }
-        let mut change = RingChange { requester: asker, description: what, next: Some(next), since: cx.now };
+        let mut change = RingChange { requester: asker, description, next: Some(next), since: cx.now };
         if matches!(command, Command::KeyAdd { .. } | Command::KeyAddOwn)
             && let Some(ring) = change.next.take()
         {
@@ -147,21 +147,21 @@ impl Gossip {
         }
         if let Some(change) = cx.channel.keys.change.take() {
             cx.timers.cancel(NodeTimer::Keys);
-            let away = cx.joined_ids_where(|server| !members.view.is_up(server));
-            let away = if away.is_empty() {
+            let absent = cx.joined_ids_where(|server| !members.view.is_up(server));
+            let absent = if absent.is_empty() {
                 String::new()
             } else {
-                format!("; {away} will learn it on return, if one of its keys is still valid then")
+                format!("; {absent} will learn it on return, if one of its keys is still valid then")
             };
             cx.complete_command(
                 change.requester,
-                Ok(format!("{} on all servers that are up{away}", change.description)),
+                Ok(format!("{} on all servers that are up{absent}", change.description)),
             );
         }
     }
 
-    /// Sends the ring again to servers that have not confirmed it. After [`limits::KEY_CHANGE_TIMEOUT`], the
-    /// change ends with an error.
+    /// Sends the ring again to servers that have not confirmed it. After
+    /// [`limits::KEY_CHANGE_TIMEOUT`], the change ends with an error.
     pub(crate) fn retransmit_ring(&mut self, cx: &mut Ctx, members: &Membership) {
         let Some(change) = &cx.channel.keys.change else { return };
         if cx.now.since(change.since) < limits::KEY_CHANGE_TIMEOUT {

@@ -1,6 +1,6 @@
-//! Finds out whether the newest facts of a live server are missing here. Each ping and pong names
-//! them by their sequence number. An item that no server seems to hold may be on a server whose
-//! facts are missing.
+//! Finds out whether the newest facts of a live server are missing here. Each ping and pong carries
+//! their sequence number. An item that no server seems to hold may be on a server whose facts are
+//! missing.
 //!
 //! ```text
 //!  a live server's newest facts are missing ─▶ for a moment: they are on their way
@@ -17,11 +17,11 @@ use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 
-/// By server, the newest facts that it named and that this node does not have.
+/// By server, the newest facts that it advertised and that this node does not have.
 #[derive(Debug, Default)]
 pub(crate) struct MissingFacts(pub(crate) BTreeMap<usize, MissingFactsVersion>);
 
-/// Facts that a server has stated and that are missing here.
+/// Facts that a server has advertised and that are missing here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MissingFactsVersion {
     generation: u64,
@@ -36,20 +36,22 @@ impl MissingFacts {
         to.by_server(missing);
     }
 
-    /// Notes that a server has named its newest facts, and that they are missing here.
+    /// Records that a server has advertised its newest facts, and that they are missing here.
     fn note_advertised(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
-        let word = self.0.entry(server).or_insert(MissingFactsVersion { generation, seq, since: now });
-        if generation > word.generation {
-            word.since = now;
+        let missing_version =
+            self.0.entry(server).or_insert(MissingFactsVersion { generation, seq, since: now });
+        if generation > missing_version.generation {
+            missing_version.since = now;
         }
-        (word.generation, word.seq) = (word.generation, word.seq).max((generation, seq));
+        (missing_version.generation, missing_version.seq) =
+            (missing_version.generation, missing_version.seq).max((generation, seq));
     }
 
-    /// Notes that facts of a server have arrived. They may be older than the newest ones.
+    /// Records that facts of a server have arrived. They may be older than the newest ones.
     fn note_received(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
-        let Some(word) = self.0.get_mut(&server) else { return };
-        word.since = now;
-        if (generation, seq) >= (word.generation, word.seq) {
+        let Some(missing_version) = self.0.get_mut(&server) else { return };
+        missing_version.since = now;
+        if (generation, seq) >= (missing_version.generation, missing_version.seq) {
             self.0.remove(&server);
         }
     }
@@ -59,34 +61,35 @@ impl Gossip {
     /// Handles the sequence number of a server's newest facts. Returns true if they are missing
     /// here.
     pub(crate) fn note_facts_version(&mut self, server: usize, generation: u64, seq: u32, now: Time) -> bool {
-        let misses = seq > 0 && self.facts.is_newer(server, generation, seq);
-        if misses {
+        let is_missing = seq > 0 && self.facts.is_newer(server, generation, seq);
+        if is_missing {
             self.missing.note_advertised(server, generation, seq, now);
         }
-        misses
+        is_missing
     }
 
-    /// Notes that newer facts of a server have arrived and are stored.
+    /// Records that newer facts of a server have arrived and are stored.
     pub(crate) fn note_facts_received(&mut self, server: usize, now: Time) {
-        let stated = self.facts.of(server);
-        self.missing.note_received(server, stated.generation, stated.seq, now);
+        let stored = self.facts.of(server);
+        self.missing.note_received(server, stored.generation, stored.seq, now);
     }
 
     /// Returns for how long facts of a server have been missing without any arriving; none if none
     /// are missing.
     pub(crate) fn facts_missing_for(&self, server: usize, now: Time) -> Option<std::time::Duration> {
-        self.missing.0.get(&server).map(|word| now.since(word.since))
+        self.missing.0.get(&server).map(|missing_version| now.since(missing_version.since))
     }
 
     /// Returns whether a live server may hold items that this node does not know of.
     pub(crate) fn has_stale_facts(&self, cx: &Ctx, members: &Membership, server: usize, now: Time) -> bool {
-        let Some(word) = self.missing.0.get(&server) else { return false };
+        let Some(missing_version) = self.missing.0.get(&server) else { return false };
         let generation = members.view.get(server).generation;
         members.view.is_up(server)
             && members.is_responsive(server)
-            && word.generation == generation
+            && missing_version.generation == generation
             && (self.facts.of(server).generation != generation
-                || now.since(word.since) >= limits::STALE_FACTS_TIMEOUT.max(cx.config.timing.digest_interval))
+                || now.since(missing_version.since)
+                    >= limits::STALE_FACTS_TIMEOUT.max(cx.config.timing.digest_interval))
     }
 }
 
@@ -95,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_is_missing_until_it_or_a_later_one_arrives() {
+    fn facts_are_missing_until_they_or_newer_ones_arrive() {
         let at = Time::from_millis;
         let mut missing = MissingFacts::default();
         missing.note_advertised(1, 7, 3, at(100));
@@ -116,7 +119,7 @@ mod tests {
         assert_eq!(
             missing.0[&1],
             MissingFactsVersion { generation: 8, seq: 1, since: at(500) },
-            "another life"
+            "another generation"
         );
         missing.note_received(1, 7, 9, at(600));
         assert!(missing.0.contains_key(&1));

@@ -27,13 +27,13 @@ pub(crate) struct Gossip {
     pub(crate) scripts: ScriptFactStore,
     pub(crate) sync: SyncState,
     pub(crate) missing: MissingFacts,
-    /// Open connections of items that have moved: the server that still serves them, their number,
-    /// and when the rest is ended.
+    /// Connection draining for items that have moved: the server that still serves old connections,
+    /// their number, and the deadline at which the rest are closed.
     pub(crate) draining_connections: BTreeMap<ItemId, Vec<(ShortId, u32, Time)>>,
 }
 
 impl Gossip {
-    /// Returns the empty state for a config with so many servers.
+    /// Returns the empty state for a config with this many servers.
     pub(crate) fn new(servers: usize) -> Self {
         Self {
             facts: FactStore::new(servers),
@@ -45,16 +45,16 @@ impl Gossip {
         }
     }
 
-    /// Continues with another config, which has the items in `row`.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, row: &ItemIndex) {
-        let Self { facts, flags, scripts, sync, missing, draining_connections: older } = self;
+    /// Remaps positions to another config, whose items are in `index`.
+    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, index: &ItemIndex) {
+        let Self { facts, flags, scripts, sync, missing, draining_connections } = self;
         facts.reindex(to);
         flags.retain(|server, item| {
-            config.server_index(server).is_some() && item.is_none_or(|item| row.find(item).is_some())
+            config.server_index(server).is_some() && item.is_none_or(|item| index.find(item).is_some())
         });
         scripts.reindex(to);
         sync.reindex(to);
         missing.reindex(to);
-        older.retain(|item, _| row.find(*item).is_some());
+        draining_connections.retain(|item, _| index.find(*item).is_some());
     }
 }

@@ -45,7 +45,8 @@ impl ScriptFactStore {
 
     /// Returns whether the script facts known of a server are older than this version.
     fn is_older_than(&self, server: usize, generation: u64, seq: u32) -> bool {
-        self.servers.get(&server).map_or((0, 0), |word| (word.generation, word.seq)) < (generation, seq)
+        self.servers.get(&server).map_or((0, 0), |published| (published.generation, published.seq))
+            < (generation, seq)
     }
 }
 
@@ -80,19 +81,21 @@ fn is_valid_name(name: &str) -> bool {
 impl Gossip {
     /// Returns the facts that the scripts of a server published in its current generation.
     pub(crate) fn script_facts(&self, members: &Membership, server: usize) -> BTreeMap<String, String> {
-        self.current_script_facts(members, server).map(|word| word.facts.clone()).unwrap_or_default()
+        self.current_script_facts(members, server)
+            .map(|published| published.facts.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the reasons for which a server is inactive.
     pub(crate) fn inactive_reasons(&self, members: &Membership, server: usize) -> Vec<String> {
         self.current_script_facts(members, server)
-            .map(|word| word.inactive.iter().cloned().collect())
+            .map(|published| published.inactive.iter().cloned().collect())
             .unwrap_or_default()
     }
 
-    /// True while a server says that it is not fit for items.
+    /// True while a server has published a reason for being inactive.
     pub(crate) fn is_inactive(&self, members: &Membership, server: usize) -> bool {
-        self.current_script_facts(members, server).is_some_and(|word| !word.inactive.is_empty())
+        self.current_script_facts(members, server).is_some_and(|published| !published.inactive.is_empty())
     }
 
     /// Returns the script facts of a server's current generation. Those of earlier generations are
@@ -103,32 +106,32 @@ impl Gossip {
         server: usize,
     ) -> Option<&ServerScriptFacts> {
         let current = members.view.get(server).generation;
-        self.scripts.servers.get(&server).filter(|word| word.generation == current)
+        self.scripts.servers.get(&server).filter(|published| published.generation == current)
     }
 
-    /// Handles a statement about this node, and answers it.
+    /// Handles a script's update of this node's facts, and answers it.
     pub(crate) fn on_script_fact_update(
         &mut self,
         cx: &mut Ctx,
         members: &Membership,
         asker: u64,
-        told: ScriptFactUpdate,
+        update: ScriptFactUpdate,
     ) {
-        let result = self.apply_script_fact_update(cx, members, told);
+        let result = self.apply_script_fact_update(cx, members, update);
         cx.complete_command(asker, result);
     }
 
-    /// Adds a statement to this node's script facts, and sends them to all servers if they changed.
-    /// Returns the answer.
+    /// Applies an update to this node's script facts, and sends them to all servers if they
+    /// changed. Returns the answer.
     pub(crate) fn apply_script_fact_update(
         &mut self,
         cx: &mut Ctx,
         members: &Membership,
-        told: ScriptFactUpdate,
+        update: ScriptFactUpdate,
     ) -> Result<String, String> {
         let me = cx.config.me;
-        let mut word = self.scripts.servers.get(&me).cloned().unwrap_or_default();
-        let name = match &told {
+        let mut published = self.scripts.servers.get(&me).cloned().unwrap_or_default();
+        let name = match &update {
             ScriptFactUpdate::Fact { key, .. } => key,
             ScriptFactUpdate::Active { reason, .. } => reason,
         };
@@ -139,41 +142,41 @@ impl Gossip {
                 limits::MAX_SCRIPT_FACT_NAME_LEN
             ));
         }
-        let of_daemon = name == PROBLEMS_FACT;
-        let changed = match told {
+        let is_daemon_fact = name == PROBLEMS_FACT;
+        let changed = match update {
             ScriptFactUpdate::Fact { key, value: Some(value) } => {
-                word.facts.insert(key, value.clone()) != Some(value)
+                published.facts.insert(key, value.clone()) != Some(value)
             }
-            ScriptFactUpdate::Fact { key, value: None } => word.facts.remove(&key).is_some(),
-            ScriptFactUpdate::Active { active: true, reason } => word.inactive.remove(&reason),
-            ScriptFactUpdate::Active { active: false, reason } => word.inactive.insert(reason),
+            ScriptFactUpdate::Fact { key, value: None } => published.facts.remove(&key).is_some(),
+            ScriptFactUpdate::Active { active: true, reason } => published.inactive.remove(&reason),
+            ScriptFactUpdate::Active { active: false, reason } => published.inactive.insert(reason),
         };
         if !changed {
-            return Ok("said already".to_owned());
+            return Ok("unchanged".to_owned());
         }
-        // The facts of the daemon itself give way to those of scripts.
-        if !word.is_within_limits() && !of_daemon {
-            word.facts.remove(PROBLEMS_FACT);
+        // The facts of the daemon itself are dropped in favour of those of scripts.
+        if !published.is_within_limits() && !is_daemon_fact {
+            published.facts.remove(PROBLEMS_FACT);
         }
-        if !word.is_within_limits() {
+        if !published.is_within_limits() {
             return Err(format!(
-                "a node may say at most {} facts and {} reasons, {} bytes together",
+                "a node may publish at most {} facts and {} reasons, {} bytes in total",
                 limits::MAX_SCRIPT_FACTS,
                 limits::MAX_INACTIVE_REASONS,
                 limits::MAX_SCRIPT_FACTS_LEN
             ));
         }
-        word.generation = cx.generation;
-        word.seq += 1;
-        self.replace_script_facts(cx, members, me, word);
+        published.generation = cx.generation;
+        published.seq += 1;
+        self.replace_script_facts(cx, members, me, published);
         self.publish_script_facts(cx, members);
-        Ok("said to all".to_owned())
+        Ok("published to all servers".to_owned())
     }
 
     /// Sends this node's script facts again, because it has begun another generation.
     pub(crate) fn republish_script_facts(&mut self, cx: &mut Ctx, members: &Membership) {
-        if let Some(word) = self.scripts.servers.get_mut(&cx.config.me) {
-            word.generation = cx.generation;
+        if let Some(published) = self.scripts.servers.get_mut(&cx.config.me) {
+            published.generation = cx.generation;
             self.publish_script_facts(cx, members);
         }
     }
@@ -198,33 +201,33 @@ impl Gossip {
 
     /// Sends the script facts of any server to the server `to`.
     pub(crate) fn send_script_facts(&mut self, cx: &mut Ctx, to: usize, server: usize) {
-        let Some(word) = self.scripts.servers.get(&server) else { return };
-        let told = ScriptFacts {
-            about: MemberId { id: cx.config.servers[server].short.0, generation: word.generation },
-            seq: word.seq,
-            facts: word.facts.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
-            inactive: word.inactive.iter().cloned().collect(),
+        let Some(published) = self.scripts.servers.get(&server) else { return };
+        let message = ScriptFacts {
+            about: MemberId { id: cx.config.servers[server].short.0, generation: published.generation },
+            seq: published.seq,
+            facts: published.facts.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
+            inactive: published.inactive.iter().cloned().collect(),
         };
-        cx.send(to, &Message::Told(told));
+        cx.send(to, &Message::Told(message));
     }
 
     /// Handles the script facts of another server, which may come from a third one. Ignores them if
     /// they are old or exceed the limits.
-    pub(crate) fn on_script_facts(&mut self, cx: &mut Ctx, members: &Membership, told: ScriptFacts) {
-        let Some(server) = cx.server_of(told.about).filter(|server| *server != cx.config.me) else {
+    pub(crate) fn on_script_facts(&mut self, cx: &mut Ctx, members: &Membership, message: ScriptFacts) {
+        let Some(server) = cx.server_of(message.about).filter(|server| *server != cx.config.me) else {
             return;
         };
-        if told.seq == 0 || !self.scripts.is_older_than(server, told.about.generation, told.seq) {
+        if message.seq == 0 || !self.scripts.is_older_than(server, message.about.generation, message.seq) {
             return;
         }
-        let word = ServerScriptFacts {
-            generation: told.about.generation,
-            seq: told.seq,
-            facts: told.facts.into_iter().collect(),
-            inactive: told.inactive.into_iter().collect(),
+        let published = ServerScriptFacts {
+            generation: message.about.generation,
+            seq: message.seq,
+            facts: message.facts.into_iter().collect(),
+            inactive: message.inactive.into_iter().collect(),
         };
-        if word.is_within_limits() {
-            self.replace_script_facts(cx, members, server, word);
+        if published.is_within_limits() {
+            self.replace_script_facts(cx, members, server, published);
         }
     }
 
@@ -235,10 +238,10 @@ impl Gossip {
         cx: &mut Ctx,
         members: &Membership,
         server: usize,
-        word: ServerScriptFacts,
+        published: ServerScriptFacts,
     ) {
         let before: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
-        self.scripts.servers.insert(server, word);
+        self.scripts.servers.insert(server, published);
         let after: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         for reason in before.symmetric_difference(&after) {
             let inactive = after.contains(reason);
@@ -252,42 +255,43 @@ impl Gossip {
     /// Sends the list of known versions that goes with each digest.
     pub(crate) fn send_script_versions(&mut self, cx: &mut Ctx, to: usize) {
         if !self.scripts.servers.is_empty() {
-            let heard = self.script_versions(cx);
-            cx.send(to, &Message::Heard(heard));
+            let versions = self.script_versions(cx);
+            cx.send(to, &Message::Heard(versions));
         }
     }
 
     /// Returns the versions of the script facts that this node knows. If there are too many for one
     /// message, it is a random selection.
     pub(crate) fn script_versions(&mut self, cx: &mut Ctx) -> Vec<ScriptFactVersion> {
-        let said = self.scripts.servers.iter();
-        let mut heard: Vec<_> = said
-            .map(|(server, word)| ScriptFactVersion {
-                about: MemberId { id: cx.config.servers[*server].short.0, generation: word.generation },
-                seq: word.seq,
+        let servers = self.scripts.servers.iter();
+        let mut versions: Vec<_> = servers
+            .map(|(server, published)| ScriptFactVersion {
+                about: MemberId { id: cx.config.servers[*server].short.0, generation: published.generation },
+                seq: published.seq,
             })
             .collect();
-        if heard.len() > limits::MAX_SCRIPT_FACT_VERSIONS {
-            heard.shuffle(&mut cx.rng);
-            heard.truncate(limits::MAX_SCRIPT_FACT_VERSIONS);
+        if versions.len() > limits::MAX_SCRIPT_FACT_VERSIONS {
+            versions.shuffle(&mut cx.rng);
+            versions.truncate(limits::MAX_SCRIPT_FACT_VERSIONS);
         }
-        heard
+        versions
     }
 
     /// Handles the list of versions that `from` knows. Sends it what it lacks, and asks for what
     /// this node lacks.
-    pub(crate) fn on_script_versions(&mut self, cx: &mut Ctx, from: usize, heard: &[ScriptFactVersion]) {
+    pub(crate) fn on_script_versions(&mut self, cx: &mut Ctx, from: usize, versions: &[ScriptFactVersion]) {
         let mut known = BTreeMap::new();
         let mut missed = false;
-        for entry in heard {
+        for entry in versions {
             let Some(server) = cx.server_of(entry.about) else { continue };
             known.insert(server, (entry.about.generation, entry.seq));
             missed |= server != cx.config.me
                 && self.scripts.is_older_than(server, entry.about.generation, entry.seq);
         }
-        let whole = heard.len() < limits::MAX_SCRIPT_FACT_VERSIONS;
-        let behind = |(server, word): (&usize, &ServerScriptFacts)| {
-            let behind = known.get(server).map_or(whole, |known| *known < (word.generation, word.seq));
+        let is_complete = versions.len() < limits::MAX_SCRIPT_FACT_VERSIONS;
+        let behind = |(server, published): (&usize, &ServerScriptFacts)| {
+            let behind =
+                known.get(server).map_or(is_complete, |known| *known < (published.generation, published.seq));
             (behind && *server != from).then_some(*server)
         };
         let behind: Vec<_> = self.scripts.servers.iter().filter_map(behind).collect();
@@ -295,13 +299,13 @@ impl Gossip {
             self.send_script_facts(cx, from, server);
         }
         if missed {
-            let heard = self.script_versions(cx);
-            cx.send(from, &Message::Heard(heard));
+            let versions = self.script_versions(cx);
+            cx.send(from, &Message::Heard(versions));
         }
     }
 }
 
-/// A script's statement about this node.
+/// A script's change to this node's facts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ScriptFactUpdate {
     /// A fact; without a value, the fact is removed.

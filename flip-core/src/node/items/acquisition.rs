@@ -1,5 +1,5 @@
-//! The reasons for which a server does not take an item yet. The questions change nothing, so that
-//! `flip why` can ask them too.
+//! The preconditions for taking an item. Evaluating them has no side effects, so that `flip why`
+//! can use the same code.
 
 use crate::base::coverage::reached;
 use crate::base::event::ItemState;
@@ -12,12 +12,12 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::holder_probe::HolderProbeStep;
 
-/// The reason for which this node does not take an item yet that belongs here.
+/// Why this node does not yet take an item that is assigned to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TakeWait {
     /// The newest facts of this server are missing, and it may have the item.
     MissingFacts(usize),
-    /// This server has the item by another config, and is heard, but no quorum is in sight.
+    /// This server has the item by another config, and is heard, but there is no quorum.
     Holder(usize),
     /// This server has the item by another config, and keeps it.
     OtherConfig(usize),
@@ -33,8 +33,8 @@ impl Items {
     /// Returns what this node waits for before it takes an item; none if it may take it now.
     pub(crate) fn take_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
         let leased = base.cx.isolation_policy(at) == IsolationPolicy::Drop;
-        // After a failed hook, all but the network was asked. And a lease already says that nobody
-        // else has the item.
+        // The retry of a failed hook has passed these checks before, and only repeats the network
+        // probe. A lease already guarantees that nobody else has the item.
         let retried = self.item_state(at).0 == ItemState::Acquiring;
         if !leased && !retried {
             if let Some(server) = self.possible_unknown_holder(base, at, now) {
@@ -58,8 +58,8 @@ impl Items {
         let holders = base.gossip.other_holders(&base.cx, &base.members, at);
         let holder = holders.iter().find(|holder| keeps(holder)).or(holders.first()).copied()?;
         if !base.members.has_quorum {
-            let holds_on = base.members.is_responsive(holder) && keeps(&holder);
-            return holds_on.then_some(TakeWait::Holder(holder));
+            let is_kept = base.members.is_responsive(holder) && keeps(&holder);
+            return is_kept.then_some(TakeWait::Holder(holder));
         }
         let since = self.table.at(at).acquisition.wanted_since.unwrap_or(now);
         let proven = base.members.last_proven_alive(holder).filter(|proven| *proven >= since);
@@ -68,12 +68,12 @@ impl Items {
         }
         // `since` may belong to an earlier move that was put off, so the answer has to be recent
         // too.
-        let lately = now - (base.cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
-        let answers = proven.is_some_and(|proven| proven >= lately) && since < now;
-        (!answers).then_some(TakeWait::HolderPong(holder))
+        let recent = now - (base.cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
+        let has_answered = proven.is_some_and(|proven| proven >= recent) && since < now;
+        (!has_answered).then_some(TakeWait::HolderPong(holder))
     }
 
-    /// Asks for what this node waits for, and schedules the next step of the item.
+    /// Sends the request that can end the wait, and schedules the next step of the item.
     pub(crate) fn wait_to_take(&mut self, base: &mut LowerLayers, at: ItemRef, wait: TakeWait) {
         match wait {
             TakeWait::MissingFacts(_) => {

@@ -1,4 +1,5 @@
-//! Announcements at an operator's request, and what other members report about announced items.
+//! Announcements (gratuitous ARP, unsolicited neighbour advertisements) at an operator's request,
+//! and the reports of other members about which host answers for an address.
 
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
@@ -27,7 +28,8 @@ impl AnnouncementReport {
 }
 
 impl AnnouncementState {
-    /// A host outside of the cluster uses the item, too: what was confirmed before is over.
+    /// Discards an earlier confirmation, because a host outside of the cluster uses the address
+    /// too.
     pub(crate) fn invalidate_confirmation(&mut self) {
         self.confirmation.take_if(|before| before.answered == AddressResponder::Here);
     }
@@ -54,10 +56,10 @@ impl Items {
             Some(name) if here.is_empty() => return Err(self.not_held_here_error(base, name, &found)),
             _ => {}
         }
-        let quiet = here.iter().find_map(|at| self.no_arp_link(base, *at)).map(str::to_owned);
+        let no_arp_link = here.iter().find_map(|at| self.no_arp_link(base, *at)).map(str::to_owned);
         here.retain(|at| self.no_arp_link(base, *at).is_none());
-        if let (Some(name), Some(link), true) = (name, quiet, here.is_empty()) {
-            return Ok(format!("{name} is on `{link}`, where no neighbour hears an announcement"));
+        if let (Some(name), Some(link), true) = (name, no_arp_link, here.is_empty()) {
+            return Ok(format!("{name} is on `{link}`, where announcements reach no neighbour"));
         }
         for at in &here {
             let item = self.table.at_mut(*at);
@@ -84,13 +86,13 @@ impl Items {
         let holders: Vec<_> =
             base.cx.others().filter(holds).map(|server| base.cx.config.servers[server].id.as_str()).collect();
         if holders.is_empty() {
-            format!("{name} is not on {me}, and no live server says that it holds it")
+            format!("{name} is not on {me}, and no live server reports holding it")
         } else {
             format!("{name} is not on {me} but on {}: run this there", holders.join(" and "))
         }
     }
 
-    /// Takes in a member's report about which host answers for an item that is here.
+    /// Handles a member's report about which host answers for an item that is here.
     pub(crate) fn on_confirmed_by(
         &mut self,
         base: &mut LowerLayers,
@@ -116,7 +118,7 @@ impl Items {
         }
     }
 
-    /// Takes in whether another host has the hardware address that an item brings with it.
+    /// Records whether another host uses the item's own MAC address.
     pub(crate) fn on_same_mac(&mut self, base: &mut LowerLayers, at: ItemRef, with: Option<String>) {
         let known = base.cx.config.has_item(at);
         if known && self.table.at(at).announcement.same_mac != with {
@@ -138,24 +140,24 @@ impl Items {
         if item.state != ItemState::Active || !is_announced {
             return None;
         }
-        let by = |proof: AnnouncementReport| Some(base.cx.config.servers[proof.by].id.clone());
+        let by = |report: AnnouncementReport| Some(base.cx.config.servers[report.by].id.clone());
         if let Some(link) = self.no_arp_link(base, at) {
             return Some(AnnouncementStatus {
                 no_arp_on: Some(link.to_owned()),
                 ..AnnouncementStatus::default()
             });
         }
-        let (mut status, proof) = (AnnouncementStatus::default(), item.announcement.confirmation);
-        match proof.map(|proof| (proof, proof.answered)) {
-            Some((proof, AddressResponder::Here)) => status.confirmed_by = by(proof),
-            Some((proof, AddressResponder::Other(mac))) => {
+        let (mut status, report) = (AnnouncementStatus::default(), item.announcement.confirmation);
+        match report.map(|report| (report, report.answered)) {
+            Some((report, AddressResponder::Here)) => status.confirmed_by = by(report),
+            Some((report, AddressResponder::Other(mac))) => {
                 status.other = Some(format_mac(mac));
-                status.seen_by = by(proof);
+                status.seen_by = by(report);
             }
             None => {}
         }
         status.same_mac.clone_from(&item.announcement.same_mac);
-        status.since_ms = proof.map(|proof| millis(now.since(proof.at)));
+        status.since_ms = report.map(|report| millis(now.since(report.at)));
         Some(status)
     }
 }
@@ -174,7 +176,7 @@ mod tests {
     use crate::node::{Node, Start};
     use crate::testing;
 
-    struct Alone {
+    struct SingleNode {
         node: Node,
         now: Time,
         hooks: Vec<HookCall>,
@@ -182,13 +184,13 @@ mod tests {
         answers: Vec<Result<String, String>>,
     }
 
-    impl Alone {
+    impl SingleNode {
         /// Returns a node that holds this many addresses.
         fn new(items: usize) -> Self {
             Self::with(items, None)
         }
 
-        /// Like [`Alone::new`]; each item has these addresses.
+        /// Like [`SingleNode::new`]; each item has these addresses.
         fn with(items: usize, addresses: Option<IpItem>) -> Self {
             let mut config = testing::config("ab", "a");
             config.quorum = 1;
@@ -199,20 +201,20 @@ mod tests {
             let now = Time::from_millis(1000);
             let node = Node::new(Arc::new(config), Start { generation: 1, seed: [5; 32], keys: None }, now);
             let (hooks, events, answers) = (Vec::new(), Vec::new(), Vec::new());
-            let mut alone = Self { node, now, hooks, events, answers };
-            alone.feed(Input::Timeout);
+            let mut single = Self { node, now, hooks, events, answers };
+            single.feed(Input::Timeout);
             assert_eq!(
-                alone.node.parts.items.item_state(ItemRef { system: 0, item: 0 }).0,
+                single.node.parts.items.item_state(ItemRef { system: 0, item: 0 }).0,
                 ItemState::Standby
             );
             // No server answers, so the node takes its items when it has waited for long enough.
-            let until = now + alone.node.parts.base.cx.startup_grace();
-            while let Some(due) = alone.node.poll_timeout().filter(|due| *due <= until) {
-                alone.now = due;
-                alone.feed(Input::Timeout);
+            let until = now + single.node.parts.base.cx.startup_grace();
+            while let Some(due) = single.node.poll_timeout().filter(|due| *due <= until) {
+                single.now = due;
+                single.feed(Input::Timeout);
             }
-            alone.end();
-            alone
+            single.end();
+            single
         }
 
         /// Passes an input to the node, and keeps the outputs that the tests look at.
@@ -254,120 +256,123 @@ mod tests {
 
     #[test]
     fn what_is_here_is_announced_on_demand() {
-        let mut alone = Alone::new(2);
-        assert_eq!(alone.announce(Some("1")), Ok("1 is announced again by a".into()));
-        assert_eq!(alone.end(), [(HookAction::Announce, 1)]);
-        assert_eq!(alone.announce(None), Ok("a announces 2 items again".into()));
-        assert_eq!(alone.end(), [(HookAction::Announce, 0), (HookAction::Announce, 1)]);
-        assert!(alone.announce(Some("7")).unwrap_err().contains("no item 7"));
-        alone.feed(Input::Leave);
-        alone.end();
-        let refused = alone.announce(Some("0")).unwrap_err();
-        assert_eq!(refused, "0 is not on a, and no live server says that it holds it");
-        assert_eq!(alone.announce(None), Ok("a announces 0 items again".into()));
-        assert_eq!(alone.end(), []);
+        let mut single = SingleNode::new(2);
+        assert_eq!(single.announce(Some("1")), Ok("1 is announced again by a".into()));
+        assert_eq!(single.end(), [(HookAction::Announce, 1)]);
+        assert_eq!(single.announce(None), Ok("a announces 2 items again".into()));
+        assert_eq!(single.end(), [(HookAction::Announce, 0), (HookAction::Announce, 1)]);
+        assert!(single.announce(Some("7")).unwrap_err().contains("no item 7"));
+        single.feed(Input::Leave);
+        single.end();
+        let refused = single.announce(Some("0")).unwrap_err();
+        assert_eq!(refused, "0 is not on a, and no live server reports holding it");
+        assert_eq!(single.announce(None), Ok("a announces 0 items again".into()));
+        assert_eq!(single.end(), []);
     }
 
     #[test]
     fn what_is_on_lo_is_not_announced() {
         let on = |interface| IpItem::parse("192.0.2.1", &Interface::of(interface)).unwrap();
-        for (interface, said, hooks) in [
+        for (interface, expected, hooks) in [
             ("eth0", "0 is announced again by a", 1),
-            ("lo", "0 is on `lo`, where no neighbour hears an announcement", 0),
+            ("lo", "0 is on `lo`, where announcements reach no neighbour", 0),
         ] {
-            let mut alone = Alone::with(1, Some(on(interface)));
-            assert_eq!(alone.announce(Some("0")), Ok(said.into()));
-            assert_eq!(alone.hooks.len(), hooks);
-            assert_eq!(alone.node.status(alone.now).items[0].announced.is_some(), hooks > 0);
+            let mut single = SingleNode::with(1, Some(on(interface)));
+            assert_eq!(single.announce(Some("0")), Ok(expected.into()));
+            assert_eq!(single.hooks.len(), hooks);
+            assert_eq!(single.node.status(single.now).items[0].announced.is_some(), hooks > 0);
         }
     }
 
     #[test]
     fn what_is_on_a_link_without_arp_is_not_announced() {
-        let mut alone = Alone::new(1);
+        let mut single = SingleNode::new(1);
         let item = ItemRef { system: 0, item: 0 };
-        let link = |alone: &Alone| alone.node.status(alone.now).items[0].announced.clone().unwrap().no_arp_on;
-        alone.feed(Input::Quiet { item, on: Some("wg0".to_owned()) });
-        assert_eq!(link(&alone).as_deref(), Some("wg0"));
-        let said = "0 is on `wg0`, where no neighbour hears an announcement";
-        assert_eq!(alone.announce(Some("0")), Ok(said.into()));
-        assert_eq!(alone.hooks.len(), 0);
-        alone.feed(Input::Quiet { item, on: None });
-        assert_eq!(link(&alone), None);
-        assert_eq!(alone.announce(Some("0")), Ok("0 is announced again by a".into()));
+        let link = |single: &SingleNode| {
+            single.node.status(single.now).items[0].announced.clone().unwrap().no_arp_on
+        };
+        single.feed(Input::Quiet { item, on: Some("wg0".to_owned()) });
+        assert_eq!(link(&single).as_deref(), Some("wg0"));
+        let expected = "0 is on `wg0`, where announcements reach no neighbour";
+        assert_eq!(single.announce(Some("0")), Ok(expected.into()));
+        assert_eq!(single.hooks.len(), 0);
+        single.feed(Input::Quiet { item, on: None });
+        assert_eq!(link(&single), None);
+        assert_eq!(single.announce(Some("0")), Ok("0 is announced again by a".into()));
     }
 
     #[test]
     fn of_many_items_some_are_announced_at_once_and_the_others_in_their_turn() {
         let many = 2 * limits::REANNOUNCE_BATCH_SIZE + 1;
-        let mut alone = Alone::new(many);
-        alone.announce(None).unwrap();
-        assert_eq!(alone.hooks.len(), limits::REANNOUNCE_BATCH_SIZE);
-        let first = alone.hooks.remove(0);
-        alone.feed(Input::HookDone { hook: first.id, result: Ok(()) });
-        assert_eq!(alone.hooks.len(), limits::REANNOUNCE_BATCH_SIZE);
-        let others: BTreeSet<_> = alone.end().into_iter().map(|(_, item)| item).collect();
+        let mut single = SingleNode::new(many);
+        single.announce(None).unwrap();
+        assert_eq!(single.hooks.len(), limits::REANNOUNCE_BATCH_SIZE);
+        let first = single.hooks.remove(0);
+        single.feed(Input::HookDone { hook: first.id, result: Ok(()) });
+        assert_eq!(single.hooks.len(), limits::REANNOUNCE_BATCH_SIZE);
+        let others: BTreeSet<_> = single.end().into_iter().map(|(_, item)| item).collect();
         assert!(others.len() == many - 1 && !others.contains(&first.item.item));
         assert_eq!(
-            alone.events.iter().filter(|event| matches!(event, Event::Reannounced { .. })).count(),
+            single.events.iter().filter(|event| matches!(event, Event::Reannounced { .. })).count(),
             many
         );
     }
 
     #[test]
-    fn a_members_word_is_an_event_and_shown() {
-        let mut alone = Alone::new(2);
-        let shown = |alone: &Alone| alone.node.status(alone.now).items[0].announced.clone();
+    fn a_report_of_a_member_is_an_event_and_shown_in_the_status() {
+        let mut single = SingleNode::new(2);
+        let shown = |single: &SingleNode| single.node.status(single.now).items[0].announced.clone();
         let nothing = crate::report::status::AnnouncementStatus::default();
-        assert_eq!(shown(&alone), Some(nothing));
+        assert_eq!(shown(&single), Some(nothing));
         let item = ItemRef { system: 0, item: 0 };
         let mac = [2, 0, 0, 0, 0, 7];
-        let events = alone.confirmed(0, AddressResponder::Other(mac));
+        let events = single.confirmed(0, AddressResponder::Other(mac));
         assert_eq!(events, [Event::AnsweredByOther { item, by: 1, mac }]);
-        assert_eq!(alone.confirmed(0, AddressResponder::Other(mac)).len(), 1, "and again");
-        let status = shown(&alone).unwrap();
+        assert_eq!(single.confirmed(0, AddressResponder::Other(mac)).len(), 1, "and again");
+        let status = shown(&single).unwrap();
         assert_eq!(status.other.as_deref(), Some("02:00:00:00:00:07"));
         assert_eq!((status.confirmed_by, status.seen_by.as_deref()), (None, Some("b")));
-        let troubles = |alone: &Alone| alone.node.status(alone.now).problems().collect::<Vec<_>>().join("\n");
-        let trouble = "0 on a: another host answers for it, too (02:00:00:00:00:07): take it off there";
-        assert!(troubles(&alone).contains(trouble), "{}", troubles(&alone));
-        assert_eq!(alone.confirmed(0, AddressResponder::Here), [Event::Confirmed { item, by: 1 }]);
-        assert_eq!(alone.confirmed(0, AddressResponder::Here), [], "nothing new");
-        assert_eq!(shown(&alone).unwrap().confirmed_by.as_deref(), Some("b"));
-        assert!(!troubles(&alone).contains("another host"), "{}", troubles(&alone));
-        // The hardware address of the item itself may be in use.
+        let problems =
+            |single: &SingleNode| single.node.status(single.now).problems().collect::<Vec<_>>().join("\n");
+        let problem = "0 on a: another host answers for it, too (02:00:00:00:00:07): take it off there";
+        assert!(problems(&single).contains(problem), "{}", problems(&single));
+        assert_eq!(single.confirmed(0, AddressResponder::Here), [Event::Confirmed { item, by: 1 }]);
+        assert_eq!(single.confirmed(0, AddressResponder::Here), [], "nothing new");
+        assert_eq!(shown(&single).unwrap().confirmed_by.as_deref(), Some("b"));
+        assert!(!problems(&single).contains("another host"), "{}", problems(&single));
+        // The MAC address of the item itself may be in use.
         let text = crate::config::describe_mac_conflict([0, 0, 0x5e, 0, 1, 51], [10, 0, 0, 254].into());
-        alone.feed(Input::SameMac { item, with: Some(text) });
-        let same = "0 on a: 10.0.0.254 has the same hardware address (\"mac\": \"virtual:51\"): choose another number";
-        assert!(troubles(&alone).contains(same), "{}", troubles(&alone));
-        alone.feed(Input::SameMac { item, with: None });
-        assert!(!troubles(&alone).contains(same), "{}", troubles(&alone));
+        single.feed(Input::SameMac { item, with: Some(text.clone()) });
+        let same = &format!("0 on a: {text}");
+        assert!(problems(&single).contains(same), "{}", problems(&single));
+        single.feed(Input::SameMac { item, with: None });
+        assert!(!problems(&single).contains(same), "{}", problems(&single));
         // After a conflict, this has to be confirmed anew. A conflict that is known stays.
-        let conflict = |alone: &mut Alone| {
-            alone.feed(Input::Conflict { item, with: "02:00:00:00:00:07".to_owned(), give_up: false });
+        let conflict = |single: &mut SingleNode| {
+            single.feed(Input::Conflict { item, with: "02:00:00:00:00:07".to_owned(), give_up: false });
         };
-        conflict(&mut alone);
-        assert_eq!(shown(&alone).unwrap().confirmed_by, None);
-        alone.confirmed(0, AddressResponder::Other(mac));
-        conflict(&mut alone);
-        assert!(troubles(&alone).contains(trouble), "{}", troubles(&alone));
-        assert_eq!(alone.confirmed(0, AddressResponder::Here), [Event::Confirmed { item, by: 1 }]);
+        conflict(&mut single);
+        assert_eq!(shown(&single).unwrap().confirmed_by, None);
+        single.confirmed(0, AddressResponder::Other(mac));
+        conflict(&mut single);
+        assert!(problems(&single).contains(problem), "{}", problems(&single));
+        assert_eq!(single.confirmed(0, AddressResponder::Here), [Event::Confirmed { item, by: 1 }]);
         // Reports about unknown items or from unknown servers are ignored.
-        alone.feed(Input::Confirmed {
+        single.feed(Input::Confirmed {
             item: ItemRef { system: 9, item: 0 },
             by: 1,
             answered: AddressResponder::Here,
         });
-        alone.feed(Input::Confirmed { item, by: 99, answered: AddressResponder::Here });
+        single.feed(Input::Confirmed { item, by: 99, answered: AddressResponder::Here });
         // After another announcement, a member has to confirm the item again.
-        alone.announce(Some("0")).unwrap();
-        assert_eq!(shown(&alone).unwrap().confirmed_by, None);
-        alone.end();
-        alone.confirmed(0, AddressResponder::Here);
-        alone.feed(Input::Leave);
-        assert_eq!(alone.end().len(), 2);
-        assert_eq!(alone.node.parts.items.item_state(item).0, ItemState::Standby);
-        assert_eq!(alone.confirmed(0, AddressResponder::Here), [], "it is not here any more");
-        assert_eq!(shown(&alone), None);
+        single.announce(Some("0")).unwrap();
+        assert_eq!(shown(&single).unwrap().confirmed_by, None);
+        single.end();
+        single.confirmed(0, AddressResponder::Here);
+        single.feed(Input::Leave);
+        assert_eq!(single.end().len(), 2);
+        assert_eq!(single.node.parts.items.item_state(item).0, ItemState::Standby);
+        assert_eq!(single.confirmed(0, AddressResponder::Here), [], "it is not here any more");
+        assert_eq!(shown(&single), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Placement of the items: over the live servers or, without a quorum, over those in reach.
+//! Placement of the items: over the live servers or, without a quorum, over the reachable ones.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,12 @@ use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, Serve
 use crate::rules::facts::ItemStateChanges;
 
 impl Items {
-    /// Begins to take in a list of members. Placement is computed only once, at its end.
+    /// Starts a batch of membership updates. Placement is computed only once, at its end.
     pub(crate) fn start_member_batch(&mut self) {
         self.table.member_batch = Some(false);
     }
 
-    /// Ends the list of members, and computes placement if one of them has come up.
+    /// Ends the batch, and computes placement if one of them has come up.
     pub(crate) fn finish_member_batch(&mut self, base: &mut LowerLayers) {
         if self.table.member_batch.take() == Some(true) {
             self.reannounce_all(base);
@@ -30,8 +30,8 @@ impl Items {
         }
     }
 
-    /// Announces all items again and computes placement, because a member is up: it may be a
-    /// neighbour of items, and a place for them.
+    /// Announces all items again and computes placement, because a member is up: it may have stale
+    /// neighbour entries for them, and it may get some of them.
     pub(crate) fn member_joined(&mut self, base: &mut LowerLayers) {
         if let Some(needed) = &mut self.table.member_batch {
             *needed = true;
@@ -58,55 +58,56 @@ impl Items {
         self.compare_with_plan(base);
     }
 
-    /// Asserts that `flip plan` places the items as this node has just done. A plan supposes that
-    /// flip may have all of them, so systems with items of hosts are left out.
+    /// Asserts that `flip plan` places the items as this node has just done. A plan ignores items
+    /// that a host has outside of flip, so systems with such items are skipped.
     #[cfg(any(test, feature = "harness"))]
     fn compare_with_plan(&self, base: &LowerLayers) {
         if base.cx.config.item_count() > 100 {
             return;
         }
         let planned = crate::placement::plan::place(&base.cx.config, self.cluster_state(base, base.cx.now));
-        let of_hosts = self.host_item_owners(base);
+        let host_owners = self.host_item_owners(base);
         for (system, planned) in planned.into_iter().enumerate() {
             let spec = &base.cx.config.systems[system];
-            let is_of_host = |item: &crate::config::Item| of_hosts.has(item.id);
-            if spec.trial || !spec.items.iter().any(is_of_host) {
+            let is_host_owned = |item: &crate::config::Item| host_owners.has(item.id);
+            if spec.trial || !spec.items.iter().any(is_host_owned) {
                 assert_eq!(self.table.placement[system], planned, "flip plan places {} otherwise", spec.name);
             }
         }
     }
 
-    /// Schedules a step of every item, because the servers in reach may have changed.
+    /// Schedules a step of every item, because the reachable servers may have changed.
     pub(crate) fn on_reachability_changed(&mut self) {
         self.same_config_placement.clear();
         self.reachable.stale = true;
         self.table.schedule_all();
     }
 
-    /// Returns whether an item may be taken without a quorum in sight. A node that has just started
-    /// waits first: another daemon may have its id, or the holder may not have answered yet.
+    /// Returns whether an item may be taken without a quorum. A node that has just started waits
+    /// first: another daemon may have its id, or the holder may not have answered yet.
     pub(crate) fn may_take_without_quorum(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
         base.members.is_discovery_done(&base.cx, now) && base.cx.isolation_policy(at) == IsolationPolicy::Take
     }
 
-    /// Places the items over the servers in reach, if no quorum is in sight and those servers have
+    /// Places the items over the reachable servers, if there is no quorum and those servers have
     /// changed.
     pub(crate) fn place_over_reachable(&mut self, base: &mut LowerLayers) {
         if base.members.has_quorum {
             self.reachable.servers.clear();
             return;
         }
-        let there = base.members.usable_servers(&base.cx, false);
-        if there == self.reachable.servers && !std::mem::take(&mut self.reachable.stale) {
+        let reachable = base.members.usable_servers(&base.cx, false);
+        if reachable == self.reachable.servers && !std::mem::take(&mut self.reachable.stale) {
             return;
         }
-        self.reachable.placement =
-            (0..base.cx.config.systems.len()).map(|system| self.place_over(base, system, &there)).collect();
-        self.reachable.servers = there;
+        self.reachable.placement = (0..base.cx.config.systems.len())
+            .map(|system| self.place_over(base, system, &reachable))
+            .collect();
+        self.reachable.servers = reachable;
     }
 
-    /// Returns the servers to which an item belongs now. Without a quorum in sight, an item that
-    /// may be taken all the same is placed over the servers in reach.
+    /// Returns the servers to which an item belongs now. Without a quorum, an item that may still
+    /// be taken is placed over the reachable servers.
     pub(crate) fn assigned_holders(&self, base: &LowerLayers, at: ItemRef) -> &Holders {
         if !base.members.has_quorum
             && base.cx.isolation_policy(at) == IsolationPolicy::Take
@@ -140,14 +141,14 @@ impl Items {
         usable: &'a [bool],
         now: Time,
     ) -> SystemRules<'a, NodeEligibilitySource<'a>> {
-        let look = NodeEligibilitySource {
+        let source = NodeEligibilitySource {
             items: self,
             base,
             usable,
             host_owners: self.host_item_owners(base),
             now,
         };
-        SystemRules::new(&base.cx.config, system, look)
+        SystemRules::new(&base.cx.config, system, source)
     }
 
     /// Returns whether a server has got an item that belongs elsewhere, as far as this node knew.
@@ -167,7 +168,7 @@ impl Items {
     /// Returns what this node knows of the cluster, as far as placement depends on it.
     pub(crate) fn cluster_state(&self, base: &LowerLayers, now: Time) -> ClusterState {
         let servers = 0..base.cx.config.servers.len();
-        let standing = |server: usize| ServerCondition {
+        let condition = |server: usize| ServerCondition {
             live: base.members.view.is_live(server),
             drained: base.gossip.is_drained(&base.cx, server),
             inactive: base.gossip.is_inactive(&base.members, server),
@@ -176,11 +177,11 @@ impl Items {
         };
         let mut items = BTreeMap::<_, ItemCondition>::new();
         for server in servers.clone() {
-            let stated = base.gossip.facts.of(server);
-            if stated.generation != base.members.view.get(server).generation {
+            let published = base.gossip.facts.of(server);
+            if published.generation != base.members.view.get(server).generation {
                 continue;
             }
-            for (item, (state, _)) in &stated.held {
+            for (item, (state, _)) in &published.held {
                 let known = items.entry(*item).or_default();
                 match state {
                     ItemState::Failing => known.failing.insert(server),
@@ -191,12 +192,12 @@ impl Items {
                 };
             }
             if server != base.cx.config.me {
-                for (item, fitness) in &stated.unfit {
+                for (item, fitness) in &published.unfit {
                     items.entry(*item).or_default().unfit.insert(server, *fitness);
                 }
             }
         }
-        // This node also knows what it has not stated yet.
+        // This node also knows what it has not published yet.
         for (item, fitness) in self.unfit(base) {
             items.entry(item).or_default().unfit.insert(base.cx.config.me, fitness);
         }
@@ -215,12 +216,12 @@ impl Items {
             now,
             mature: servers.clone().map(|server| base.members.hold_down_end(&base.cx, server, now)).collect(),
             steady: base.members.uses_steady_placement(&base.cx),
-            present: ClusterSnapshot { servers: servers.map(standing).collect(), items },
+            present: ClusterSnapshot { servers: servers.map(condition).collect(), items },
         }
     }
 }
 
-/// The knowledge of a node of the cluster when it places items over the `usable` servers.
+/// The inputs with which a node places items over the `usable` servers.
 pub(crate) struct NodeEligibilitySource<'a> {
     items: &'a Items,
     base: &'a LowerLayers,
@@ -268,10 +269,10 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
     }
 }
 
-/// The placement over the servers in reach. It counts only while no quorum is in sight.
+/// The placement over the reachable servers. It counts only while there is no quorum.
 #[derive(Debug, Default)]
 pub(crate) struct ReachablePlacement {
-    /// Whether each server is in reach. Empty while a quorum is in sight.
+    /// Whether each server is reachable. Empty while there is a quorum.
     servers: Vec<bool>,
     placement: Vec<Vec<Holders>>,
     stale: bool,

@@ -15,8 +15,8 @@ pub(crate) struct LowerLayers {
 }
 
 impl LowerLayers {
-    /// Sends the messages that this input has caused. A lease renewal that is nearly due goes along
-    /// with each ping, and a change of the membership wakes the leases.
+    /// Sends the messages that this input has caused. A lease renewal that is nearly due is
+    /// piggybacked on each ping, and a change of the membership wakes the leases.
     pub(crate) fn flush(&mut self) {
         for to in self.cx.channel.outbox.take_pinged() {
             self.leases.piggyback_renewal(&mut self.cx, &self.members, to);

@@ -70,7 +70,8 @@ impl Items {
         self.table.placement_dirty |= from == ItemState::Failing || to == ItemState::Failing;
         self.table.schedule(at);
         if matches!(to, ItemState::Standby | ItemState::Acquiring) {
-            // Its program is about to hear that the item is not here, or nobody can wait for it.
+            // In standby, the item's `notify` program is about to run, and the item must not return
+            // before it exits. Once the item is being acquired, that wait is over.
             self.on_preparing(base, at, to == ItemState::Standby);
         }
         self.record_local_move(base, at, from, to, reason);
@@ -90,13 +91,13 @@ impl Items {
     }
 
     /// Returns whether this node has not decided yet what becomes of an item after the start:
-    /// either nothing was placed, or the item's checks have not ended.
+    /// either nothing was placed, or the item's checks have no result yet.
     pub(crate) fn is_undecided(&self, at: ItemRef) -> bool {
         !self.table.at(at).decided
             && (!self.table.placed || matches!(self.own_fitness(at), Fitness::Young | Fitness::Unproven))
     }
 
-    /// Returns the LINK state of an item here.
+    /// Returns the state of an item here in the terms of the LINK-compatible API.
     pub(crate) fn link_state(&self, at: ItemRef) -> LinkCompatState {
         LinkCompatState::of(self.item_state(at).0, self.is_undecided(at))
     }

@@ -1,16 +1,16 @@
 //! Items while servers work with different configs (config skew): for a moment while a change
-//! spreads, and for as long as a script is missing on one of them, or its file was not read again.
+//! spreads, and for as long as a script is missing on one of them, or it has not reloaded its file.
 //! By the config of such servers, an item may belong elsewhere than by this one:
 //!
 //! ```text
-//!  it is wanted here, and one of them has it    ─▶ it stays there, unless that one is to be empty
+//!  it is wanted here, and one of them has it    ─▶ it stays there, unless that one must release all
 //!  it is here, and belongs to one of them       ─▶ it stays here
 //!  it belongs to one of them, and nobody has it ─▶ after a while it goes to one of the others
-//!  it is here, and one of them has it too       ─▶ one lets go: first one that does not want it
+//!  it is here, and one of them has it too       ─▶ one releases it, first one that does not want it
 //! ```
 //!
 //! Each ping and pong contains a digest of its sender's config. So the pong that proves that a
-//! holder is alive also states its config.
+//! holder is alive also identifies its config.
 
 use crate::base::event::{Event, ItemState};
 use crate::base::id::{ItemId, ItemRef};
@@ -25,11 +25,11 @@ impl Items {
     /// Returns whether an item belongs only to servers with another config, which may never take
     /// it.
     pub(crate) fn is_stranded_by_skew(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let apart = |server: &usize| base.members.has_other_config(*server);
+        let is_skewed = |server: &usize| base.members.has_other_config(*server);
         !base.members.all_have_this_config()
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
             && !self.assigned_holders(base, at).is_empty()
-            && self.assigned_holders(base, at).iter().all(apart)
+            && self.assigned_holders(base, at).iter().all(is_skewed)
     }
 
     /// Returns whether another server has an item, and may keep it.
@@ -44,13 +44,13 @@ impl Items {
         })
     }
 
-    /// Returns whether an item falls to this server, because it belongs only to servers with
+    /// Returns whether an item is inherited by this server, because it belongs only to servers with
     /// another config and none has had it for a while. Servers with either config may come to that
     /// conclusion, so one side waits longer than the other.
     pub(crate) fn try_inherit(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
-        let first = base.gossip.wins_config_tiebreak(&base.cx, &base.members);
+        let wins_tiebreak = base.gossip.wins_config_tiebreak(&base.cx, &base.members);
         let since = *self.table.stranded_since_mut(at).get_or_insert(base.cx.now);
-        let until = since + CONFIG_SKEW_DELAY * if first { 2 } else { 4 };
+        let until = since + CONFIG_SKEW_DELAY * if wins_tiebreak { 2 } else { 4 };
         self.poll_successor_configs(base, at);
         if base.cx.now < until {
             return false;
@@ -60,8 +60,8 @@ impl Items {
             for (server, usable) in usable.iter_mut().enumerate() {
                 *usable &= !base.members.has_other_config(server);
             }
-            let rest = self.place_over(base, at.system, &usable);
-            self.same_config_placement.insert(at.system, rest);
+            let placement = self.place_over(base, at.system, &usable);
+            self.same_config_placement.insert(at.system, placement);
         }
         self.same_config_placement[&at.system][at.item].contains(&base.cx.config.me)
     }
@@ -75,7 +75,8 @@ impl Items {
         base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + CONFIG_SKEW_DELAY);
     }
 
-    /// Notes that another server states that it has an item that is here, as in every planned move.
+    /// Records that another server reports that it has an item that is here, as in every planned
+    /// move.
     pub(crate) fn note_duplicate_holder(&mut self, base: &LowerLayers, id: ItemId) {
         if let Some(at) = base.cx.find_item(id)
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
@@ -86,14 +87,14 @@ impl Items {
             // In a planned move, the former holder had it before the new one's hook began.
             let began = self.table.at(at).hooks.alive_started_at;
             let came_later = |server| {
-                let stated = base.gossip.published_state(&base.members, server, id);
-                matches!(stated, Some((ItemState::Active, since)) if Some(since) > began)
+                let published = base.gossip.published_state(&base.members, server, id);
+                matches!(published, Some((ItemState::Active, since)) if Some(since) > began)
             };
             self.table.at_mut(at).holding.maybe_displaced |= base.cx.others().any(came_later);
         }
     }
 
-    /// Notes the items here that a server states to have too.
+    /// Records the items here that a server reports to hold too.
     pub(crate) fn note_duplicates_on(&mut self, base: &LowerLayers, server: usize) {
         let held = &base.gossip.facts.of(server).held;
         let active = held.iter().filter(|(_, (state, _))| *state == ItemState::Active);
@@ -103,8 +104,9 @@ impl Items {
     }
 
     /// Returns what becomes of an item that other servers have too; none if there are no such
-    /// servers. First the servers that do not want it release it: all but one of them, then that
-    /// one. Then those that want it by different configs do so, all but one.
+    /// servers. The holders yield in this order, each group after a longer delay: those that do not
+    /// want the item, the one with the lowest id last; then those that want it by different
+    /// configs, except for the one with the lowest id.
     pub(crate) fn duplicate_holder_outcome(
         &self,
         base: &LowerLayers,
@@ -113,32 +115,33 @@ impl Items {
     ) -> Option<DuplicateHolderOutcome> {
         let since = self.table.at(at).holding.duplicate_holder?;
         let id = base.cx.item_id(at);
-        let has = |server: &usize| {
+        let holds = |server: &usize| {
             base.members.view.is_up(*server)
                 && base.gossip.has_published_state(&base.members, *server, id, ItemState::Active)
         };
         let (rivals, unheard): (Vec<_>, Vec<_>) =
-            base.cx.others().filter(has).partition(|server| base.members.is_responsive(*server));
+            base.cx.others().filter(holds).partition(|server| base.members.is_responsive(*server));
         if rivals.is_empty() {
             return (!unheard.is_empty()).then_some(DuplicateHolderOutcome::Undecided);
         }
         let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
         // Among the servers with this config, only one wants the item once all know the same facts.
-        let against = rivals.iter().filter(|server| !wanted || base.members.has_other_config(**server));
-        let against = against.map(|server| base.cx.config.servers[*server].short).min();
-        let first = against.is_none_or(|other| base.cx.config.my().short < other);
-        let pause = match (wanted, first) {
+        let lowest_rival = rivals.iter().filter(|server| !wanted || base.members.has_other_config(**server));
+        let lowest_rival = lowest_rival.map(|server| base.cx.config.servers[*server].short).min();
+        let has_lowest_id = lowest_rival.is_none_or(|other| base.cx.config.my().short < other);
+        let delay_factor = match (wanted, has_lowest_id) {
             (false, false) => 1,
             (false, true) => 2,
             (true, false) => 3,
-            // A server that has another config may not have stated it yet.
+            // A server that has another config may not have advertised it yet.
             (true, true) => 4,
         };
         // An item that belonged here until a moment ago may be on a planned move, so the pause
         // begins then.
         let since = since.unwrap_or(now);
-        let until = since.max(self.table.unwanted_since(at).unwrap_or(since)) + CONFIG_SKEW_DELAY * pause;
-        if against.is_some() && !(wanted && first) && now >= until {
+        let until =
+            since.max(self.table.unwanted_since(at).unwrap_or(since)) + CONFIG_SKEW_DELAY * delay_factor;
+        if lowest_rival.is_some() && !(wanted && has_lowest_id) && now >= until {
             return Some(DuplicateHolderOutcome::Yield);
         }
         Some(DuplicateHolderOutcome::Wait { until, rivals })
@@ -149,9 +152,9 @@ impl Items {
     /// its own scripts run again.
     pub(crate) fn resolve_duplicate_holders(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
         let now = base.cx.now;
-        let rivalry = self.duplicate_holder_outcome(base, at, now);
+        let outcome = self.duplicate_holder_outcome(base, at, now);
         let rival = self.table.duplicate_holder_mut(at);
-        *rival = match rivalry {
+        *rival = match outcome {
             None => None,
             // A silent server may be heard again, and then both have the item.
             Some(DuplicateHolderOutcome::Undecided) => Some(None),
@@ -159,24 +162,24 @@ impl Items {
                 Some(Some(rival.flatten().unwrap_or(now)))
             }
         };
-        if rivalry.is_none() && std::mem::take(&mut self.table.at_mut(at).holding.maybe_displaced) {
+        if outcome.is_none() && std::mem::take(&mut self.table.at_mut(at).holding.maybe_displaced) {
             self.table.at_mut(at).drift.adopted |= is_user_defined(&base.cx.config.systems[at.system].alive);
             base.cx.event(Event::Kept { item: at });
         }
-        if let Some(DuplicateHolderOutcome::Wait { until, rivals }) = &rivalry {
+        if let Some(DuplicateHolderOutcome::Wait { until, rivals }) = &outcome {
             if now >= *until {
                 rivals.iter().for_each(|server| base.members.probe_config(&mut base.cx, *server));
             }
             base.cx.timers.set_earlier(NodeTimer::Item(at), (*until).max(now + CONFIG_SKEW_DELAY));
         }
-        rivalry == Some(DuplicateHolderOutcome::Yield)
+        outcome == Some(DuplicateHolderOutcome::Yield)
     }
 }
 
-/// The fate of an item that this server has, and others too.
+/// What this server does with an item that other servers hold too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DuplicateHolderOutcome {
-    /// They are not heard, or no quorum is in sight: nobody can tell yet.
+    /// They are not heard, or there is no quorum: nobody can tell yet.
     Undecided,
     /// One of them may release it until then.
     Wait { until: Time, rivals: Vec<usize> },

@@ -1,4 +1,5 @@
-//! The demand on an item on this server. This is the only place that orders the reasons.
+//! Decides what is demanded of an item on this server. This is the only place that ranks the
+//! reasons.
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
@@ -19,9 +20,12 @@ impl Items {
             return ItemDemand::Shutdown { stays: on_exit == OnExit::Keep || self.outlives_node(base, at) };
         }
         let state = self.item_state(at).0;
-        // An item that has failed here is neither here nor on its way, so only its own ills matter.
+        // A failed item is neither held nor being acquired, so only its link state, its checks and
+        // placement matter.
         if !matches!(state, ItemState::Failing | ItemState::Unclean) {
-            if let Some(demand) = self.host_items.relevant.then(|| self.host_demand(base, at)).flatten() {
+            if self.host_items.relevant
+                && let Some(demand) = self.host_demand(base, at)
+            {
                 return demand;
             }
             if self.is_own_address_gone(base, base.cx.now) && self.is_taken_by_others(base, at) {
@@ -44,29 +48,28 @@ impl Items {
     fn placement_demand(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> ItemDemand {
         let leases = &base.leases;
         let is_here = self.assigned_holders(base, at).contains(&base.cx.config.me);
-        let is_left_out = !is_here && self.may_be_taken(base, at) && self.is_stranded_by_skew(base, at);
+        let is_stranded = !is_here && self.may_be_taken(base, at) && self.is_stranded_by_skew(base, at);
         if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
-            let over = match state {
+            let is_expired = match state {
                 ItemState::Active => !leases.may_hold(&base.cx, &base.members, &base.gossip, at, base.cx.now),
-                ItemState::Acquiring if is_here || is_left_out => {
+                ItemState::Acquiring if is_here || is_stranded => {
                     !leases.may_take(&base.cx, &base.members, at, base.cx.now)
                 }
                 _ => false,
             };
-            if over {
+            if is_expired {
                 return ItemDemand::LeaseExpired;
             }
         }
         match state {
             _ if is_here => ItemDemand::Here,
-            ItemState::Acquiring if is_left_out => ItemDemand::Here,
-            ItemState::Standby if is_left_out && !self.is_held_by_another(base, at) => ItemDemand::Unclaimed,
+            ItemState::Acquiring if is_stranded => ItemDemand::Here,
+            ItemState::Standby if is_stranded && !self.is_held_by_another(base, at) => ItemDemand::Unclaimed,
             _ => ItemDemand::Elsewhere,
         }
     }
 
-    /// Returns whether an item may be taken: nothing is without a quorum in sight, unless the
-    /// config says so.
+    /// Returns whether an item may be taken: that takes a quorum, unless the config says otherwise.
     pub(crate) fn may_be_taken(&self, base: &LowerLayers, at: ItemRef) -> bool {
         base.members.has_quorum || self.may_take_without_quorum(base, at, base.cx.now)
     }
@@ -82,8 +85,8 @@ impl Items {
             awaits_lease: leased && !base.leases.is_leased(&base.cx, at, base.cx.now),
             may_be_taken: self.may_be_taken(base, at),
             retries_exhausted: item.hooks.failures >= base.cx.config.systems[at.system].hooks.fall,
-            // Another server may have taken it without being seen. If the network has to be checked
-            // for that, the item first goes, and then comes like any other.
+            // Another server may have taken it without being seen. If that takes a network probe,
+            // the item is released first, and then acquired as usual.
             may_return: item.state == ItemState::Releasing
                 && !item.hooks.exhausted
                 && item.holding.duplicate_holder.is_none()

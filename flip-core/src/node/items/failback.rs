@@ -26,11 +26,11 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 
-/// Pause before a record, so that items that come together are recorded together.
+/// Delay before a catalog write, so that items that arrive together are recorded in one edit.
 const STAY_BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// Pause before a record is repeated that had no effect, because the disk was full or another
-/// server recorded something else.
+/// Delay before retrying a write that had no effect, because the disk was full or another server
+/// recorded something else.
 const STAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Since when the home of each item that stays here could have had it back.
@@ -75,7 +75,7 @@ impl Items {
         let here: Vec<_> = self.sticky_items(base).filter(|at| self.is_settled_here(base, *at)).collect();
         let since = std::mem::take(&mut self.failback.0);
         let live = base.members.usable_servers(&base.cx, true);
-        let (mut said, mut next) = (Vec::new(), None);
+        let (mut updates, mut next) = (Vec::new(), None);
         for at in here {
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
                 // In a planned move, the former holder releases the item a moment later.
@@ -99,16 +99,16 @@ impl Items {
                 }
             }
             if stay != wanted {
-                said.push((at, wanted));
+                updates.push((at, wanted));
             }
         }
-        if !said.is_empty() {
+        if !updates.is_empty() {
             next = next.into_iter().chain([base.cx.now + STAY_RETRY_INTERVAL]).min();
         }
         if let Some(next) = next {
             base.cx.timers.set_earlier(NodeTimer::Stay, next);
         }
-        said
+        updates
     }
 
     /// Returns whether an item is here and belongs here.

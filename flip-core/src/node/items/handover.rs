@@ -1,4 +1,5 @@
-//! Planned moves: a holder keeps an item until its successor has it (rules K2 and K3).
+//! Planned moves: a holder keeps an item until its successor reports that it has it (rule K3, make
+//! before break).
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -28,7 +29,9 @@ impl Items {
             let at = ItemRef { system, item };
             if !self.table.holders(at).contains(&me) {
                 self.table.at_mut(at).previous_owner = None;
-            } else if let Some(former) = before.first().filter(|_| !before.contains(&me)) {
+            } else if !before.contains(&me)
+                && let Some(former) = before.first()
+            {
                 self.table.at_mut(at).previous_owner = Some(base.cx.config.servers[*former].short);
             }
         }
@@ -50,14 +53,14 @@ impl Items {
     }
 
     /// Returns whether another server may take an item. The one to which it belongs may be new and
-    /// never heard: if a quorum finds it down, the item goes to the next one.
+    /// not heard yet: if a quorum declares it down, the item goes to the next one.
     pub(crate) fn may_have_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let is_live = |server: &usize| *server != base.cx.config.me && base.members.view.is_live(*server);
         self.assigned_holders(base, at).iter().any(is_live)
     }
 
-    /// Returns whether clients should hear of an item from another server from now on: from the one
-    /// to which it belongs; or, if that one works with another config, from the one that has taken
+    /// Returns whether clients should get the item's announcements from another server from now on:
+    /// from its assigned holder or, if that one runs another config, from the server that has taken
     /// it.
     pub(crate) fn is_successor_announced(&self, base: &LowerLayers, at: ItemRef) -> bool {
         if self.is_stranded_by_skew(base, at) {
@@ -68,20 +71,20 @@ impl Items {
     }
 
     /// Returns what a holder waits for before it releases an item that belongs elsewhere; none if
-    /// it may release the item now. In a planned move it waits until a successor states that it
+    /// it may release the item now. In a planned move it waits until a successor reports that it
     /// holds the item (rule K3), and a moment longer, to answer clients that have not heard of the
-    /// successor yet. A replicated item needs no successor. One that needs a lease goes first, but
-    /// only if a successor can take it and get the lease now.
+    /// successor yet. A replicated item needs no successor. One that needs a lease is released
+    /// first, but only if a successor can take it and get the lease now.
     pub(crate) fn release_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<ReleaseWait> {
         let spec = &base.cx.config.systems[at.system];
         if spec.kind == SystemKind::Replicate || self.yields_to_anti_affinity(base, at) {
             return None;
         }
         if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
-            let is_there = base.members.has_quorum
+            let has_successor = base.members.has_quorum
                 && self.has_successor_up(base, at)
                 && self.has_fit_successor(base, at);
-            if !is_there {
+            if !has_successor {
                 return Some(ReleaseWait::Quorum);
             }
             let until = base.leases.no_new_grants_until();
@@ -98,8 +101,8 @@ impl Items {
         // The successor may be about to release the item for this node, to which it belonged a
         // moment ago.
         let since = since.max(item.holding.unwanted_since.unwrap_or(now));
-        // Clients may have heard an announcement of this node after the successor's first one. The
-        // successor sends the second one a moment later.
+        // Clients may have received an announcement of this node after the successor's first one.
+        // The successor sends the second one a moment later.
         let announced =
             item.announcement.last_sent.map(|announced| announced + limits::HANDOVER_LINGER_PERIOD / 2);
         let until = since.max(announced.unwrap_or(since)) + limits::HANDOVER_LINGER_PERIOD;
@@ -107,23 +110,23 @@ impl Items {
     }
 
     /// Returns what a holder waits for so that a successor with the same config takes an item that
-    /// needs a lease. A server that has to be empty does not wait for the same config.
+    /// needs a lease. A server that must release all items does not wait for the same config.
     fn successor_config_wait(&self, base: &LowerLayers, at: ItemRef) -> Option<ReleaseWait> {
         let me = base.cx.config.me;
         let successors: Vec<_> =
             self.assigned_holders(base, at).iter().copied().filter(|server| *server != me).collect();
-        let said = |server: &usize| base.members.is_config_known(*server);
-        if successors.iter().any(|server| said(server) && !base.members.has_other_config(*server)) {
+        let is_known = |server: &usize| base.members.is_config_known(*server);
+        if successors.iter().any(|server| is_known(server) && !base.members.has_other_config(*server)) {
             return None;
         }
-        if successors.iter().all(said) {
-            let is_empty = base.gossip.must_release_all(&base.cx, &base.members, me);
-            return (!is_empty).then_some(ReleaseWait::OtherConfig);
+        if successors.iter().all(is_known) {
+            let must_release = base.gossip.must_release_all(&base.cx, &base.members, me);
+            return (!must_release).then_some(ReleaseWait::OtherConfig);
         }
         Some(ReleaseWait::SuccessorConfigs(successors))
     }
 
-    /// Asks for what a holder waits for, and schedules the next step of the item.
+    /// Sends the request that can end a holder's wait, and schedules the next step of the item.
     pub(crate) fn wait_to_release(&mut self, base: &mut LowerLayers, at: ItemRef, wait: ReleaseWait) {
         if base.cx.isolation_policy(at) != IsolationPolicy::Drop {
             self.table.at_mut(at).holding.unwanted_since.get_or_insert(base.cx.now);
@@ -147,8 +150,8 @@ impl Items {
         }
     }
 
-    /// Returns whether an item has to leave although it has no other place, because it must be
-    /// apart from one that belongs here.
+    /// Returns whether an item has to leave although it has no other place, because of an
+    /// anti-affinity with an item that is assigned here.
     pub(crate) fn yields_to_anti_affinity(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let items = &base.cx.config.systems[at.system].items;
         let is_here = |item| {
@@ -159,8 +162,8 @@ impl Items {
             && placement::apart_from(items, at.item).into_iter().any(is_here)
     }
 
-    /// Returns since when a successor has stated that it holds an item, and which one. The
-    /// statement of a silent server does not count, because it may be outdated.
+    /// Returns since when a successor has published that it holds an item, and which one. The
+    /// report of a silent server does not count, because it may be outdated.
     pub(crate) fn confirmed_successor(&self, base: &LowerLayers, at: ItemRef) -> Option<(Time, usize)> {
         let id = base.cx.item_id(at);
         let answers =
@@ -168,20 +171,20 @@ impl Items {
         // If the item belongs only to servers with another config, any holder can be the successor.
         // Two holders must not leave it to each other, so the one with the lower id keeps it.
         let own = base.cx.config.my().short;
-        let empty = base.gossip.must_release_all(&base.cx, &base.members, base.cx.config.me);
-        let stays = |other: &usize| {
-            let first = base.cx.config.servers[*other].short < own;
-            !base.gossip.must_release_all(&base.cx, &base.members, *other) && (empty || first)
+        let must_release = base.gossip.must_release_all(&base.cx, &base.members, base.cx.config.me);
+        let would_keep = |other: &usize| {
+            let has_lower_id = base.cx.config.servers[*other].short < own;
+            !base.gossip.must_release_all(&base.cx, &base.members, *other) && (must_release || has_lower_id)
         };
         let successors: Vec<_> = if self.is_stranded_by_skew(base, at) {
-            base.cx.others().filter(stays).collect()
+            base.cx.others().filter(would_keep).collect()
         } else {
             self.assigned_holders(base, at).clone()
         };
         let holders = successors.into_iter().filter(answers);
-        let stated = holders
+        let published = holders
             .filter_map(|holder| Some((base.gossip.published_state(&base.members, holder, id)?, holder)));
-        let active = stated.filter(|((state, _), _)| *state == ItemState::Active);
+        let active = published.filter(|((state, _), _)| *state == ItemState::Active);
         active.map(|((_, since), holder)| (since, holder)).min()
     }
 
@@ -207,18 +210,18 @@ impl Items {
     }
 }
 
-/// The reason for which a holder does not release an item yet that belongs elsewhere.
+/// Why a holder does not yet release an item that is assigned elsewhere.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReleaseWait {
-    /// No quorum is in sight, or no successor that could take it.
+    /// There is no quorum, or no successor that could take it.
     Quorum,
-    /// No successor states yet that it has the item.
+    /// No successor reports yet that it has the item.
     Successor,
     /// This successor has not answered since the last stall.
     SuccessorPong(usize),
-    /// All successors work with another config.
+    /// All successors run another config.
     OtherConfig,
-    /// These successors have not said with which config they work.
+    /// These successors have not advertised their config.
     SuccessorConfigs(Vec<usize>),
     /// The voters have changed, and grant no successor a lease yet.
     VoterSetChange { until: Time },

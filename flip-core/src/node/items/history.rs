@@ -21,7 +21,7 @@ impl Items {
         if reason == Reason::LeaseLost {
             base.cx.counters.leases.expired += 1;
         }
-        let what = match (from, to) {
+        let kind = match (from, to) {
             (_, ItemState::Active) => MoveKind::Came,
             (ItemState::Releasing | ItemState::Unclean, ItemState::Standby) => MoveKind::Went,
             (_, ItemState::Failing) => MoveKind::Failed,
@@ -31,16 +31,10 @@ impl Items {
         // The end of a hook does not say why the hook was called.
         let trigger = if reason == Reason::HookDone { self.table.trigger(at) } else { reason };
         let (item, server) = (base.cx.item_id(at), base.cx.config.my().short);
-        base.cx.history.record_move(PastMove {
-            item,
-            server,
-            kind: what,
-            trigger: Some(trigger),
-            at: base.cx.now,
-        });
+        base.cx.history.record_move(PastMove { item, server, kind, trigger: Some(trigger), at: base.cx.now });
     }
 
-    /// Records the changes that another server states for its items.
+    /// Records the changes that another server publishes for its items.
     pub(crate) fn record_peer_moves(
         &mut self,
         base: &mut LowerLayers,
@@ -49,7 +43,7 @@ impl Items {
     ) {
         let short = base.cx.config.servers[server].short;
         for (item, before, after) in changes {
-            let what = match (before, after) {
+            let kind = match (before, after) {
                 (_, Some(ItemState::Active)) => MoveKind::Came,
                 (Some(ItemState::Active | ItemState::Releasing | ItemState::Unclean), None) => MoveKind::Went,
                 (_, Some(ItemState::Failing)) => MoveKind::Failed,
@@ -57,16 +51,16 @@ impl Items {
                 _ => continue,
             };
             // The reason is that of this node's own placement.
-            let at = base.cx.find_item(*item).filter(|_| what == MoveKind::Came);
+            let at = base.cx.find_item(*item).filter(|_| kind == MoveKind::Came);
             let trigger = at.map(|at| match self.placement_reason(base, at) {
-                // The first start of an item is no way back.
+                // The first start of an item is not a failback.
                 Reason::Failback if !self.was_elsewhere(base, at, server) => Reason::Home,
                 reason => reason,
             });
             base.cx.history.record_move(PastMove {
                 item: *item,
                 server: short,
-                kind: what,
+                kind,
                 trigger,
                 at: base.cx.now,
             });

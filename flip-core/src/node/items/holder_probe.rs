@@ -1,20 +1,20 @@
-//! Rule K6: before a takeover, this node checks on the network whether the former holder still
-//! answers for the item. If it does, clients may still reach the holder, and a takeover would give
-//! the item two of them. There are two reasons for a check:
+//! Before a takeover, this node probes (ARP or NDP) whether the former holder still answers for the
+//! address (rule K6). If it does, clients may still reach it, and a takeover would create a
+//! duplicate address. There are two reasons to probe:
 //!
-//! - The config asks for it (`arp_witness`): the daemons may only have lost each other.
+//! - The config asks for it (`arp_witness`): perhaps only the daemons have lost contact.
 //! - A host had the item outside of flip when its daemon was last heard
-//!   ([`Items::may_be_host_owned`]). What set it up there does not end with that daemon.
+//!   ([`Items::may_be_host_owned`]). The tool that set it up may outlive that daemon.
 //!
 //! ```text
-//!           wanted, and nobody in sight has it      no answer, or answers for too long
-//!  unasked ─────────────────────────────────▶ asked ──────────────────────────────────▶ taken
+//!           wanted, and no live server has it       no answer, or answers for too long
+//!  idle ──────────────────────────────────▶ probing ──────────────────────────────────▶ taken
 //!                                             ▲   │ a host answers
 //!                                             └───┘ after a pause
 //! ```
 //!
-//! A check consists of a few frames, and any of them may be lost. So a host that has answered
-//! before must miss two checks in a row.
+//! A probe consists of a few frames, and any of them may be lost. So a host that has answered
+//! before must miss two probes in a row.
 
 use std::time::Duration;
 
@@ -28,27 +28,28 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 
-/// Time that the driver has for a check. It gets a second one, because this process may have been
-/// stopped meanwhile. Then the item is taken: a check that does not end must not keep it down.
+/// Time that the driver has for a probe. It gets a second attempt, because this process may have
+/// been stopped meanwhile. Then the item is taken: a probe that never finishes must not keep it
+/// down.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause between an answer and the next check.
+/// Pause between an answer and the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The longest such pause. A host may answer for days, and each question reaches all hosts.
+/// The longest such pause. A host may answer for days, and each probe is a broadcast.
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The patience with a host that has an item outside of flip.
+/// The takeover delay for a host that has an item outside of flip.
 const INFINITE_TIMEOUT: Duration = Duration::MAX;
 
-/// The check for a former holder of an item that is to be taken over.
+/// The probe for a former holder of an item that is to be taken over.
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct HolderProbe {
-    /// When the check began; or when it ended, if it has.
+    /// When the probe began; or when it ended, if it has.
     at: Time,
-    /// The check has not ended.
+    /// The probe has not finished.
     in_flight: bool,
-    /// The check before it did not end either.
+    /// The previous probe did not finish either.
     is_retry: bool,
     /// The host that answers.
     responder: Option<ObservedHolder>,
@@ -57,17 +58,17 @@ pub(crate) struct HolderProbe {
 /// A host that answers for an item which is wanted here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ObservedHolder {
-    /// None if no member has reported this hardware address yet.
+    /// None if no member has reported this MAC address yet.
     pub(crate) server: Option<ShortId>,
     pub(crate) mac: [u8; 6],
     pub(crate) since: Time,
-    /// It did not answer the last check.
+    /// It did not answer the last probe.
     missed: bool,
 }
 
 /// Returns the pause after an answer of a host that has answered for some time.
-fn next_probe_delay(answered: Duration, patience: Duration) -> Duration {
-    if patience == INFINITE_TIMEOUT {
+fn next_probe_delay(answered: Duration, max_delay: Duration) -> Duration {
+    if max_delay == INFINITE_TIMEOUT {
         (answered / 8).clamp(PROBE_INTERVAL, MAX_PROBE_INTERVAL)
     } else {
         PROBE_INTERVAL
@@ -89,17 +90,17 @@ impl HolderProbe {
         self.responder
     }
 
-    /// Returns the next step of the takeover. A host that answers can delay it for `patience`.
-    fn step(&self, patience: Duration, now: Time) -> HolderProbeStep {
+    /// Returns the next step of the takeover. A host that answers can delay it for `max_delay`.
+    fn step(&self, max_delay: Duration, now: Time) -> HolderProbeStep {
         match self.responder {
-            Some(holder) if now.since(holder.since) >= patience => HolderProbeStep::TakeAnyway(holder),
+            Some(holder) if now.since(holder.since) >= max_delay => HolderProbeStep::TakeAnyway(holder),
             _ if self.in_flight && now.since(self.at) < PROBE_TIMEOUT => {
                 HolderProbeStep::WaitUntil(self.at + PROBE_TIMEOUT)
             }
             Some(holder) if !self.in_flight && !holder.missed => {
-                let next = self.at + next_probe_delay(self.at.since(holder.since), patience);
+                let next = self.at + next_probe_delay(self.at.since(holder.since), max_delay);
                 if now < next {
-                    HolderProbeStep::WaitUntil(next.min(holder.since + patience))
+                    HolderProbeStep::WaitUntil(next.min(holder.since + max_delay))
                 } else {
                     HolderProbeStep::Probe
                 }
@@ -113,76 +114,74 @@ impl HolderProbe {
 }
 
 impl Items {
-    /// Returns for how long a host that answers can delay the takeover of an item; none if no check
+    /// Returns for how long a host that answers can delay the takeover of an item; none if no probe
     /// is needed.
     pub(crate) fn takeover_delay_limit(&self, base: &LowerLayers, at: ItemRef) -> Option<Duration> {
         if self.may_be_host_owned(base, at) {
             return Some(INFINITE_TIMEOUT);
         }
         let system = &base.cx.config.systems[at.system];
-        // A lease already says that nobody else has the item.
-        system
-            .arp_witness
-            .filter(|_| {
-                system.kind == SystemKind::Shard && base.cx.isolation_policy(at) != IsolationPolicy::Drop
-            })
-            .filter(|_| !system.trial)
+        // A lease already guarantees that nobody else has the item.
+        if system.kind != SystemKind::Shard
+            || base.cx.isolation_policy(at) == IsolationPolicy::Drop
+            || system.trial
+        {
+            return None;
+        }
+        system.arp_witness
     }
 
     pub(crate) fn needs_holder_probe(&self, base: &LowerLayers, at: ItemRef) -> bool {
         self.takeover_delay_limit(base, at).is_some()
     }
 
-    /// Returns what this node has to do before it takes an item that no live server states to hold;
-    /// none if it may take the item as far as the network shows.
+    /// Returns what this node has to do before it takes an item that no live server reports
+    /// holding; none if it may take the item as far as the network shows.
     pub(crate) fn holder_probe_wait(
         &self,
         base: &LowerLayers,
         at: ItemRef,
         now: Time,
     ) -> Option<HolderProbeStep> {
-        let patience = self.takeover_delay_limit(base, at)?;
+        let max_delay = self.takeover_delay_limit(base, at)?;
         // In a planned move the present holder answers, as it should, even while it releases the
         // item. But a server also runs a `down` hook to undo an `alive` hook that has failed, while
-        // one that is not seen may have the item. And without a quorum in sight, nobody knows
-        // whether the last holder still has it.
+        // one that is not seen may have the item. And without a quorum, nobody knows whether the
+        // last holder still has it.
         let id = base.cx.item_id(at);
-        let says = |state| {
+        let is_published = |state| {
             base.cx.others().any(|other| {
                 base.members.view.is_up(other)
                     && base.gossip.has_published_state(&base.members, other, id, state)
             })
         };
-        let shares = |other: &usize| base.cx.config.servers[*other].systems.contains(&at.system);
-        let all_seen = base.cx.others().filter(shares).all(|other| base.members.view.is_up(other));
-        if base.members.has_quorum && (says(ItemState::Active) || all_seen && says(ItemState::Releasing)) {
+        let takes_part = |other: &usize| base.cx.config.servers[*other].systems.contains(&at.system);
+        let all_seen = base.cx.others().filter(takes_part).all(|other| base.members.view.is_up(other));
+        if base.members.has_quorum
+            && (is_published(ItemState::Active) || all_seen && is_published(ItemState::Releasing))
+        {
             return None;
         }
-        match self.holder_probe_step(at, patience, now) {
+        match self.holder_probe_step(at, max_delay, now) {
             HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => None,
             step => Some(step),
         }
     }
 
-    fn holder_probe_step(&self, at: ItemRef, patience: Duration, now: Time) -> HolderProbeStep {
-        let check = self.table.at(at).acquisition.holder_probe;
-        check.map_or(HolderProbeStep::Probe, |check| check.step(patience, now))
+    fn holder_probe_step(&self, at: ItemRef, max_delay: Duration, now: Time) -> HolderProbeStep {
+        let probe = self.table.at(at).acquisition.holder_probe;
+        probe.map_or(HolderProbeStep::Probe, |probe| probe.step(max_delay, now))
     }
 
-    /// Starts a check whether another host answers for an item, or waits for its end.
+    /// Starts a probe for another host that answers for an item, or waits for its result.
     pub(crate) fn run_holder_probe(&mut self, base: &mut LowerLayers, at: ItemRef, step: HolderProbeStep) {
         match step {
             HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => {}
             HolderProbeStep::Probe => {
-                let check = &mut self.table.at_mut(at).acquisition.holder_probe;
-                let holder = check.and_then(|check| check.responder);
-                let again = check.is_some_and(|check| check.in_flight);
-                *check = Some(HolderProbe {
-                    at: base.cx.now,
-                    in_flight: true,
-                    is_retry: again,
-                    responder: holder,
-                });
+                let probe = &mut self.table.at_mut(at).acquisition.holder_probe;
+                let holder = probe.and_then(|probe| probe.responder);
+                let is_retry = probe.is_some_and(|probe| probe.in_flight);
+                *probe = Some(HolderProbe { at: base.cx.now, in_flight: true, is_retry, responder: holder });
                 base.cx.outputs.push_back(Output::Look { item: at });
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + PROBE_TIMEOUT);
             }
@@ -192,21 +191,21 @@ impl Items {
 
     /// Reports that an item is taken although another host still answers for it, if that is so.
     pub(crate) fn report_taken_anyway(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let patience = self.takeover_delay_limit(base, at);
+        let max_delay = self.takeover_delay_limit(base, at);
         if let Some(HolderProbeStep::TakeAnyway(holder)) =
-            patience.map(|patience| self.holder_probe_step(at, patience, base.cx.now))
+            max_delay.map(|max_delay| self.holder_probe_step(at, max_delay, base.cx.now))
         {
             reached!("wire: taken though somebody still answers");
             self.report_responder(base, at, holder, true);
         }
     }
 
-    /// Finds out whether this host alone has an item: its owner took it away from here, perhaps to
-    /// set it up on another host, and only flip's own copy is left.
+    /// Finds out whether this host alone has an item: the other tool removed it from here, perhaps
+    /// to set it up on another host, and only flip's own copy is left.
     pub(crate) fn verify_sole_holder(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let step = self.holder_probe_step(at, INFINITE_TIMEOUT, base.cx.now);
         let item = self.table.at_mut(at);
-        let answers = item.acquisition.holder_probe.and_then(|check| check.responder()).is_some();
+        let answers = item.acquisition.holder_probe.and_then(|probe| probe.responder()).is_some();
         match step {
             HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => {
                 item.acquisition.holder_probe = None;
@@ -221,21 +220,20 @@ impl Items {
         }
     }
 
-    /// Takes in the result of a check.
+    /// Handles the result of a probe.
     pub(crate) fn on_probe_result(
         &mut self,
         base: &mut LowerLayers,
         at: ItemRef,
         answered: Option<Neighbour>,
     ) {
-        let known = base.cx.config.has_item(at);
-        let Some(mut look) =
-            known.then(|| self.table.at(at).acquisition.holder_probe).flatten().filter(|look| look.in_flight)
-        else {
+        if !base.cx.config.has_item(at) {
             return;
-        };
-        (look.in_flight, look.at) = (false, base.cx.now);
-        look.responder = match (answered, look.responder) {
+        }
+        let probe = self.table.at(at).acquisition.holder_probe;
+        let Some(mut probe) = probe.filter(|probe| probe.in_flight) else { return };
+        (probe.in_flight, probe.at) = (false, base.cx.now);
+        probe.responder = match (answered, probe.responder) {
             (Some(Neighbour { server, mac }), before) => {
                 let server = server.and_then(|server| Some(base.cx.config.servers.get(server)?.short));
                 let since = before.map_or(base.cx.now, |before| before.since);
@@ -249,7 +247,7 @@ impl Items {
             (None, Some(before)) if !before.missed => Some(ObservedHolder { missed: true, ..before }),
             (None, _) => None,
         };
-        self.table.at_mut(at).acquisition.holder_probe = Some(look);
+        self.table.at_mut(at).acquisition.holder_probe = Some(probe);
         self.table.schedule(at);
     }
 
@@ -275,12 +273,12 @@ mod tests {
     }
 
     #[test]
-    fn every_state_of_a_look() {
-        let patience = Duration::from_secs(60);
+    fn every_state_of_a_probe() {
+        let max_delay = Duration::from_secs(60);
         let on_wire = |since, missed| ObservedHolder { server: None, mac: [2; 6], since: at(since), missed };
         let holder = |since, missed| Some(on_wire(since, missed));
         let now = 100_000;
-        // When the check began or ended, whether it runs, which host answers, and the next step.
+        // When the probe began or ended, whether it runs, which host answers, and the next step.
         let table = [
             (now - 1, true, None, HolderProbeStep::WaitUntil(at(now - 1) + PROBE_TIMEOUT)),
             (now - 1_000, true, None, HolderProbeStep::Probe),
@@ -312,11 +310,11 @@ mod tests {
             ),
         ];
         for (began, runs, holder, step) in table {
-            let look = HolderProbe { at: at(began), in_flight: runs, is_retry: false, responder: holder };
-            assert_eq!(look.step(patience, at(now)), step, "{look:?}");
+            let probe = HolderProbe { at: at(began), in_flight: runs, is_retry: false, responder: holder };
+            assert_eq!(probe.step(max_delay, at(now)), step, "{probe:?}");
         }
         let unanswered =
             HolderProbe { at: at(now - 1_000), in_flight: true, is_retry: true, responder: None };
-        assert_eq!(unanswered.step(patience, at(now)), HolderProbeStep::Take, "nobody can look here");
+        assert_eq!(unanswered.step(max_delay, at(now)), HolderProbeStep::Take, "this host cannot probe");
     }
 }

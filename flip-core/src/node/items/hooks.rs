@@ -1,4 +1,4 @@
-//! The calls of hooks, and the effects of their results.
+//! Calls the `alive`, `down` and announce hooks of items, and handles their results.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ impl Items {
         base.cx.outputs.push_back(Output::Hook(HookCall { id, item: at, action, reason, timeout, lifetime }));
     }
 
-    /// Takes in the result of a hook: changes the state of its item, or plans a retry.
+    /// Handles the result of a hook: changes the state of its item, or schedules a retry.
     pub(crate) fn on_hook_done(&mut self, base: &mut LowerLayers, hook: u64, result: Result<(), String>) {
         let Some((at, action)) = self.table.hooks.remove(&hook) else {
             return self.on_post_done(base, hook, result);
@@ -151,8 +151,8 @@ impl Items {
             HookAction::Alive | HookAction::Down => {
                 let item = self.table.at_mut(at);
                 item.hooks.exhausted = exhausted;
-                // It was here at the start, and the hook that makes it this generation's own
-                // failed.
+                // The item was adopted at the start and its `alive` hook failed, so that hook has
+                // to run again.
                 item.drift.adopted |= item.state == ItemState::Active;
                 self.delay_next_hook(base, at, retry_in);
             }
@@ -172,8 +172,8 @@ impl Items {
             base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), false);
             self.apply_pending_changes(base);
         }
-        let here = &mut self.table.at_mut(at).holding;
-        (here.missing, here.had_host_copy) = (false, false);
+        let holding = &mut self.table.at_mut(at).holding;
+        (holding.missing, holding.had_host_copy) = (false, false);
         base.leases.release_lease(&mut base.cx, at);
         if base.cx.isolation_policy(at) != IsolationPolicy::Drop
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
@@ -182,9 +182,9 @@ impl Items {
         }
     }
 
-    /// Returns whether a failed `down` hook leaves an item behind that no server may take (rule
-    /// R10): the lease promised that there is no other holder, and only the hook could release the
-    /// item.
+    /// Returns whether a failed `down` hook leaves an item behind that no server may take (unclean,
+    /// rule R10): the lease promised that there is no other holder, and only the hook could release
+    /// the item.
     pub(crate) fn is_unclean_now(&self, base: &LowerLayers, at: ItemRef, failures: u32, now: Time) -> bool {
         base.cx.isolation_policy(at) == IsolationPolicy::Drop
             && base.cx.needs_down_hook(at)

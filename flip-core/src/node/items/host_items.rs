@@ -2,18 +2,18 @@
 //! of the config. flip leaves it alone, and no other server takes the item while that host has it.
 //!
 //! ```text
-//!              the host has it by itself                    its owner took it away
+//!              another tool adds it                         that tool removes it
 //!  placed ───────────────────────────────▶ left to the host ──────────────────────▶ placed
 //!                                          (nobody holds it for flip)
 //! ```
 //!
 //! A host can have both: the other tool sets up the address where flip already has it. Then flip's
 //! own copy stays, because that tool may take its removal for the loss of the address, and give up
-//! its own. Neither says anything about the other's copy, so flip does not announce its own:
+//! its own. While both copies exist, flip does not announce its own:
 //!
 //! ```text
-//!          the host has it too            its owner took it away         nobody else answers
-//!  active ─────────────────────▶ beside ─────────────────────────▶ asks ─────────────────────▶ active
+//!          another tool adds it           that tool removes it           nobody else answers
+//!  active ─────────────────────▶ coexists ──────────────────────▶ probing ───────────────────▶ active
 //!                                   ▲                               │ another host answers
 //!                                   │                               ▼
 //!                                   └─────── (as above) ◀──────── released
@@ -39,7 +39,7 @@ pub(crate) struct HostItems {
     present: BTreeMap<ItemId, String>,
     /// Items that this host had at some time.
     ever_present: BTreeSet<ItemId>,
-    /// Items that another host may have by now. This node asks the network before it takes them.
+    /// Items that another host may have by now. This node probes the network before it takes them.
     maybe_elsewhere: BTreeSet<ItemId>,
     /// Some host has an item outside of flip, or this one had. Otherwise no step depends on that.
     pub(crate) relevant: bool,
@@ -51,9 +51,9 @@ impl HostItems {
         self.present.keys().copied().collect()
     }
 
-    /// Continues with another config, and forgets the items that are not in it with the same
-    /// addresses. The driver does not report addresses that are no items, and looks again for new
-    /// or changed items. Returns whether it forgot any.
+    /// Remaps positions after a config change, and forgets the items that are not in it with the
+    /// same addresses. The driver only reports the addresses of current items, and rescans new or
+    /// changed ones. Returns whether it forgot any.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let systems = old.systems.iter().enumerate();
         let items = systems.flat_map(|(system, spec)| {
@@ -63,16 +63,16 @@ impl HostItems {
             let after = to.item(*at).map(|at| &new.systems[at.system].items[at.item]);
             after.is_some_and(|after| after.addresses() == before.addresses())
         };
-        let Self { present: here, ever_present: had, maybe_elsewhere: doubtful, relevant: _ } = self;
-        if had.is_empty() && doubtful.is_empty() {
+        let Self { present, ever_present, maybe_elsewhere, relevant: _ } = self;
+        if ever_present.is_empty() && maybe_elsewhere.is_empty() {
             return false;
         }
         let same: BTreeSet<_> = items.filter(is_same).map(|(_, item)| item.id).collect();
-        let before = here.len();
-        here.retain(|id, _| same.contains(id));
-        had.retain(|id| same.contains(id));
-        doubtful.retain(|id| same.contains(id));
-        here.len() < before
+        let before = present.len();
+        present.retain(|id, _| same.contains(id));
+        ever_present.retain(|id| same.contains(id));
+        maybe_elsewhere.retain(|id| same.contains(id));
+        present.len() < before
     }
 }
 
@@ -101,14 +101,14 @@ impl Items {
     pub(crate) fn host_item_owners(&self, base: &LowerLayers) -> HostItemOwners {
         let servers = (0..base.cx.config.servers.len()).filter(|server| *server != base.cx.config.me);
         let others = servers.flat_map(|server| {
-            let stated = base.gossip.facts.of(server).host_has.iter();
-            stated.filter(move |id| self.host_has(base, server, **id)).map(move |id| (*id, server))
+            let published = base.gossip.facts.of(server).host_has.iter();
+            published.filter(move |id| self.host_has(base, server, **id)).map(move |id| (*id, server))
         });
         let own = self.host_items.present.keys().map(|id| (*id, base.cx.config.me));
         HostItemOwners(others.chain(own).collect())
     }
 
-    /// Takes in that an item was set up on this host outside of flip, or is gone from it.
+    /// Records that an item was set up on this host outside of flip, or is gone from it.
     pub(crate) fn on_host_item(&mut self, base: &mut LowerLayers, at: ItemRef, found: Option<String>) {
         let known = base.cx.config.has_item(at);
         if !known {
@@ -134,16 +134,16 @@ impl Items {
         if server == base.cx.config.me {
             return self.host_items.present.contains_key(&id);
         }
-        let stated = base.gossip.facts.of(server);
-        stated.host_has.contains(&id)
-            && stated.generation == base.members.view.get(server).generation
+        let published = base.gossip.facts.of(server);
+        published.host_has.contains(&id)
+            && published.generation == base.members.view.get(server).generation
             && base.members.view.is_up(server)
     }
 
     /// Finds out whether any step depends on items outside of flip. There may be very many steps.
     pub(crate) fn update_host_item_relevance(&mut self, base: &LowerLayers) {
-        let stated = || base.cx.others().any(|server| !base.gossip.facts.of(server).host_has.is_empty());
-        self.host_items.relevant = !self.host_items.ever_present.is_empty() || stated();
+        let published = || base.cx.others().any(|server| !base.gossip.facts.of(server).host_has.is_empty());
+        self.host_items.relevant = !self.host_items.ever_present.is_empty() || published();
     }
 
     /// Returns the server whose host has an item outside of flip, if only one server may have it.
@@ -155,8 +155,8 @@ impl Items {
         servers.find(|server| counts && self.host_has(base, *server, id))
     }
 
-    /// Returns whether a host that says nothing now may have an item outside of flip. It had it when
-    /// its daemon was last heard, and what set it up does not end with that daemon.
+    /// Returns whether a host whose daemon is silent may have an item outside of flip. It had it
+    /// when its daemon was last heard, and the tool that set it up may outlive that daemon.
     pub(crate) fn may_be_host_owned(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let id = base.cx.item_id(at);
         let had = |server: usize| {
@@ -178,7 +178,7 @@ impl Items {
             && !self.has_lost_lease(base, at)
     }
 
-    /// Returns whether flip's own copy of an item stays here when this node ends, because the host
+    /// Returns whether flip's own copy of an item stays here when this node stops, because the host
     /// has the item by other means too. The kernel removes it later. Nothing outlives a lease.
     pub(crate) fn outlives_node(&self, base: &LowerLayers, at: ItemRef) -> bool {
         self.coexists_with_host(base, at) && base.cx.isolation_policy(at) != IsolationPolicy::Drop
@@ -186,8 +186,8 @@ impl Items {
 
     /// Returns whether flip adds its own copy of an item that this host has by other means, so that
     /// clients notice nothing when the other tool takes its own away (`"trial": "both"`). A copy
-    /// that needs a lease would end with it, and could take the other one along. One with a
-    /// hardware address of its own would give clients two.
+    /// that needs a lease would end with it, and could take the other one along. One with a MAC
+    /// address of its own would give clients two.
     fn adds_copy_to_host(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let system = &base.cx.config.systems[at.system];
         let item = &system.items[at.item];
@@ -216,11 +216,11 @@ impl Items {
             return Some(ItemDemand::HostOwned);
         }
         let item = self.table.at(at);
-        let is_doubtful = item.holding.had_host_copy
+        let may_be_elsewhere = item.holding.had_host_copy
             && item.state == ItemState::Active
             && !item.holding.missing
             && !self.has_lost_lease(base, at);
-        is_doubtful.then_some(ItemDemand::MaybeHostOwned)
+        may_be_elsewhere.then_some(ItemDemand::MaybeHostOwned)
     }
 
     /// Keeps flip's own copy of an item beside that of the host, without announcing it.
@@ -234,16 +234,17 @@ impl Items {
         self.stop_announcing(base, at);
     }
 
-    /// Notes that another host may have an item outside of flip.
+    /// Records that another host may have an item outside of flip.
     pub(crate) fn suspect_host_owned(&mut self, base: &LowerLayers, at: ItemRef) {
         self.host_items.maybe_elsewhere.insert(base.cx.item_id(at));
     }
 
-    /// Takes in that this node sees a quorum again. The other tool may have moved the items of this
-    /// host meanwhile, and the others have yet to say so.
+    /// Marks the items that this host once had as possibly elsewhere, when this node regains its
+    /// quorum. The other tool may have moved the items of this host meanwhile, and the others have
+    /// not published that yet.
     pub(crate) fn suspect_former_host_items(&mut self) {
-        let HostItems { ever_present: had, maybe_elsewhere: doubtful, .. } = &mut self.host_items;
-        doubtful.extend(had.iter());
+        let HostItems { ever_present, maybe_elsewhere, .. } = &mut self.host_items;
+        maybe_elsewhere.extend(ever_present.iter());
     }
 
     /// Forgets that another host may have an item, because it is here now.
@@ -258,7 +259,7 @@ impl Items {
     }
 
     /// Returns the host that has an item outside of flip, as far as this node knows: the id of the
-    /// server, or the hardware address of an unknown host.
+    /// server, or the MAC address of an unknown host.
     pub(crate) fn external_owner(&self, base: &LowerLayers, at: ItemRef) -> Option<String> {
         let name = |server: usize| base.cx.config.servers[server].id.clone();
         if base.cx.config.systems[at.system].trial {
@@ -270,12 +271,13 @@ impl Items {
         if !self.may_be_host_owned(base, at) {
             return None;
         }
-        // This node wants it, and hears that host answer.
-        if let Some(on_wire) = self.table.progress(at).responder {
-            let server = on_wire.server.and_then(|server| base.cx.config.server_index(server));
-            return Some(server.map_or_else(|| format_mac(on_wire.mac), name));
+        // This node wants it, and that host answers its probes.
+        if let Some(responder) = self.table.progress(at).responder {
+            let server = responder.server.and_then(|server| base.cx.config.server_index(server));
+            return Some(server.map_or_else(|| format_mac(responder.mac), name));
         }
-        // Another node may hear it. It would take the item otherwise.
+        // That host probably answers the probes of another node, which would have taken the item
+        // otherwise.
         let id = base.cx.item_id(at);
         let has_left = |server: &usize| {
             base.members.view.get(*server).life == Liveness::Left
@@ -294,10 +296,10 @@ impl Items {
     /// Returns a hint for the operator about the items that are left to their hosts.
     pub(crate) fn host_item_hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
         if base.cx.config.systems.iter().any(|system| system.both) {
-            let trouble = "another tool and flip take over from each other, and that is not finished";
+            let problem = "the handover between flip and another tool is not finished";
             let act = "run `flip trial end` to give the addresses to flip, or `flip trial begin` to give them to \
                        that tool";
-            return Some(OperatorHint::new(trouble).act(act));
+            return Some(OperatorHint::new(problem).act(act));
         }
         let left = |at: ItemRef| {
             if base.cx.config.systems[at.system].trial {
@@ -309,10 +311,10 @@ impl Items {
             Some(format!("{} on {host}{what}", base.cx.config.systems[at.system].items[at.item].name))
         };
         let left: Vec<_> = base.cx.item_refs().filter_map(left).collect();
-        let trouble = format!("set up outside of flip, which leaves it alone: {}", abbreviated_list(&left));
+        let problem = format!("set up outside of flip, which leaves it alone: {}", abbreviated_list(&left));
         let act = "flip takes an address when the tool that set it up has removed it, for instance because \
                    you stopped that tool. If you added it by hand, run `ip address del` there";
-        (!left.is_empty()).then(|| OperatorHint::new(trouble).act(act))
+        (!left.is_empty()).then(|| OperatorHint::new(problem).act(act))
     }
 }
 
@@ -422,14 +424,14 @@ mod tests {
             host_has(&mut cluster, 0, true);
             cluster.run(MS(60_000));
             assert_eq!(cluster.holders(), [0], "{isolated:?}");
-            let told = |cluster: &TestCluster| {
+            let announced = |cluster: &TestCluster| {
                 cluster.events.iter().any(|(_, event)| matches!(event, Event::Reannounced { .. }))
             };
-            assert!(!told(&cluster), "{isolated:?}: {:?}", cluster.events);
+            assert!(!announced(&cluster), "{isolated:?}: {:?}", cluster.events);
             host_has(&mut cluster, 0, false);
             cluster.run(MS(2_000));
-            assert_eq!(cluster.holders(), [0], "{isolated:?}: flip goes on with its copy");
-            assert!(told(&cluster), "{isolated:?}: neighbours learn of it");
+            assert_eq!(cluster.holders(), [0], "{isolated:?}: flip continues with its copy");
+            assert!(announced(&cluster), "{isolated:?}: neighbours learn of it");
         }
     }
 
@@ -461,13 +463,13 @@ mod tests {
             host_has(&mut cluster, 2, false);
             cluster.answers_on_wire = None;
             cluster.run(MS(100));
-            assert_eq!(cluster.holders(), [2], "{isolated:?}: flip goes on with it");
+            assert_eq!(cluster.holders(), [2], "{isolated:?}: flip continues with it");
         }
     }
 
     /// The end of the daemon does not take the other tool's address away.
     #[test]
-    fn a_copy_beside_that_of_the_host_stays_when_the_daemon_ends() {
+    fn a_copy_beside_that_of_the_host_stays_when_the_daemon_stops() {
         let mut cluster = cluster(IsolationPolicy::Keep);
         host_has(&mut cluster, 0, true);
         cluster.answers_on_wire = Some(0);
@@ -510,13 +512,13 @@ mod tests {
     }
 
     #[test]
-    fn an_item_that_the_host_has_by_itself_is_nobodys() {
+    fn an_item_that_a_host_has_outside_of_flip_is_not_placed() {
         let mut config = testing::config("a", "a");
         config.systems[0].items = testing::items(2);
         let mut now = Time::from_millis(1000);
         let mut node = Node::new(Arc::new(config), Start { generation: 1, seed: [1; 32], keys: None }, now);
         let [first, second] = [0, 1].map(|item| ItemRef { system: 0, item });
-        let mut says = |node: &mut Node, found: Option<&str>| {
+        let mut report = |node: &mut Node, found: Option<&str>| {
             now += std::time::Duration::from_secs(20);
             node.handle(Input::Timeout, now);
             node.handle(Input::HostHas { item: first, found: found.map(str::to_owned) }, now);
@@ -524,9 +526,9 @@ mod tests {
             let hint = node.status(now).hints.iter().any(|hint| hint.contains("10.0.0.9/24 on eth0"));
             (node.wanted(first).to_vec(), node.wanted(second).to_vec(), hint)
         };
-        assert_eq!(says(&mut node, None), (vec![0], vec![0], false));
-        assert_eq!(says(&mut node, Some("10.0.0.9/24 on eth0")), (vec![], vec![0], true));
-        assert_eq!(says(&mut node, None), (vec![0], vec![0], false));
+        assert_eq!(report(&mut node, None), (vec![0], vec![0], false));
+        assert_eq!(report(&mut node, Some("10.0.0.9/24 on eth0")), (vec![], vec![0], true));
+        assert_eq!(report(&mut node, None), (vec![0], vec![0], false));
     }
 
     /// The address vanished while it was no item, so the driver could not report that.
@@ -553,9 +555,9 @@ mod tests {
         assert_eq!(node.wanted(item), [0]);
     }
 
-    /// Until this host says so, no other server takes the item either.
+    /// Until this host publishes that, no other server takes the item either.
     #[test]
-    fn a_host_says_that_it_no_longer_has_an_item_of_another_address() {
+    fn a_host_publishes_that_it_no_longer_has_an_item_of_another_address() {
         let mut before = testing::config("a", "a");
         before.systems[0].items = testing::items(1);
         let mut after = before.clone();
@@ -563,15 +565,15 @@ mod tests {
         let start = Start { generation: 1, seed: [1; 32], keys: None };
         let at = |seconds: u64| Time::from_millis(seconds * 1000);
         let mut node = Node::new(Arc::new(before), start, at(1));
-        let stated = |node: &mut Node, seconds| {
+        let published = |node: &mut Node, seconds| {
             node.handle(Input::Timeout, at(seconds));
             while node.poll_output().is_some() {}
             node.parts.base.gossip.facts.of(0).host_has.len()
         };
         let item = ItemRef { system: 0, item: 0 };
         node.handle(Input::HostHas { item, found: Some("10.0.0.8/24 on eth0".into()) }, at(20));
-        assert_eq!(stated(&mut node, 21), 1);
+        assert_eq!(published(&mut node, 21), 1);
         node.adopt(Arc::new(after), at(22));
-        assert_eq!(stated(&mut node, 23), 0);
+        assert_eq!(published(&mut node, 23), 0);
     }
 }

@@ -46,7 +46,7 @@ impl Items {
     }
 
     /// Takes down what the kernel would keep for too long, because its timers stood still while the
-    /// machine slept (rule R7).
+    /// machine was suspended (rule R7).
     pub(crate) fn on_suspended(&mut self, base: &mut LowerLayers, by: Duration) {
         base.cx.event(Event::Suspended { by });
         self.invalidate_running_checks();
@@ -68,39 +68,39 @@ impl Items {
         base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + base.leases.tick_interval());
     }
 
-    /// Gives the addresses that are here new lifetimes: as their lease allows, or so that they end
-    /// by themselves if this daemon dies. Returns when the next one may be due; none if time alone
-    /// makes none due.
+    /// Gives the addresses that are here new lifetimes: as their lease allows, or so that they
+    /// expire if this daemon dies. Returns when the next one may be due; none if time alone makes
+    /// none due.
     fn refresh_addresses(&mut self, base: &mut LowerLayers) -> Option<Time> {
         let mut next: Option<Time> = None;
-        let mut again = |at: Time| next = Some(next.map_or(at, |next| next.min(at)));
+        let mut wake_at = |at: Time| next = Some(next.map_or(at, |next| next.min(at)));
         let mut due: Vec<(Option<Time>, ItemRef, Lifetime)> = Vec::new();
-        let mut here = 0;
+        let mut active_count = 0;
         let many = base.leases.holder.count() > SLOW_REFRESH_THRESHOLD;
-        let least = if many { Duration::from_millis(900) } else { base.leases.tick_interval() };
+        let min_gain = if many { Duration::from_millis(900) } else { base.leases.tick_interval() };
         for position in 0..base.leases.kernel_lifetimes.len() {
-            let Some(kept) = base.leases.kernel_lifetimes[position] else { continue };
+            let Some(expiry) = base.leases.kernel_lifetimes[position] else { continue };
             let at = base.cx.item_index.item(position);
             if self.item_state(at).0 != ItemState::Active {
-                again(base.cx.now);
+                wake_at(base.cx.now);
                 continue;
             }
-            if let KernelLifetime::Until(until) = kept
+            if let KernelLifetime::Until(until) = expiry
                 && until + MAX_KERNEL_EXPIRY_DELAY <= base.cx.now
                 && base.cx.isolation_policy(at) != IsolationPolicy::Drop
             {
                 // This node was stopped for longer than the old lifetime. A new one would bring
                 // back an address that may be elsewhere.
                 self.on_observed(base, at, false);
-                again(base.cx.now);
+                wake_at(base.cx.now);
                 continue;
             }
             let Some(wanted) = base.leases.refresh_lifetime(&base.cx, &base.members, at, base.cx.now) else {
-                again(base.cx.now);
+                wake_at(base.cx.now);
                 continue;
             };
-            here += 1;
-            let is_due = match (kept, wanted.seconds) {
+            active_count += 1;
+            let is_due = match (expiry, wanted.seconds) {
                 (KernelLifetime::Forever, Lifetime::FOREVER) => false,
                 (KernelLifetime::Forever, _) | (KernelLifetime::Until(_), Lifetime::FOREVER) => true,
                 (KernelLifetime::Until(until), 0) => {
@@ -108,42 +108,42 @@ impl Items {
                 }
                 (KernelLifetime::Until(until), seconds) => {
                     let full = Duration::from_secs(u64::from(seconds));
-                    // If the lifetime is one second, half of it is left for a turn that comes late.
-                    let least = if wanted.latest.is_some() { least.min(full / 2) } else { full / 3 };
+                    // If the lifetime is one second, half of it is left for a late timer.
+                    let min_gain = if wanted.latest.is_some() { min_gain.min(full / 2) } else { full / 3 };
                     let is_too_long = wanted.latest.is_none() && base.cx.now + full < until;
-                    is_too_long || base.cx.now + full >= until + least
+                    is_too_long || base.cx.now + full >= until + min_gain
                 }
             };
-            match (wanted.seconds, wanted.latest, kept) {
+            match (wanted.seconds, wanted.latest, expiry) {
                 // A fence follows the renewals.
                 (Lifetime::FOREVER | 0, ..) => {}
                 // The whole seconds that fit into a lease change as time passes.
-                (_, Some(_), _) => again(base.cx.now),
-                (seconds, None, kept) => {
+                (_, Some(_), _) => wake_at(base.cx.now),
+                (seconds, None, expiry) => {
                     let full = Duration::from_secs(u64::from(seconds));
-                    again(match kept {
+                    wake_at(match expiry {
                         KernelLifetime::Until(until) if !is_due => until + full / 3 - full,
                         _ => base.cx.now + full / 3,
                     });
                 }
             }
             if is_due {
-                let until = match kept {
+                let until = match expiry {
                     KernelLifetime::Forever => None,
                     KernelLifetime::Until(until) => Some(until),
                 };
                 due.push((until, at, wanted));
             }
         }
-        // Many system calls at once would delay everything else. The addresses that end first come
-        // first, and none has to wait that might end before its turn.
+        // Many system calls at once would delay everything else. The addresses that expire first
+        // come first, and one that might expire before the next round is never deferred.
         due.sort_by_key(|(until, at, _)| (until.is_none(), *until, *at));
         let soon = base.cx.now + 4 * base.leases.tick_interval();
-        let pressing = due.partition_point(|(until, ..)| until.is_some_and(|until| until < soon));
-        let most = (here / 6).max(2 * limits::REFRESH_BATCH_SIZE).max(pressing);
-        if due.len() > most {
-            due.truncate(most);
-            again(base.cx.now);
+        let urgent = due.partition_point(|(until, ..)| until.is_some_and(|until| until < soon));
+        let batch_size = (active_count / 6).max(2 * limits::REFRESH_BATCH_SIZE).max(urgent);
+        if due.len() > batch_size {
+            due.truncate(batch_size);
+            wake_at(base.cx.now);
         }
         let mut calls: BTreeMap<(usize, u32, Option<Time>), Vec<usize>> = BTreeMap::new();
         for (_, at, wanted) in due {
@@ -157,8 +157,9 @@ impl Items {
         next
     }
 
-    /// Takes in which of the refreshed addresses are gone. Either the kernel's timer was faster, or
-    /// the new lifetime came too late (rule R6). If the lease allows it, they are brought back.
+    /// Handles which of the refreshed addresses are gone. Either the kernel's timer was faster, or
+    /// the new lifetime came so late that the driver removed the address (rule R6: it must not
+    /// outlive its lease). If the lease allows it, they are brought back.
     pub(crate) fn on_refreshed(&mut self, base: &mut LowerLayers, id: u64, gone: &[usize]) {
         let Some(called) = base.leases.refreshes.remove(&id) else { return };
         for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {
@@ -168,13 +169,13 @@ impl Items {
     }
 
     /// Sends the releases, claims and renewals that are due, and refreshes the lifetimes of
-    /// addresses. The next turn comes when the next of these is due, and at the earliest a step
-    /// later.
+    /// addresses. The timer is set for the next of these, at least one tick later.
     pub(crate) fn on_lease_timer(&mut self, base: &mut LowerLayers) {
-        // Without leases, addresses that still have a lifetime need a new one without an end.
-        let lives =
-            || base.leases.kernel_lifetimes.iter().any(|kept| matches!(kept, Some(KernelLifetime::Until(_))));
-        if !base.leases.in_use && base.leases.pending_releases.is_empty() && !lives() {
+        // Without leases, addresses that still have a lifetime need an infinite one.
+        let has_lifetimes = || {
+            base.leases.kernel_lifetimes.iter().any(|expiry| matches!(expiry, Some(KernelLifetime::Until(_))))
+        };
+        if !base.leases.in_use && base.leases.pending_releases.is_empty() && !has_lifetimes() {
             return;
         }
         self.send_releases(base);
@@ -196,8 +197,8 @@ impl Items {
         let LowerLayers { cx, members, leases, .. } = base;
         let (claims, interval) = (leases.holder.count() > 0, leases.renewal_interval());
         let renewals = others().filter_map(|voter| leases.next_renewal(members, voter, interval));
-        // A stall is noticed by a timer that is late. If all servers probe each other, a turn is
-        // due with each probe of a peer. Otherwise a holder needs a timer of its own for that.
+        // A stall is noticed by a timer that is late. If all servers probe each other, the probe
+        // timers do that. Otherwise a holder needs a timer of its own for that.
         let needs_watchdog = !members.is_full_mesh(cx) && (claims || refresh.is_some());
         let other_work = [
             refresh,
@@ -208,7 +209,8 @@ impl Items {
         let paced = renewals
             .chain(other_work.into_iter().flatten())
             .map(|due| due.max(cx.now + leases.tick_interval()));
-        let pending = leases.pending_claims.values().map(|wish| wish.retry_at).filter(|next| *next > cx.now);
+        let pending =
+            leases.pending_claims.values().map(|claim| claim.retry_at).filter(|next| *next > cx.now);
         if let Some(next) = paced.chain(pending).min() {
             cx.timers.set_earlier(NodeTimer::Lease, next);
         }
@@ -219,7 +221,7 @@ impl Items {
     /// claimed items are up and leased.
     pub(crate) fn check_leases(&mut self, base: &mut LowerLayers) -> bool {
         let mut is_settled = true;
-        let mut ends: Option<Time> = None;
+        let mut next_expiry: Option<Time> = None;
         let claimed: Vec<_> = base.leases.holder.claimed().collect();
         for position in claimed {
             let at = base.cx.item_index.item(position);
@@ -229,23 +231,23 @@ impl Items {
                 base.leases.first_lease_deadlines.remove(&position);
             }
             base.leases.note_held(&mut base.cx, position, leased);
-            let may = leased
+            let may_hold = leased
                 || base.leases.awaits_first_lease(&base.cx, &base.members, &base.gossip, at, base.cx.now);
             let state = self.item_state(at).0;
             is_settled &= leased && state == ItemState::Active;
-            if state == ItemState::Standby && may {
+            if state == ItemState::Standby && may_hold {
                 // It may have waited for other hooks, and meanwhile for a renewal of its lease.
                 self.table.schedule(at);
             }
             if !matches!(state, ItemState::Active | ItemState::Acquiring) {
                 continue;
             }
-            if may {
+            if may_hold {
                 let end = base
                     .leases
                     .lease_deadline(&base.cx, at)
                     .map(|deadline| deadline - base.leases.release_margin(&base.cx, at, base.cx.now));
-                ends = [ends, end].into_iter().flatten().min();
+                next_expiry = [next_expiry, end].into_iter().flatten().min();
             } else {
                 self.table.schedule_all();
                 // It does not wait for the steps of all other items.
@@ -256,15 +258,15 @@ impl Items {
                 }
             }
         }
-        base.leases.next_expiry = ends;
-        if let Some(ends) = ends {
-            base.cx.timers.set_earlier(NodeTimer::Lease, ends);
+        base.leases.next_expiry = next_expiry;
+        if let Some(next_expiry) = next_expiry {
+            base.cx.timers.set_earlier(NodeTimer::Lease, next_expiry);
         }
         is_settled
     }
 
-    /// Checks the leases if one may have ended. This comes first with every input. True if one may
-    /// have.
+    /// Checks the leases if one may have ended. Runs before every input. Returns whether it
+    /// checked.
     pub(crate) fn check_leases_if_due(&mut self, base: &mut LowerLayers) -> bool {
         let ended = base.leases.next_expiry.is_some_and(|ends| ends <= base.cx.now);
         if ended {
@@ -274,7 +276,7 @@ impl Items {
     }
 
     /// Adapts the leases to items that have become "drop" here, or have ceased to be. `old` is the
-    /// config before, and `to` leads from it to the present one.
+    /// config before, and `to` maps it to the present one.
     pub(crate) fn on_isolation_policy_changed(
         &mut self,
         base: &mut LowerLayers,
@@ -296,8 +298,8 @@ impl Items {
                         );
                         // The lease will give the address a lifetime, however long the kernel was
                         // to keep it before.
-                        if let Some(kept) = &mut base.leases.kernel_lifetimes[position] {
-                            *kept = KernelLifetime::Forever;
+                        if let Some(expiry) = &mut base.leases.kernel_lifetimes[position] {
+                            *expiry = KernelLifetime::Forever;
                         }
                     }
                     (true, false) => base.leases.end_claim(&mut base.cx, position),
@@ -345,18 +347,18 @@ mod tests {
     /// each of two voters.
     #[test]
     fn a_holder_at_rest_wakes_only_to_ping_and_to_renew() {
-        for (items, isolated, most) in
+        for (items, isolated, batch_size) in
             [(1, IsolationPolicy::Keep, 7), (1000, IsolationPolicy::Keep, 7), (1, IsolationPolicy::Drop, 30)]
         {
             let mut cluster = at_rest("abc", items, isolated);
             let holder = cluster.holders()[0];
             cluster.events.clear();
             let count = wake_ups(&mut cluster, holder);
-            assert!(count <= most, "{count} a second with {items} of {isolated:?}");
+            assert!(count <= batch_size, "{count} a second with {items} of {isolated:?}");
             assert_eq!(cluster.events, []);
             let soon = cluster.now + if isolated == IsolationPolicy::Keep { MS(39_000) } else { MS(200) };
-            for kept in cluster.nodes[holder].parts.base.leases.kernel_lifetimes.iter().flatten() {
-                assert!(matches!(kept, KernelLifetime::Until(until) if *until > soon), "{kept:?}");
+            for expiry in cluster.nodes[holder].parts.base.leases.kernel_lifetimes.iter().flatten() {
+                assert!(matches!(expiry, KernelLifetime::Until(until) if *until > soon), "{expiry:?}");
             }
         }
     }
@@ -368,8 +370,8 @@ mod tests {
         for alone in [true, false] {
             (0..3).for_each(|node| cluster.cut[node] = alone);
             cluster.run(MS(2000));
-            let kept = cluster.nodes[holder].parts.base.leases.kernel_lifetimes[0];
-            assert_eq!(kept.map(|kept| kept == KernelLifetime::Forever), Some(alone));
+            let expiry = cluster.nodes[holder].parts.base.leases.kernel_lifetimes[0];
+            assert_eq!(expiry.map(|expiry| expiry == KernelLifetime::Forever), Some(alone));
         }
     }
 
@@ -415,8 +417,8 @@ mod tests {
         for _ in 0..500 {
             cluster.run(MS(10));
             for node in &cluster.nodes {
-                let kept = node.parts.base.leases.kernel_lifetimes.iter().flatten();
-                let ends = kept.map(|kept| match kept {
+                let expiry = node.parts.base.leases.kernel_lifetimes.iter().flatten();
+                let ends = expiry.map(|expiry| match expiry {
                     KernelLifetime::Until(until) => *until,
                     KernelLifetime::Forever => panic!("an address without an end"),
                 });

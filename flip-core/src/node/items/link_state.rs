@@ -1,22 +1,22 @@
 //! The link state: whether this host has what an item needs at all, as the kernel reports it.
 //!
 //! Clients cannot reach an address whose link has no carrier. Unlike the result of a health check,
-//! that is certain, so one report is enough: the other servers hear of it at once, and the item
-//! moves. A link that flaps would move the item each time, so the way back takes `mature` without
-//! an interruption.
+//! that is certain, so one report is enough: the other servers learn of it at once, and the item
+//! moves. A link that flaps would move the item each time, so it must be up for the hold-down time
+//! `mature` before the item returns.
 //!
 //! ```text
-//!            trouble                    well                  mature has passed
+//!            fault                      cleared               `mature` has passed
 //!  Usable ──────────────▶ Unusable ──────────────▶ Returning ──────────────────▶ Usable
-//!                            ▲ │ trouble: its text     │
+//!                            ▲ │ another fault         │
 //!                            └─┴───────────────────────┘
-//!                                  trouble
+//!                                  fault
 //! ```
 //!
 //! To other servers, `Unusable` looks like health checks that fail here, and `Returning` like
-//! checks that have not ended since the start: the item is not taken here, but stays if it is here.
-//! A program under `notify` that is told that the item is not here may still be getting its service
-//! ready for it. Until it has ended, the item is `Returning` as well.
+//! checks that have no result yet: the item is not taken here, but stays if it is here. After a
+//! release, the item's `notify` program may still be reconfiguring the service. Until it exits, the
+//! item is `Returning` as well.
 //!
 //! If no server is `Usable`, one that is `Returning` gets the item at once, because waiting would
 //! not help. Without such a server, the holder keeps the item, so that the restart of a switch
@@ -45,10 +45,9 @@ use crate::report::status::UnusableStatus;
 pub(crate) struct LinkFaults {
     // Each one is an item of the config, so the map needs no limit of its own.
     faults: BTreeMap<ItemRef, ItemLinkFault>,
-    /// Since when a program under `notify` gets this server ready for an item, and when it is
-    /// ended.
+    /// The items whose `notify` program is running, with its start time and its deadline.
     preparing: BTreeMap<ItemRef, (Time, Time)>,
-    /// The interfaces of items that nobody there would hear of.
+    /// The interfaces without ARP or NDP, on which items are not announced.
     no_arp_links: BTreeMap<ItemRef, String>,
 }
 
@@ -57,7 +56,7 @@ pub(crate) struct LinkFaults {
 struct ItemLinkFault {
     /// The last problem, for the operator.
     problem: String,
-    /// Since when there has been a problem; or since when there has been none, if `returning`.
+    /// Since when there has been a problem; or since when there has been none, if `recovering`.
     since: Time,
     /// The problem is solved, but not for long enough.
     recovering: bool,
@@ -75,70 +74,72 @@ enum LinkTransition {
 }
 
 impl LinkFaults {
-    /// Continues with another config. The trouble of an item that hooks see as another one is
-    /// forgotten: the driver looks at it anew, and reports only trouble. Returns whether there was
-    /// any.
+    /// Remaps positions after a config change. The fault of a redefined item is forgotten: the
+    /// driver checks it again, and reports only faults. Returns whether any was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
-        let Self { faults: troubled, preparing: programs, no_arp_links: quiet } = self;
-        to.by_item(programs);
+        let Self { faults, preparing, no_arp_links } = self;
+        to.by_item(preparing);
         let is_same = |at: &ItemRef| {
-            let (was, before) = (&old.systems[at.system], &old.systems[at.system].items[at.item]);
+            let (old_system, before) = (&old.systems[at.system], &old.systems[at.system].items[at.item]);
             to.item(*at).is_some_and(|at| {
-                let is = &new.systems[at.system];
-                was.looks_like(is) && is.sees_as_one(before, &is.items[at.item])
+                let new_system = &new.systems[at.system];
+                old_system.looks_like(new_system)
+                    && new_system.sees_as_one(before, &new_system.items[at.item])
             })
         };
-        let count = troubled.len();
-        troubled.retain(|at, _| is_same(at));
-        let forgot = troubled.len() < count;
-        to.by_item(troubled);
-        quiet.retain(|at, _| is_same(at));
-        to.by_item(quiet);
+        let count = faults.len();
+        faults.retain(|at, _| is_same(at));
+        let forgot = faults.len() < count;
+        to.by_item(faults);
+        no_arp_links.retain(|at, _| is_same(at));
+        to.by_item(no_arp_links);
         forgot
     }
 
-    /// Takes in the kernel's report about an item: a problem, or none.
-    fn apply_report(&mut self, at: ItemRef, trouble: Option<String>, now: Time) -> LinkTransition {
-        match (self.faults.get_mut(&at), trouble) {
+    /// Handles the kernel's report about an item: a problem, or none.
+    fn apply_report(&mut self, at: ItemRef, report: Option<String>, now: Time) -> LinkTransition {
+        match (self.faults.get_mut(&at), report) {
             (None, None) => LinkTransition::Unchanged,
-            (None, Some(why)) => {
-                self.faults.insert(at, ItemLinkFault { problem: why, since: now, recovering: false });
+            (None, Some(problem)) => {
+                self.faults.insert(at, ItemLinkFault { problem, since: now, recovering: false });
                 LinkTransition::Lost
             }
-            (Some(known), Some(why)) if known.recovering => {
-                *known = ItemLinkFault { problem: why, since: now, recovering: false };
+            (Some(fault), Some(problem)) if fault.recovering => {
+                *fault = ItemLinkFault { problem, since: now, recovering: false };
                 LinkTransition::Lost
             }
-            (Some(known), Some(why)) => {
-                known.problem = why;
+            (Some(fault), Some(problem)) => {
+                fault.problem = problem;
                 LinkTransition::Unchanged
             }
-            (Some(known), None) if known.recovering => LinkTransition::Unchanged,
-            (Some(known), None) => {
-                (known.since, known.recovering) = (now, true);
+            (Some(fault), None) if fault.recovering => LinkTransition::Unchanged,
+            (Some(fault), None) => {
+                (fault.since, fault.recovering) = (now, true);
                 LinkTransition::Recovering
             }
         }
     }
 
-    /// Returns whether a program still gets this server ready for an item.
+    /// Returns whether an item's `notify` program is still running.
     pub(crate) fn is_preparing(&self, at: ItemRef) -> bool {
         self.preparing.contains_key(&at)
     }
 
     /// Removes and returns the items that have had no problem for `mature`.
     fn take_recovered(&mut self, mature: Duration, now: Time) -> Vec<ItemRef> {
-        let over = |trouble: &ItemLinkFault| trouble.recovering && trouble.since + mature <= now;
-        let items: Vec<_> = self.faults.iter().filter(|(_, t)| over(t)).map(|(at, _)| *at).collect();
-        self.faults.retain(|_, trouble| !over(trouble));
+        let is_recovered = |fault: &ItemLinkFault| fault.recovering && fault.since + mature <= now;
+        let items: Vec<_> =
+            self.faults.iter().filter(|(_, fault)| is_recovered(fault)).map(|(at, _)| *at).collect();
+        self.faults.retain(|_, fault| !is_recovered(fault));
         items
     }
 
-    /// Returns when the next item will have had no problem for `mature`, or its program is ended.
+    /// Returns when the next item will have had no problem for `mature`, or its `notify` program
+    /// times out.
     fn next_deadline(&self, mature: Duration) -> Option<Time> {
-        let links = self.faults.values().filter(|trouble| trouble.recovering);
+        let links = self.faults.values().filter(|fault| fault.recovering);
         let programs = self.preparing.values().map(|(_, end)| *end);
-        links.map(|trouble| trouble.since + mature).chain(programs).min()
+        links.map(|fault| fault.since + mature).chain(programs).min()
     }
 
     /// Returns how fit this node is for an item, by its link state.
@@ -153,21 +154,22 @@ impl LinkFaults {
 
     /// Returns whether clients cannot reach an item here.
     pub(crate) fn is_unusable(&self, at: ItemRef) -> bool {
-        self.faults.get(&at).is_some_and(|trouble| !trouble.recovering)
+        self.faults.get(&at).is_some_and(|fault| !fault.recovering)
     }
 }
 
 impl Items {
-    /// Takes in whether announcements of an item reach anybody here.
+    /// Records whether an item is on an interface without ARP or NDP.
     pub(crate) fn on_no_arp_link(&mut self, base: &LowerLayers, at: ItemRef, on: Option<String>) {
-        let known = base.cx.config.has_item(at);
-        match on.filter(|_| known) {
-            Some(interface) => drop(self.links.no_arp_links.insert(at, interface)),
-            None => drop(self.links.no_arp_links.remove(&at)),
+        match on {
+            Some(interface) if base.cx.config.has_item(at) => {
+                drop(self.links.no_arp_links.insert(at, interface))
+            }
+            _ => drop(self.links.no_arp_links.remove(&at)),
         }
     }
 
-    /// Returns the interface of an item, if nobody hears announcements there.
+    /// Returns the interface of an item, if announcements reach nobody there.
     pub(crate) fn no_arp_link(&self, base: &LowerLayers, at: ItemRef) -> Option<&str> {
         match base.cx.has_neighbours(at) {
             true => self.links.no_arp_links.get(&at).map(String::as_str),
@@ -175,30 +177,29 @@ impl Items {
         }
     }
 
-    /// Takes in whether this host has what an item needs, as the kernel reports it.
-    pub(crate) fn on_usable(&mut self, base: &mut LowerLayers, at: ItemRef, trouble: Option<String>) {
+    /// Handles the kernel's report of a link fault for an item, or of its end.
+    pub(crate) fn on_usable(&mut self, base: &mut LowerLayers, at: ItemRef, problem: Option<String>) {
         let known = base.cx.config.has_item(at);
         if !known {
             return;
         }
         let mature = base.cx.config.timing.mature;
-        match self.links.apply_report(at, trouble.clone(), base.cx.now) {
+        match self.links.apply_report(at, problem.clone(), base.cx.now) {
             LinkTransition::Unchanged => return,
-            LinkTransition::Lost => base.cx.event(Event::Usable { item: at, trouble }),
+            LinkTransition::Lost => base.cx.event(Event::Usable { item: at, trouble: problem }),
             LinkTransition::Recovering => base.cx.event(Event::Returning { item: at, after: mature }),
         }
         self.table.fitness_changed();
         self.run_link_timer(base);
     }
 
-    /// Takes in that a program under `notify` which gets this server ready for an item runs, or has
-    /// ended.
+    /// Records that an item's `notify` program has started or exited.
     pub(crate) fn on_preparing(&mut self, base: &mut LowerLayers, at: ItemRef, runs: bool) {
         let system = &base.cx.config.systems[at.system];
-        let is_told = system.items[at.item].notify.is_some() && !system.trial;
+        let has_notify = system.items[at.item].notify.is_some() && !system.trial;
         let changed = if !runs {
             self.links.preparing.remove(&at).is_some()
-        } else if is_told && self.item_state(at).0 == ItemState::Standby {
+        } else if has_notify && self.item_state(at).0 == ItemState::Standby {
             let end = base.cx.now + system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
             base.cx.timers.set_earlier(NodeTimer::LinkRecovery, end);
             self.links.preparing.insert(at, (base.cx.now, end)).is_none()
@@ -210,22 +211,22 @@ impl Items {
         }
     }
 
-    /// Rules out the items whose scripts this server does not have, and takes the others back whose
-    /// scripts have come.
+    /// Marks items as unusable while this server lacks their script, and as recovering once it is
+    /// there.
     pub(crate) fn check_missing_scripts(&mut self, base: &mut LowerLayers) {
         let config = Arc::clone(&base.cx.config);
         for (system, spec) in config.systems.iter().enumerate() {
             if spec.release == ReleaseMechanism::Kernel || !config.takes_part(config.me, system) {
                 continue;
             }
-            let trouble = config.missing_script(system).map(|name| {
+            let problem = config.missing_script(system).map(|name| {
                 format!("there is no script {name} on this server: put it there, and run `flip reload`")
             });
-            if trouble.is_none() && !self.links.faults.keys().any(|at| at.system == system) {
+            if problem.is_none() && !self.links.faults.keys().any(|at| at.system == system) {
                 continue;
             }
             for item in 0..spec.items.len() {
-                self.on_usable(base, ItemRef { system, item }, trouble.clone());
+                self.on_usable(base, ItemRef { system, item }, problem.clone());
             }
         }
     }
@@ -269,8 +270,8 @@ impl Items {
             || base.cx.others().any(|server| !base.gossip.facts.of(server).unfit.is_empty())
     }
 
-    /// Returns whether an item stays although clients cannot reach it here, because no quorum is in
-    /// sight or no other server can have it. An item that must never be on two servers does not
+    /// Returns whether an item stays although clients cannot reach it here, because there is no
+    /// quorum or no other server can have it. An item that must never be on two servers does not
     /// wait for that.
     pub(crate) fn has_no_better_holder(&self, base: &LowerLayers, at: ItemRef) -> bool {
         base.cx.isolation_policy(at) != IsolationPolicy::Drop
@@ -284,19 +285,19 @@ impl Items {
         at: ItemRef,
         now: Time,
     ) -> Option<UnusableStatus> {
-        let Some(trouble) = self.links.faults.get(&at) else {
+        let Some(fault) = self.links.faults.get(&at) else {
             let (since, end) = self.links.preparing.get(&at)?;
             return Some(UnusableStatus {
-                why: "the program under `notify` still runs for it".to_owned(),
+                why: "its `notify` program is still running".to_owned(),
                 since_ms: millis(now.since(*since)),
                 returns_in_ms: Some(millis(end.since(now))),
             });
         };
-        let until = trouble.since + base.cx.config.timing.mature;
+        let until = fault.since + base.cx.config.timing.mature;
         Some(UnusableStatus {
-            why: trouble.problem.clone(),
-            since_ms: millis(now.since(trouble.since)),
-            returns_in_ms: trouble.recovering.then(|| millis(until.since(now))),
+            why: fault.problem.clone(),
+            since_ms: millis(now.since(fault.since)),
+            returns_in_ms: fault.recovering.then(|| millis(until.since(now))),
         })
     }
 }

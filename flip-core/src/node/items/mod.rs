@@ -67,8 +67,7 @@ pub(crate) struct Items {
     /// Since when the host has lacked the address that this node uses to talk to its peers.
     pub(crate) own_address_lost_at: Option<Time>,
     pub(crate) reachable: ReachablePlacement,
-    /// By system, the placement without the servers that work with another config. Computed when
-    /// needed.
+    /// By system, the placement without the servers that run another config. Computed when needed.
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::Holders>>,
     pub(crate) failback: FailbackTimers,
 }
@@ -89,8 +88,8 @@ impl Items {
         }
     }
 
-    /// Continues with another config. Returns the new position of each health check, and the checks
-    /// that are new.
+    /// Remaps positions after a config change. Returns the new position of each health check, and
+    /// the checks that are new.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
@@ -104,8 +103,8 @@ impl Items {
             links,
             host_items,
             own_address_lost_at: _,
-            reachable: in_reach,
-            same_config_placement: without_skewed,
+            reachable,
+            same_config_placement,
             failback: _,
         } = self;
         table.reindex(to, new, now);
@@ -115,13 +114,13 @@ impl Items {
             table.fitness_changed();
         }
         passes.reindex(to, old, new);
-        in_reach.invalidate();
-        without_skewed.clear();
+        reachable.invalidate();
+        same_config_placement.clear();
         health.reindex(to, new, now)
     }
 
-    /// Starts the health checks, and makes this node state that they have not ended yet. Other
-    /// servers need that to place the items.
+    /// Starts the health checks, and publishes that they have no result yet. Other servers need
+    /// that to place the items.
     pub(crate) fn initialize(&mut self, base: &mut LowerLayers) {
         self.check_missing_scripts(base);
         if self.health.has_checks() {

@@ -1,9 +1,9 @@
 //! The next step of an item on this server: a table of its state, and of what is wanted of it.
 //!
 //! ```text
-//!  all parts of the node ─▶ demand ─▶ Demand ────┐
+//!  all parts of the node ─▶ ItemDemand ──────────┐
 //!                                                ├─▶ next ─▶ NextStep ─▶ steps.rs carries it out
-//!  the item's own entry ────────────▶ Situation ─┘
+//!  the item's own entry ──▶ ItemSituation ───────┘
 //! ```
 
 use crate::base::event::{ItemState, Reason};
@@ -17,7 +17,7 @@ pub(crate) enum ItemDemand {
     Gone(Reason),
     /// This server shuts down. True if the item stays on the host.
     Shutdown { stays: bool },
-    /// The host has it by other means too. Flip's own copy is there as well, and silent.
+    /// The host has it by other means too. Flip's own copy is there as well, and is not announced.
     CoexistsWithHost,
     /// The host had it too until a moment ago. Another host may have it by now.
     MaybeHostOwned,
@@ -27,7 +27,7 @@ pub(crate) enum ItemDemand {
     TakenByOthers,
     /// Clients cannot reach the item here. True if no other server would be better.
     NoLink { stays: bool },
-    /// Its checks have not ended since the start.
+    /// Its checks have no result yet.
     Unproven,
     /// Its checks fail here, and the config does not let it stay.
     Unhealthy,
@@ -51,11 +51,11 @@ pub(crate) struct ItemSituation {
     pub(crate) needs_lease: bool,
     /// It needs a lease since a moment ago, and still waits for the first one.
     pub(crate) awaits_lease: bool,
-    /// A quorum is in sight, or the item may be taken without one.
+    /// There is a quorum, or the item may be taken without one.
     pub(crate) may_be_taken: bool,
     /// Its `down` hook has failed as often as the config allows.
     pub(crate) retries_exhausted: bool,
-    /// Nothing speaks against it if it comes back while it is being released.
+    /// It may be brought up again directly while it is being released.
     pub(crate) may_return: bool,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct ItemSituation {
 pub(crate) enum NextStep {
     /// It stays as it is.
     Stay,
-    /// This server gives up the plan to take it.
+    /// This server cancels its acquisition.
     Forget,
     /// A hook runs, for this reason.
     Run(HookAction, Reason),
@@ -74,7 +74,7 @@ pub(crate) enum NextStep {
     RunAgain,
     /// It changes its state without a hook. Without a reason, it has recovered.
     Become(ItemState, Option<Reason>),
-    /// It comes here, once nothing speaks against that.
+    /// It comes here, once the preconditions are met.
     Take,
     /// It comes here if none of its own servers takes it.
     Inherit,
@@ -88,7 +88,7 @@ pub(crate) enum NextStep {
     FindOut,
     /// It goes, once another server has it.
     HandOver,
-    /// It goes with this server, if possible once another server has it.
+    /// It is released because this server shuts down, if possible once another server has it.
     ShutDown,
 }
 

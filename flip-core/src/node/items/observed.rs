@@ -1,4 +1,5 @@
-//! Items that are not as they should be: missing ones, strays, leftovers and conflicts.
+//! Reconciles items with what the host reports: missing items, strays (present but not wanted),
+//! leftovers of an earlier run, and address conflicts.
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
@@ -12,7 +13,7 @@ use crate::node::items::base::LowerLayers;
 
 impl Items {
     /// Repairs an item that should be here, if necessary. If it is missing while another server
-    /// states that it holds it, that server took it while this node was away: then it is released
+    /// reports that it holds it, that server took it while this node was away: then it is released
     /// instead, even if that server is about to fall silent.
     pub(crate) fn repair(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let leased = || base.leases.may_take(&base.cx, &base.members, at, base.cx.now);
@@ -54,9 +55,9 @@ impl Items {
         *times
     }
 
-    /// Takes in a conflict: a host outside of the cluster uses an item that is here. If the config
+    /// Handles a conflict: a host outside of the cluster uses an item that is here. If the config
     /// says to give it up, the item becomes `Failing` here, as after repeated failures of a hook.
-    /// The server that takes it looks for that host first.
+    /// The server that takes it probes for that host first.
     pub(crate) fn on_conflict(&mut self, base: &mut LowerLayers, at: ItemRef, with: String, give_up: bool) {
         let known = base.cx.config.has_item(at);
         if !known || self.table.at(at).state != ItemState::Active {
@@ -86,13 +87,13 @@ impl Items {
             .members
             .announcements_suppressed_until(&base.cx, base.cx.now)
             .or_else(|| base.members.startup_until(&base.cx, base.cx.now).filter(|_| left_here));
-        let is_heard = self.no_arp_link(base, at).is_none();
+        let has_neighbours = self.no_arp_link(base, at).is_none();
         let item = self.table.at_mut(at);
         let may_announce = silent_until.is_none()
             && item.hooks.running.is_none()
             && item.announcement.not_before.is_none_or(|at| at <= base.cx.now);
         item.announcement.due |= std::mem::take(&mut item.announcement.stopped);
-        item.announcement.due &= is_heard;
+        item.announcement.due &= has_neighbours;
         let waits_until = silent_until.max(item.announcement.not_before);
         if let Some(until) = waits_until.filter(|until| item.announcement.due && *until > base.cx.now) {
             base.cx.timers.set_earlier(NodeTimer::Item(at), until);
@@ -104,7 +105,7 @@ impl Items {
         }
     }
 
-    /// Takes in whether an item is on this host, as the kernel reports it.
+    /// Handles the kernel's report of whether an item is on this host.
     pub(crate) fn on_observed(&mut self, base: &mut LowerLayers, at: ItemRef, present: bool) {
         let known = base.cx.config.has_item(at);
         if !known {
@@ -143,13 +144,16 @@ impl Items {
         }
     }
 
-    /// Takes in the items that an earlier generation of this daemon left on this host. They stay
+    /// Adopts the items that an earlier generation of this daemon left on this host. They stay
     /// until their holder is known, except for those that need a lease.
     ///
     /// # Panics
     /// After the first input.
     pub(crate) fn adopt_leftovers(&mut self, base: &mut LowerLayers, items: &[ItemRef]) {
-        assert!(!self.table.placed && self.table.next_hook_id == 1, "leftovers are told first");
+        assert!(
+            !self.table.placed && self.table.next_hook_id == 1,
+            "leftovers must be adopted before the first input"
+        );
         for at in items {
             self.on_observed(base, *at, true);
         }

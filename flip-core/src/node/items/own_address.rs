@@ -4,14 +4,14 @@
 //!
 //! ```text
 //!            gone                for longer than `ping_timeout`
-//!  speaks ─────────▶ waits ───────────────────────────────────▶ unfit: lets go of what others take
+//!  present ────────▶ waits ───────────────────────────────────▶ unfit: releases what others take
 //!     ▲                │ back                                      │ back
 //!     └────────────────┴───────────────────────────────────────────┘
 //! ```
 //!
 //! It waits because network managers remove an address for a moment when they set up an interface
-//! again. With a second network it lets go only while it reaches none of the others: those that hear
-//! it take nothing.
+//! again. With a second network it releases items only while it reaches none of the others: those
+//! that hear it take nothing.
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
@@ -22,7 +22,7 @@ use crate::node::items::base::LowerLayers;
 use crate::report::hint::OperatorHint;
 
 impl Items {
-    /// Takes in whether the host has the address that this server uses to talk to its peers.
+    /// Records whether the host has the address that this server uses to talk to its peers.
     pub(crate) fn on_own_address(&mut self, base: &mut LowerLayers, present: bool) {
         if present {
             self.own_address_lost_at = None;
@@ -56,17 +56,17 @@ impl Items {
         let addr = base.cx.local_addr().ip();
         let id = &base.cx.config.my().id;
         if has_other_network(base) {
-            let trouble =
+            let problem =
                 format!("this server's own address {addr} is gone from the host; it uses its other network");
             return Some(
-                OperatorHint::new(trouble).act("put the address back before that network fails too"),
+                OperatorHint::new(problem).act("put the address back before that network fails too"),
             );
         }
-        let trouble = format!(
+        let problem = format!(
             "this server's own address {addr} is gone from the host, so the others cannot hear it: it \
              releases the items that they take"
         );
-        Some(OperatorHint::new(trouble).act(format!(
+        Some(OperatorHint::new(problem).act(format!(
             "put the address back, or give the server its new one (flip server set {id} ip=ADDRESS on \
              another server, then start this daemon again)"
         )))

@@ -9,22 +9,24 @@ use crate::node::items::base::LowerLayers;
 use crate::node::membership::leaving::LeaveState;
 
 impl Items {
-    /// Takes in the changes that the parts below the items have reported.
+    /// Applies the changes that the parts below the items have reported.
     pub(crate) fn apply_pending_changes(&mut self, base: &mut LowerLayers) {
-        let news = std::mem::take(&mut base.cx.changes);
-        for (server, changes) in &news.fact_changes {
+        let pending = std::mem::take(&mut base.cx.changes);
+        for (server, changes) in &pending.fact_changes {
             self.record_peer_moves(base, *server, changes);
         }
-        for item in news.reannounce {
+        for item in pending.reannounce {
             self.reannounce(base, item);
         }
-        for item in news.released {
+        for item in pending.released {
             self.reannounce(base, item);
             base.leases.expedite_claim(&mut base.cx, item);
         }
-        let misplaced =
-            news.fact_changes.iter().any(|(server, changes)| self.has_misplaced_item(base, *server, changes));
-        for (server, changes) in news.fact_changes {
+        let misplaced = pending
+            .fact_changes
+            .iter()
+            .any(|(server, changes)| self.has_misplaced_item(base, *server, changes));
+        for (server, changes) in pending.fact_changes {
             for (id, _, state) in changes {
                 if let (Some(ItemState::Active), Some(at)) = (state, base.cx.find_item(id)) {
                     self.table.at_mut(at).was_held = true;
@@ -32,49 +34,50 @@ impl Items {
             }
             self.note_duplicates_on(base, server);
         }
-        for item in news.confirmed {
+        for item in pending.confirmed {
             self.on_release_confirmed(base, item);
         }
-        for server in news.servers_down {
+        for server in pending.servers_down {
             let heard = base.members.last_heard(server).unwrap_or(base.cx.now);
             base.gossip.record_lost_items(&mut base.cx, server, heard);
         }
-        if news.reachability_changed {
+        if pending.reachability_changed {
             self.on_reachability_changed();
         }
-        if news.peer_config_changed {
+        if pending.peer_config_changed {
             self.same_config_placement.clear();
             self.table.schedule_all();
         }
-        if news.step_all_items {
+        if pending.step_all_items {
             self.table.schedule_all();
         }
-        if news.server_came_up {
+        if pending.server_came_up {
             self.member_joined(base);
         }
-        if news.fitness_changed {
+        if pending.fitness_changed {
             self.recheck_roles(base);
         }
-        if news.reannounce_all {
+        if pending.reannounce_all {
             self.reannounce_all(base);
         }
-        if news.quorum_gained {
+        if pending.quorum_gained {
             self.suspect_former_host_items();
             self.schedule_stay_check(base);
         }
-        if news.needs_placement || misplaced || news.cases_settled && self.table.is_stale() {
+        if pending.needs_placement || misplaced || pending.cases_settled && self.table.is_stale() {
             self.compute_placement(base);
         }
-        if let Some(until) = news.placement_deadline {
+        if let Some(until) = pending.placement_deadline {
             self.table.set_stale();
             base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, until);
         }
-        if let Some(over) = news.declared_down {
-            self.start_generation(base, over);
+        if let Some(generation) = pending.declared_down {
+            self.start_generation(base, generation);
         }
     }
 
-    /// Begins the departure of this node: it first hands over its items, then says goodbye.
+    /// Begins the departure of this node: it first hands over its items, then sends its leave
+    /// message.
     pub(crate) fn leave(&mut self, base: &mut LowerLayers) {
         if base.members.leaving.is_some() {
             return;
@@ -88,10 +91,10 @@ impl Items {
         }
     }
 
-    /// Begins the next generation of this node after a quorum declared `over` down. It starts with
-    /// the same items, and asks the other servers what became of them.
-    fn start_generation(&mut self, base: &mut LowerLayers, over: u64) {
-        base.members.start_generation(&mut base.cx, over);
+    /// Begins the next generation of this node after a quorum declared `generation` down. It starts
+    /// with the same items, and asks the other servers what became of them.
+    fn start_generation(&mut self, base: &mut LowerLayers, generation: u64) {
+        base.members.start_generation(&mut base.cx, generation);
         base.gossip.sync.reset_first_contact();
         self.publish_facts(base);
         base.gossip.republish_script_facts(&mut base.cx, &base.members);
@@ -110,7 +113,7 @@ impl Items {
         }
     }
 
-    /// States to all servers which items this node has, and for which ones it is unfit.
+    /// Publishes to all servers which items this node has, and for which ones it is unfit.
     pub(crate) fn publish_facts(&mut self, base: &mut LowerLayers) {
         let held = self.table.held(&base.cx.config);
         let (unfit, host_has) = (self.unfit(base), self.host_items.ids());

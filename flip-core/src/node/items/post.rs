@@ -31,23 +31,24 @@ struct SystemPostState {
 }
 
 impl PendingPostHooks {
-    /// Continues with another config. If a system is gone, the result of its hook is ignored.
+    /// Remaps positions after a config change. If a system is gone, the result of its hook is
+    /// ignored.
     pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
-        let mut plans = vec![SystemPostState::default(); systems];
+        let mut states = vec![SystemPostState::default(); systems];
         let Self { systems: before } = self;
-        for (system, plan) in std::mem::take(before).into_iter().enumerate() {
+        for (system, state) in std::mem::take(before).into_iter().enumerate() {
             let Some(after) = to.system(system) else { continue };
             let place = |item| to.item(ItemRef { system, item }).map(|at| at.item);
-            plans[after] = SystemPostState {
-                moving: plan.moving,
-                here: plan.here.into_iter().filter_map(place).collect(),
-                changed: (plan.changed.into_iter())
+            states[after] = SystemPostState {
+                moving: state.moving,
+                here: state.here.into_iter().filter_map(place).collect(),
+                changed: (state.changed.into_iter())
                     .filter_map(|(item, change)| Some((place(item)?, change)))
                     .collect(),
-                running: plan.running,
+                running: state.running,
             };
         }
-        *before = plans;
+        *before = states;
     }
 
     /// Returns whether a change of an item still has to be reported.
@@ -62,7 +63,7 @@ impl PendingPostHooks {
     /// Returns whether no `post` hook runs. Changes that still have to be reported then wait for
     /// items that are coming or going.
     pub(crate) fn is_idle(&self) -> bool {
-        self.systems.iter().all(|plan| plan.running.is_none())
+        self.systems.iter().all(|state| state.running.is_none())
     }
 }
 
@@ -79,34 +80,34 @@ impl ItemTable {
 }
 
 impl Items {
-    /// Notes a change of an item's state for the `post` hook of its system.
+    /// Records a change of an item's state for the `post` hook of its system.
     pub(crate) fn note_change_for_post(
         &mut self,
         base: &LowerLayers,
         at: ItemRef,
         from: ItemState,
         to: ItemState,
-        why: Reason,
+        reason: Reason,
     ) {
-        let plan = &mut self.table.post_hooks.systems[at.system];
-        plan.moving = plan.moving + usize::from(is_in_transition(to)) - usize::from(is_in_transition(from));
+        let state = &mut self.table.post_hooks.systems[at.system];
+        state.moving = state.moving + usize::from(is_in_transition(to)) - usize::from(is_in_transition(from));
         if base.cx.config.systems[at.system].hooks.post.is_none() {
             return;
         }
         let here = to == ItemState::Active;
         let gone = matches!(to, ItemState::Standby | ItemState::Failing);
-        let news = if here { plan.here.insert(at.item) } else { gone && plan.here.remove(&at.item) };
+        let is_change = if here { state.here.insert(at.item) } else { gone && state.here.remove(&at.item) };
         // An item that was found here at the start has not come.
-        if !news || from == ItemState::Standby {
+        if !is_change || from == ItemState::Standby {
             return;
         }
         // An item that came and went again has not changed.
-        match plan.changed.get(&at.item) {
+        match state.changed.get(&at.item) {
             Some((before, _)) if *before != here => {
-                plan.changed.remove(&at.item);
+                state.changed.remove(&at.item);
             }
             _ => {
-                plan.changed.insert(at.item, (here, why));
+                state.changed.insert(at.item, (here, reason));
             }
         }
     }
@@ -116,14 +117,14 @@ impl Items {
         for system in 0..self.table.post_hooks.systems.len() {
             let id = self.table.next_hook_id;
             let waits = self.table.queue.is_busy(system);
-            let plan = &mut self.table.post_hooks.systems[system];
-            if plan.changed.is_empty() || plan.moving > 0 || plan.running.is_some() || waits {
+            let state = &mut self.table.post_hooks.systems[system];
+            if state.changed.is_empty() || state.moving > 0 || state.running.is_some() || waits {
                 continue;
             }
-            let changed = std::mem::take(&mut plan.changed);
+            let changed = std::mem::take(&mut state.changed);
             let changes =
                 changed.into_iter().map(|(item, (here, reason))| Change { item, here, reason }).collect();
-            plan.running = Some(id);
+            state.running = Some(id);
             self.table.allocate_hook_id();
             let own = base.cx.config.systems[system].hooks.timeout;
             let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
@@ -131,11 +132,11 @@ impl Items {
         }
     }
 
-    /// Takes in the result of a `post` hook.
+    /// Handles the result of a `post` hook.
     pub(crate) fn on_post_done(&mut self, base: &mut LowerLayers, hook: u64, result: Result<(), String>) {
-        let plans = &mut self.table.post_hooks.systems;
-        let Some(system) = plans.iter().position(|plan| plan.running == Some(hook)) else { return };
-        plans[system].running = None;
+        let states = &mut self.table.post_hooks.systems;
+        let Some(system) = states.iter().position(|state| state.running == Some(hook)) else { return };
+        states[system].running = None;
         if let Err(error) = result {
             base.cx.event(Event::PostFailed { system, error });
         }

@@ -1,4 +1,5 @@
-//! The items that need a step, and those that wait until another hook of their system has ended.
+//! The work queue: items that need a step (one pass of their state machine), and those that wait
+//! until another hook of their system has ended.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,7 +24,7 @@ pub(crate) struct StepQueue {
     due: BTreeSet<ItemRef>,
     /// The rest of a round over all items.
     sweep_remaining: VecDeque<ItemRef>,
-    /// It is time for the next part of many items.
+    /// The next batch of a large sweep may run.
     next_batch_due: bool,
     systems: Vec<SystemHookQueue>,
 }
@@ -54,21 +55,24 @@ impl StepQueue {
         }
     }
 
-    /// Continues with another config. All items have a step again, so none has to wait.
+    /// Remaps positions after a config change. All items have a step again, so none has to wait.
     pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
-        let Self { all_due: all, due, sweep_remaining: rest, next_batch_due: _, systems: lanes } = self;
-        let before = std::mem::take(lanes).into_iter().enumerate();
-        let before = before.filter_map(|(before, lane)| Some((to.system(before)?, lane)));
+        let Self { all_due, due, sweep_remaining, next_batch_due: _, systems: system_queues } = self;
+        let before = std::mem::take(system_queues).into_iter().enumerate();
+        let before = before.filter_map(|(before, queue)| Some((to.system(before)?, queue)));
         let hooks = |SystemHookQueue { running, waiting: _, announcing, unannounced: _ }| SystemHookQueue {
             running,
             announcing,
             ..SystemHookQueue::default()
         };
-        *lanes =
-            vec_from_positions(systems, before.map(|(at, lane)| (at, hooks(lane))), SystemHookQueue::default);
+        *system_queues = vec_from_positions(
+            systems,
+            before.map(|(at, queue)| (at, hooks(queue))),
+            SystemHookQueue::default,
+        );
         due.clear();
-        rest.clear();
-        *all = true;
+        sweep_remaining.clear();
+        *all_due = true;
     }
 
     pub(crate) const fn schedule_all(&mut self) {
@@ -79,7 +83,7 @@ impl StepQueue {
         self.due.insert(at);
     }
 
-    /// Lets the next part of many items have their step.
+    /// Allows the next batch of a large sweep.
     pub(crate) const fn allow_next_batch(&mut self) {
         self.next_batch_due = true;
     }
@@ -89,10 +93,10 @@ impl StepQueue {
         self.due.len() + self.sweep_remaining.len() + if self.all_due { items } else { 0 }
     }
 
-    /// Returns whether steps are needed, and in this turn.
+    /// Returns whether steps are due in this turn of the event loop.
     pub(crate) fn is_due(&self, items: usize) -> bool {
-        let looks = self.pending_steps(items);
-        (self.all_due || looks > 0) && (looks <= limits::MAX_ITEMS_PER_TURN || self.next_batch_due)
+        let steps = self.pending_steps(items);
+        (self.all_due || steps > 0) && (steps <= limits::MAX_ITEMS_PER_TURN || self.next_batch_due)
     }
 
     /// Returns whether the last round over all items has ended.
@@ -110,7 +114,7 @@ impl StepQueue {
             // first.
             if self.sweep_remaining.len() <= limits::MAX_ITEMS_PER_TURN {
                 self.due.clear();
-                self.systems.iter_mut().for_each(|lane| lane.waiting.clear());
+                self.systems.iter_mut().for_each(|queue| queue.waiting.clear());
             }
         }
         let due = std::iter::from_fn(|| self.due.pop_first());
@@ -119,26 +123,26 @@ impl StepQueue {
         next
     }
 
-    pub(crate) fn wait_for_slot(&mut self, at: ItemRef, lets_go: bool) {
-        self.systems[at.system].waiting.insert((lets_go, at));
+    pub(crate) fn wait_for_slot(&mut self, at: ItemRef, is_release: bool) {
+        self.systems[at.system].waiting.insert((is_release, at));
     }
 
     /// Returns whether hooks of a system run, or items wait for them.
     pub(crate) fn is_busy(&self, system: usize) -> bool {
-        let lane = &self.systems[system];
-        lane.running > 0 || !lane.waiting.is_empty()
+        let queue = &self.systems[system];
+        queue.running > 0 || !queue.waiting.is_empty()
     }
 
     /// Returns the number of running hooks of an item's system, if the item waits for one of them
     /// to end.
     pub(crate) fn blocking_hooks(&self, at: ItemRef) -> Option<usize> {
-        let lane = &self.systems[at.system];
-        lane.waiting.iter().any(|(_, waiting)| *waiting == at).then_some(lane.running)
+        let queue = &self.systems[at.system];
+        queue.waiting.iter().any(|(_, waiting)| *waiting == at).then_some(queue.running)
     }
 
     /// Returns the number of items that wait for a hook to end.
     pub(crate) fn waiting_count(&self) -> usize {
-        self.systems.iter().map(|lane| lane.waiting.len() + lane.unannounced.len()).sum()
+        self.systems.iter().map(|queue| queue.waiting.len() + queue.unannounced.len()).sum()
     }
 
     pub(crate) fn hook_started(&mut self, system: usize, action: HookAction) {
@@ -151,16 +155,16 @@ impl StepQueue {
     }
 
     fn running_count_mut(&mut self, system: usize, action: HookAction) -> &mut usize {
-        let lane = &mut self.systems[system];
-        if action == HookAction::Announce { &mut lane.announcing } else { &mut lane.running }
+        let queue = &mut self.systems[system];
+        if action == HookAction::Announce { &mut queue.announcing } else { &mut queue.running }
     }
 
     /// Returns whether an item may be announced now. Otherwise it has another step when it may.
     pub(crate) fn may_announce(&mut self, at: ItemRef) -> bool {
-        let lane = &mut self.systems[at.system];
-        let may = lane.may_announce();
+        let queue = &mut self.systems[at.system];
+        let may = queue.may_announce();
         if !may {
-            lane.unannounced.insert(at);
+            queue.unannounced.insert(at);
         }
         may
     }
@@ -189,12 +193,12 @@ impl Items {
 
     /// Returns whether any item can have a step in this turn.
     pub(crate) fn has_due_items(&self, base: &LowerLayers) -> bool {
-        let queue = &self.table.queue;
-        let lanes = || queue.systems.iter().enumerate();
-        queue.is_due(base.cx.config.item_count())
-            || lanes().any(|(system, lane)| {
-                !lane.waiting.is_empty() && self.has_slot(base, system)
-                    || !lane.unannounced.is_empty() && lane.may_announce()
+        let step_queue = &self.table.queue;
+        let queues = || step_queue.systems.iter().enumerate();
+        step_queue.is_due(base.cx.config.item_count())
+            || queues().any(|(system, queue)| {
+                !queue.waiting.is_empty() && self.has_slot(base, system)
+                    || !queue.unannounced.is_empty() && queue.may_announce()
             })
     }
 
@@ -206,7 +210,7 @@ impl Items {
     }
 
     /// Takes one step of each item that needs one. Many items are spread over several turns: this
-    /// node hears no other server meanwhile, and they would miss each other.
+    /// node handles no messages during a turn, so a long one would look like a failure.
     pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
         if self.table.queue.is_due(base.cx.config.item_count()) {
             let all = self.table.refs();
@@ -229,9 +233,9 @@ impl Items {
 
     /// Takes a step of each of these items: first of those that may come, then of the others.
     pub(crate) fn step_each(&mut self, base: &mut LowerLayers, items: &[ItemRef]) {
-        for wave in [false, true] {
+        for releases in [false, true] {
             for at in items {
-                if is_release_likely(self.table.at(*at).state) == wave {
+                if is_release_likely(self.table.at(*at).state) == releases {
                     self.step(base, *at);
                 }
             }
@@ -266,34 +270,34 @@ mod tests {
         cluster.thaw(0);
         cluster.run(MS(5_000));
         assert_eq!(here(&cluster), 3 * many);
-        let told = cluster.events.iter().filter_map(|event| match event {
+        let announced = cluster.events.iter().filter_map(|event| match event {
             (0, Event::Reannounced { item }) => Some(*item),
             _ => None,
         });
-        assert_eq!(told.collect::<BTreeSet<_>>().len(), many);
+        assert_eq!(announced.collect::<BTreeSet<_>>().len(), many);
     }
 
     #[test]
-    fn many_items_are_looked_at_in_turns() {
+    fn many_items_are_stepped_in_batches() {
         let many = 2 * limits::MAX_ITEMS_PER_TURN + 1;
         let all = || (0..many).map(|item| ItemRef { system: 0, item });
         let mut queue = StepQueue::new(1);
         assert!(!queue.is_due(many), "others have their turn first");
         queue.allow_next_batch();
         assert!(queue.is_due(many));
-        let mut looked = queue.next_batch(all());
-        assert!(looked.len() == limits::MAX_ITEMS_PER_TURN && !queue.is_sweep_done() && !queue.is_due(many));
+        let mut stepped = queue.next_batch(all());
+        assert!(stepped.len() == limits::MAX_ITEMS_PER_TURN && !queue.is_sweep_done() && !queue.is_due(many));
         // An item that changes meanwhile does not wait for the others. A new round over all items
         // begins after this one.
-        queue.schedule(looked[0]);
+        queue.schedule(stepped[0]);
         queue.schedule_all();
         queue.allow_next_batch();
         let next = queue.next_batch(all());
-        assert_eq!(next[0], looked[0]);
-        looked.extend(&next[1..]);
+        assert_eq!(next[0], stepped[0]);
+        stepped.extend(&next[1..]);
         queue.allow_next_batch();
-        looked.extend(queue.next_batch(all()));
-        assert!(queue.is_sweep_done() && looked.into_iter().eq(all()));
+        stepped.extend(queue.next_batch(all()));
+        assert!(queue.is_sweep_done() && stepped.into_iter().eq(all()));
         let last = ItemRef { system: 0, item: many - 1 };
         queue.schedule(last);
         queue.allow_next_batch();
@@ -302,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn few_items_are_looked_at_at_once() {
+    fn few_items_are_stepped_at_once() {
         let mut queue = StepQueue::new(1);
         assert!(queue.is_due(0), "even if there are none");
         assert_eq!(queue.next_batch(std::iter::empty()), []);

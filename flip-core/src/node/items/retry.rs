@@ -50,12 +50,14 @@ impl Items {
     pub(crate) fn shorten_cool_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.at(at);
         // After a conflict, the foreign host may still have the address.
-        let spared = item.state == ItemState::Failing && item.reason != Reason::Conflict;
-        let Some(not_before) = item.hooks.not_before.filter(|_| spared) else { return };
+        if item.state != ItemState::Failing || item.reason == Reason::Conflict {
+            return;
+        }
+        let Some(not_before) = item.hooks.not_before else { return };
         let pause =
             limits::SOLE_CANDIDATE_BACKOFF * 2u32.pow(item.hooks.give_up_count.saturating_sub(1).min(12));
         let until = item.since + pause;
-        let may_take = base.members.has_quorum || self.may_take_without_quorum(base, at, base.cx.now);
+        let may_take = self.may_be_taken(base, at);
         if until >= not_before || !may_take || !self.assigned_holders(base, at).is_empty() {
             return;
         }
@@ -100,7 +102,7 @@ impl Items {
             (item.hooks.not_before, item.announcement.not_before) = (None, None);
             self.table.schedule(at);
         }
-        Ok(format!("{name} is tried again on {} now", base.cx.config.my().id))
+        Ok(format!("retrying {name} on {} now", base.cx.config.my().id))
     }
 
     /// Returns the error for an item that waits for no retry here, with the servers where it does.

@@ -1,4 +1,5 @@
-//! The steps of the items. Each one brings what is here closer to what is wanted here.
+//! The reconciliation loop. A step compares an item's state with what is demanded of it, and
+//! carries out the result of [`next`].
 
 use crate::base::coverage::reached;
 use crate::base::event::{ItemState, Reason};
@@ -13,11 +14,12 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::next::{ItemDemand, NextStep, next};
 
 impl Items {
-    /// Returns whether changed facts may be stated now. Facts that fit into a datagram are stated
-    /// at once. Longer ones are fetched over TCP, so they wait until they can contain many changes.
+    /// Returns whether changed facts may be published now. Facts that fit into a datagram are
+    /// published at once. Longer ones are fetched over TCP, so they wait until they can contain
+    /// many changes.
     pub(crate) fn may_publish_facts(&mut self, base: &mut LowerLayers) -> bool {
         let items = base.cx.item_index.len();
-        // Every server that hears them takes a step of each item.
+        // Every server that receives them takes a step of each item.
         let pause = limits::PER_ITEM_FACTS_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX);
         let next = self.table.facts_published_at.map(|at| at + limits::MIN_LONG_FACTS_INTERVAL.max(pause));
         match next {
@@ -29,8 +31,8 @@ impl Items {
         }
     }
 
-    /// Takes all steps that are due, states the facts that they change, and calls `post` hooks. A
-    /// leaving node says goodbye when it has released its items.
+    /// Takes all steps that are due, publishes the facts that they change, and calls `post` hooks.
+    /// A leaving node sends its leave message when it has released its items.
     pub(crate) fn step_all(&mut self, base: &mut LowerLayers) {
         if self.table.stale && !self.table.placed {
             self.compute_placement(base);
@@ -44,7 +46,7 @@ impl Items {
                 self.table.facts_dirty = false;
                 self.table.facts_published_at = Some(base.cx.now);
                 self.publish_facts(base);
-                // This node places `Failing` items elsewhere, as do all that hear its facts.
+                // This node places `Failing` items elsewhere, as do all that receive its facts.
                 if std::mem::take(&mut self.table.placement_dirty) && !self.table.stale {
                     self.compute_placement(base);
                 }
@@ -77,10 +79,10 @@ impl Items {
         let (state, failures) = (item.state, item.hooks.failures);
         // When the lease has ended, the pause after a failed `alive` hook is over: what the hook
         // left half done has to go.
-        let unheld = || {
+        let lease_expired = || {
             matches!(state, ItemState::Active | ItemState::Acquiring) && self.is_urgent(base, at, base.cx.now)
         };
-        if let Some(end) = item.hooks.not_before.filter(|end| *end > base.cx.now && !unheld()) {
+        if let Some(end) = item.hooks.not_before.filter(|end| *end > base.cx.now && !lease_expired()) {
             return base.cx.timers.set_earlier(NodeTimer::Item(at), end);
         }
         if !self.has_slot(base, at.system) && !self.is_urgent(base, at, base.cx.now) {
@@ -139,7 +141,7 @@ impl Items {
         }
     }
 
-    /// Brings an item here that belongs here, or waits for what speaks against that.
+    /// Brings an item here that belongs here, or waits until its preconditions are met.
     fn take(&mut self, base: &mut LowerLayers, at: ItemRef) {
         if let Some(wait) = self.take_wait(base, at, base.cx.now) {
             let is_kept = matches!(wait, TakeWait::Holder(_) | TakeWait::OtherConfig(_));
@@ -154,7 +156,7 @@ impl Items {
         self.start_transition(base, at, HookAction::Alive, reason);
     }
 
-    /// Keeps an item here, unless another server has it too and this one has to let go.
+    /// Keeps an item here, unless another server has it too and this one has to release it.
     fn keep(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
         if base.cx.isolation_policy(at) == IsolationPolicy::Drop {

@@ -31,21 +31,21 @@ pub(crate) struct ItemTable {
     pub(crate) stale: bool,
     /// The items that need a step, and the number of running hooks.
     pub(crate) queue: StepQueue,
-    /// Something has changed since the facts were stated.
+    /// Something has changed since the facts were published.
     pub(crate) facts_dirty: bool,
-    /// When the facts were last stated because of such a change.
+    /// When the facts were last published because of such a change.
     pub(crate) facts_published_at: Option<Time>,
     /// Since placement was computed, an item has become `Failing` here or ceased to be so, or the
     /// fitness of this node has changed.
     pub(crate) placement_dirty: bool,
-    /// With a quorum in sight, placement was computed and every item had a step, at least once.
+    /// With a quorum, placement was computed and every item had a step, at least once.
     pub(crate) placed: bool,
     /// Items that the config defines in a new way. Their old form has to go from here first.
     pub(crate) outdated: BTreeSet<ItemId>,
-    /// Something of an earlier config is left.
+    /// Retired or redefined items or servers of an earlier config remain.
     pub(crate) adopting: bool,
-    /// Some while a list of members is being taken in: whether placement has to be computed at its
-    /// end.
+    /// Some while a batch of membership updates is being merged: whether placement has to be
+    /// computed at its end.
     pub(crate) member_batch: Option<bool>,
 }
 
@@ -90,12 +90,12 @@ pub(crate) struct HookRuns {
     pub(crate) exhausted: bool,
 }
 
-/// The way of an item from standby to this server.
+/// The progress of taking an item.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct AcquisitionState {
     /// Since when this node has wanted to take the item from a live holder.
     pub(crate) wanted_since: Option<Time>,
-    /// The check whether another host still answers for the item.
+    /// The probe whether another host still answers for the item.
     pub(crate) holder_probe: Option<HolderProbe>,
     /// Since when no server has had the item, because it belongs only to servers with another
     /// config.
@@ -127,11 +127,11 @@ pub(crate) struct AnnouncementState {
     pub(crate) due: bool,
     /// The item is not announced, because another server is about to take it.
     pub(crate) stopped: bool,
-    /// When it was last announced again. Clients that heard that send to this host.
+    /// When it was last announced again. Clients that received that send to this host.
     pub(crate) last_sent: Option<Time>,
-    /// The newest report of another server about who answers for the item, since `last`.
+    /// The newest report of another server about who answers for the item, since the last hook.
     pub(crate) confirmation: Option<AnnouncementReport>,
-    /// Another host that has the item's hardware address, in one line for the operator.
+    /// Another host that has the item's MAC address, in one line for the operator.
     pub(crate) same_mac: Option<String>,
     /// Number of failed announcements in a row.
     pub(crate) failures: u32,
@@ -247,7 +247,8 @@ impl ItemTable {
         }
     }
 
-    /// Continues with another config. Placement has to be computed again; running hooks go on.
+    /// Remaps positions after a config change. Placement has to be computed again; running hooks
+    /// continue.
     pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, now: Time) {
         let Self {
             items,
@@ -307,12 +308,12 @@ impl ItemTable {
         self.stale
     }
 
-    /// Notes that the view has changed, and that placement waits for it to settle.
+    /// Records that the view has changed, and that placement waits for it to settle.
     pub(crate) const fn set_stale(&mut self) {
         self.stale = true;
     }
 
-    /// Notes that the fitness of this node has changed, so that its facts are stated again.
+    /// Records that the fitness of this node has changed, so that its facts are published again.
     pub(crate) fn fitness_changed(&mut self) {
         self.queue.schedule_all();
         self.facts_dirty = true;
@@ -324,7 +325,7 @@ impl ItemTable {
         self.queue.schedule_all();
     }
 
-    /// Continues with the next part of many items that need a step.
+    /// Allows the next batch of a large sweep.
     pub(crate) const fn allow_next_batch(&mut self) {
         self.queue.allow_next_batch();
     }
@@ -429,7 +430,7 @@ impl ItemTable {
             hook: self.running_hook(at).map(|(_, action)| action),
             blocking_hooks: self.queue.blocking_hooks(at),
             wanted_since: self.at(at).acquisition.wanted_since,
-            responder: self.at(at).acquisition.holder_probe.and_then(|look| look.responder()),
+            responder: self.at(at).acquisition.holder_probe.and_then(|probe| probe.responder()),
         }
     }
 

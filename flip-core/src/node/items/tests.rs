@@ -13,7 +13,7 @@ use crate::testing;
 use crate::testing::cluster::{ITEM, MS, TestCluster};
 
 /// A node whose hooks end when the test says so.
-struct Alone {
+struct SingleNode {
     node: Node,
     now: Time,
     running: Vec<HookCall>,
@@ -24,7 +24,7 @@ struct Alone {
     left: bool,
 }
 
-impl Alone {
+impl SingleNode {
     fn new(items: usize, hooks: HookSettings) -> Self {
         Self::with(items, hooks, |_| {})
     }
@@ -114,100 +114,100 @@ fn limited(parallel: usize) -> HookSettings {
 
 #[test]
 fn so_many_hooks_at_once_and_no_more() {
-    let mut alone = Alone::new(10, limited(3));
-    alone.feed(Input::Timeout);
-    assert_eq!(alone.running.len(), 3);
-    let ended = alone.end_all();
+    let mut single = SingleNode::new(10, limited(3));
+    single.feed(Input::Timeout);
+    assert_eq!(single.running.len(), 3);
+    let ended = single.end_all();
     assert_eq!(ended, (0..10).map(|item| (HookAction::Alive, item)).collect::<Vec<_>>(), "in listed order");
-    assert_eq!(alone.most, 3);
-    assert!((0..10).all(|item| alone.state(item) == ItemState::Active));
+    assert_eq!(single.most, 3);
+    assert!((0..10).all(|item| single.state(item) == ItemState::Active));
 }
 
 /// An `alive` hook that waits never starts if the item has to leave. One that runs is followed by
 /// `down`.
 #[test]
-fn the_newest_wish_wins() {
-    let mut alone = Alone::new(5, limited(2));
-    alone.feed(Input::Timeout);
-    alone.drain(true);
-    let ended = alone.end_all();
+fn the_newest_decision_wins() {
+    let mut single = SingleNode::new(5, limited(2));
+    single.feed(Input::Timeout);
+    single.drain(true);
+    let ended = single.end_all();
     let alive = (HookAction::Alive, 0);
     assert_eq!(ended, [alive, (HookAction::Alive, 1), (HookAction::Down, 0), (HookAction::Down, 1)]);
-    assert!((0..5).all(|item| alone.state(item) == ItemState::Standby));
+    assert!((0..5).all(|item| single.state(item) == ItemState::Standby));
 }
 
 /// An item that is wanted again before its `down` hook has started just stays.
 #[test]
 fn a_down_that_waits_is_not_started_when_the_item_is_wanted_again() {
-    let mut alone = Alone::new(4, limited(1));
-    alone.feed(Input::Timeout);
-    alone.end_all();
-    alone.drain(true);
-    assert_eq!(alone.running.len(), 1);
-    alone.drain(false);
-    assert_eq!(alone.end_all(), [(HookAction::Down, 0), (HookAction::Alive, 0)]);
+    let mut single = SingleNode::new(4, limited(1));
+    single.feed(Input::Timeout);
+    single.end_all();
+    single.drain(true);
+    assert_eq!(single.running.len(), 1);
+    single.drain(false);
+    assert_eq!(single.end_all(), [(HookAction::Down, 0), (HookAction::Alive, 0)]);
 }
 
 /// The original started all `alive` hooks of a plan before its `down` hooks.
 #[test]
-fn what_comes_is_before_what_goes() {
-    let mut alone = Alone::new(4, limited(1));
-    alone.feed(Input::Timeout);
+fn alive_hooks_start_before_down_hooks() {
+    let mut single = SingleNode::new(4, limited(1));
+    single.feed(Input::Timeout);
     for _ in 0..2 {
-        alone.end(Ok(()));
+        single.end(Ok(()));
     }
 
     // Two are here and the third is coming: its hook fails, and waits for a retry.
-    alone.end(Err("not yet"));
-    alone.end(Ok(()));
-    assert_eq!(alone.state(2), ItemState::Acquiring);
+    single.end(Err("not yet"));
+    single.end(Ok(()));
+    assert_eq!(single.state(2), ItemState::Acquiring);
     let item = ItemRef { system: 0, item: 0 };
     // A hook runs while the kernel reports that the first is missing, and the third is due for its
     // retry.
-    alone.feed(Input::Observed { item: ItemRef { system: 0, item: 1 }, present: false });
-    assert_eq!(alone.running[0].item.item, 1);
-    alone.feed(Input::Observed { item, present: false });
-    while alone.now < Time::from_millis(1400) {
-        alone.now = alone.node.poll_timeout().expect("a timer").min(Time::from_millis(1400));
-        alone.feed(Input::Timeout);
+    single.feed(Input::Observed { item: ItemRef { system: 0, item: 1 }, present: false });
+    assert_eq!(single.running[0].item.item, 1);
+    single.feed(Input::Observed { item, present: false });
+    while single.now < Time::from_millis(1400) {
+        single.now = single.node.poll_timeout().expect("a timer").min(Time::from_millis(1400));
+        single.feed(Input::Timeout);
     }
-    let ended: Vec<_> = alone.end_all().into_iter().map(|(_, item)| item).collect();
+    let ended: Vec<_> = single.end_all().into_iter().map(|(_, item)| item).collect();
     assert_eq!(ended, [1, 2, 0], "the one that comes goes first, then the one that is here is repaired");
 }
 
 #[test]
 fn an_item_fails_after_so_many_failures_and_comes_back_after_the_cool_down() {
     let cool_down = Duration::from_secs(7);
-    let mut alone = Alone::new(1, HookSettings { fall: 2, cool_down, ..HookSettings::default() });
-    alone.feed(Input::Timeout);
-    alone.end(Err("exit code 1"));
-    let pause = alone.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
+    let mut single = SingleNode::new(1, HookSettings { fall: 2, cool_down, ..HookSettings::default() });
+    single.feed(Input::Timeout);
+    single.end(Err("exit code 1"));
+    let pause = single.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
     assert!((187..=313).contains(&pause.as_millis()), "250 ms, a quarter more or less: {pause:?}");
-    alone.end(Err("exit code 1"));
-    assert_eq!(alone.end(Ok(())).action, HookAction::Down, "what it did half is undone");
-    assert_eq!(alone.state(0), ItemState::Failing);
+    single.end(Err("exit code 1"));
+    assert_eq!(single.end(Ok(())).action, HookAction::Down, "what it did half is undone");
+    assert_eq!(single.state(0), ItemState::Failing);
     // No other server may have it, so the full pause would be of no use.
     for seconds in [1, 2, 4, 7, 7] {
-        let pause = alone.run_to_a_hook(Duration::from_secs(60));
+        let pause = single.run_to_a_hook(Duration::from_secs(60));
         assert_eq!(pause, Some(cool_down.min(Duration::from_secs(seconds))));
-        alone.end(Err("exit code 1"));
-        alone.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
-        alone.end(Err("exit code 1"));
-        alone.end(Ok(()));
+        single.end(Err("exit code 1"));
+        single.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
+        single.end(Err("exit code 1"));
+        single.end(Ok(()));
     }
-    assert_eq!(alone.run_to_a_hook(Duration::from_secs(60)), Some(cool_down));
-    assert_eq!(alone.end(Ok(())).action, HookAction::Alive);
-    assert_eq!(alone.state(0), ItemState::Active);
+    assert_eq!(single.run_to_a_hook(Duration::from_secs(60)), Some(cool_down));
+    assert_eq!(single.end(Ok(())).action, HookAction::Alive);
+    assert_eq!(single.state(0), ItemState::Active);
 }
 
 #[test]
 fn pauses_grow_up_to_a_limit_and_differ() {
-    let mut alone = Alone::new(1, HookSettings { fall: 1000, ..HookSettings::default() });
-    alone.feed(Input::Timeout);
+    let mut single = SingleNode::new(1, HookSettings { fall: 1000, ..HookSettings::default() });
+    single.feed(Input::Timeout);
     let mut pauses = Vec::new();
     for _ in 0..14 {
-        alone.end(Err("exit code 1"));
-        pauses.push(alone.run_to_a_hook(Duration::from_secs(100)).expect("it is tried again").as_secs_f64());
+        single.end(Err("exit code 1"));
+        pauses.push(single.run_to_a_hook(Duration::from_secs(100)).expect("it is tried again").as_secs_f64());
     }
     for (n, pause) in (0..).zip(&pauses) {
         let middle = (0.25 * 2f64.powi(n)).min(60.0);
@@ -218,39 +218,39 @@ fn pauses_grow_up_to_a_limit_and_differ() {
 
 #[test]
 fn an_operator_has_it_tried_again_at_once() {
-    let mut alone = Alone::new(2, HookSettings { fall: 1, ..HookSettings::default() });
-    alone.feed(Input::Timeout);
+    let mut single = SingleNode::new(2, HookSettings { fall: 1, ..HookSettings::default() });
+    single.feed(Input::Timeout);
     let retry = |item: &str| Command::Retry { item: item.into() };
-    assert!(alone.command(retry("7")).unwrap_err().contains("no item 7"));
-    assert!(alone.command(retry("0")).unwrap_err().contains("nothing to retry"));
-    alone.end(Err("exit code 1"));
-    alone.end(Ok(()));
-    assert_eq!(alone.end(Ok(())).action, HookAction::Down);
-    assert_eq!(alone.state(0), ItemState::Failing);
-    let status = alone.node.status(alone.now);
+    assert!(single.command(retry("7")).unwrap_err().contains("no item 7"));
+    assert!(single.command(retry("0")).unwrap_err().contains("nothing to retry"));
+    single.end(Err("exit code 1"));
+    single.end(Ok(()));
+    assert_eq!(single.end(Ok(())).action, HookAction::Down);
+    assert_eq!(single.state(0), ItemState::Failing);
+    let status = single.node.status(single.now);
     assert_eq!(status.problems().next().as_deref(), Some("0 is active nowhere: hooks fail on a"));
-    alone.command(retry("0")).expect("it waits");
-    assert_eq!(alone.running.len(), 1);
-    alone.end(Ok(()));
-    assert_eq!(alone.state(0), ItemState::Active);
+    single.command(retry("0")).expect("it waits");
+    assert_eq!(single.running.len(), 1);
+    single.end(Ok(()));
+    assert_eq!(single.state(0), ItemState::Active);
 }
 
 #[test]
 fn on_exit_down_or_keep() {
-    let mut alone = Alone::new(3, HookSettings::default());
-    alone.feed(Input::Timeout);
-    alone.end_all();
-    alone.feed(Input::Leave);
-    assert_eq!(alone.end_all(), [(HookAction::Down, 0), (HookAction::Down, 1), (HookAction::Down, 2)]);
-    alone.run_to_a_hook(Duration::from_secs(5));
-    assert!(alone.left);
-    let mut alone = Alone::new(3, HookSettings { on_exit: OnExit::Keep, ..HookSettings::default() });
-    alone.feed(Input::Timeout);
-    alone.end_all();
-    alone.feed(Input::Leave);
-    assert!(alone.running.is_empty());
-    alone.run_to_a_hook(Duration::from_secs(5));
-    assert!(alone.left && alone.running.is_empty());
+    let mut single = SingleNode::new(3, HookSettings::default());
+    single.feed(Input::Timeout);
+    single.end_all();
+    single.feed(Input::Leave);
+    assert_eq!(single.end_all(), [(HookAction::Down, 0), (HookAction::Down, 1), (HookAction::Down, 2)]);
+    single.run_to_a_hook(Duration::from_secs(5));
+    assert!(single.left);
+    let mut single = SingleNode::new(3, HookSettings { on_exit: OnExit::Keep, ..HookSettings::default() });
+    single.feed(Input::Timeout);
+    single.end_all();
+    single.feed(Input::Leave);
+    assert!(single.running.is_empty());
+    single.run_to_a_hook(Duration::from_secs(5));
+    assert!(single.left && single.running.is_empty());
 }
 
 /// Items that an earlier generation left are taken down if they are not wanted, unless the config
@@ -260,10 +260,10 @@ fn leftovers() {
     for remove_on_start in [true, false] {
         let hooks = HookSettings { remove_on_start, ..HookSettings::default() };
         // The server takes no part in the system.
-        let mut alone = Alone::with(1, hooks, |config| config.servers[0].systems.clear());
-        alone.node.leftovers(&[ItemRef { system: 0, item: 0 }], alone.now);
-        alone.feed(Input::Timeout);
-        let ended = alone.end_all();
+        let mut single = SingleNode::with(1, hooks, |config| config.servers[0].systems.clear());
+        single.node.leftovers(&[ItemRef { system: 0, item: 0 }], single.now);
+        single.feed(Input::Timeout);
+        let ended = single.end_all();
         let expected: &[_] = if remove_on_start { &[(HookAction::Down, 0)] } else { &[] };
         assert_eq!(ended, expected, "remove_on_start {remove_on_start}");
     }
@@ -272,13 +272,13 @@ fn leftovers() {
 /// Each failure is reported with its error.
 #[test]
 fn a_failure_is_an_event_with_its_text() {
-    let mut alone = Alone::new(1, HookSettings::default());
-    alone.feed(Input::Timeout);
-    alone.end(Err("no route to the cloud"));
-    let told = alone.events.iter().any(|event| {
+    let mut single = SingleNode::new(1, HookSettings::default());
+    single.feed(Input::Timeout);
+    single.end(Err("no route to the cloud"));
+    let reported = single.events.iter().any(|event| {
         matches!(event, Event::HookFailed { error, failures: 1, .. } if error == "no route to the cloud")
     });
-    assert!(told);
+    assert!(reported);
 }
 
 /// It is called once after all moves, with everything that has changed. An item that came and went
@@ -286,56 +286,56 @@ fn a_failure_is_an_event_with_its_text() {
 #[test]
 fn a_post_hook_is_called_once_after_each_plan() {
     let hooks = HookSettings { post: Some("tell".into()), ..limited(2) };
-    let mut alone = Alone::new(5, hooks);
-    alone.feed(Input::Timeout);
+    let mut single = SingleNode::new(5, hooks);
+    single.feed(Input::Timeout);
     for _ in 0..4 {
-        alone.end(Ok(()));
-        assert!(alone.posts.is_empty(), "four of five");
+        single.end(Ok(()));
+        assert!(single.posts.is_empty(), "four of five");
     }
-    alone.end(Ok(()));
-    let told: Vec<_> = alone.posts[0].changes.clone();
+    single.end(Ok(()));
+    let reported: Vec<_> = single.posts[0].changes.clone();
     let home = |item| Change { item, here: true, reason: Reason::Home };
-    assert_eq!(told, (0..5).map(home).collect::<Vec<_>>());
+    assert_eq!(reported, (0..5).map(home).collect::<Vec<_>>());
     // Other moves end while the hook runs: they are reported afterwards.
-    alone.drain(true);
-    alone.end_all();
-    assert_eq!(alone.posts.len(), 1);
-    alone.feed(Input::HookDone { hook: alone.posts[0].id, result: Err("no such file".into()) });
-    assert!(alone.events.iter().any(|event| matches!(event, Event::PostFailed { system: 0, .. })));
-    assert_eq!(alone.posts.len(), 2);
-    assert!(alone.posts[1].changes.iter().all(|change| !change.here && change.reason == Reason::Drain));
+    single.drain(true);
+    single.end_all();
+    assert_eq!(single.posts.len(), 1);
+    single.feed(Input::HookDone { hook: single.posts[0].id, result: Err("no such file".into()) });
+    assert!(single.events.iter().any(|event| matches!(event, Event::PostFailed { system: 0, .. })));
+    assert_eq!(single.posts.len(), 2);
+    assert!(single.posts[1].changes.iter().all(|change| !change.here && change.reason == Reason::Drain));
     // The items came and went before that could be reported, so nothing has changed.
-    alone.drain(false);
-    alone.end_all();
-    alone.drain(true);
-    alone.end_all();
-    alone.feed(Input::HookDone { hook: alone.posts[1].id, result: Ok(()) });
-    assert_eq!(alone.posts.len(), 2);
+    single.drain(false);
+    single.end_all();
+    single.drain(true);
+    single.end_all();
+    single.feed(Input::HookDone { hook: single.posts[1].id, result: Ok(()) });
+    assert_eq!(single.posts.len(), 2);
 }
 
 /// A server that sees a quorum at once must not take down leftovers before it has heard of all of
 /// them.
 #[test]
-fn leftovers_that_are_wanted_do_not_blink() {
-    let mut alone = Alone::new(3, limited(1));
+fn leftovers_that_are_wanted_are_not_taken_down() {
+    let mut single = SingleNode::new(3, limited(1));
     let all: Vec<_> = (0..3).map(|item| ItemRef { system: 0, item }).collect();
-    alone.node.leftovers(&all, alone.now);
-    alone.feed(Input::Timeout);
+    single.node.leftovers(&all, single.now);
+    single.feed(Input::Timeout);
     let alive = |item| (HookAction::Alive, item);
-    assert_eq!(alone.end_all(), [alive(0), alive(1), alive(2)], "made this life's own, and never gone");
+    assert_eq!(single.end_all(), [alive(0), alive(1), alive(2)], "adopted without being taken down");
 }
 
 /// Without its hook, an item that was here at the start would keep the lifetime that it has.
 #[test]
 fn the_hook_of_a_leftover_is_tried_again() {
-    let mut alone = Alone::new(1, HookSettings::default());
-    alone.node.leftovers(&[ItemRef { system: 0, item: 0 }], alone.now);
-    alone.feed(Input::Timeout);
-    assert_eq!(alone.end(Err("busy")).action, HookAction::Alive);
-    assert!(alone.running.is_empty(), "after a pause");
-    alone.run_to_a_hook(Duration::from_secs(5)).expect("another try");
-    assert_eq!(alone.end(Ok(())).action, HookAction::Alive);
-    assert_eq!(alone.end_all(), [(HookAction::Announce, 0)]);
+    let mut single = SingleNode::new(1, HookSettings::default());
+    single.node.leftovers(&[ItemRef { system: 0, item: 0 }], single.now);
+    single.feed(Input::Timeout);
+    assert_eq!(single.end(Err("busy")).action, HookAction::Alive);
+    assert!(single.running.is_empty(), "after a pause");
+    single.run_to_a_hook(Duration::from_secs(5)).expect("another try");
+    assert_eq!(single.end(Ok(())).action, HookAction::Alive);
+    assert_eq!(single.end_all(), [(HookAction::Announce, 0)]);
 }
 
 /// Another server keeps the item by its own config, so nobody would take the second copy away.
@@ -364,21 +364,21 @@ fn a_stray_goes_while_its_holder_keeps_the_item() {
 /// Something adds items that are not wanted here: they go, and wait for their turn like all others.
 #[test]
 fn strays_are_removed() {
-    let mut alone = Alone::with(2, limited(1), |config| config.servers[0].systems.clear());
-    alone.feed(Input::Timeout);
+    let mut single = SingleNode::with(2, limited(1), |config| config.servers[0].systems.clear());
+    single.feed(Input::Timeout);
     for item in 0..2 {
-        alone.feed(Input::Observed { item: ItemRef { system: 0, item }, present: true });
+        single.feed(Input::Observed { item: ItemRef { system: 0, item }, present: true });
     }
-    assert_eq!(alone.end_all(), [(HookAction::Down, 0), (HookAction::Down, 1)]);
-    assert_eq!(alone.most, 1);
+    assert_eq!(single.end_all(), [(HookAction::Down, 0), (HookAction::Down, 1)]);
+    assert_eq!(single.most, 1);
 }
 
 #[test]
-fn all_hear_what_came_of_reading_scripts_again() {
-    let mut alone = Alone::new(1, HookSettings::default());
+fn the_result_of_a_reload_is_reported() {
+    let mut single = SingleNode::new(1, HookSettings::default());
     for result in [Ok("1 of 2 scripts changed: job".to_owned()), Err("job.lua:2: no".to_owned())] {
-        assert_eq!(alone.command(Command::Reloaded { result: result.clone() }), result);
-        assert!(alone.events.contains(&Event::Reloaded { result }));
+        assert_eq!(single.command(Command::Reloaded { result: result.clone() }), result);
+        assert!(single.events.contains(&Event::Reloaded { result }));
     }
 }
 
@@ -386,85 +386,85 @@ fn all_hear_what_came_of_reading_scripts_again() {
 /// again.
 #[test]
 fn an_item_is_given_up_to_a_foreign_host_where_the_config_says_so() {
-    let mut alone = Alone::new(2, HookSettings::default());
-    alone.feed(Input::Timeout);
-    alone.end_all();
+    let mut single = SingleNode::new(2, HookSettings::default());
+    single.feed(Input::Timeout);
+    single.end_all();
     let item = ItemRef { system: 0, item: 0 };
     let with = || "02:00:00:00:00:09".to_owned();
-    alone.feed(Input::Conflict { item, with: with(), give_up: false });
-    assert_eq!(alone.state(0), ItemState::Active, "it is defended elsewhere");
-    assert!(alone.running.is_empty());
-    alone.feed(Input::Conflict { item, with: with(), give_up: true });
-    assert_eq!(alone.running[0].reason, Reason::Conflict);
-    assert_eq!(alone.end_all(), [(HookAction::Down, 0)]);
-    assert_eq!((alone.state(0), alone.state(1)), (ItemState::Failing, ItemState::Active));
-    let told = alone.events.iter().filter(|event| matches!(event, Event::Conflict { .. })).count();
-    assert_eq!(told, 2);
-    let failure = alone.node.status(alone.now).items[0].failure.clone().expect("it says why");
+    single.feed(Input::Conflict { item, with: with(), give_up: false });
+    assert_eq!(single.state(0), ItemState::Active, "it is defended elsewhere");
+    assert!(single.running.is_empty());
+    single.feed(Input::Conflict { item, with: with(), give_up: true });
+    assert_eq!(single.running[0].reason, Reason::Conflict);
+    assert_eq!(single.end_all(), [(HookAction::Down, 0)]);
+    assert_eq!((single.state(0), single.state(1)), (ItemState::Failing, ItemState::Active));
+    let reported = single.events.iter().filter(|event| matches!(event, Event::Conflict { .. })).count();
+    assert_eq!(reported, 2);
+    let failure = single.node.status(single.now).items[0].failure.clone().expect("it says why");
     assert!(failure.error.contains("02:00:00:00:00:09"), "{failure:?}");
     // An item that is not here need not be given up.
-    alone.feed(Input::Conflict { item, with: with(), give_up: true });
-    alone.feed(Input::Conflict { item: ItemRef { system: 7, item: 0 }, with: with(), give_up: true });
-    assert!(alone.running.is_empty());
-    let waited = alone.run_to_a_hook(Duration::from_secs(600)).expect("it is tried again");
+    single.feed(Input::Conflict { item, with: with(), give_up: true });
+    single.feed(Input::Conflict { item: ItemRef { system: 7, item: 0 }, with: with(), give_up: true });
+    assert!(single.running.is_empty());
+    let waited = single.run_to_a_hook(Duration::from_secs(600)).expect("it is tried again");
     assert!(waited >= HookSettings::default().cool_down, "{waited:?}");
-    assert_eq!(alone.end_all(), [(HookAction::Alive, 0)]);
-    assert_eq!(alone.node.status(alone.now).items[0].failure, None);
+    assert_eq!(single.end_all(), [(HookAction::Alive, 0)]);
+    assert_eq!(single.node.status(single.now).items[0].failure, None);
 }
 
 /// The first try to take the item down fails. It still waits as long as the config says.
 #[test]
 fn a_hook_that_is_tried_again_keeps_its_reason() {
-    let mut alone = Alone::new(1, HookSettings::default());
-    alone.feed(Input::Timeout);
-    alone.end_all();
+    let mut single = SingleNode::new(1, HookSettings::default());
+    single.feed(Input::Timeout);
+    single.end_all();
     let item = ItemRef { system: 0, item: 0 };
-    alone.feed(Input::Conflict { item, with: "02:00:00:00:00:09".to_owned(), give_up: true });
-    alone.end(Err("exit code 1"));
-    alone.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
-    assert_eq!(alone.end(Ok(())).action, HookAction::Down);
-    assert_eq!(alone.state(0), ItemState::Failing);
-    let waited = alone.run_to_a_hook(Duration::from_secs(600)).expect("it comes back");
+    single.feed(Input::Conflict { item, with: "02:00:00:00:00:09".to_owned(), give_up: true });
+    single.end(Err("exit code 1"));
+    single.run_to_a_hook(Duration::from_secs(1)).expect("it is tried again");
+    assert_eq!(single.end(Ok(())).action, HookAction::Down);
+    assert_eq!(single.state(0), ItemState::Failing);
+    let waited = single.run_to_a_hook(Duration::from_secs(600)).expect("it comes back");
     assert!(waited >= HookSettings::default().cool_down, "{waited:?}");
 }
 
 /// Only a hook that works can take the items down.
 #[test]
 fn a_trial_begins_when_the_items_are_released() {
-    let mut alone = Alone::new(1, HookSettings::default());
-    alone.feed(Input::Timeout);
-    alone.end_all();
-    let mut trial = Config::clone(alone.node.config());
+    let mut single = SingleNode::new(1, HookSettings::default());
+    single.feed(Input::Timeout);
+    single.end_all();
+    let mut trial = Config::clone(single.node.config());
     trial.systems[0].trial = true;
-    alone.node.adopt(Arc::new(trial), alone.now);
-    assert!(!alone.node.config().systems[0].trial);
-    alone.feed(Input::Timeout);
-    assert_eq!(alone.end(Ok(())).action, HookAction::Down);
-    alone.feed(Input::Timeout);
-    assert!(alone.node.config().systems[0].trial);
-    alone.end_all();
-    assert_eq!(alone.state(0), ItemState::Active, "in the trial");
+    single.node.adopt(Arc::new(trial), single.now);
+    assert!(!single.node.config().systems[0].trial);
+    single.feed(Input::Timeout);
+    assert_eq!(single.end(Ok(())).action, HookAction::Down);
+    single.feed(Input::Timeout);
+    assert!(single.node.config().systems[0].trial);
+    single.end_all();
+    assert_eq!(single.state(0), ItemState::Active, "in the trial");
 }
 
 /// Nobody had to confirm that the item is gone, so the log must not say so.
 #[test]
 fn an_unclean_item_that_is_released_after_all_says_so() {
-    let mut alone = Alone::with(1, HookSettings { fall: 1, ..HookSettings::default() }, |config| {
+    let mut single = SingleNode::with(1, HookSettings { fall: 1, ..HookSettings::default() }, |config| {
         config.systems[0].kind = SystemKind::Shard;
         config.systems[0].release = ReleaseMechanism::Hook;
         config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
     });
-    alone.run_to_a_hook(Duration::from_secs(60)).expect("a lease");
-    alone.end_all();
-    let mut without = Config::clone(alone.node.config());
+    single.run_to_a_hook(Duration::from_secs(60)).expect("a lease");
+    single.end_all();
+    let mut without = Config::clone(single.node.config());
     without.systems[0].items.clear();
-    alone.node.adopt(Arc::new(without), alone.now);
-    alone.feed(Input::Timeout);
-    alone.end(Err("exit code 1"));
-    assert_eq!(alone.state(0), ItemState::Unclean);
-    alone.run_to_a_hook(Duration::from_secs(60)).expect("it is tried again");
-    alone.end(Ok(()));
-    let reasons = alone.events.iter().filter_map(|event| match event {
+    single.node.adopt(Arc::new(without), single.now);
+    single.feed(Input::Timeout);
+    single.end(Err("exit code 1"));
+    assert_eq!(single.state(0), ItemState::Unclean);
+    single.run_to_a_hook(Duration::from_secs(60)).expect("it is tried again");
+    single.end(Ok(()));
+    let reasons = single.events.iter().filter_map(|event| match event {
         Event::Item { to: ItemState::Standby, reason, .. } => Some(*reason),
         _ => None,
     });
@@ -472,24 +472,24 @@ fn an_unclean_item_that_is_released_after_all_says_so() {
 }
 
 #[test]
-fn repairs_are_counted_until_there_is_peace_for_a_while() {
-    let mut alone = Alone::new(1, HookSettings::default());
-    alone.feed(Input::Timeout);
-    alone.end_all();
+fn repairs_are_counted_until_a_quiet_period() {
+    let mut single = SingleNode::new(1, HookSettings::default());
+    single.feed(Input::Timeout);
+    single.end_all();
     let item = ItemRef { system: 0, item: 0 };
     let mut times = Vec::new();
     for pause in [1, 10, 59, 60, 5] {
-        alone.now += Duration::from_secs(pause);
+        single.now += Duration::from_secs(pause);
         // After a stop the node waits for a moment before it repairs anything.
         for _ in 0..4 {
-            alone.feed(Input::Timeout);
-            alone.end_all();
-            alone.now += Duration::from_millis(50);
+            single.feed(Input::Timeout);
+            single.end_all();
+            single.now += Duration::from_millis(50);
         }
-        alone.events.clear();
-        alone.feed(Input::Observed { item, present: false });
-        assert_eq!(alone.end_all(), [(HookAction::Alive, 0)], "at once");
-        times.extend(alone.events.iter().filter_map(|event| match event {
+        single.events.clear();
+        single.feed(Input::Observed { item, present: false });
+        assert_eq!(single.end_all(), [(HookAction::Alive, 0)], "at once");
+        times.extend(single.events.iter().filter_map(|event| match event {
             Event::Drift { present: false, times, .. } => Some(*times),
             _ => None,
         }));

@@ -1,4 +1,6 @@
-//! Claims, grants and releases of single items (rules R1, R2 and R8).
+//! Claims, grants and releases of single items: a claim has a unique epoch (rule R1), a voter
+//! promises an item to one server at a time (R2), and the release follows after the item is down
+//! (R8).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,23 +14,23 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases, PendingClaim, RELEASE_TRANSMISSIONS};
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimResponse};
-use crate::wire::message::{Claim, Grant, LeaseRelease as Released, Message};
+use crate::wire::message::{Claim, Grant, LeaseRelease, Message};
 
 impl NodeLeases {
     /// Sends a pending claim at once and a few times more, because the former holder released the
     /// item.
     pub(crate) fn expedite_claim(&mut self, cx: &mut Ctx, id: ItemId) {
         let Some(at) = cx.item_index.find(id) else { return };
-        if let Some(wish) = self.pending_claims.get_mut(&at) {
-            wish.retry_at = cx.now;
-            wish.fast_retries = 4;
+        if let Some(pending) = self.pending_claims.get_mut(&at) {
+            pending.retry_at = cx.now;
+            pending.fast_retries = 4;
             cx.timers.set(NodeTimer::Lease, cx.now);
         }
     }
 
-    /// Queues the message that an item is gone from here. It goes to the servers to which the item
-    /// belongs, which announce it once more (K4), and to the voters if a claim ends by it.
-    /// `counter` is that of the claim, or 0 if there was none.
+    /// Queues a release message for an item that is down here. It goes to the item's assigned
+    /// holders, which announce it again so that clients switch to them (K4), and to the voters if
+    /// it ends a claim. `counter` is that of the claim, or 0 if there was none.
     pub(crate) fn queue_release(&mut self, cx: &mut Ctx, id: ItemId, counter: u32) {
         match self.pending_releases.last_mut() {
             Some((items, RELEASE_TRANSMISSIONS)) if items.len() < limits::CLAIMS_PER_DATAGRAM => {
@@ -44,17 +46,17 @@ impl NodeLeases {
     pub(crate) fn send_releases(&mut self, cx: &mut Ctx, holders: &[BTreeSet<usize>]) {
         let session = self.holder.session();
         let releases = std::mem::take(&mut self.pending_releases);
-        for ((items, left), holders) in releases.iter().zip(holders) {
-            let mut told = holders.clone();
+        for ((items, transmissions), holders) in releases.iter().zip(holders) {
+            let mut receivers = holders.clone();
             if items.iter().any(|(_, counter)| *counter > 0) {
-                told.extend(cx.lease_granters());
+                receivers.extend(cx.lease_granters());
             }
-            told.remove(&cx.config.me);
-            for server in told {
-                cx.send(server, &Message::Release(Released { session, items: items.clone() }));
+            receivers.remove(&cx.config.me);
+            for server in receivers {
+                cx.send(server, &Message::Release(LeaseRelease { session, items: items.clone() }));
             }
-            if *left > 1 {
-                self.pending_releases.push((items.clone(), left - 1));
+            if *transmissions > 1 {
+                self.pending_releases.push((items.clone(), transmissions - 1));
             }
         }
     }
@@ -65,23 +67,23 @@ impl NodeLeases {
         let due: Vec<_> = self
             .pending_claims
             .iter()
-            .filter(|(at, wish)| wish.retry_at <= cx.now && self.holder.epoch(**at).is_some())
+            .filter(|(at, pending)| pending.retry_at <= cx.now && self.holder.epoch(**at).is_some())
             .map(|(at, _)| *at)
             .collect();
-        let step = self.tick_interval();
+        let tick = self.tick_interval();
         for at in &due {
-            if let Some(wish) = self.pending_claims.get_mut(at) {
-                wish.retry_at = cx.now + if wish.fast_retries > 0 { FAST_RETRY_INTERVAL } else { step };
-                wish.fast_retries = wish.fast_retries.saturating_sub(1);
+            if let Some(pending) = self.pending_claims.get_mut(at) {
+                pending.retry_at = cx.now + if pending.fast_retries > 0 { FAST_RETRY_INTERVAL } else { tick };
+                pending.fast_retries = pending.fast_retries.saturating_sub(1);
             }
         }
-        let again: Vec<_> =
+        let claimed: Vec<_> =
             if self.voters_to_resync.is_empty() { Vec::new() } else { self.holder.claimed().collect() };
         for voter in std::mem::take(&mut self.voters_to_resync) {
             if voter == cx.config.me {
-                self.claim_from_self(cx, &again);
+                self.claim_from_self(cx, &claimed);
             } else {
-                self.claim_from(cx, voter, &again);
+                self.claim_from(cx, voter, &claimed);
             }
         }
         if due.is_empty() {
@@ -99,12 +101,12 @@ impl NodeLeases {
         // A claim that all voters granted is not sent again, and one that a quorum granted only
         // rarely.
         let voters = cx.config.voters.clone();
-        let rare = self.lease / 4;
+        let slow_retry = self.lease / 4;
         let holder = &self.holder;
         self.pending_claims.retain(|at, _| !voters.iter().all(|voter| holder.has(*voter, *at)));
-        for (at, wish) in &mut self.pending_claims {
-            if holder.deadline(*at).is_some_and(|deadline| deadline > cx.now) && wish.retry_at > cx.now {
-                wish.retry_at = wish.retry_at.max(cx.now + rare);
+        for (at, pending) in &mut self.pending_claims {
+            if holder.deadline(*at).is_some_and(|deadline| deadline > cx.now) && pending.retry_at > cx.now {
+                pending.retry_at = pending.retry_at.max(cx.now + slow_retry);
             }
         }
     }
@@ -144,37 +146,41 @@ impl NodeLeases {
             let Some(epoch) = self.holder.epoch(*at) else { continue };
             let id = cx.item_index.id(*at);
             let decision = self.voter.claim((*at, id), me, epoch, self.lease, cx.now);
-            let (answer, refuses) = match decision {
+            let (answer, retry_after) = match decision {
                 ClaimDecision::Granted => (ClaimResponse::Granted, None),
                 ClaimDecision::Refused(wait) => (ClaimResponse::Refused, Some(wait)),
                 ClaimDecision::Stale => (ClaimResponse::Refused, None),
             };
-            cx.history.record_claim_response(id, cx.config.servers[me].short, refuses, cx.now);
+            cx.history.record_claim_response(id, cx.config.servers[me].short, retry_after, cx.now);
             self.holder.answered(me, (*at, id), epoch.counter, cx.now, answer, cx.now);
             self.note_grant(*at, answer, cx.now);
         }
         cx.changes.step_all_items = true;
     }
 
-    /// Notes when a claim got its first grant.
+    /// Records when a claim got its first grant.
     pub(crate) fn note_grant(&mut self, at: usize, answer: ClaimResponse, now: Time) {
         if answer == ClaimResponse::Granted
-            && let Some(wish) = self.pending_claims.get_mut(&at)
+            && let Some(pending) = self.pending_claims.get_mut(&at)
         {
-            wish.first_granted_at.get_or_insert(now);
+            pending.first_granted_at.get_or_insert(now);
         }
     }
 
     /// Returns the claims that some voters granted a while ago, but no quorum.
     pub(crate) fn split_votes(&self, now: Time) -> Vec<usize> {
-        let patience = self.lease / 4;
-        let is_split = |at: usize, wish: &PendingClaim| {
-            wish.first_granted_at.is_some_and(|since| now.since(since) > patience)
+        let timeout = self.lease / 4;
+        let is_split = |at: usize, pending: &PendingClaim| {
+            pending.first_granted_at.is_some_and(|since| now.since(since) > timeout)
                 && self.kernel_lifetimes[at].is_none()
                 && self.holder.epoch(at).is_some()
                 && self.holder.deadline(at).is_none_or(|deadline| deadline <= now)
         };
-        self.pending_claims.iter().filter(|(at, wish)| is_split(**at, wish)).map(|(at, _)| *at).collect()
+        self.pending_claims
+            .iter()
+            .filter(|(at, pending)| is_split(**at, pending))
+            .map(|(at, _)| *at)
+            .collect()
     }
 
     /// Gives up a claim, and claims the item again after a random pause.
@@ -239,29 +245,34 @@ impl NodeLeases {
                 cx.counters.leases.got += 1;
             }
         }
-        let most = self.lease / 16;
+        let max_pause = self.lease / 16;
         for (id, counter, wait) in &grant.refused {
             let Some(at) = cx.item_index.find(ItemId(*id)) else { continue };
             self.holder.answered(voter, (at, ItemId(*id)), *counter, sent, ClaimResponse::Refused, cx.now);
             cx.counters.leases.denied += 1;
-            let refuses = Some(Duration::from_millis(u64::from(*wait)));
-            cx.history.record_claim_response(ItemId(*id), cx.config.servers[voter].short, refuses, cx.now);
+            let retry_after = Some(Duration::from_millis(u64::from(*wait)));
+            cx.history.record_claim_response(
+                ItemId(*id),
+                cx.config.servers[voter].short,
+                retry_after,
+                cx.now,
+            );
             if self.holder.epoch(at).is_some() {
-                let pause = Duration::from_millis(u64::from(*wait)).min(most);
-                let again = cx.now + pause;
-                let wish = self.pending_claims.entry(at).or_insert(PendingClaim::new(again));
-                if wish.fast_retries == 0 {
-                    wish.retry_at = wish.retry_at.max(again);
+                let pause = Duration::from_millis(u64::from(*wait)).min(max_pause);
+                let retry_at = cx.now + pause;
+                let pending = self.pending_claims.entry(at).or_insert(PendingClaim::new(retry_at));
+                if pending.fast_retries == 0 {
+                    pending.retry_at = pending.retry_at.max(retry_at);
                 }
-                cx.timers.set_earlier(NodeTimer::Lease, wish.retry_at);
+                cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
             }
         }
         cx.changes.step_all_items = true;
     }
 
-    /// Handles another server's message that items are gone from there: ends its claims on them,
-    /// and has items that are here announced again.
-    pub(crate) fn on_release(&mut self, cx: &mut Ctx, from: usize, release: &Released) {
+    /// Handles another server's message that it has released items: ends its claims on them, and
+    /// announces those that this node holds again.
+    pub(crate) fn on_release(&mut self, cx: &mut Ctx, from: usize, release: &LeaseRelease) {
         for (id, counter) in &release.items {
             if let Some(at) = cx.item_index.find(ItemId(*id)) {
                 let epoch = crate::rules::lease::ClaimEpoch { session: release.session, counter: *counter };

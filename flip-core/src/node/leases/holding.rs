@@ -21,7 +21,7 @@ impl NodeLeases {
     }
 
     /// Returns how long before its deadline an item is given up. To remove an address takes one
-    /// call to the kernel, but a down hook needs time to end (rule R10).
+    /// call to the kernel, but a down hook must finish before the lease expires (rule R10).
     pub(crate) fn release_margin(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
         let length = self.holder.length(now);
         if cx.released_by_kernel(at) { length / 16 } else { length / 3 }
@@ -65,8 +65,9 @@ impl NodeLeases {
         if self.holder.epoch(position).is_some() {
             return;
         }
-        if let Some(wish) = self.pending_claims.get(&position).filter(|wish| wish.retry_at > cx.now) {
-            return cx.timers.set_earlier(NodeTimer::Item(at), wish.retry_at);
+        if let Some(pending) = self.pending_claims.get(&position).filter(|pending| pending.retry_at > cx.now)
+        {
+            return cx.timers.set_earlier(NodeTimer::Item(at), pending.retry_at);
         }
         self.holder.claim(position);
         self.pending_claims.insert(position, PendingClaim::new(cx.now));
@@ -80,21 +81,21 @@ impl NodeLeases {
             IsolationPolicy::Keep | IsolationPolicy::Take => None,
             IsolationPolicy::Drop => self.lease_deadline(cx, at),
         };
-        let term = Deadline { until, lease: self.lease };
+        let deadline = Deadline { until, lease: self.lease };
         match state {
             _ if cx.config.systems[at.system].trial => LeaseStatus::Away,
             // It has only just become "drop".
             _ if until.is_none() && cx.isolation_policy(at) == IsolationPolicy::Drop => LeaseStatus::Away,
-            ItemState::Acquiring => LeaseStatus::Coming(term),
-            ItemState::Active => LeaseStatus::Here(term),
-            ItemState::Releasing => LeaseStatus::Leaving(term),
+            ItemState::Acquiring => LeaseStatus::Coming(deadline),
+            ItemState::Active => LeaseStatus::Here(deadline),
+            ItemState::Releasing => LeaseStatus::Leaving(deadline),
             _ => LeaseStatus::Away,
         }
     }
 
-    /// Ends the claim on an item that is gone from here or was never taken (rule R8). While
-    /// commands of an earlier generation may run, the claim stays, because its release would free
-    /// the item for other servers; the item's step tries again.
+    /// Ends the claim on an item that is down or was never taken (rule R8: first the item goes,
+    /// then the claim). While commands of an earlier generation may run, the claim stays, because
+    /// its release would free the item for other servers; the item's step tries again.
     pub(crate) fn release_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
         let position = cx.item_index.at(at);
         self.kernel_lifetimes[position] = None;
@@ -123,7 +124,7 @@ impl NodeLeases {
                 cx.config.servers[server].id,
                 crate::report::record::describe_clock_drift(ppm),
             ))
-            .act("correct the clock that is wrong")
+            .act("fix the faulty clock")
         })
     }
 
@@ -135,15 +136,16 @@ impl NodeLeases {
         }
     }
 
-    /// Stores the longest lease that promises of this node may stand for. Comes before a promise
-    /// for `lease`, because the next generation must know how long to outwait it.
+    /// Stores the longest lease that promises of this node may be valid for. Must be called before
+    /// a promise for `lease`, because the next generation must know how long its quarantine must
+    /// be.
     pub(crate) fn store_lease(&mut self, cx: &mut Ctx, lease: Duration) {
         if let Some(longest) = self.longest_promise.promise(lease, cx.now) {
             cx.outputs.push_back(Output::StoreLease(longest));
         }
     }
 
-    /// Notes whether an item has its lease, and reports a change.
+    /// Records whether an item has its lease, and reports a change.
     pub(crate) fn note_held(&mut self, cx: &mut Ctx, position: usize, held: bool) {
         let changed = if held { self.held.insert(position) } else { self.held.remove(&position) };
         if changed {

@@ -1,4 +1,5 @@
-//! The lifetimes that the kernel gets for addresses (rules R5 to R7, K1 and K5).
+//! Address lifetimes (`valid_lft`): the kernel removes an address before its lease expires (rules
+//! R5 to R7), or some time after the daemon has died (K5).
 
 use std::time::Duration;
 
@@ -38,10 +39,10 @@ impl NodeLeases {
         })
     }
 
-    /// Returns the lifetime for an address that is here. One that brings its own hardware address
-    /// is soon gone after this daemon: both hosts answer alike, so the next holder could not
-    /// overrule it (rule K5). While its hook runs, nobody refreshes it, so [`Self::hook_lifetime`]
-    /// gives more.
+    /// Returns the lifetime for the refresh of an active address. An address with its own MAC
+    /// address must expire soon after the daemon dies (rule K5): both hosts would answer with the
+    /// same MAC address, so the next holder could not override it. Nothing refreshes an address
+    /// while its hook runs, so [`Self::hook_lifetime`] gives more.
     pub(crate) fn refresh_lifetime(
         &self,
         cx: &Ctx,
@@ -52,27 +53,27 @@ impl NodeLeases {
         let mut lifetime = self.hook_lifetime(cx, members, at, now)?;
         let is_limited = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
         if is_limited && cx.config.systems[at.system].items[at.item].has_own_mac() {
-            // A third of it may be over when the daemon falls silent for a time that is forgiven.
-            // The pace of the refreshes depends on the lease.
-            let stays = cx.config.lease.max(2 * cx.config.timing.ping_timeout);
-            let seconds = u32::try_from(stays.as_millis().div_ceil(1000));
+            // The lifetime must outlast a tolerated silence of the daemon, even if a third of it
+            // has already passed. The refresh interval depends on the lease.
+            let min_lifetime = cx.config.lease.max(2 * cx.config.timing.ping_timeout);
+            let seconds = u32::try_from(min_lifetime.as_millis().div_ceil(1000));
             lifetime.seconds = lifetime.seconds.min(seconds.unwrap_or(Lifetime::FOREVER));
         }
         Some(lifetime)
     }
 
-    /// Returns how many seconds an address outlives this daemon; none if it stays. It ends only
-    /// while another server could take it over (rules K1 and K5).
+    /// Returns how many seconds an address outlives this daemon; none if it stays. It expires only
+    /// while another server could take it over (rule K5), so an isolated holder keeps it (K1).
     pub(crate) fn orphan_seconds(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<u32> {
         let orphan = cx.config.systems[at.system].orphan?;
-        let other =
+        let has_successor =
             cx.others().any(|server| cx.config.takes_part(server, at.system) && members.view.is_up(server));
-        (other && members.has_quorum)
+        (has_successor && members.has_quorum)
             .then(|| u32::try_from(orphan.as_secs()).unwrap_or(Lifetime::FOREVER - 1))
     }
 
-    /// Plans a turn if the quorum or the view has changed, on which [`Self::orphan_seconds`] and the pace
-    /// of renewals depend.
+    /// Schedules the lease timer if the quorum or the view has changed, on which
+    /// [`Self::orphan_seconds`] and the pace of renewals depend.
     pub(crate) fn follow_membership(&mut self, cx: &mut Ctx, members: &Membership) {
         if !self.in_use {
             return;
@@ -83,20 +84,20 @@ impl NodeLeases {
         }
     }
 
-    /// Notes the lifetime that a hook gives an address, and plans its first refresh.
+    /// Records the lifetime that a hook gives an address, and schedules its first refresh.
     pub(crate) fn note_lifetime(&mut self, cx: &mut Ctx, at: ItemRef, given: Lifetime) {
         self.set_lifetime(cx, at, given);
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
 
     fn set_lifetime(&mut self, cx: &Ctx, at: ItemRef, given: Lifetime) {
-        let kept = match given.seconds {
+        let expiry = match given.seconds {
             Lifetime::FOREVER => KernelLifetime::Forever,
             0 => KernelLifetime::Until(given.latest.unwrap_or(cx.now)),
             seconds => KernelLifetime::Until(cx.now + Duration::from_secs(u64::from(seconds))),
         };
         let at = cx.item_index.at(at);
-        self.kernel_lifetimes[at] = Some(kept);
+        self.kernel_lifetimes[at] = Some(expiry);
     }
 
     /// Gives items of one system a new lifetime.
@@ -107,8 +108,8 @@ impl NodeLeases {
         let id = self.next_refresh_id;
         self.next_refresh_id += 1;
         let call = RefreshCall { id, system, items: items.to_vec(), lifetime };
-        let called = items.iter().map(|item| (*item, ItemRef { system, item: *item }));
-        self.refreshes.insert(id, called.collect());
+        let pending_items = items.iter().map(|item| (*item, ItemRef { system, item: *item }));
+        self.refreshes.insert(id, pending_items.collect());
         cx.outputs.push_back(Output::Refresh(call));
     }
 }

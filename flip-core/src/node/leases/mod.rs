@@ -46,7 +46,8 @@ pub(crate) struct NodeLeases {
     renewals: BTreeMap<usize, RenewalState>,
     /// Voters that get all claims again.
     voters_to_resync: BTreeSet<usize>,
-    /// Releases to be sent: items with the counters of their claims, and how many more times.
+    /// Release messages to send: the item ids with the counters of their claims, and the remaining
+    /// transmissions.
     pub(crate) pending_releases: Vec<(Vec<(u64, u32)>, u32)>,
     /// How long the kernel keeps each address without a refresh; none if it is not here.
     pub(crate) kernel_lifetimes: Vec<Option<KernelLifetime>>,
@@ -57,7 +58,7 @@ pub(crate) struct NodeLeases {
     pub(crate) first_lease_deadlines: BTreeMap<usize, Time>,
     /// The time at which the first item must be given up, as of the last check of all leases.
     pub(crate) next_expiry: Option<Time>,
-    /// Refreshes that are not done: the position of each item in the call, and the item in the
+    /// Refresh calls in progress, by id: the position of each item in the call, and the item in the
     /// present config.
     pub(crate) refreshes: BTreeMap<u64, Vec<(usize, ItemRef)>>,
     next_refresh_id: u64,
@@ -67,7 +68,7 @@ pub(crate) struct NodeLeases {
     pub(crate) commands: BTreeMap<ItemId, usize>,
     /// Until when commands of an earlier generation may run under its leases (`flip run`).
     commands_until: Time,
-    /// True if a fence ends addresses in time.
+    /// True if a fence cuts addresses off when their lease expires.
     fenced: bool,
     /// True if some item needs a lease or has an address with a lifetime.
     pub(crate) in_use: bool,
@@ -99,14 +100,14 @@ pub(crate) struct PendingClaim {
     first_granted_at: Option<Time>,
     /// When it is sent again.
     pub(crate) retry_at: Time,
-    /// How many more times it is sent at a quick pace. The former holder has released the item, but
-    /// its release may reach a voter after the claim.
+    /// How many more times it is sent after [`FAST_RETRY_INTERVAL`]. The former holder has released
+    /// the item, but its release may reach a voter after the claim.
     fast_retries: u32,
 }
 
 impl PendingClaim {
-    const fn new(next: Time) -> Self {
-        Self { first_granted_at: None, retry_at: next, fast_retries: 0 }
+    const fn new(retry_at: Time) -> Self {
+        Self { first_granted_at: None, retry_at, fast_retries: 0 }
     }
 }
 
@@ -146,10 +147,11 @@ fn lease_quorum(config: &Config) -> usize {
 }
 
 /// Returns the length of the leases that this node asks for. It is that of the config, unless the
-/// kernel alone would have to end an address and cannot do it in so short a time.
+/// kernel alone would have to expire an address and cannot do it in so short a time.
 fn requested_lease(config: &Config, fenced: bool) -> Duration {
-    let address = |system: &System| system.release == ReleaseMechanism::Kernel && system.has_leases();
-    if fenced || config.lease >= MIN_UNFENCED_LEASE_TTL || !config.systems.iter().any(address) {
+    let has_leased_addresses =
+        |system: &System| system.release == ReleaseMechanism::Kernel && system.has_leases();
+    if fenced || config.lease >= MIN_UNFENCED_LEASE_TTL || !config.systems.iter().any(has_leased_addresses) {
         config.lease
     } else {
         UNFENCED_LEASE_TTL
@@ -214,30 +216,30 @@ impl NodeLeases {
         }
     }
 
-    /// Continues with another config. Items that are claimed here or promised to a server are still
-    /// in it.
+    /// Remaps positions after a config change. Items that are claimed here or promised to a server
+    /// are still in it.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        (old, row): (&ItemIndex, &ItemIndex),
+        (old, new): (&ItemIndex, &ItemIndex),
         (config, granters): (&Config, &[usize]),
         now: Time,
     ) {
-        let items = row.len();
-        let place = |before: usize| row.find(old.id(before));
+        let items = new.len();
+        let new_position = |before: usize| new.find(old.id(before));
         let lease = requested_lease(config, self.fenced);
         let Self {
             voter,
             longest_promise: _,
-            clock_drift: clocks,
+            clock_drift,
             holder,
-            pending_claims: wishes,
+            pending_claims,
             renewals,
-            voters_to_resync: disagree,
+            voters_to_resync,
             pending_releases: _,
-            kernel_lifetimes: kernel,
+            kernel_lifetimes,
             held,
-            first_lease_deadlines: awaited,
+            first_lease_deadlines,
             next_expiry: _,
             refreshes,
             next_refresh_id: _,
@@ -245,23 +247,29 @@ impl NodeLeases {
             commands: _,
             commands_until: _,
             fenced: _,
-            in_use: used,
+            in_use,
             membership: _,
         } = self;
-        voter.reindex(to, (items, &place), |before| old.id(before));
-        clocks.reindex(to);
-        holder.reindex(to, (items, &place), ((&config.voters, granters), lease_quorum(config)), lease, now);
-        rekey(wishes, place);
+        voter.reindex(to, (items, &new_position), |before| old.id(before));
+        clock_drift.reindex(to);
+        holder.reindex(
+            to,
+            (items, &new_position),
+            ((&config.voters, granters), lease_quorum(config)),
+            lease,
+            now,
+        );
+        rekey(pending_claims, new_position);
         to.by_server(renewals);
-        to.set_of_servers(disagree);
-        reindex_item_vec(kernel, items, place);
-        *held = std::mem::take(held).into_iter().filter_map(place).collect();
-        rekey(awaited, place);
-        for called in refreshes.values_mut() {
-            let known = called.drain(..).filter_map(|(item, at)| Some((item, to.item(at)?)));
-            *called = known.collect();
+        to.set_of_servers(voters_to_resync);
+        reindex_item_vec(kernel_lifetimes, items, new_position);
+        *held = std::mem::take(held).into_iter().filter_map(new_position).collect();
+        rekey(first_lease_deadlines, new_position);
+        for call in refreshes.values_mut() {
+            let known = call.drain(..).filter_map(|(item, at)| Some((item, to.item(at)?)));
+            *call = known.collect();
         }
-        *used = is_used(config);
+        *in_use = is_used(config);
         self.set_length(lease);
     }
 
@@ -274,15 +282,16 @@ impl NodeLeases {
         self.lease = lease;
     }
 
-    /// Notes that the list of voters has changed (R9). Comes before [`Self::reindex`].
+    /// Records that the voter set has changed, so nothing new is granted until all earlier promises
+    /// have expired (R9). Must be called before [`Self::reindex`].
     pub(crate) fn voter_set_changed(&mut self, config: &Config, now: Time) {
         let longest = self.longest_promise.lease().max(self.lease).max(max_requested_lease(config));
         self.voter.voter_set_changed(longest, now);
     }
 
-    /// Returns until when a quorum may grant nothing new, because the list of voters has changed
-    /// (R9). A quorum has changed at most one lease later than this node, which would have lost its
-    /// own leases otherwise.
+    /// Returns until when a quorum may grant nothing new, because the voter set has changed (R9). A
+    /// quorum has changed at most one lease later than this node, which would have lost its own
+    /// leases otherwise.
     pub(crate) fn no_new_grants_until(&self) -> Time {
         self.voter.nothing_new_until() + self.lease
     }
@@ -302,34 +311,32 @@ impl NodeLeases {
         self.voter.owes(server, now)
     }
 
-    /// Returns the length of a lease as claims and renewals state it.
+    /// Returns the length of a lease in milliseconds, for claims and renewals.
     pub(crate) fn lease_ms(&self) -> u32 {
         u32::try_from(self.lease.as_millis()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the shortest pause between two turns of claims, renewals and releases.
+    /// Returns the shortest pause between two rounds of claims, renewals and releases.
     pub(crate) fn tick_interval(&self) -> Duration {
         self.lease / 32
     }
 
-    /// Takes over the longest lease that an earlier generation may have promised: the last content
-    /// of `Output::StoreLease`. Without it, the lease of the config counts, or 4 s if that is
-    /// longer.
+    /// Restores the longest lease that an earlier generation may have promised: the last content of
+    /// `Output::StoreLease`. Without it, the lease of the config counts, or 4 s if that is longer.
     pub(crate) fn set_longest_lease(&mut self, cx: &Ctx, lease: Duration) {
         let (lease, now) = (lease.min(limits::MAX_LEASE_TTL), cx.now);
         self.longest_promise = LongestPromise::new(lease, now);
         self.voter.forgot(lease, now);
     }
 
-    /// Notes that commands of an earlier generation may still run here. That one renewed their
-    /// leases until it ended, at the latest just now.
+    /// Records that commands of an earlier generation may still run here. It renewed their leases
+    /// until it stopped, at the latest just now.
     pub(crate) fn set_commands_left(&mut self, cx: &Ctx) {
         self.commands_until = cx.now + self.longest_promise.lease().max(max_requested_lease(&cx.config));
     }
 
-    /// Sets whether something ends the addresses of this host exactly when their lease ends, even
-    /// if this program does not run. Without it, this node asks for leases of 4 s, unless the
-    /// config wants longer ones.
+    /// Sets whether a fence cuts off this host's addresses exactly when their lease expires, even
+    /// if this program is not running. Without one, this node asks for leases of at least 4 s.
     pub(crate) fn set_fenced(&mut self, cx: &mut Ctx, fenced: bool) {
         if std::mem::replace(&mut self.fenced, fenced) == fenced {
             return;
@@ -340,11 +347,11 @@ impl NodeLeases {
         cx.timers.set_earlier(NodeTimer::Lease, cx.now);
     }
 
-    /// Sets whether the next generation of this node can know how long to outwait the promises of
-    /// this one (rule R4). If it cannot, because the disk takes nothing, this node promises
-    /// nothing, and leases depend on the other voters.
-    pub(crate) const fn set_persistent(&mut self, remembered: bool) {
-        self.voter.set_remembered(remembered);
+    /// Sets whether the length of promises can be stored, from which the next generation computes
+    /// its quarantine (rule R4). If the disk is not writable, this node promises nothing, and
+    /// leases depend on the other voters.
+    pub(crate) const fn set_persistent(&mut self, persistent: bool) {
+        self.voter.set_remembered(persistent);
     }
 
     /// Returns whether an item may still be here without a lease, because the config has just

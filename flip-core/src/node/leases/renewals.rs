@@ -1,4 +1,5 @@
-//! Renewals: one digest renews everything that a voter has granted (rule R3).
+//! Renewals: one digest renews everything that a voter has granted, counted from when the renewal
+//! was sent (rule R3).
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ impl NodeLeases {
         let me = cx.config.me;
         let Some(digest) = self.holder.digest(me) else { return };
         self.store_lease(cx, self.lease);
-        let row = &cx.item_index;
-        if self.voter.renew(me, digest, self.lease, |at| row.id(at), cx.now) {
+        let index = &cx.item_index;
+        if self.voter.renew(me, digest, self.lease, |at| index.id(at), cx.now) {
             self.holder.renewed(me, cx.now, cx.now);
         } else {
             let claimed: Vec<_> = self.holder.claimed().collect();
@@ -39,8 +40,7 @@ impl NodeLeases {
         self.next_renewal(members, voter, self.renewal_interval()).is_some_and(|due| due <= now)
     }
 
-    /// Notes that a server has to get all claims if it grants leases and has granted none of this
-    /// node, as when it is new.
+    /// Schedules all claims for a voter that has granted none of them, such as a new one.
     pub(crate) fn resync_new_voter(&mut self, members: &Membership, voter: usize, me: usize, now: Time) {
         let pause = MIN_RENEWAL_INTERVAL.min(self.lease / 4);
         // Claims that some voter has not granted go to all of them anyway.
@@ -58,14 +58,14 @@ impl NodeLeases {
         }
     }
 
-    /// Returns when a voter gets its next renewal: `pause` after the newest one, or a step after it
+    /// Returns when a voter gets its next renewal: `pause` after the newest one, or a tick after it
     /// while that has no answer. It waits for the answer to claims that were sent a moment ago.
     /// None if there is nothing to renew.
     pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
         self.holder.digest(voter)?;
         let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
-        let eager = !renewal.is_acknowledged() && renewal.unanswered < 16 && members.view.is_up(voter);
-        let due = renewal.sent.map(|sent| sent + if eager { self.tick_interval() } else { pause });
+        let retries_soon = !renewal.is_acknowledged() && renewal.unanswered < 16 && members.view.is_up(voter);
+        let due = renewal.sent.map(|sent| sent + if retries_soon { self.tick_interval() } else { pause });
         Some(due.max(renewal.claims_sent_at.map(|at| at + 2 * self.tick_interval())).unwrap_or(Time::ZERO))
     }
 
@@ -115,8 +115,8 @@ impl NodeLeases {
         let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::MAX_LEASE_TTL);
         self.store_lease(cx, lease);
         self.compare_clocks(cx, from, renew.session, renew.sent);
-        let row = &cx.item_index;
-        let done = self.voter.renew(from, renew.digest, lease, |at| row.id(at), cx.now);
+        let index = &cx.item_index;
+        let done = self.voter.renew(from, renew.digest, lease, |at| index.id(at), cx.now);
         cx.send(from, &Message::Renewed(RenewResponse { session: renew.session, sent: renew.sent, done }));
     }
 
@@ -133,8 +133,8 @@ impl NodeLeases {
         }
         if renewed.done {
             self.holder.renewed(voter, sent, cx.now);
-            // The next turn passes the new deadline on to the fence. A short one runs while the
-            // process is awake anyway.
+            // The lease timer passes the new deadline on to the fence. With few items that is
+            // cheap, so it runs at once, while the process is awake anyway.
             let pause = if self.holder.count() > SLOW_REFRESH_THRESHOLD {
                 self.tick_interval()
             } else {

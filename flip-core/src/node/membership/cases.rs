@@ -1,12 +1,14 @@
-//! Cases: a suspicion becomes a verdict only by a quorum of voters that have examined the server
-//! themselves.
+//! Failure detection. A *case* is this node's investigation of a suspected server, its *subject*. A
+//! voter that gets no pong for a whole *window* of pings casts a Down *ballot*, and a quorum of
+//! unexpired ballots is a *verdict*: the server is down. *Contact pings* to other voters show
+//! meanwhile that this node is not isolated itself.
 //!
 //! ```text
 //!               pong to an own nonce            pong
 //!   Probing ──────────────────────▶ closed ◀────────── Accusing ──▶ verdict
-//!      │ window over, no pong                             ▲   (quorum of standing ballots)
+//!      │ window over, no pong                             ▲   (quorum of valid ballots)
 //!      ├── in contact with quorum - 1 others ─────────────┘
-//!      └── else: abstain, look again ever more slowly
+//!      └── else: abstain, keep probing with backoff
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,12 +51,12 @@ pub(crate) struct Case {
     /// Other servers that answered in this window, and when the newest ping that they answered was
     /// sent.
     contacts: BTreeMap<usize, Time>,
-    /// Number of the next contact, round robin.
+    /// Round-robin index of the next voter that gets a contact ping.
     next_contact: usize,
     /// Windows that ended without an answer.
     silent_windows: u32,
     suspicion_sent: bool,
-    /// When this node last sent its standing Down ballot; none if it has none.
+    /// When this node last sent its Down ballot; none if it has none.
     ballot_sent_at: Option<Time>,
     /// The generation that the ballot is about.
     ballot_generation: u64,
@@ -74,7 +76,7 @@ impl Case {
             contacts: BTreeMap::new(),
             next_contact: 0,
             silent_windows: 0,
-            // Another voter has sent its hint or ballot to all voters.
+            // Another voter has sent its suspicion or ballot to all voters.
             suspicion_sent: cause == CaseCause::Ballot,
             ballot_sent_at: None,
             ballot_generation: 0,
@@ -128,7 +130,7 @@ impl Case {
         self.opened
     }
 
-    /// Notes that a contact ping sent at `sent` was answered, if it belongs to this window.
+    /// Records that a contact ping sent at `sent` was answered, if it belongs to this window.
     pub(crate) fn contact_answered(&mut self, from: usize, sent: Time) {
         if sent >= self.window_start {
             let newest = self.contacts.entry(from).or_insert(sent);
@@ -137,8 +139,8 @@ impl Case {
         }
     }
 
-    /// Returns the number of other servers that answered recently. The window grows if this node
-    /// loses contact to all of them, so answers from its beginning say nothing about its end.
+    /// Returns the number of other servers that answered recently. Packet loss lengthens the
+    /// window, so answers from its start do not prove contact at its end.
     fn recent_contacts(&self, window: Duration, now: Time) -> usize {
         let since = now - (now.since(self.window_start) / 2).max(window * 3);
         self.contacts.values().filter(|sent| **sent >= since).count()
@@ -147,8 +149,8 @@ impl Case {
     /// Returns the share of this window's contact pings that were lost, without the newest ones,
     /// which may still be answered. If nobody answers at all, it is an outage and counts as no
     /// loss: a node that is cut off would otherwise need ten times as long to notice.
-    fn contact_loss(&self, each: u32, quorum: usize) -> f64 {
-        let settled = self.contact_sent.saturating_sub(each);
+    fn contact_loss(&self, per_round: u32, quorum: usize) -> f64 {
+        let settled = self.contact_sent.saturating_sub(per_round);
         let outage = self.contact_answers == 0 && self.pings_sent + settled > MAX_CONSECUTIVE_LOSSES;
         if settled == 0 || outage && !quorum::has_contact(0, quorum) {
             return 0.0;
@@ -160,11 +162,11 @@ impl Case {
 impl Membership {
     /// Opens a case about a server, unless there is one or the server is known to be gone.
     pub(crate) fn open_case(&mut self, cx: &mut Ctx, server: usize, cause: CaseCause) {
-        let life = self.view.get(server).life;
+        let liveness = self.view.get(server).life;
         if server == cx.config.me
             || self.cases.contains_key(&server)
             || self.leaving.is_some()
-            || !matches!(life, Liveness::Up | Liveness::Unknown)
+            || !matches!(liveness, Liveness::Up | Liveness::Unknown)
         {
             return;
         }
@@ -179,20 +181,20 @@ impl Membership {
         // A server that takes items without a quorum has waited for this moment.
         cx.changes.step_all_items = true;
         // Alone, this node cannot judge a server whose address it does not know.
-        let is_lost = |server: usize| !self.has_quorum && cx.addr_of(server).ip().is_unspecified();
+        let has_no_address = |server: usize| !self.has_quorum && cx.addr_of(server).ip().is_unspecified();
         let unseen = |server: &usize| {
             self.view.get(*server).life == Liveness::Unknown
                 && !self.cases.contains_key(server)
-                && !is_lost(*server)
+                && !has_no_address(*server)
         };
         let mut unseen: Vec<_> = cx.others().filter(unseen).collect();
         // In a large cluster that starts, only voters examine the missing servers, a few at a time.
         // The other servers receive the verdicts. They examine missing servers only while they see
         // no quorum.
-        let voters_look =
+        let left_to_voters =
             cx.config.servers.len() > limits::MAX_ALL_VOTING_SERVERS && !cx.is_voter() && self.has_quorum;
-        let loud = self.cases.values().filter(|case| !case.is_silent()).count();
-        let room = if voters_look { 0 } else { MAX_NEVER_SEEN_CASES.saturating_sub(loud) };
+        let probing = self.cases.values().filter(|case| !case.is_silent()).count();
+        let room = if left_to_voters { 0 } else { MAX_NEVER_SEEN_CASES.saturating_sub(probing) };
         let more = unseen.len() > room || !cx.knows_all_addresses();
         unseen.truncate(room);
         for server in unseen {
@@ -245,8 +247,8 @@ impl Membership {
         cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.startup_grace());
     }
 
-    /// Voids all ballots, because the voters have changed. A voter that stands by its ballot
-    /// repeats it.
+    /// Discards all ballots, because the voters have changed. A voter that still suspects the
+    /// server repeats it.
     pub(crate) fn discard_ballots(&mut self, cx: &Ctx) {
         self.ballots.clear();
         for case in self.cases.values_mut() {
@@ -260,29 +262,29 @@ impl Membership {
     pub(crate) fn advance_case(&mut self, cx: &mut Ctx, server: usize) {
         let timing = &cx.config.timing;
         let (interval, window) = (timing.case_ping_interval(), timing.window());
-        let each = self.contact_pings_per_round(cx);
+        let per_round = self.contact_pings_per_round(cx);
         let Some(case) = self.cases.get(&server) else { return };
         let loss = self
             .pings
             .losses()
             .filter(|(other, _)| self.view.is_up(*other))
-            .fold(case.contact_loss(each, cx.config.quorum), |most, (_, loss)| most.max(loss));
+            .fold(case.contact_loss(per_round, cx.config.quorum), |most, (_, loss)| most.max(loss));
         if case.pings_sent >= pings_needed(loss, cx.config.timing.case_pings) {
             self.conclude_window(cx, server);
         }
-        let hint_after =
+        let suspect_after =
             if self.is_full_mesh(cx) { PINGS_BEFORE_SUSPICION } else { cx.config.timing.case_pings / 4 };
-        let voter = cx.is_voter();
-        let others = if voter { self.contact_candidates(cx, server) } else { Vec::new() };
+        let is_voter = cx.is_voter();
+        let others = if is_voter { self.contact_candidates(cx, server) } else { Vec::new() };
         let Some(case) = self.cases.get_mut(&server) else { return };
         // The pauses grow while the subject stays silent without a verdict.
         let pause = (interval * 2u32.pow(case.silent_windows.min(6))).min(window);
         case.pings_sent += 1;
-        let hint = !case.suspicion_sent && case.pings_sent >= hint_after.max(1);
-        case.suspicion_sent |= hint;
+        let sends_suspicion = !case.suspicion_sent && case.pings_sent >= suspect_after.max(1);
+        case.suspicion_sent |= sends_suspicion;
         let mut contacts = Vec::new();
         if !others.is_empty() {
-            for _ in 0..each.min(u32::try_from(others.len()).unwrap_or(u32::MAX)) {
+            for _ in 0..per_round.min(u32::try_from(others.len()).unwrap_or(u32::MAX)) {
                 contacts.push(others[case.next_contact % others.len()]);
                 case.next_contact += 1;
                 case.contact_sent += 1;
@@ -298,7 +300,7 @@ impl Membership {
         for contact in contacts {
             self.ping(cx, contact, PingPurpose::Contact(server));
         }
-        if hint {
+        if sends_suspicion {
             self.send_suspicion(cx, server);
         }
         if repeat {
@@ -310,23 +312,23 @@ impl Membership {
     /// Ends a window without an answer: this node casts a ballot, or abstains if it may be cut off
     /// itself.
     pub(crate) fn conclude_window(&mut self, cx: &mut Ctx, server: usize) {
-        let (voter, quorum) = (cx.is_voter(), cx.config.quorum);
-        let usual = cx.config.timing.window();
+        let (is_voter, quorum) = (cx.is_voter(), cx.config.quorum);
+        let min_window = cx.config.timing.window();
         let Some(case) = self.cases.get_mut(&server) else { return };
         case.silent_windows += 1;
-        let contact = quorum::has_contact(case.recent_contacts(usual, cx.now), quorum);
-        let window = case.window_start;
-        let first_complaint = !case.abstained;
+        let has_contact = quorum::has_contact(case.recent_contacts(min_window, cx.now), quorum);
+        let window_start = case.window_start;
+        let first_abstention = !case.abstained;
         case.new_window(cx.now);
         cx.changes.reachability_changed = true;
-        let witnessed = self.witness_answered(cx, window);
+        let witnessed = self.witness_answered(cx, window_start);
         let Some(case) = self.cases.get_mut(&server) else { return };
-        if !voter {
+        if !is_voter {
             // A node without a vote asks the voters again.
             case.suspicion_sent = false;
             return;
         }
-        if contact && witnessed {
+        if has_contact && witnessed {
             case.abstained = false;
             if case.ballot_sent_at.is_none() {
                 self.cast_ballot(cx, server, true);
@@ -335,8 +337,9 @@ impl Membership {
             // This node stops repeating its earlier ballot, which then expires at the other voters.
             case.ballot_sent_at = None;
             case.abstained = true;
-            if first_complaint {
-                let reason = if contact { AbstainReason::WitnessSilent } else { AbstainReason::NoContact };
+            if first_abstention {
+                let reason =
+                    if has_contact { AbstainReason::WitnessSilent } else { AbstainReason::NoContact };
                 cx.event(Event::Abstained { server, reason });
             }
         }
@@ -351,10 +354,11 @@ impl Membership {
             cx.send(voter, &Message::Ballot(ballot));
         }
         if down && let Some(case) = self.cases.get_mut(&server) {
-            let said = case.ballot_sent_at.is_some() && case.ballot_generation == ballot.about.generation;
+            let is_repeat =
+                case.ballot_sent_at.is_some() && case.ballot_generation == ballot.about.generation;
             case.ballot_sent_at = Some(cx.now);
             case.ballot_generation = ballot.about.generation;
-            if !said {
+            if !is_repeat {
                 let ballots = self.down_ballots(cx, server, cx.now).len();
                 cx.event(Event::BallotCast { server, ballots, quorum: cx.config.quorum });
             }
@@ -380,7 +384,7 @@ impl Membership {
         }
     }
 
-    /// Takes in the ballot of another voter, and opens a case about the same server.
+    /// Handles the ballot of another voter, and opens a case about the same server.
     pub(crate) fn on_ballot(&mut self, cx: &mut Ctx, voter: usize, ballot: Ballot) {
         let Some(server) = cx.server_of(ballot.about) else { return };
         if ballot.electorate != cx.voters_hash {
@@ -390,14 +394,14 @@ impl Membership {
         if cx.config.voters.binary_search(&voter).is_err() || server == cx.config.me {
             return;
         }
-        let before = self.view.get(server).generation;
-        if ballot.about.generation > before {
+        let known_generation = self.view.get(server).generation;
+        if ballot.about.generation > known_generation {
             // The voter has seen a newer generation than this node.
             self.view.heard_of(server, ballot.about.generation);
         }
         if ballot.down && self.has_just_stalled(cx, cx.now) {
             // The ballot may have waited in the socket while this node was stopped, and may have
-            // been withdrawn since. A voter that stands by its ballot repeats it.
+            // been withdrawn since. A voter that still suspects the server repeats it.
             reached!("ballot: too soon after a stall to count");
             self.open_case(cx, server, CaseCause::Ballot);
             return;
@@ -405,12 +409,12 @@ impl Membership {
         if !self.ballots.record(server, voter, &ballot, cx.now) || !ballot.down {
             return;
         }
-        if ballot.about.generation < before {
+        if ballot.about.generation < known_generation {
             self.send_verdict(cx, voter, server);
             return;
         }
         self.open_case(cx, server, CaseCause::Ballot);
-        if ballot.about.generation > before
+        if ballot.about.generation > known_generation
             && self.cases.get(&server).is_some_and(|case| case.ballot_sent_at.is_some())
         {
             self.cast_ballot(cx, server, true);
@@ -418,12 +422,12 @@ impl Membership {
         self.check_for_verdict(cx, server);
     }
 
-    /// Takes in a hint: another server needs to be examined, or a later generation of this one is
-    /// known.
+    /// Handles a suspicion: another server needs to be examined, or a later generation of this one
+    /// is known.
     pub(crate) fn on_suspicion(&mut self, cx: &mut Ctx, about: MemberId) {
         if about.id == cx.config.my().short.0 {
             // This node needs a later generation than the known one to be heard, unless it has just
-            // said goodbye.
+            // sent its leave message.
             if about.generation > cx.generation && self.leaving.is_none() {
                 cx.changes.declared_down = Some(about.generation);
             }
@@ -444,8 +448,8 @@ impl Membership {
         }
     }
 
-    /// Returns the voters with a standing Down ballot about the newest generation of `server`, and
-    /// their generations.
+    /// Returns the voters with an unexpired Down ballot about the newest generation of `server`,
+    /// and their generations.
     pub(crate) fn down_ballots(&self, cx: &Ctx, server: usize, now: Time) -> Vec<(usize, u64)> {
         let generation = self.view.get(server).generation;
         let validity = cx.config.timing.window() * 3;
@@ -455,7 +459,7 @@ impl Membership {
             .collect()
     }
 
-    /// Returns the voters that say that a server answers them, although it does not answer here.
+    /// Returns the voters that report that a server answers them, although it does not answer here.
     pub(crate) fn heard_by(&self, cx: &Ctx, server: usize, now: Time) -> Vec<usize> {
         if !self.cases.get(&server).is_some_and(Case::is_silent) {
             return Vec::new();
@@ -464,17 +468,18 @@ impl Membership {
         self.ballots.opposed(server, generation, now, cx.config.timing.window() * 3).collect()
     }
 
-    /// Declares a server down if a quorum of Down ballots stands.
+    /// Declares a server down if a quorum of Down ballots is valid.
     pub(crate) fn check_for_verdict(&mut self, cx: &mut Ctx, server: usize) {
         if !matches!(self.view.get(server).life, Liveness::Up | Liveness::Unknown) {
             return;
         }
-        let standing = self.down_ballots(cx, server, cx.now);
-        if !quorum::is_verdict(standing.len(), cx.config.quorum) {
+        let ballots_down = self.down_ballots(cx, server, cx.now);
+        if !quorum::is_verdict(ballots_down.len(), cx.config.quorum) {
             return;
         }
-        let ids =
-            standing.into_iter().map(|(voter, generation)| (cx.config.servers[voter].short.0, generation));
+        let ids = ballots_down
+            .into_iter()
+            .map(|(voter, generation)| (cx.config.servers[voter].short.0, generation));
         let verdict = Verdict {
             electorate: cx.voters_hash,
             about: self.member_id(cx, server),
@@ -484,16 +489,16 @@ impl Membership {
         self.accept_verdict(cx, server, verdict);
     }
 
-    /// Returns true if a verdict has ballots of a quorum of distinct voters, in the current
-    /// electorate or in a former one. A verdict is never undone for its generation, not even by a
-    /// change of the voters: servers that were away meanwhile still have to learn about it.
+    /// Returns true if a verdict has ballots of a quorum of distinct voters, in the current voter
+    /// set or in a former one. A verdict is never undone for its generation, not even by a change
+    /// of the voters: servers that were away meanwhile still have to learn about it.
     pub(crate) fn is_valid_verdict(&self, cx: &Ctx, verdict: &Verdict) -> bool {
-        let electorate = if verdict.electorate == cx.voters_hash {
+        let voter_set = if verdict.electorate == cx.voters_hash {
             Some(VoterSet::of(&cx.config))
         } else {
             self.former_voter_sets.get(verdict.electorate).cloned()
         };
-        let Some(VoterSet { voters, quorum }) = electorate else { return false };
+        let Some(VoterSet { voters, quorum }) = voter_set else { return false };
         let ballots = verdict.ballots.iter().map(|ballot| ShortId(ballot.id));
         let cast: BTreeSet<_> = ballots.filter(|voter| voters.contains(voter)).collect();
         quorum::is_verdict(cast.len(), quorum)
@@ -501,9 +506,9 @@ impl Membership {
             && !cast.contains(&ShortId(verdict.about.id))
     }
 
-    /// Returns true if a hash belongs to the current electorate or to a former one of this process.
-    pub(crate) fn knows_voter_set(&self, cx: &Ctx, electorate: u32) -> bool {
-        electorate == cx.voters_hash || self.former_voter_sets.get(electorate).is_some()
+    /// Returns true if a hash belongs to the current voter set or to a former one of this process.
+    pub(crate) fn knows_voter_set(&self, cx: &Ctx, hash: u32) -> bool {
+        hash == cx.voters_hash || self.former_voter_sets.get(hash).is_some()
     }
 
     /// Drops a case without a result, because its subject is down, has left or was replaced.
@@ -516,8 +521,8 @@ impl Membership {
     }
 
     /// Returns the number of contact pings that accompany each ping to the subject. Within one
-    /// window, they make two for each other voter that a quorum needs, and show the loss in that
-    /// window.
+    /// window, they add up to two for each other voter that a quorum needs, and show the loss in
+    /// that window.
     pub(crate) fn contact_pings_per_round(&self, cx: &Ctx) -> u32 {
         let wanted = u32::try_from(2 * cx.config.quorum.saturating_sub(1)).unwrap_or(u32::MAX);
         wanted.div_ceil(cx.config.timing.case_pings).max(1)
@@ -528,18 +533,19 @@ impl Membership {
         let up = self.up_voters(cx, subject);
         // Voters with open cases say little about the network. They are pinged only if the others
         // are too few.
-        let calm: Vec<_> = up.iter().copied().filter(|voter| !self.cases.contains_key(voter)).collect();
-        if quorum::has_contact(calm.len(), cx.config.quorum) {
-            return calm;
+        let unsuspected: Vec<_> =
+            up.iter().copied().filter(|voter| !self.cases.contains_key(voter)).collect();
+        if quorum::has_contact(unsuspected.len(), cx.config.quorum) {
+            return unsuspected;
         }
         up.into_iter().filter(|voter| self.is_responsive(*voter)).collect()
     }
 
-    /// Returns the other voters that are up, without `but`.
-    pub(crate) fn up_voters(&self, cx: &Ctx, but: usize) -> Vec<usize> {
+    /// Returns the other voters that are up, except for `except`.
+    pub(crate) fn up_voters(&self, cx: &Ctx, except: usize) -> Vec<usize> {
         let me = cx.config.me;
         let voters = cx.config.voters.iter().copied();
-        voters.filter(|voter| *voter != me && *voter != but && self.view.is_up(*voter)).collect()
+        voters.filter(|voter| *voter != me && *voter != except && self.view.is_up(*voter)).collect()
     }
 
     /// Returns true while a case may soon become a verdict. The placement waits for it.

@@ -1,17 +1,9 @@
-//! Keeps track of the servers that work with another config than this one: for a moment while a
-//! change spreads, or for longer if a server lacks a script or has not read its file again. By
-//! their config, an item may belong elsewhere. [`items::config_skew`](crate::node::items::config_skew)
-//! decides who has it:
-//!
-//! ```text
-//!  it is wanted here, and one of them has it    ─▶ it stays there, unless that one is to be empty
-//!  it is here, and belongs to one of them       ─▶ it stays here
-//!  it belongs to one of them, and nobody has it ─▶ after a while it goes to one of the others
-//!  it is here, and one of them has it too       ─▶ one lets go: first one that does not want it
-//! ```
+//! Tracks the servers that run a different config (config skew): briefly while a change spreads, or
+//! for longer if a server lacks a script or has not reloaded its file.
+//! [`items::config_skew`](crate::node::items::config_skew) decides who holds an item meanwhile.
 //!
 //! Each ping and pong carries a digest of its sender's config. So the pong that proves a holder
-//! alive also shows which config it works with.
+//! alive also shows which config it runs.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +28,7 @@ impl ServerRecords {
 }
 
 impl Membership {
-    /// Notes the digest of the config that a server works with.
+    /// Records the digest of the config that a server runs.
     pub(crate) fn note_config(&mut self, cx: &mut Ctx, server: usize, digest: u32) {
         if self.records.get_mut(server).config.digest.replace(digest) == Some(digest) {
             return;
@@ -49,7 +41,7 @@ impl Membership {
         cx.changes.peer_config_changed |= changed;
     }
 
-    /// Returns the digest of this node's config in the form in which that server knows it.
+    /// Returns the digest of this node's config in the format of that server's release.
     pub(crate) fn content_hash_for(&self, cx: &Ctx, server: usize) -> u64 {
         let of_a7e94e9 = fold_config_digest(cx.voters_hash, cx.content_hash_of_a7e94e9);
         if self.records.get(server).config.digest == Some(of_a7e94e9) {
@@ -59,7 +51,7 @@ impl Membership {
         }
     }
 
-    /// Returns a ping or a pong for a server, with this number and this node's current generation,
+    /// Returns a ping or a pong for a server, with this nonce and this node's current generation,
     /// facts and config.
     pub(crate) fn build_ping(&self, cx: &Ctx, to: usize, nonce: u32) -> Ping {
         let config = fold_config_digest(cx.voters_hash, self.content_hash_for(cx, to));
@@ -70,18 +62,18 @@ impl Membership {
         self.skewed_servers.contains(&server)
     }
 
-    /// Takes a server for one with another config, whatever it states.
+    /// Treats a server as running another config, whatever it advertises.
     #[cfg(test)]
     pub(crate) fn assume_other_config(&mut self, server: usize) {
         self.skewed_servers.insert(server);
     }
 
-    /// Returns whether all servers are known to work with this node's config.
+    /// Returns whether all servers are known to run this node's config.
     pub(crate) fn all_have_this_config(&self) -> bool {
         self.skewed_servers.is_empty()
     }
 
-    /// Returns whether a server has stated which config it works with.
+    /// Returns whether a server has advertised which config it runs.
     pub(crate) fn is_config_known(&self, server: usize) -> bool {
         self.records.get(server).config.digest.is_some()
     }
@@ -95,26 +87,33 @@ impl Membership {
 
     /// Pings a server to learn its config, unless it has answered or was asked a moment ago.
     pub(crate) fn probe_config(&mut self, cx: &mut Ctx, server: usize) {
-        let lately = |at: Option<Time>| at.is_some_and(|at| cx.now.since(at) < CONFIG_SKEW_DELAY);
+        let is_recent = |at: Option<Time>| at.is_some_and(|at| cx.now.since(at) < CONFIG_SKEW_DELAY);
         let record = self.records.get_mut(server);
-        if !lately(record.last_proven_alive) && !lately(record.holder_pinged_at) {
+        if !is_recent(record.last_proven_alive) && !is_recent(record.holder_pinged_at) {
             record.holder_pinged_at = Some(cx.now);
             self.ping(cx, server, PingPurpose::Probe);
         }
     }
 
-    /// Takes in the hashes of a server's config. `changing` is true while a change of the config is
-    /// on its way between the two.
-    pub(crate) fn on_config_hashes(&mut self, cx: &mut Ctx, server: usize, said: (u32, u64), changing: bool) {
-        let (electorate, content) = said;
-        self.note_config(cx, server, fold_config_digest(electorate, content));
+    /// Handles the hashes of a server's config. `changing` is true while a change of the config is
+    /// still being replicated between the two.
+    pub(crate) fn on_config_hashes(
+        &mut self,
+        cx: &mut Ctx,
+        server: usize,
+        voters_hash: u32,
+        content: u64,
+        changing: bool,
+    ) {
+        let hashes = (voters_hash, content);
+        self.note_config(cx, server, fold_config_digest(voters_hash, content));
         let config = &mut self.records.get_mut(server).config;
-        config.hashes = Some(said);
-        if electorate == cx.voters_hash && [cx.content_hash, cx.content_hash_of_a7e94e9].contains(&content) {
+        config.hashes = Some(hashes);
+        if voters_hash == cx.voters_hash && [cx.content_hash, cx.content_hash_of_a7e94e9].contains(&content) {
             (config.suspected_skew, config.is_reported) = (None, false);
-        } else if config.suspected_skew.replace(said) == Some(said) && !changing {
+        } else if config.suspected_skew.replace(hashes) == Some(hashes) && !changing {
             // While a config spreads, some servers run it before others. So a difference counts
-            // only if it is stated twice.
+            // only if it is advertised twice.
             self.report_config_skew(cx, server);
         }
     }
@@ -131,9 +130,9 @@ impl Membership {
         self.records.iter().filter(|(_, record)| record.config.is_reported).map(|(server, _)| server)
     }
 
-    /// Returns whether a server last stated the same voters as this node; none if it has not stated
-    /// any.
+    /// Returns whether a server last advertised the same voters as this node; none if it has not
+    /// advertised any.
     pub(crate) fn has_same_voter_set(&self, cx: &Ctx, server: usize) -> Option<bool> {
-        self.records.get(server).config.hashes.map(|(electorate, _)| electorate == cx.voters_hash)
+        self.records.get(server).config.hashes.map(|(voters_hash, _)| voters_hash == cx.voters_hash)
     }
 }

@@ -15,7 +15,7 @@ use crate::report::hint::{OperatorHint, StepPrecondition, pluralize};
 use crate::rules::view::Liveness;
 
 impl Membership {
-    /// Notes that a server was heard.
+    /// Records that a server was heard.
     pub(crate) fn note_heard(&mut self, server: usize, now: Time) {
         self.records.get_mut(server).last_heard = Some(now);
     }
@@ -25,8 +25,8 @@ impl Membership {
         self.records.get(server).last_heard
     }
 
-    /// Forgets that a server was heard earlier, because others say that a new generation of it is
-    /// up.
+    /// Forgets that a server was heard earlier, because others report that a new generation of it
+    /// is up.
     pub(crate) fn clear_last_heard(&mut self, server: usize, now: Time) {
         self.records.get_mut(server).last_heard.take_if(|at| *at < now);
     }
@@ -47,12 +47,12 @@ impl Membership {
         (unknown && self.is_in_startup_grace(cx)).then_some(true)
     }
 
-    /// Returns whether a daemon with the id of a server that proves itself `at` another address is
-    /// that server, which has moved: no other one can be up.
+    /// Returns whether a daemon that has authenticated as `server` from the new address `at` is
+    /// that server after a move, and not a duplicate. That requires that no daemon can be up at the
+    /// old address.
     ///
-    /// It may also be a copy, and the server itself may live beyond a cut. So without a quorum, the
-    /// voters of which this node hears nothing must be too few for one, unless the server is known
-    /// to be there.
+    /// The original may still run on the other side of a partition. So without a quorum, the
+    /// unheard voters must be too few to form one, unless `at` is a known address of the server.
     pub(crate) fn may_have_moved(&self, cx: &Ctx, server: usize, at: SocketAddr) -> bool {
         // Without any address for it, there is no other place where it could be.
         if cx.addr_of(server).ip().is_unspecified() {
@@ -66,7 +66,7 @@ impl Membership {
         is_vacant && (self.has_quorum || self.unheard_voters(cx, server) + 1 < cx.config.quorum)
     }
 
-    /// Returns the number of voters, but for this one and `server`, of which this node hears
+    /// Returns the number of voters, other than this node and `server`, of which this node hears
     /// nothing, not even from another address.
     fn unheard_voters(&self, cx: &Ctx, server: usize) -> usize {
         let heard = |voter: usize| {
@@ -83,12 +83,12 @@ impl Membership {
     }
 
     /// Returns the other voters that do not answer. Those that were never seen may still start, so
-    /// they count only when this node has looked around.
+    /// they count only when this node has finished discovery.
     pub(crate) fn unreachable_voters(&self, cx: &Ctx) -> Vec<usize> {
         let others = cx.config.voters.iter().copied().filter(|voter| *voter != cx.config.me);
-        let looked_around = self.is_discovery_done(cx, cx.now);
+        let is_discovery_done = self.is_discovery_done(cx, cx.now);
         let gone = |voter: &usize| match self.view.get(*voter).life {
-            Liveness::Unknown => looked_around,
+            Liveness::Unknown => is_discovery_done,
             _ => self.is_unreachable(*voter) || !self.view.is_up(*voter),
         };
         others.filter(gone).collect()
@@ -97,22 +97,22 @@ impl Membership {
     /// Returns what to do if too few voters are up for a quorum, or to agree to a change of the
     /// voters; none if enough are, or if all others run and only their messages are refused.
     pub(crate) fn no_quorum_hint(&self, cx: &Ctx) -> Option<OperatorHint> {
-        let (mut gone, of) = (self.unreachable_voters(cx), cx.config.voters.len());
-        let (up, needed) = (of - gone.len(), cx.config.quorum.max(quorum::majority(of)));
+        let (mut gone, total) = (self.unreachable_voters(cx), cx.config.voters.len());
+        let (up, required) = (total - gone.len(), cx.config.quorum.max(quorum::majority(total)));
         gone.retain(|voter| !cx.channel.refused.has_recent_from(*voter, cx.now));
-        if gone.is_empty() || up >= needed {
+        if gone.is_empty() || up >= required {
             return None;
         }
         let ids: Vec<String> = cx.ids(&gone).into_iter().map(str::to_owned).collect();
         let verb = pluralize(up, "is", "are");
-        let trouble = format!("no quorum: {up} of {of} voters {verb} up, and {needed} are needed; ");
-        let hint = OperatorHint::unreachable_servers(&trouble, &ids);
+        let problem = format!("no quorum: {up} of {total} voters {verb} up, and {required} are needed; ");
+        let hint = OperatorHint::unreachable_servers(&problem, &ids);
         // Without a voter, the others are no cluster, so this server becomes one.
-        let new = usize::from(up == 0);
-        if up + new < quorum::majority(of + new - gone.len()) {
+        let added = usize::from(up == 0);
+        if up + added < quorum::majority(total + added - gone.len()) {
             return Some(hint);
         }
-        let hint = if new == 0 {
+        let hint = if added == 0 {
             hint
         } else {
             let change = Map::from_iter([("votes".to_owned(), true.into())]);
@@ -130,9 +130,8 @@ impl Membership {
         Some(format!("nothing was changed, because a majority has to agree to a change of voters; {hint}"))
     }
 
-    /// Starts a new session if this node has seen no quorum for a while. A machine that continues
-    /// from an old snapshot also continues with old counters, and the others refuse its datagrams
-    /// as replays.
+    /// Starts a new session if this node has seen no quorum for a while. A machine that resumes
+    /// from an old snapshot reuses old counters, and the others refuse its datagrams as replays.
     pub(crate) fn renew_session(&mut self, cx: &mut Ctx) {
         if self.isolated_since.is_some_and(|since| cx.now.since(since) >= limits::CHALLENGE_TTL) {
             self.isolated_since = Some(cx.now);
@@ -148,21 +147,22 @@ impl Membership {
         // first, which may hold the item, know that this server is drained, or know another daemon
         // with its id.
         self.evaluate_duplicate_reports(cx);
-        let way_out = self.check_connectivity(cx, contacts);
-        let looked_around = contacts > 0 || cx.config.voters.len() < 2 || self.is_discovery_done(cx, cx.now);
+        let is_connected = self.check_connectivity(cx, contacts);
+        let is_discovery_done =
+            contacts > 0 || cx.config.voters.len() < 2 || self.is_discovery_done(cx, cx.now);
         let has_contact = match cx.is_voter() {
             true => quorum::has_contact(contacts, cx.config.quorum),
             false => contacts >= cx.config.quorum,
         };
-        let has = looked_around && way_out && has_contact;
+        let has_quorum = is_discovery_done && is_connected && has_contact;
         // With `quorum: 1`, this node always sees a quorum, so its contacts decide.
-        self.note_isolation(cx, !has || contacts == 0 && cx.config.voters.len() > 1);
-        if has == self.has_quorum {
+        self.note_isolation(cx, !has_quorum || contacts == 0 && cx.config.voters.len() > 1);
+        if has_quorum == self.has_quorum {
             return;
         }
-        self.has_quorum = has;
+        self.has_quorum = has_quorum;
         cx.changes.reachability_changed = true;
-        if has {
+        if has_quorum {
             // Members that did not hear this node may have taken its items over, and neighbours may
             // have learned their addresses.
             if self.ever_had_quorum {

@@ -14,7 +14,7 @@ use crate::node::membership::Membership;
 use crate::node::membership::records::ServerRecord;
 
 impl ServerRecord {
-    /// Notes a verdict, and forgets the oldest ones if there are too many.
+    /// Records a verdict, and forgets the oldest ones if there are too many.
     fn note_flap(&mut self, generation: u64, at: Time) {
         self.flaps.entry(generation).or_insert(at);
         while self.flaps.len() > limits::FLAP_HISTORY_LEN {
@@ -30,7 +30,7 @@ impl ServerRecord {
 }
 
 impl Membership {
-    /// Notes that a quorum declared a generation of a server down.
+    /// Records that a quorum declared a generation of a server down.
     pub(crate) fn note_flap(&mut self, server: usize, generation: u64, now: Time) {
         // A server that was never seen did not flap.
         if generation > 0 {
@@ -44,7 +44,7 @@ impl Membership {
         self.records.get(server).flaps.iter().map(|(generation, at)| (*generation, age(*at))).collect()
     }
 
-    /// Takes in the verdicts on a server that another server remembers.
+    /// Merges the verdicts on a server that another server remembers.
     pub(crate) fn merge_flaps(&mut self, cx: &mut Ctx, server: usize, flaps: &[(u64, u32)]) {
         let record = self.records.get_mut(server);
         let before = record.flap_count(cx.now);
@@ -59,14 +59,13 @@ impl Membership {
         }
     }
 
-    /// Takes in since when another server has seen this generation alive. Without that, a node that
-    /// has just started would give no items to servers that were declared down earlier, while all
-    /// others do.
-    pub(crate) fn merge_up_since(&mut self, cx: &mut Ctx, about: (usize, u64), since: Time) {
-        let (server, generation) = about;
-        let counts =
+    /// Merges the time since which another server has seen this generation alive. Without that, a
+    /// node that has just started would give no items to servers that were declared down earlier,
+    /// while all others do.
+    pub(crate) fn merge_up_since(&mut self, cx: &mut Ctx, server: usize, generation: u64, since: Time) {
+        let has_hold_down =
             self.records.get(server).flap_count(cx.now) > 0 || !cx.config.timing.start_delay.is_zero();
-        if self.view.seen_before(server, generation, since) && counts {
+        if self.view.seen_before(server, generation, since) && has_hold_down {
             cx.changes.server_came_up = true;
         }
     }
@@ -104,12 +103,12 @@ mod tests {
     /// The wait doubles with each verdict up to a limit, and ends after ten minutes. A node that
     /// has the verdicts only from another one computes the same wait.
     #[test]
-    fn who_falls_again_waits_twice_as_long() {
+    fn each_flap_doubles_the_hold_down() {
         let mut cluster = TestCluster::new("abc", |config| config.timing.mature = MS(3_000));
         cluster.run(MS(3_000));
         let now = cluster.now;
-        let (told, seen) = cluster.nodes.split_at_mut(1);
-        let (told, seen) = (&mut told[0], &mut seen[0]);
+        let (informed, witness) = cluster.nodes.split_at_mut(1);
+        let (informed, witness) = (&mut informed[0], &mut witness[0]);
         let wait = |node: &Node, now| {
             node.parts
                 .base
@@ -117,23 +116,27 @@ mod tests {
                 .hold_down_end(&node.parts.base.cx, 2, now)
                 .since(node.parts.base.members.view.get(2).since)
         };
-        assert_eq!(wait(seen, now), Duration::ZERO);
-        let first = seen.parts.base.cx.config.timing.mature;
-        for fall in 1..=12 {
+        assert_eq!(wait(witness, now), Duration::ZERO);
+        let first = witness.parts.base.cx.config.timing.mature;
+        for flap in 1..=12 {
             // Each generation can be declared down once, however often that is reported.
-            seen.parts.base.members.note_flap(2, fall, now);
-            seen.parts.base.members.note_flap(2, fall, now);
-            let factor = 2u32.pow(u32::try_from(fall).expect("few").min(8) - 1);
-            assert_eq!(wait(seen, now), (first * factor).min(limits::MAX_HOLD_DOWN_PERIOD), "after {fall}");
-            told.parts.base.cx.now = now;
-            told.parts.base.members.merge_flaps(
-                &mut told.parts.base.cx,
-                2,
-                &seen.parts.base.members.flaps_of(2, now),
+            witness.parts.base.members.note_flap(2, flap, now);
+            witness.parts.base.members.note_flap(2, flap, now);
+            let factor = 2u32.pow(u32::try_from(flap).expect("few").min(8) - 1);
+            assert_eq!(
+                wait(witness, now),
+                (first * factor).min(limits::MAX_HOLD_DOWN_PERIOD),
+                "after {flap}"
             );
-            assert_eq!(wait(told, now), wait(seen, now));
+            informed.parts.base.cx.now = now;
+            informed.parts.base.members.merge_flaps(
+                &mut informed.parts.base.cx,
+                2,
+                &witness.parts.base.members.flaps_of(2, now),
+            );
+            assert_eq!(wait(informed, now), wait(witness, now));
         }
-        assert_eq!(wait(seen, now), limits::MAX_HOLD_DOWN_PERIOD);
-        assert_eq!(wait(seen, now + limits::FLAP_WINDOW), Duration::ZERO);
+        assert_eq!(wait(witness, now), limits::MAX_HOLD_DOWN_PERIOD);
+        assert_eq!(wait(witness, now + limits::FLAP_WINDOW), Duration::ZERO);
     }
 }

@@ -1,4 +1,4 @@
-//! Handles reports that two daemons have this server's id, and lets one of them give way.
+//! Handles reports that two daemons have this server's id, and decides which of them shuts down.
 //!
 //! A single member may belong to a copy of the cluster, with the same key and ids, that has reached
 //! an address of this one. So this node does not believe one member while others accept it.
@@ -22,46 +22,45 @@ pub(crate) struct DuplicateReports(BTreeMap<usize, (SocketAddr, Time)>);
 
 impl DuplicateReports {
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self(accusers) = self;
-        to.by_server(accusers);
+        let Self(reports) = self;
+        to.by_server(reports);
     }
 }
 
 impl Membership {
-    /// Takes in a report about another daemon with this id. The younger one gives way: this one if
-    /// the other has been known for longer than this one runs, or if this one has never seen a
-    /// quorum.
-    pub(crate) fn on_duplicate(&mut self, cx: &mut Ctx, by: usize, word: DuplicateNotice) {
-        let known = Duration::from_millis(word.known_ms.into());
-        cx.report_duplicate(cx.config.me, word.other);
+    /// Handles a report about another daemon with this id. The newer daemon yields: this one if the
+    /// other has been known for longer than this one runs, or if this one has never seen a quorum.
+    pub(crate) fn on_duplicate(&mut self, cx: &mut Ctx, by: usize, notice: DuplicateNotice) {
+        let known = Duration::from_millis(notice.known_ms.into());
+        cx.report_duplicate(cx.config.me, notice.other);
         if known.is_zero() {
-            cx.channel.refused.seen_at_other_address.insert(cx.config.me, (word.other, cx.now, true));
+            cx.channel.refused.seen_at_other_address.insert(cx.config.me, (notice.other, cx.now, true));
             return;
         }
         if self.ever_had_quorum && cx.now.since(cx.started) >= known {
             return;
         }
-        self.duplicate_reports.0.insert(by, (word.other, cx.now));
+        self.duplicate_reports.0.insert(by, (notice.other, cx.now));
         self.evaluate_duplicate_reports(cx);
     }
 
-    /// Gives way to another daemon with this id, unless a member that does not report it has
-    /// accepted this one. During startup, this takes reports by a quorum of voters. Until it is
-    /// decided, this node takes nothing.
+    /// Yields to another daemon with this id, unless a member that does not report it has accepted
+    /// this one. During startup, this takes reports by a quorum of voters. Until it is decided,
+    /// this node takes nothing.
     pub(crate) fn evaluate_duplicate_reports(&mut self, cx: &mut Ctx) {
         self.duplicate_reports.0.retain(|_, (_, at)| cx.now.since(*at) <= limits::DUPLICATE_ID_WINDOW);
         let Some((other, _)) = self.duplicate_reports.0.values().next().copied() else { return };
         let voters =
             self.duplicate_reports.0.keys().filter(|server| cx.config.voters.contains(server)).count();
-        let young = cx.now.since(cx.started) < cx.startup_grace();
-        if self.is_accepted(cx.now) || young && voters < cx.config.quorum {
+        let is_starting = cx.now.since(cx.started) < cx.startup_grace();
+        if self.is_accepted(cx.now) || is_starting && voters < cx.config.quorum {
             return;
         }
         self.duplicate_reports.0.clear();
         match &mut self.leaving {
             Some(leaving) => leaving.duplicate_at = leaving.duplicate_at.or(Some(other)),
-            // This node releases its items, but must not say goodbye in the name of the other
-            // daemon.
+            // This node releases its items, but must not send a leave message in the name of the
+            // other daemon.
             None => self.leaving = Some(LeaveState { duplicate_at: Some(other), ..LeaveState::default() }),
         }
         cx.changes.step_all_items = true;

@@ -1,5 +1,5 @@
-//! How new the other servers are. While a cluster is upgraded, flip writes nothing into the catalog
-//! of its own accord that the oldest member cannot read.
+//! The feature versions of the other servers. During a rolling upgrade, flip makes no automatic
+//! catalog change that the oldest member cannot read.
 
 use std::time::Duration;
 
@@ -10,31 +10,31 @@ use crate::node::membership::Membership;
 use crate::placement;
 use crate::wire::message::{FeatureVersion, Message};
 
-/// The first level at which servers leave items with their holders.
+/// The first feature version at which servers leave items with their holders.
 const STEADY_PLACEMENT_VERSION: u16 = 2;
-/// How long a server may take to say how new it is.
+/// How long a server may take to send its feature version.
 const FEATURE_VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Membership {
-    /// Tells a server how new this one is, and asks it for the same, until it has answered. By then
-    /// it knows.
+    /// Sends a server this node's feature version and requests its own, unless it has answered
+    /// already. An answer implies that it has received this node's.
     pub(crate) fn request_feature_version(&self, cx: &mut Ctx, to: usize) {
         if self.records.get(to).feature_version.is_none() {
             cx.send(to, &Message::Level(FeatureVersion { level: catalog::FEATURE_VERSION, want: true }));
         }
     }
 
-    pub(crate) fn on_feature_version(&mut self, cx: &mut Ctx, server: usize, stated: FeatureVersion) {
-        if self.records.get_mut(server).feature_version.replace(stated.level) != Some(stated.level) {
+    pub(crate) fn on_feature_version(&mut self, cx: &mut Ctx, server: usize, received: FeatureVersion) {
+        if self.records.get_mut(server).feature_version.replace(received.level) != Some(received.level) {
             cx.changes.needs_placement = true;
         }
-        if stated.want {
+        if received.want {
             cx.send(server, &Message::Level(FeatureVersion { level: catalog::FEATURE_VERSION, want: false }));
         }
     }
 
     /// Returns whether all members leave items with their holders ([`placement::place_steadily`]).
-    /// One that has just come up has no time to say so, and is taken for a new one.
+    /// A member that has just come up and has not sent its version yet is assumed to support it.
     pub(crate) fn uses_steady_placement(&self, cx: &Ctx) -> bool {
         cx.others().filter(|server| self.view.is_up(*server)).all(|server| {
             match self.records.get(server).feature_version {

@@ -7,8 +7,8 @@ use crate::node::membership::Membership;
 use crate::rules::loss::PingPurpose;
 
 impl Membership {
-    /// Pings the holder of an item, unless that was done a moment ago and not before `since`. The
-    /// next step of the item follows after a pause.
+    /// Pings the holder of an item, unless a recent ping was sent at `since` or later. The next
+    /// step of the item follows after a pause.
     pub(crate) fn ping_holder(&mut self, cx: &mut Ctx, at: ItemRef, holder: usize, since: Time) {
         let (last, pause) = (self.records.get(holder).holder_pinged_at, cx.item_retry_interval());
         if last.is_none_or(|last| last < since || cx.now.since(last) >= pause) {

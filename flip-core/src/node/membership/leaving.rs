@@ -1,4 +1,4 @@
-//! The goodbyes of this node and of other servers.
+//! Graceful leave: the leave messages of this node and of other servers.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,19 +19,20 @@ use crate::wire::message::{Leave, Message};
 pub(crate) struct LeaveState {
     /// When it began.
     pub(crate) since: Time,
-    /// Members that have not acknowledged the goodbye; none until the items are released.
+    /// Members that have not acknowledged the leave message; none until the items are released.
     pub(crate) unacknowledged: Option<BTreeSet<usize>>,
     pub(crate) attempts: u32,
-    /// True while the edit that removes this server waits for its majority. After the goodbye, the
-    /// others would not acknowledge it any more.
+    /// True while the edit that removes this server waits for its majority. After the leave
+    /// message, the others would not acknowledge it any more.
     pub(crate) awaits_edit: bool,
-    /// The address of another daemon with this id. If there is one, this node says no goodbye.
+    /// The address of another daemon with this id. If there is one, this node sends no leave
+    /// message.
     pub(crate) duplicate_at: Option<SocketAddr>,
     pub(crate) done: bool,
 }
 
 impl Membership {
-    /// Takes in the goodbye of a server.
+    /// Handles the leave message of a server.
     pub(crate) fn accept_leave(&mut self, cx: &mut Ctx, server: usize, generation: u64) {
         if server == cx.config.me || !self.view.left(server, generation, cx.now) {
             return;
@@ -44,7 +45,7 @@ impl Membership {
         cx.changes.needs_placement = true;
     }
 
-    /// Notes that a server has acknowledged this node's goodbye.
+    /// Records that a server has acknowledged this node's leave message.
     pub(crate) fn on_leave_ack(&mut self, cx: &mut Ctx, server: usize, leave: Leave) {
         if leave.generation == cx.generation
             && let Some(waiting) = self.leaving.as_mut().and_then(|leaving| leaving.unacknowledged.as_mut())
@@ -56,8 +57,8 @@ impl Membership {
         }
     }
 
-    /// Says goodbye to all members that are up, after the items were released. If another daemon
-    /// has this id, this node reports that and says no goodbye.
+    /// Sends the leave message to all members that are up, after the items were released. If
+    /// another daemon has this id, this node reports that and sends no leave message.
     pub(crate) fn start_leave(&mut self, cx: &mut Ctx) {
         let up: BTreeSet<_> = self.up_others(cx).into_iter().collect();
         if let Some(leaving) = &mut self.leaving
@@ -75,8 +76,8 @@ impl Membership {
         }
     }
 
-    /// Sends the goodbye to all members that have not acknowledged it. Ends if there are none, or
-    /// after enough tries.
+    /// Sends the leave message to all members that have not acknowledged it. Finishes if there are
+    /// none, or after the last retransmission.
     pub(crate) fn retransmit_leave(&mut self, cx: &mut Ctx) {
         let gone: BTreeSet<_> = cx.others().filter(|server| self.is_gone(*server)).collect();
         let generation = cx.generation;

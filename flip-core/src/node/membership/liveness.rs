@@ -1,4 +1,5 @@
-//! Signs of life of other servers, and the changes that follow from a new generation.
+//! Evidence that other servers are alive, and the changes that follow from a new generation (SWIM's
+//! incarnation).
 
 use rand::RngExt;
 
@@ -17,20 +18,22 @@ use crate::wire::message::{MemberSnapshot, Message, UserMessage, decode_all};
 use crate::wire::seal::PacketHeader;
 
 impl Membership {
-    /// Opens the frame of a stream. Returns its sender and its message if the session is live.
+    /// Decrypts a stream frame. Returns its sender and its message if the session is live.
     pub(crate) fn open_frame(&mut self, cx: &mut Ctx, data: &[u8]) -> Option<(usize, Message)> {
-        let opened = cx.admit(None, data, limits::MAX_FRAME_LEN).ok()?;
-        self.read_frame(cx, &opened)
+        let (header, status, body) = cx.admit(None, data, limits::MAX_FRAME_LEN).ok()?;
+        self.read_frame(cx, &header, status, &body)
     }
 
-    /// Reads an opened frame.
+    /// Decodes a decrypted frame, or challenges its sender if the session is not live.
     pub(crate) fn read_frame(
         &mut self,
         cx: &mut Ctx,
-        (header, standing, body): &(PacketHeader, SessionStatus, Vec<u8>),
+        header: &PacketHeader,
+        status: SessionStatus,
+        body: &[u8],
     ) -> Option<(usize, Message)> {
-        if *standing != SessionStatus::Live {
-            if cx.challenge_sender(None, header, *standing, None, false) {
+        if status != SessionStatus::Live {
+            if cx.challenge_sender(None, header, status, None, false) {
                 self.ping(cx, header.server, PingPurpose::Probe);
             }
             return None;
@@ -65,11 +68,11 @@ impl Membership {
             && cx.channel.sessions.proven_since(server).is_none_or(|since| since <= record.since)
     }
 
-    /// Informs a server that speaks as `generation` if a later one is known. Its session is the
-    /// live one. So the later generation was a second daemon's, or the server has lost its disk
-    /// while its clock was behind. It must choose a later one to be heard. If the known generation
-    /// has said goodbye, the next one is named, so that a process with the same number also chooses
-    /// a later one.
+    /// Tells a server that sends as `generation` that a later generation is known, so that it
+    /// chooses a higher one; otherwise it would be ignored. Its session is live, so the later
+    /// generation belonged to a duplicate daemon, or the server lost its disk while its clock was
+    /// behind. If the known generation has left, the next number is sent, so that a process with
+    /// the same number also moves on.
     pub(crate) fn send_later_generation(&mut self, cx: &mut Ctx, server: usize, generation: u64) {
         let mut about = self.member_id(cx, server);
         about.generation += u64::from(self.view.get(server).left == about.generation);
@@ -96,11 +99,11 @@ impl Membership {
         matches!(self.view.get(server).life, Liveness::Down | Liveness::Left)
     }
 
-    /// Takes in a sign of life of a server's generation. If that generation is over, the server is
-    /// informed.
+    /// Records that a generation of a server is alive. If that generation is already down or has
+    /// left, the server is informed.
     pub(crate) fn record_alive(&mut self, cx: &mut Ctx, server: usize, generation: u64) -> AliveOutcome {
-        let sign = self.view.alive(server, generation, cx.now);
-        match sign {
+        let outcome = self.view.alive(server, generation, cx.now);
+        match outcome {
             AliveOutcome::Known => {}
             AliveOutcome::NewlyUp => self.swim.declare_up(self.peer(cx, server), cx.now),
             AliveOutcome::Over => {
@@ -113,7 +116,7 @@ impl Membership {
                 self.send_later_generation(cx, server, generation);
             }
         }
-        sign
+        outcome
     }
 
     /// Reports that a server is up, and forgets what was known of its former generation.
@@ -136,27 +139,28 @@ impl Membership {
         }
     }
 
-    /// Starts the next generation of this node, after a quorum declared `over` down.
-    pub(crate) fn start_generation(&mut self, cx: &mut Ctx, over: u64) {
+    /// Starts the next generation of this node, after a quorum declared the generation
+    /// `declared_down` down.
+    pub(crate) fn start_generation(&mut self, cx: &mut Ctx, declared_down: u64) {
         let old = cx.generation;
         // If the disk was lost, there may have been later generations that others still remember.
         // This one needs a number of its own.
-        let more = if over > old { cx.rng.random_range(1..=MAX_GENERATION_JUMP) } else { 1 };
-        cx.generation = over.saturating_add(more);
+        let step = if declared_down > old { cx.rng.random_range(1..=MAX_GENERATION_JUMP) } else { 1 };
+        cx.generation = declared_down.saturating_add(step);
         let me = cx.config.me;
         self.view.alive(me, cx.generation, cx.now);
         cx.outputs.push_back(Output::StoreGeneration(cx.generation));
         cx.event(Event::DeclaredDown { old, new: cx.generation });
         self.swim.change_identity(self.peer(cx, me), cx.now);
         // A quorum has not heard this node for a window, so it may have been stopped for that long,
-        // whatever its clocks show. Ballots from before may have been withdrawn. A voter that
-        // stands by its ballot repeats it.
+        // whatever its clocks show. Ballots from before may have been withdrawn. A voter that still
+        // suspects a server repeats it.
         self.ballots.clear();
-        // The others forget how new the former generation was.
+        // The others forget the feature version of the former generation, so it is exchanged again.
         self.records.values_mut().for_each(|record| record.feature_version = None);
     }
 
-    /// Pings all others, and greets those that are not up.
+    /// Pings all others, and restarts the discovery of those that are not up.
     pub(crate) fn ping_all(&mut self, cx: &mut Ctx) {
         for server in cx.others() {
             self.ping(cx, server, PingPurpose::Probe);
@@ -164,7 +168,7 @@ impl Membership {
         self.schedule_discovery(cx);
     }
 
-    /// Takes in gossip that a member is up. Returns the server if that is new.
+    /// Handles gossip that a member is up. Returns the server if that is new.
     pub(crate) fn on_gossiped_up(&mut self, cx: &Ctx, peer: Peer) -> Option<usize> {
         let Some(server) = cx.config.server_index(peer.id) else {
             self.swim.ignore(peer, cx.now);

@@ -74,7 +74,7 @@ impl Membership {
         }
     }
 
-    /// Continues with another config.
+    /// Remaps positions after a config change.
     pub(crate) fn reindex(&mut self, cx: &Ctx, to: &IndexMap) {
         let Self {
             swim: _,
@@ -84,9 +84,9 @@ impl Membership {
             cases,
             ballot_seq: _,
             records,
-            skewed_servers: apart,
+            skewed_servers,
             witness: _,
-            probe_schedule: turns,
+            probe_schedule,
             discovery_interval: _,
             last_stall: _,
             isolated_since: _,
@@ -96,7 +96,7 @@ impl Membership {
             first_quorum_at: _,
             leaving,
             removal: _,
-            duplicate_reports: accusers,
+            duplicate_reports,
             former_voter_sets: _,
         } = self;
         view.reindex(to, cx.now);
@@ -105,22 +105,23 @@ impl Membership {
         to.by_server(cases);
         cases.values_mut().for_each(|case| case.reindex(to));
         records.reindex(to);
-        *apart = records.with_other_config(cx);
-        turns.reindex(to);
+        *skewed_servers = records.with_other_config(cx);
+        probe_schedule.reindex(to);
         if let Some(waiting) = leaving.as_mut().and_then(|leaving| leaving.unacknowledged.as_mut()) {
             to.set_of_servers(waiting);
         }
-        accusers.reindex(to);
+        duplicate_reports.reindex(to);
     }
 
-    /// Starts to look for the other servers. `everybody` is true if all servers probe each other.
-    pub(crate) fn start(&mut self, cx: &mut Ctx, everybody: bool) {
+    /// Starts the discovery of the other servers. `full_mesh` is true if all servers probe each
+    /// other.
+    pub(crate) fn start(&mut self, cx: &mut Ctx, full_mesh: bool) {
         self.view.alive(cx.config.me, cx.generation, cx.now);
         cx.timers.set(NodeTimer::Greet, cx.now);
         if cx.config.servers.len() < 2 {
             return;
         }
-        if everybody {
+        if full_mesh {
             self.start_mesh_probes(cx);
         }
         cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval);
@@ -128,8 +129,8 @@ impl Membership {
         self.wait_for_unseen(cx);
     }
 
-    /// Looks for servers that are new in the config. Restarts the SWIM layer if its members or the
-    /// timings have changed.
+    /// Starts the discovery of servers that are new in the config. Restarts the SWIM layer if its
+    /// members or the timings have changed.
     pub(crate) fn join_new_servers(&mut self, cx: &mut Ctx, old: &Config) {
         let ids = |config: &Config| -> BTreeSet<ShortId> {
             config.servers.iter().filter(|server| !server.retired).map(|server| server.short).collect()
@@ -149,10 +150,10 @@ impl Membership {
         };
         let (up, over) = (peers(true), peers(false));
         let over = over.into_iter().filter(|peer| peer.generation > 0);
-        let everybody = self.is_full_mesh(cx);
+        let full_mesh = self.is_full_mesh(cx);
         let rng = StdRng::from_seed(cx.rng.random());
-        self.swim.restart((&cx.config.timing, everybody), up.into_iter(), over, rng, cx.now);
-        if everybody && cx.config.servers.len() > 1 {
+        self.swim.restart((&cx.config.timing, full_mesh), up.into_iter(), over, rng, cx.now);
+        if full_mesh && cx.config.servers.len() > 1 {
             self.start_mesh_probes(cx);
         } else {
             self.stop_mesh_probes(cx);
@@ -180,7 +181,7 @@ impl Membership {
     }
 }
 
-/// The knowledge of a node about the other servers, and about its own place among them.
+/// A node's view of the other servers, and of its own standing in the cluster.
 pub(crate) struct Membership {
     pub(crate) swim: Swim,
     pub(crate) view: MembershipView,
@@ -189,7 +190,7 @@ pub(crate) struct Membership {
     pub(crate) cases: BTreeMap<usize, Case>,
     ballot_seq: u32,
     records: ServerRecords,
-    /// The servers that work with another config. This is asked for each item.
+    /// The servers that run another config. Cached, because every item step reads it.
     skewed_servers: BTreeSet<usize>,
     pub(crate) witness: WitnessPings,
     probe_schedule: ProbeSchedule,

@@ -1,9 +1,9 @@
-//! Turns: if all servers probe each other, each pair of them takes turns.
+//! The probe schedule of a full mesh: the two servers of each pair take turns to ping each other.
 //!
 //! ```text
-//!  own ping leaves       ─▶ the peer's turn, an interval later; if it fails, this node pings
-//!  ping of the peer      ─▶ own turn, an interval later
-//!  two within half of it ─▶ the peer may not hear this node: own turn at once
+//!  ping sent             ─▶ the peer's turn, an interval later; if it misses it, this node pings
+//!  ping received         ─▶ this node's turn, an interval later
+//!  two in half that time ─▶ the peer may not receive from this node: ping it at once
 //! ```
 //!
 //! A ping proves to its receiver that the sender is alive, and the pong proves the same in the
@@ -32,11 +32,11 @@ struct PeerProbeState {
     last_ping: Time,
     /// When the newest ping of the peer arrived.
     last_received: Option<Time>,
-    /// When the oldest own ping left whose answer has not been checked yet.
+    /// When this node sent the oldest ping that still waits for its pong or its timeout.
     oldest_unchecked: Option<Time>,
 }
 
-/// The pace between two servers, as one of them knows it.
+/// The timing of the probes between this node and one peer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProbeTiming {
     /// Time between two pings, whichever of the two sends them.
@@ -57,7 +57,7 @@ impl ProbeTiming {
 }
 
 impl ProbeSchedule {
-    /// Notes that one of the two pings the other.
+    /// Records that one of the two pings the other.
     fn record_ping(&mut self, server: usize, now: Time) -> &mut PeerProbeState {
         let peer = self.peers.entry(server).or_insert(PeerProbeState {
             last_ping: now,
@@ -68,58 +68,61 @@ impl ProbeSchedule {
         peer
     }
 
-    /// Notes that this node pings a peer. Returns when it pings again if the peer does not take its
-    /// turn, and whether the check of the answer has to be planned.
-    pub(crate) fn on_ping_sent(&mut self, server: usize, pace: ProbeTiming, now: Time) -> (Time, bool) {
+    /// Records that this node pings a peer. Returns when it pings again if the peer does not take
+    /// its turn, and whether a timeout has to be set for the pong.
+    pub(crate) fn on_ping_sent(&mut self, server: usize, timing: ProbeTiming, now: Time) -> (Time, bool) {
         let peer = self.record_ping(server, now);
         let is_first = peer.oldest_unchecked.is_none();
         peer.oldest_unchecked.get_or_insert(now);
-        let patience = if pace.goes_first { pace.margin() * 2 } else { pace.margin() };
-        (now + pace.interval + patience, is_first)
+        let grace = if timing.goes_first { timing.margin() * 2 } else { timing.margin() };
+        (now + timing.interval + grace, is_first)
     }
 
-    /// Returns when the oldest ping left whose answer has to be checked, and counts it as checked.
+    /// Takes the send time of the oldest ping that waits for its pong.
     pub(crate) fn take_unchecked(&mut self, server: usize) -> Option<Time> {
         self.peers.get_mut(&server)?.oldest_unchecked.take()
     }
 
-    /// Notes that a peer answered a ping that left at `sent`. Returns true if that makes the
-    /// planned check of its answer needless.
+    /// Records that a peer answered a ping that was sent at `sent`. Returns true if its timeout can
+    /// be cancelled.
     pub(crate) fn on_pong(&mut self, server: usize, sent: Time) -> bool {
         self.peers
             .get_mut(&server)
             .is_some_and(|peer| peer.oldest_unchecked.take_if(|asked| *asked <= sent).is_some())
     }
 
-    /// Notes that a peer pings this node. `proven` is the time of the newest ping of this node that
-    /// the peer answered. Returns when it is this node's turn.
+    /// Records that a peer pings this node. `proven` is the time of the newest ping of this node
+    /// that the peer answered. Returns when it is this node's turn.
     pub(crate) fn on_ping_received(
         &mut self,
         server: usize,
-        pace: ProbeTiming,
+        timing: ProbeTiming,
         proven: Option<Time>,
         now: Time,
     ) -> Option<Time> {
-        let ProbeTiming { interval, goes_first: first, .. } = pace;
+        let ProbeTiming { interval, goes_first, .. } = timing;
         let peer = self.record_ping(server, now);
-        let before = peer.last_received.replace(now);
-        let (proven, asked) = (proven?, peer.oldest_unchecked.is_some());
-        let patience = if first { Duration::ZERO } else { pace.margin() / 2 };
-        let due = now + interval + patience - self.stagger_offset(server, interval, now);
-        if asked {
+        let previous_ping = peer.last_received.replace(now);
+        let proven = proven?;
+        let awaits_pong = peer.oldest_unchecked.is_some();
+        let grace = if goes_first { Duration::ZERO } else { timing.margin() / 2 };
+        let due = now + interval + grace - self.stagger_offset(server, interval, now);
+        if awaits_pong {
             // If each ping was answered by another ping at once, that would never end.
             return Some(due);
         }
-        if before.is_some_and(|before| now.since(before) < interval / 2) && now.since(proven) > interval / 2 {
+        if previous_ping.is_some_and(|previous_ping| now.since(previous_ping) < interval / 2)
+            && now.since(proven) > interval / 2
+        {
             return Some(now);
         }
-        // A peer that pings but does not answer proves little.
-        Some(due.min(proven + interval * 2 + pace.margin() * 3).max(now))
+        // A peer that pings but does not answer must still be pinged at least every two intervals.
+        Some(due.min(proven + interval * 2 + timing.margin() * 3).max(now))
     }
 
-    /// Returns how much earlier than an interval after this ping the next one leaves. The turns
-    /// with all peers spread over the interval, so that the first ping which a dead peer does not
-    /// answer leaves earlier.
+    /// Returns how much earlier than an interval after this ping the next one is sent. This spreads
+    /// the probes of all peers over the interval, so that the first ping that a dead peer misses is
+    /// sent sooner.
     fn stagger_offset(&self, server: usize, interval: Duration, now: Time) -> Duration {
         let others = self.peers.iter().filter(|(other, _)| **other != server);
         // The times since the last turns with the other peers, within an interval.
@@ -131,13 +134,13 @@ impl ProbeSchedule {
         (nearest.saturating_sub(next * 2) / 4).min(interval / 16)
     }
 
-    /// Continues with another config.
+    /// Remaps positions after a config change.
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self { peers } = self;
         to.by_server(peers);
     }
 
-    /// Cancels the checks of all answers after a stall. Returns the peers that had one.
+    /// Forgets all outstanding pings after a stall. Returns the peers that had one.
     pub(crate) fn clear_unchecked(&mut self) -> impl Iterator<Item = usize> + '_ {
         self.peers.iter_mut().filter_map(|(server, peer)| peer.oldest_unchecked.take().map(|_| *server))
     }
@@ -154,7 +157,7 @@ mod tests {
 
     const I: Duration = Duration::from_millis(200);
 
-    const fn pace(first: bool) -> ProbeTiming {
+    const fn timing(first: bool) -> ProbeTiming {
         ProbeTiming { interval: I, round_trip: Duration::from_millis(1), goes_first: first }
     }
 
@@ -176,12 +179,13 @@ mod tests {
                     continue;
                 }
                 pings.push(me);
-                due[me] = both[me].on_ping_sent(1 - me, pace(me == 0), now).0;
+                due[me] = both[me].on_ping_sent(1 - me, timing(me == 0), now).0;
                 both[me].take_unchecked(1 - me);
                 proven[me] = now;
                 let (other, arrived) = (1 - me, now + Duration::from_millis(1));
-                due[other] =
-                    both[other].on_ping_received(me, pace(other == 0), Some(proven[other]), arrived).unwrap();
+                due[other] = both[other]
+                    .on_ping_received(me, timing(other == 0), Some(proven[other]), arrived)
+                    .unwrap();
             }
         }
         assert!((10..=12).contains(&pings.len()), "{pings:?}");
@@ -189,21 +193,21 @@ mod tests {
     }
 
     #[test]
-    fn who_pings_again_so_soon_may_not_hear_and_is_pinged_at_once() {
+    fn a_peer_that_pings_twice_in_quick_succession_is_pinged_at_once() {
         let mut turns = ProbeSchedule::default();
         let proven = Some(at(1000));
-        assert!(turns.on_ping_received(1, pace(true), proven, at(1200)) > Some(at(1350)));
-        assert_eq!(turns.on_ping_received(1, pace(true), proven, at(1250)), Some(at(1250)));
-        turns.on_ping_sent(1, pace(true), at(1250));
-        let next = turns.on_ping_received(1, pace(true), proven, at(1260));
+        assert!(turns.on_ping_received(1, timing(true), proven, at(1200)) > Some(at(1350)));
+        assert_eq!(turns.on_ping_received(1, timing(true), proven, at(1250)), Some(at(1250)));
+        turns.on_ping_sent(1, timing(true), at(1250));
+        let next = turns.on_ping_received(1, timing(true), proven, at(1260));
         assert!(next > Some(at(1400)), "once: the answer is still to come");
     }
 
     #[test]
-    fn who_only_pings_is_pinged_after_two_intervals() {
+    fn a_peer_that_only_pings_is_pinged_after_two_intervals() {
         let mut turns = ProbeSchedule::default();
         for now in [1100, 1300, 1500] {
-            let next = turns.on_ping_received(1, pace(false), Some(at(1000)), at(now)).unwrap();
+            let next = turns.on_ping_received(1, timing(false), Some(at(1000)), at(now)).unwrap();
             assert!(next <= at(1450).max(at(now)), "{now}: {next}");
         }
     }

@@ -1,4 +1,4 @@
-//! Sends pings to greet and probe servers, and draws conclusions from the pongs.
+//! Sends pings to discover and probe servers, and handles the pongs.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use crate::node::membership::probe_schedule::ProbeTiming;
 use crate::rules::loss::{PendingPing, PingPurpose};
 use crate::wire::message::{Message, Ping};
 
-/// Largest number of servers that are greeted in one turn. A greeting makes two servers known to
-/// each other. So if a large cluster starts all at once, a few turns cost half as much as greeting
-/// everybody at once.
+/// Largest number of discovery pings in one round. One ping introduces two servers to each other.
+/// So if a large cluster starts all at once, several small rounds need half as many pings as one
+/// round to everybody.
 const MAX_DISCOVERY_PINGS: usize = 32;
 
 impl Membership {
@@ -53,7 +53,7 @@ impl Membership {
         }
     }
 
-    /// Returns the pace of the turns with a server.
+    /// Returns the probe timing for a server.
     pub(crate) fn probe_timing(&self, cx: &Ctx, server: usize) -> ProbeTiming {
         ProbeTiming {
             interval: cx.config.timing.probe_interval,
@@ -65,7 +65,7 @@ impl Membership {
     /// Pings a server, because it is this node's turn or the server has missed its own.
     pub(crate) fn on_probe_timer(&mut self, cx: &mut Ctx, server: usize) {
         if !self.view.is_up(server) {
-            // Until it is up, it gets greetings.
+            // Until it is up, it gets discovery pings.
             cx.timers.set(NodeTimer::ProbeTurn(server), cx.now + cx.config.timing.probe_interval);
             return;
         }
@@ -88,7 +88,8 @@ impl Membership {
         }
     }
 
-    /// Notes the ping of another server, which proves that it is alive, and plans the next turn.
+    /// Records the ping of another server, which proves that it is alive, and schedules the next
+    /// turn.
     pub(crate) fn note_ping(&mut self, cx: &mut Ctx, server: usize) {
         if cx.timers.has(&NodeTimer::ProbeTurn(server)) {
             let proven = self.last_proven_alive(server);
@@ -111,7 +112,7 @@ impl Membership {
         }
     }
 
-    /// Greets servers that are not up. This never ends, but the pauses grow.
+    /// Sends discovery pings to servers that are not up, indefinitely and with exponential backoff.
     pub(crate) fn discover_peers(&mut self, cx: &mut Ctx) {
         if self.leaving.is_some() {
             return;
@@ -138,13 +139,13 @@ impl Membership {
         self.discovery_interval = (self.discovery_interval * 2).min(limits::MAX_GREETING_BACKOFF);
     }
 
-    /// Plans a greeting at once, because something has changed.
+    /// Schedules a round of discovery pings at once, because something has changed.
     pub(crate) fn schedule_discovery(&mut self, cx: &mut Ctx) {
         self.discovery_interval = Duration::from_millis(50);
         cx.timers.set(NodeTimer::Greet, cx.now);
     }
 
-    /// Takes in a pong, and closes the case about its sender.
+    /// Handles a pong, and closes the case about its sender.
     pub(crate) fn on_pong(&mut self, cx: &mut Ctx, server: usize, pong: Ping) {
         let Some(ping) = self.pings.answered(pong.nonce, server, cx.now) else { return };
         cx.counters.round_trips.add(cx.now.since(ping.sent));
@@ -160,13 +161,15 @@ impl Membership {
             PingPurpose::Probe | PingPurpose::Case => {}
             PingPurpose::Contact(subject) => {
                 // The server may have lost its vote since it was pinged.
-                let votes = cx.config.voters.contains(&server);
-                if let Some(case) = self.cases.get_mut(&subject).filter(|_| votes) {
+                if cx.config.voters.contains(&server)
+                    && let Some(case) = self.cases.get_mut(&subject)
+                {
                     case.contact_answered(server, ping.sent);
                 }
             }
         }
-        // Only a pong to a nonce of this node proves life, and only of the generation that sent it.
+        // Only a pong to a nonce of this node proves liveness, and only for the generation that
+        // sent it.
         if pong.generation >= self.view.get(server).generation {
             self.close_case(cx, server);
         }

@@ -1,4 +1,5 @@
-//! What this node remembers of each other server, beside its life in the [`view`](crate::rules::view).
+//! What this node remembers of each other server, beside its liveness in the
+//! [`view`](crate::rules::view).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,6 @@ use crate::config::index_map::IndexMap;
 #[derive(Debug, Default)]
 pub(crate) struct ServerRecords(BTreeMap<usize, ServerRecord>);
 
-/// The memory of this node of one server.
 #[derive(Debug)]
 pub(crate) struct ServerRecord {
     /// When it was last heard.
@@ -20,7 +20,7 @@ pub(crate) struct ServerRecord {
     pub(super) last_proven_alive: Option<Time>,
     /// When it was last pinged because of the items that it holds.
     pub(super) holder_pinged_at: Option<Time>,
-    /// How new it is, once it has stated that.
+    /// Its feature version, once it has sent it.
     pub(super) feature_version: Option<u16>,
     /// The recent verdicts on it, by generation.
     pub(super) flaps: BTreeMap<u64, Time>,
@@ -38,15 +38,15 @@ pub(crate) struct VerdictBroadcast {
     pub(super) attempts: u32,
 }
 
-/// The config that a server works with, as far as it is known.
+/// The config that a server runs, as far as it is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerConfigState {
-    /// The digest that it stated last.
+    /// The digest that it advertised last.
     pub(super) digest: Option<u32>,
-    /// The `voters_hash` and the `content_hash` that it stated last.
+    /// The `voters_hash` and the `content_hash` that it advertised last.
     pub(super) hashes: Option<(u32, u64)>,
     /// The same, if they differed from this node's since it last changed its config. The server is
-    /// reported when it states the same difference again.
+    /// reported when it advertises the same difference again.
     pub(super) suspected_skew: Option<(u32, u64)>,
     /// True if it was reported to the operator because of its config.
     pub(super) is_reported: bool,
@@ -74,7 +74,6 @@ impl ServerRecords {
         self.0.get(&server).unwrap_or(&EMPTY)
     }
 
-    /// Returns the record of a server to write into it.
     pub(super) fn get_mut(&mut self, server: usize) -> &mut ServerRecord {
         self.0.entry(server).or_insert_with(ServerRecord::new)
     }
@@ -87,8 +86,7 @@ impl ServerRecords {
         self.0.values_mut()
     }
 
-    /// Continues with another config. Whether that of a server still differs is to be found out
-    /// anew.
+    /// Remaps positions after a config change. Config skew is detected and reported anew.
     pub(super) fn reindex(&mut self, to: &IndexMap) {
         to.by_server(&mut self.0);
         for record in self.0.values_mut() {
@@ -102,7 +100,7 @@ impl ServerRecords {
 
 #[cfg(any(test, feature = "sim"))]
 impl crate::node::membership::Membership {
-    /// Returns what each datagram and verdict changes.
+    /// Returns the state that datagrams and verdicts change, for the simulator's fingerprint.
     pub(crate) fn last_heard_and_broadcasts(&self) -> Vec<(usize, Option<Time>, &Option<VerdictBroadcast>)> {
         self.records
             .iter()

@@ -10,15 +10,15 @@
 //!    └───────────────── sees a quorum, or a voter knows it ──────────────────┘
 //! ```
 //!
-//! Several servers that were removed at once (`--force`) may be a quorum of the config that they
-//! still have. So a node with a quorum asks the silent voters, too. One that does not know it has
-//! to show the edit that removed it: its config may be the wrong one.
+//! Several servers that were removed at once (`--force`) may be a quorum by their outdated config.
+//! So a node with a quorum asks the silent voters, too. One that does not know it must prove that
+//! by the catalog edit that removed it, because the voter's own config may be wrong.
 //!
 //! A removed server keeps running: it may have been started before the others have the config that
 //! names it.
 //!
-//! The others may also know this server and look for it at an address that it had before. Then it
-//! asks them to change its address in the config.
+//! The others may also know this server but still send to its old address. Then it asks them to
+//! change its address in the config.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -41,15 +41,15 @@ use crate::wire::join::{
 };
 use crate::wire::message::{CatalogExchange, Leave};
 
-/// The answers to the question whether this server is in the cluster.
+/// The state of the queries whether this server is still in the cluster.
 pub(crate) struct RemovalDetector {
     rng: StdRng,
     /// True if this node sees no quorum, or no other server.
     isolated: bool,
     queries: BTreeMap<ShortId, RemovalQuery>,
-    /// When a voter with a quorum last said that it does not know this server.
+    /// When a voter with a quorum last answered that it does not know this server.
     reported_unknown_at: Option<Time>,
-    /// When a server last said that it knows this one.
+    /// When a server last answered that it knows this one.
     reported_known_at: Option<Time>,
     /// Servers that have not learned yet that this one released items.
     release_unreported: BTreeSet<ShortId>,
@@ -59,15 +59,15 @@ pub(crate) struct RemovalDetector {
     proven_by: Option<ShortId>,
 }
 
-/// The state of the questions to one server.
+/// The state of the queries to one server.
 struct RemovalQuery {
     attempt: [u8; 16],
     challenge: [u8; 16],
-    /// True if the last question stated that items were released.
+    /// True if the last query reported that items were released.
     release_reported: bool,
-    /// True if the server knows this one. The next question asks for the new address.
+    /// True if the server knows this one. The next query asks for the new address.
     is_known: bool,
-    /// True if the next question asks for the edit that removed this server.
+    /// True if the next query asks for the edit that removed this server.
     wants_proof: bool,
     /// When this node asked last while it saw a quorum.
     last_sent: Option<Time>,
@@ -75,7 +75,7 @@ struct RemovalQuery {
 
 impl RemovalDetector {
     /// Creates the state of a node that has not asked yet. Its random numbers are derived from the
-    /// node's `seed`, and leave those of the node as they are.
+    /// node's `seed`, and do not advance the node's own generator.
     pub(crate) fn new(seed: &[u8; 32]) -> Self {
         let seed = blake3::derive_key("flip questions of outsiders v1", seed);
         Self {
@@ -95,8 +95,8 @@ impl RemovalDetector {
     }
 }
 
-/// Returns the entry with which a server asks for a new address. The others ignore all other keys of
-/// a server that they know. If they have removed it meanwhile, the invalid key keeps it out.
+/// Returns the entry with which a server asks for a new address. The others ignore all other keys
+/// of a server that they know. If they have removed it meanwhile, the invalid key keeps it out.
 fn address_change_entry(here: SocketAddr) -> String {
     json!({ "ip": here.ip(), "port": here.port(), VOTES: "as before" }).to_string()
 }
@@ -108,17 +108,17 @@ impl Membership {
             || self.removal.isolated && self.removal.reported_unknown_at.is_some()
     }
 
-    /// Asks the silent voters whether they have removed this server, though it sees a quorum.
+    /// Asks the silent voters whether they have removed this server, although it sees a quorum.
     pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {
         let silent = cx.config.voters.iter().filter(|voter| **voter != cx.config.me);
         let silent = silent.filter(|voter| !self.view.is_up(**voter));
         let shorts: BTreeSet<_> = silent.map(|voter| cx.config.servers[*voter].short).collect();
         for short in shorts.into_iter().chain(self.removal.proven_by) {
-            let last = self.removal.queries.get(&short).and_then(|asked| asked.last_sent);
+            let last = self.removal.queries.get(&short).and_then(|query| query.last_sent);
             if last.is_none_or(|last| cx.now.since(last) >= limits::MEMBERSHIP_RESPONSE_TTL) {
                 self.send_removal_query(cx, short);
-                if let Some(asked) = self.removal.queries.get_mut(&short) {
-                    asked.last_sent = Some(cx.now);
+                if let Some(query) = self.removal.queries.get_mut(&short) {
+                    query.last_sent = Some(cx.now);
                 }
             }
         }
@@ -133,13 +133,13 @@ impl Membership {
         }
     }
 
-    /// Asks the voters whether they know this server. The question also states that items were
+    /// Asks the voters whether they know this server. The query also reports that items were
     /// released, if the receiver has not learned that yet.
     pub(crate) fn query_removal(&mut self, cx: &mut Ctx) {
         let voters = cx.config.voters.iter().filter(|voter| **voter != cx.config.me);
-        let mut asked: BTreeSet<_> = voters.map(|voter| cx.config.servers[*voter].short).collect();
-        asked.extend(&self.removal.release_unreported);
-        for short in asked {
+        let mut receivers: BTreeSet<_> = voters.map(|voter| cx.config.servers[*voter].short).collect();
+        receivers.extend(&self.removal.release_unreported);
+        for short in receivers {
             self.send_removal_query(cx, short);
         }
     }
@@ -151,33 +151,33 @@ impl Membership {
             return;
         };
         let let_go = self.removal.release_unreported.contains(&short);
-        let dice = &mut self.removal.rng;
+        let rng = &mut self.removal.rng;
         let fresh = || RemovalQuery {
-            attempt: dice.random(),
+            attempt: rng.random(),
             challenge: [0; 16],
             release_reported: false,
             is_known: false,
             wants_proof: false,
             last_sent: None,
         };
-        let asked = self.removal.queries.entry(short).or_insert_with(fresh);
-        asked.release_reported = let_go;
+        let query = self.removal.queries.entry(short).or_insert_with(fresh);
+        query.release_reported = let_go;
         let id = cx.config.my().id.clone();
-        let wish = if asked.wants_proof && !let_go {
+        let request = if query.wants_proof && !let_go {
             JoinRequest::Page(Some((catalog::bucket(CatalogKey::Server(id).hash()), None)))
-        } else if asked.is_known && !let_go && self.removal.address_changed {
+        } else if query.is_known && !let_go && self.removal.address_changed {
             JoinRequest::Enter { id, entry: address_change_entry(cx.local_addr()) }
         } else {
             JoinRequest::Known { id, let_go }
         };
-        let question = JoinRequestFrame { attempt: asked.attempt, challenge: asked.challenge, wish };
+        let frame = JoinRequestFrame { attempt: query.attempt, challenge: query.challenge, wish: request };
         let key = cx.channel.seals.ring().active_key();
         let random = self.removal.rng.random();
-        let data = seal(key, &cx.config.cluster_id, JoinDirection::Question, &question, random);
+        let data = seal(key, &cx.config.cluster_id, JoinDirection::Question, &frame, random);
         cx.open_stream(server, data);
     }
 
-    /// Takes in the answer of a server to such a question. Returns the part of its catalog that
+    /// Handles the answer of a server to a removal query. Returns the part of its catalog that
     /// shows whether this server was removed, if it was asked for.
     pub(crate) fn on_removal_response(
         &mut self,
@@ -190,30 +190,30 @@ impl Membership {
             JoinDirection::Answer,
             frame,
         );
-        let (_, JoinResponseFrame { attempt, said }) = opened?;
+        let (_, JoinResponseFrame { attempt, said: response }) = opened?;
         let mut all = self.removal.queries.iter_mut();
-        let (short, asked) = all.find(|(_, asked)| asked.attempt == attempt)?;
-        let (short, told) = (*short, asked.release_reported);
-        match said {
+        let (short, query) = all.find(|(_, query)| query.attempt == attempt)?;
+        let (short, release_reported) = (*short, query.release_reported);
+        match response {
             JoinResponse::Challenge(challenge) => {
-                if std::mem::replace(&mut asked.challenge, challenge) != challenge {
+                if std::mem::replace(&mut query.challenge, challenge) != challenge {
                     self.send_removal_query(cx, short);
                 }
             }
             JoinResponse::Entered => {
                 if self.removal.address_changed {
-                    // The next question is another one.
-                    (asked.attempt, asked.is_known) = (self.removal.rng.random(), !asked.is_known);
+                    // The next query is a different request, so it needs a new attempt id.
+                    (query.attempt, query.is_known) = (self.removal.rng.random(), !query.is_known);
                 }
                 self.removal.release_unreported.remove(&short);
                 self.removal.reported_known_at = Some(cx.now);
-                let was = self.is_removed();
+                let was_removed = self.is_removed();
                 self.removal.reported_unknown_at = None;
                 self.removal.proven_by.take_if(|by| *by == short);
-                cx.changes.reachability_changed |= was;
+                cx.changes.reachability_changed |= was_removed;
             }
             JoinResponse::Unknown { quorum } => {
-                if told {
+                if release_reported {
                     self.removal.release_unreported.remove(&short);
                     if let Some(server) = cx.config.server_index(short) {
                         self.on_leave_ack(cx, server, Leave { generation: cx.generation });
@@ -221,58 +221,59 @@ impl Membership {
                 }
                 // A single voter may have a wrong config, so the recent answer of another one
                 // prevails.
-                let asked = self
+                let query = self
                     .removal
                     .queries
                     .get_mut(&short)
                     .filter(|_| quorum && self.removal.proven_by.is_none());
-                if let Some(asked) = asked {
-                    asked.wants_proof = true;
+                if let Some(query) = query {
+                    query.wants_proof = true;
                     self.send_removal_query(cx, short);
                 }
-                let lately = self
+                let recently_known = self
                     .removal
                     .reported_known_at
                     .is_some_and(|at| cx.now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL);
-                if quorum && !lately && self.leaving.is_none() {
-                    let was = self.is_removed();
+                if quorum && !recently_known && self.leaving.is_none() {
+                    let was_removed = self.is_removed();
                     self.removal.reported_unknown_at = Some(cx.now);
-                    self.report_removal(cx, was);
+                    self.report_removal(cx, was_removed);
                 }
             }
             JoinResponse::Refused { .. } => {
-                (asked.attempt, asked.is_known) = (self.removal.rng.random(), false)
+                (query.attempt, query.is_known) = (self.removal.rng.random(), false)
             }
             JoinResponse::Page(page) => {
-                return std::mem::take(&mut asked.wants_proof).then_some((short, page));
+                return std::mem::take(&mut query.wants_proof).then_some((short, page));
             }
             JoinResponse::Wait | JoinResponse::Answered(_) => {}
         }
         None
     }
 
-    /// Notes that a server has shown the edit that removed this one.
+    /// Records that a server has shown the edit that removed this one.
     pub(crate) fn note_removal(&mut self, cx: &mut Ctx, by: ShortId) {
-        let was = self.is_removed();
+        let was_removed = self.is_removed();
         self.removal.proven_by = Some(by);
-        self.report_removal(cx, was);
+        self.report_removal(cx, was_removed);
     }
 
-    /// Reports that the cluster continues without this server. `was` is true if that was so before.
-    pub(crate) fn report_removal(&mut self, cx: &mut Ctx, was: bool) {
-        if self.is_removed() && !was {
+    /// Reports that the cluster continues without this server. `was_removed` is true if that was
+    /// known before.
+    pub(crate) fn report_removal(&mut self, cx: &mut Ctx, was_removed: bool) {
+        if self.is_removed() && !was_removed {
             reached!("outside: the cluster goes on without this server");
             cx.event(Event::Outside);
             cx.changes.reachability_changed = true;
         }
     }
 
-    /// Notes whether this node is cut off: it sees no quorum, or no other server.
-    pub(crate) fn note_isolation(&mut self, cx: &mut Ctx, cut_off: bool) {
-        if std::mem::replace(&mut self.removal.isolated, cut_off) == cut_off {
+    /// Records whether this node is cut off: it sees no quorum, or no other server.
+    pub(crate) fn note_isolation(&mut self, cx: &mut Ctx, isolated: bool) {
+        if std::mem::replace(&mut self.removal.isolated, isolated) == isolated {
             return;
         }
-        if !cut_off {
+        if !isolated {
             (self.removal.reported_unknown_at, self.removal.reported_known_at) = (None, None);
             self.removal.release_unreported.clear();
             return;
@@ -282,8 +283,8 @@ impl Membership {
         self.schedule_discovery(cx);
     }
 
-    /// Lets the other servers know that a removed server has released an item. They ignore its
-    /// facts, and have to announce the item again, because neighbours still send to this host.
+    /// Tells the other servers that a removed server has released an item. They ignore its facts,
+    /// and have to announce the item again, because neighbours still send to this host.
     pub(crate) fn note_release(&mut self, cx: &mut Ctx) {
         if self.is_removed() {
             self.removal.release_unreported =
@@ -293,7 +294,7 @@ impl Membership {
     }
 
     /// Repeats by stream that this node releases its items, because servers that do not acknowledge
-    /// its goodbye may not know it.
+    /// its leave message may not know it.
     pub(crate) fn report_release(&mut self, cx: &mut Ctx, waiting: &BTreeSet<usize>) {
         let waiting = waiting.iter().map(|server| cx.config.servers[*server].short);
         self.removal.release_unreported = waiting.collect();

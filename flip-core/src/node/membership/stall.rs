@@ -1,9 +1,9 @@
-//! Detects stalls of this node's own loop. After a stall, nothing that the node was waiting for
-//! means anything, and it must hear the others again before it acts.
+//! Detects stalls of this node's own event loop (a stopped process, a starved CPU). After a stall,
+//! expired timeouts prove nothing, and the node must hear from the others again before it acts.
 //!
-//! If many nodes on one host stall together, their questions must not keep the host busy. The first
-//! stall asks at once. Stalls shortly after another one ask after ever longer pauses. Messages that
-//! arrive by themselves meanwhile count all the same.
+//! If many nodes on one host stall together, their pings must not keep the host busy. So the first
+//! stall triggers pings at once, and repeated stalls do so with exponential backoff. Other messages
+//! that arrive meanwhile still count as contact.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::rules::loss::PingPurpose;
 
-/// Shortest time between two rounds of questions.
+/// Shortest time between two rounds of pings.
 const MIN_STALL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// When the others were last asked after a stall, and how soon they may be asked again.
+/// When the others were last pinged after a stall, and how soon they may be pinged again.
 #[derive(Debug)]
 pub(crate) struct StallBackoff {
     last: Option<Time>,
@@ -31,13 +31,13 @@ impl Default for StallBackoff {
 }
 
 impl StallBackoff {
-    /// Returns when to ask after a stall that was noticed at `now`.
+    /// Returns when to ping after a stall that was noticed at `now`.
     fn due(&self, now: Time) -> Time {
         self.last.map_or(now, |last| (last + self.delay).max(now))
     }
 
-    /// Notes that the others were asked. The next pause is longer, unless there was no stall for a
-    /// while.
+    /// Records that the others were pinged. The next pause is longer, unless there was no stall for
+    /// a while.
     fn note_probed(&mut self, now: Time) {
         let calm = self.last.is_none_or(|last| now.since(last) > 4 * limits::MAX_STALL_PROBE_BACKOFF);
         self.delay =
@@ -69,14 +69,14 @@ impl Membership {
         true
     }
 
-    /// Returns true for half a window after a stall. By then, all ballots that still stand were
+    /// Returns true for half a window after a stall. By then, all ballots that are still meant were
     /// repeated.
     pub(crate) fn has_just_stalled(&self, cx: &Ctx, now: Time) -> bool {
         self.last_stall.is_some_and(|stall| now.since(stall) <= cx.config.timing.window() / 2)
     }
 
-    /// Returns whether this node was stopped or starved so lately that it may take its own delay
-    /// for a fault of the network.
+    /// Returns whether this node was stopped or starved so recently that it could mistake its own
+    /// delay for a network fault.
     pub(crate) fn has_recent_stall(&self, now: Time) -> bool {
         self.last_stall.is_some_and(|stall| now.since(stall) <= limits::STALL_RECOVERY_PERIOD)
     }
@@ -84,12 +84,12 @@ impl Membership {
     /// Returns until when this node announces nothing after a stall. The others may have taken over
     /// its items meanwhile, and the messages that waited in its socket do not show that.
     pub(crate) fn announcements_suppressed_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
-        let stall = self.last_stall.filter(|_| self.has_just_stalled(cx, now))?;
-        Some(stall + cx.config.timing.window() / 2 + Duration::from_millis(1))
+        let until = self.last_stall? + cx.config.timing.window() / 2 + Duration::from_millis(1);
+        self.has_just_stalled(cx, now).then_some(until)
     }
 
     /// Returns the end of this node's startup; none if it is over. Until then it waits for the
-    /// statements of others before it announces items that it found on its host.
+    /// facts of the others before it announces items that it found on its host.
     pub(crate) fn startup_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
         let until = match self.first_quorum_at {
             Some(heard) => heard + cx.config.timing.window() / 2,
@@ -99,7 +99,7 @@ impl Membership {
     }
 
     /// Pings the voters that were not heard since the stall, because an old pong proves nothing,
-    /// and greets the servers that are not up.
+    /// and restarts the discovery of the servers that are not up.
     pub(crate) fn probe_voters_after_stall(&mut self, cx: &mut Ctx) {
         self.stall_backoff.note_probed(cx.now);
         for voter in cx.config.voters.clone() {
@@ -136,7 +136,7 @@ mod tests {
     /// Because of messages that waited in its socket, a stopped holder sees a quorum before it
     /// learns that it was declared down. It must neither announce the item nor keep it.
     #[test]
-    fn a_holder_that_was_stopped_announces_nothing_and_lets_go_of_what_others_took() {
+    fn a_stalled_holder_announces_nothing_and_releases_what_others_took() {
         let mut cluster = TestCluster::new("abc", |config| {
             config.systems[0].items[0].checks.clear();
             config.timing.mature = MS(60_000);
@@ -161,7 +161,7 @@ mod tests {
 
     /// A ballot opens a case before this node opens one by itself, which it then need not do.
     #[test]
-    fn who_never_came_is_looked_for_again_after_a_stall() {
+    fn a_server_that_was_never_seen_is_examined_again_after_a_stall() {
         let change = |config: &mut Config| config.systems[0].items[0].checks.clear();
         let mut cluster = TestCluster::new("abc", change);
         // All servers were off, and the third one stays off.
@@ -190,26 +190,26 @@ mod tests {
     }
 
     #[test]
-    fn who_stalls_again_and_again_asks_ever_less() {
-        let mut asking = StallBackoff::default();
-        let mut asked = Vec::new();
+    fn repeated_stalls_back_off_the_probes() {
+        let mut backoff = StallBackoff::default();
+        let mut probes = Vec::new();
         let mut waiting: Option<Time> = None;
         for millis in (0..60_000).step_by(10) {
             let now = Time::from_millis(millis);
             if millis % 200 == 0 {
-                waiting = Some(waiting.map_or(asking.due(now), |at| at.min(asking.due(now))));
+                waiting = Some(waiting.map_or(backoff.due(now), |at| at.min(backoff.due(now))));
             }
             if waiting.is_some_and(|at| at <= now) {
                 waiting = None;
-                asking.note_probed(now);
-                asked.push(millis);
+                backoff.note_probed(now);
+                probes.push(millis);
             }
         }
-        assert_eq!(asked[..3], [0, 200, 400], "{asked:?}");
-        assert!((30..40).contains(&asked.len()), "{asked:?}");
+        assert_eq!(probes[..3], [0, 200, 400], "{probes:?}");
+        assert!((30..40).contains(&probes.len()), "{probes:?}");
         let later = Time::from_millis(90_000);
-        assert_eq!(asking.due(later), later, "after a calm time the first stall asks at once");
-        asking.note_probed(later);
-        assert_eq!(asking.due(later), later + MIN_STALL_BACKOFF);
+        assert_eq!(backoff.due(later), later, "after a calm time the first stall asks at once");
+        backoff.note_probed(later);
+        assert_eq!(backoff.due(later), later + MIN_STALL_BACKOFF);
     }
 }

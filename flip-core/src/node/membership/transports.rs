@@ -24,59 +24,58 @@ use crate::rules::view::Liveness;
 use crate::wire::message::{FullState, Message};
 
 impl Membership {
-    /// Notes that a stream to a server has brought an answer of `bytes` bytes.
+    /// Records that a stream to a server has brought an answer of `bytes` bytes.
     pub(crate) fn on_stream_succeeded(&mut self, cx: &mut Ctx, server: usize, bytes: usize) {
         let is_heard = self.is_up_and_responsive(server);
-        let Some(ways) = cx.channel.transports.0.get_mut(&server) else { return };
+        let Some(state) = cx.channel.transports.0.get_mut(&server) else { return };
         // Short exchanges pass even if full packets do not.
-        if ways.tcp.is_none_or(|(tcp, _)| tcp != StreamOutcome::Stuck) || bytes >= FULL_PACKET_LEN {
-            ways.record_success(is_heard);
+        if state.tcp.is_none_or(|(tcp, _)| tcp != StreamOutcome::Stuck) || bytes >= FULL_PACKET_LEN {
+            state.record_success(is_heard);
             self.report_transports(cx, server);
         }
     }
 
-    /// Notes that an [`Output::Stream`] brought no answer. Long messages to this server continue in
-    /// pieces.
+    /// Records that an [`Output::Stream`](crate::io::Output::Stream) brought no answer. Long
+    /// messages to this server are sent as UDP fragments instead.
     pub(crate) fn on_stream_failed(&mut self, cx: &mut Ctx, to: SocketAddr, fault: &StreamFault) {
         let Some(server) = cx.server_at(to) else { return };
         let closed = *fault == StreamFault::Closed;
-        let fresh = self
+        let is_conclusive = self
             .records
             .get(server)
             .contact_restored_at
             .is_none_or(|back| cx.now.since(back) >= limits::STREAM_TIMEOUT)
             && !self.has_recent_stall(cx.now);
         let is_heard = self.is_up_and_responsive(server);
-        let ways = cx.channel.transports.0.entry(server).or_default();
-        ways.last_attempt.get_or_insert(cx.now);
+        let state = cx.channel.transports.0.entry(server).or_default();
+        state.last_attempt.get_or_insert(cx.now);
         match fault {
-            StreamFault::Closed if ways.tcp.is_some_and(|(tcp, _)| tcp == StreamOutcome::Stuck) => {}
-            StreamFault::Closed => ways.record_success(is_heard),
-            StreamFault::Stuck => ways.record_result(StreamOutcome::Stuck, fresh),
-            StreamFault::Unreachable(_) => ways.record_result(StreamOutcome::Fails, fresh),
+            StreamFault::Closed if state.tcp.is_some_and(|(tcp, _)| tcp == StreamOutcome::Stuck) => {}
+            StreamFault::Closed => state.record_success(is_heard),
+            StreamFault::Stuck => state.record_result(StreamOutcome::Stuck, is_conclusive),
+            StreamFault::Unreachable(_) => state.record_result(StreamOutcome::Fails, is_conclusive),
         }
         cx.on_stream_unanswered(server, closed);
         self.report_transports(cx, server);
         cx.timers.set_earlier(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
     }
 
-    /// Notes that a server is heard again after a silence. What TCP did in that time, or with
-    /// streams that began in it, says nothing about the time since, nor about the next silence.
+    /// Records that a server is heard again after a silence. Results of TCP streams that began
+    /// during the silence are no evidence of a firewall, so they are discarded.
     pub(crate) fn on_contact_restored(&mut self, cx: &mut Ctx, server: usize) {
         self.records.get_mut(server).contact_restored_at = Some(cx.now);
-        if let Some(ways) = cx.channel.transports.0.get_mut(&server) {
-            ways.tcp = None;
+        if let Some(state) = cx.channel.transports.0.get_mut(&server) {
+            state.tcp = None;
         }
     }
 
-    /// Forgets the state of the path to a server that is up. Results from the time before say
-    /// nothing.
+    /// Forgets the state of the path to a server that is up. Earlier results no longer apply.
     pub(crate) fn reset_transports(&mut self, cx: &mut Ctx, server: usize) {
         if cx.channel.paths.has_stream(cx.addr_of(server)) {
             return;
         }
-        if let Some(ways) = cx.channel.transports.0.get_mut(&server) {
-            ways.tcp = None;
+        if let Some(state) = cx.channel.transports.0.get_mut(&server) {
+            state.tcp = None;
             self.report_transports(cx, server);
             cx.channel.transports.0.remove(&server);
         }
@@ -86,31 +85,32 @@ impl Membership {
     /// another try because streams to them failed.
     pub(crate) fn probe_transports(&mut self, cx: &mut Ctx) -> Option<Vec<usize>> {
         cx.timers.set(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
-        let all_well = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.0.is_empty();
-        if all_well || self.leaving.is_some() || self.is_removed() {
+        let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.0.is_empty();
+        if all_healthy || self.leaving.is_some() || self.is_removed() {
             return None;
         }
         let unheard = |server: &usize| {
             !self.is_up_and_responsive(*server)
                 && self.view.get(*server).life != Liveness::Left
                 && !cx.config.servers[*server].retired
-                && cx.channel.transports.0.get(server).is_none_or(|ways| ways.is_due(cx.now))
+                && cx.channel.transports.0.get(server).is_none_or(|state| state.is_due(cx.now))
         };
         let mut unheard: Vec<_> = cx.others().filter(unheard).collect();
-        unheard.sort_by_key(|server| cx.channel.transports.0.get(server).and_then(|ways| ways.last_attempt));
+        unheard
+            .sort_by_key(|server| cx.channel.transports.0.get(server).and_then(|state| state.last_attempt));
         unheard.truncate(limits::MAX_PATH_PROBES_PER_TURN);
         for server in unheard {
             cx.channel.transports.0.entry(server).or_default().last_attempt = Some(cx.now);
             let (members, facts, marks) = (Vec::new(), Vec::new(), Vec::new());
-            let nothing = FullState { answer: false, generation: cx.generation, members, facts, marks };
+            let empty_state = FullState { answer: false, generation: cx.generation, members, facts, marks };
             let mut body = Vec::new();
-            Message::State(nothing).encode(&mut body);
+            Message::State(empty_state).encode(&mut body);
             let data = cx.seal(server, &body);
             cx.open_stream(server, data);
         }
-        let fails = |(server, ways): (&usize, &TransportState)| {
-            let fails = ways.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
-            (fails && self.is_up_and_responsive(*server) && ways.is_due(cx.now)).then_some(*server)
+        let fails = |(server, state): (&usize, &TransportState)| {
+            let fails = state.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
+            (fails && self.is_up_and_responsive(*server) && state.is_due(cx.now)).then_some(*server)
         };
         Some(cx.channel.transports.0.iter().filter_map(fails).collect())
     }
@@ -146,7 +146,7 @@ impl Membership {
         cx.channel.transports.0.get(&server)?.blocked(heard).filter(|_| !refused)
     }
 
-    /// Returns the same in one line for the operator, with its remedy.
+    /// Describes the blocked protocol in one line for the operator, with its remedy.
     pub(crate) fn describe_blocked_transport(&self, cx: &Ctx, server: usize) -> Option<String> {
         Some(self.blocked_transport(cx, server)?.blocked(&cx.config.servers[server].id, cx.addr_of(server)))
     }
@@ -160,15 +160,15 @@ impl Membership {
     pub(crate) fn loss_hints(&self, cx: &Ctx) -> Vec<OperatorHint> {
         // The estimate still counts what was lost while the server was away.
         let is_settled = |server| cx.now.since(self.view.get(server).since) >= limits::STALL_RECOVERY_PERIOD;
-        let much = |(server, loss): &(usize, f64)| {
+        let is_lossy = |(server, loss): &(usize, f64)| {
             *loss >= limits::HIGH_LOSS_THRESHOLD && self.is_up_and_responsive(*server) && is_settled(*server)
         };
         let hint = |(server, loss): (usize, f64)| {
             let (me, id) = (&cx.config.my().id, &cx.config.servers[server].id);
-            OperatorHint::new(format!("{:.0} % of the packets between {me} and {id} get lost", loss * 100.0))
-                .act("look at the cable, the switch port and the load of the line")
+            OperatorHint::new(format!("{:.0} % of the packets between {me} and {id} are lost", loss * 100.0))
+                .act("check the cable, the switch port and the load on the link")
         };
-        self.pings.losses().filter(much).map(hint).collect()
+        self.pings.losses().filter(is_lossy).map(hint).collect()
     }
 
     /// Returns a hint for each server that answers others, but not this one.
@@ -182,9 +182,9 @@ impl Membership {
             }
             let id = &cx.config.servers[*server].id;
             let hear = pluralize(by.len(), "hears", "hear");
-            let trouble =
+            let problem =
                 format!("{id} does not answer this server, but {} {hear} it", join_names(&cx.ids(&by)));
-            Some(OperatorHint::new(trouble).act(format!("mend the path between {me} and {id}")))
+            Some(OperatorHint::new(problem).act(format!("fix the path between {me} and {id}")))
         };
         self.cases.keys().filter_map(hint).collect()
     }
@@ -195,11 +195,13 @@ impl Membership {
             let server = &cx.config.servers[cx.server_at(dead.server)?].id;
             let (at, first) = (dead.address.ip(), dead.server.ip());
             let what = match dead.one_way {
-                true => format!("{server} does not hear this server at {at}, though it is heard from there"),
-                false => format!("nothing comes from {server} at {at}"),
+                true => format!(
+                    "{server} receives nothing from this server at {at}, although its own packets arrive"
+                ),
+                false => format!("no packets arrive from {server} at {at}"),
             };
             let rest = if at == first { "its other address" } else { "its first address" };
-            Some(format!("{what}: {rest} carries everything. Mend that network before the other one fails"))
+            Some(format!("{what}: {rest} carries all traffic. Fix that network before the other one fails"))
         };
         cx.channel.paths.dead_paths(cx.now).into_iter().filter_map(hint).collect()
     }
@@ -207,7 +209,8 @@ impl Membership {
     /// Reports the path to a server if it has become blocked, or passes again.
     pub(crate) fn report_transports(&mut self, cx: &mut Ctx, server: usize) {
         let blocked = self.blocked_transport(cx, server);
-        // This node may have missed the datagrams. They go by TCP too, until it can tell.
+        // This node may have missed datagrams during its stall. Until that is clear, datagrams are
+        // also sent over TCP.
         if blocked.is_some() && self.has_recent_stall(cx.now) {
             if matches!(blocked, Some(Transport::Udp | Transport::UdpOrRefused))
                 && !cx.channel.paths.has_stream(cx.addr_of(server))
@@ -217,12 +220,12 @@ impl Membership {
             }
             return;
         }
-        let Some(ways) = cx.channel.transports.0.get_mut(&server) else { return };
-        let told = std::mem::replace(&mut ways.reported, blocked);
-        if told == blocked {
+        let Some(state) = cx.channel.transports.0.get_mut(&server) else { return };
+        let reported = std::mem::replace(&mut state.reported, blocked);
+        if reported == blocked {
             return;
         }
-        if let (Some(transport), None) = (told, blocked) {
+        if let (Some(transport), None) = (reported, blocked) {
             cx.event(Event::Transport { server, transport, blocked: false });
         }
         if let Some(transport) = blocked {
@@ -243,9 +246,10 @@ mod tests {
     use crate::report::why::WaitReason;
     use crate::testing::cluster::{MS, TestCluster};
 
-    /// The operator looks for a dead server otherwise, and drains a server that cannot hand over.
+    /// Otherwise the operator would look for a dead server, or drain a server that cannot hand
+    /// over.
     #[test]
-    fn who_answers_others_is_named_with_them() {
+    fn a_partial_partition_is_reported_with_the_servers_that_get_answers() {
         let mut cluster = TestCluster::new("abc", |config| {
             config.systems[0].items[0].checks.clear();
             config.systems[0].items[0].prefer = Some(1);
@@ -259,7 +263,7 @@ mod tests {
         }
         let path = |one, other| {
             format!(
-                "{other} does not answer this server, but c hears it. Mend the path between {one} and {other}"
+                "{other} does not answer this server, but c hears it. Fix the path between {one} and {other}"
             )
         };
         assert_eq!(hints(&cluster, 0), [path("a", "b")]);

@@ -1,5 +1,5 @@
-//! Verdicts: when a node believes them, and how they spread until every voter has acknowledged
-//! them.
+//! Verdicts (a quorum's decision that a server is down): when a node accepts them, and how they
+//! spread until every voter has acknowledged them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,14 +23,14 @@ impl Membership {
         }
     }
 
-    /// Takes in a verdict from another server.
+    /// Handles a verdict from another server.
     pub(crate) fn on_verdict(&mut self, cx: &mut Ctx, from: usize, verdict: Verdict) {
         if !self.knows_voter_set(cx, verdict.electorate) {
             let own = cx.server_of(verdict.about) == Some(cx.config.me);
             if own && verdict.ballots.len() + 1 >= cx.config.quorum {
                 // This node was declared down because it was stopped, and the voters have changed
-                // meanwhile. If it believes the verdict, it only needs a new generation. If it does
-                // not, nobody listens to it.
+                // meanwhile. Accepting the verdict only costs a new generation; rejecting it would
+                // leave this node ignored by all others.
                 self.accept_verdict(cx, cx.config.me, verdict);
             } else if self.has_same_voter_set(cx, from) != Some(true) {
                 // If the sender has the same voters, there is no config skew: this node started
@@ -70,7 +70,7 @@ impl Membership {
         self.swim.declare_down(Peer { id: ShortId(verdict.about.id), generation }, cx.now);
         self.drop_case(cx, server);
         self.pings.gone(server);
-        // That TCP passed while it lived does not mean that only UDP is blocked now.
+        // That TCP worked while it was up does not mean that only UDP is blocked now.
         self.reset_transports(cx, server);
         let voters = verdict.ballots.iter().filter_map(|ballot| cx.server_of(*ballot)).collect();
         cx.changes.servers_down.push(server);
@@ -79,8 +79,8 @@ impl Membership {
         self.settle_after_verdict(cx);
     }
 
-    /// Plans the placement after a verdict: at once, or later if other cases are about to become
-    /// verdicts too.
+    /// Schedules the placement after a verdict: at once, or later if other cases are about to
+    /// become verdicts too.
     pub(crate) fn settle_after_verdict(&mut self, cx: &mut Ctx) {
         if self.others_near_verdict(cx, cx.now) {
             reached!("settle: placement waited for another case");
@@ -95,7 +95,7 @@ impl Membership {
         cx.changes.cases_settled = !self.others_near_verdict(cx, cx.now);
     }
 
-    /// Sends the newest verdict on `server` to every voter, and as a rumour to a few other servers.
+    /// Sends the newest verdict on `server` to every voter, and gossips it to a few other servers.
     pub(crate) fn broadcast_verdict(&mut self, cx: &mut Ctx, server: usize) {
         let voters: BTreeSet<_> = self
             .up_others(cx)
@@ -116,8 +116,8 @@ impl Membership {
         }
     }
 
-    /// Sends a verdict again to the voters that have not acknowledged it, at most `limits::MAX_RETRANSMITS`
-    /// times.
+    /// Sends a verdict again to the voters that have not acknowledged it, at most
+    /// `limits::MAX_RETRANSMITS` times.
     pub(crate) fn retransmit_verdict(&mut self, cx: &mut Ctx, server: usize) {
         let Some(verdict) = self.view.get(server).verdict.clone() else { return };
         let up: BTreeSet<_> = self.up_others(cx).into_iter().collect();
@@ -140,7 +140,7 @@ impl Membership {
         cx.timers.set(NodeTimer::Verdict(server), cx.now + pause);
     }
 
-    /// Notes that a voter has acknowledged a verdict.
+    /// Records that a voter has acknowledged a verdict.
     pub(crate) fn on_verdict_ack(&mut self, cx: &mut Ctx, from: usize, about: MemberId) {
         if let Some(server) = cx.server_of(about)
             && about.generation == self.view.get(server).generation

@@ -20,22 +20,22 @@ impl VoterSet {
     }
 }
 
-/// The electorates of this process's earlier configs, oldest first, each with its `voters_hash`.
+/// The voter sets of this process's earlier configs, oldest first, each with its `voters_hash`.
 #[derive(Debug, Default)]
 pub(crate) struct FormerVoterSets(VecDeque<(u32, VoterSet)>);
 
 impl FormerVoterSets {
-    /// Returns the former electorate with this `voters_hash`.
+    /// Returns the former voter set with this `voters_hash`.
     pub(crate) fn get(&self, hash: u32) -> Option<&VoterSet> {
-        self.0.iter().find(|(known, _)| *known == hash).map(|(_, electorate)| electorate)
+        self.0.iter().find(|(known, _)| *known == hash).map(|(_, voter_set)| voter_set)
     }
 
-    /// Adds the electorate of the config that has just been replaced.
-    pub(crate) fn add(&mut self, hash: u32, electorate: VoterSet) {
+    /// Adds the voter set of the config that has just been replaced.
+    pub(crate) fn add(&mut self, hash: u32, voter_set: VoterSet) {
         self.0.retain(|(known, _)| *known != hash);
         if self.0.len() >= limits::VOTER_SET_HISTORY_LEN {
             self.0.pop_front();
         }
-        self.0.push_back((hash, electorate));
+        self.0.push_back((hash, voter_set));
     }
 }

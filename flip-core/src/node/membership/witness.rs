@@ -7,7 +7,6 @@ use crate::io::Output;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::cases::Case;
-use crate::rules::view::Liveness;
 
 /// The state of the pings to the witness.
 #[derive(Debug, Default)]
@@ -26,7 +25,7 @@ impl WitnessPings {
     /// Number of pings whose answers are still accepted.
     const MAX_IN_FLIGHT: usize = 64;
 
-    /// Takes in an answer of the witness.
+    /// Handles an answer of the witness.
     pub(crate) fn on_pong(&mut self, nonce: u16) {
         if let Some((_, sent)) = self.in_flight.iter().find(|(asked, _)| *asked == nonce) {
             self.last_answered = self.last_answered.max(Some(*sent));
@@ -106,8 +105,7 @@ impl Membership {
 
     /// Returns whether a server is gone, or did not answer for a whole window of a case.
     pub(crate) fn is_unreachable(&self, server: usize) -> bool {
-        matches!(self.view.get(server).life, Liveness::Down | Liveness::Left)
-            || self.cases.get(&server).is_some_and(Case::is_silent)
+        self.is_gone(server) || self.cases.get(&server).is_some_and(Case::is_silent)
     }
 }
 
@@ -125,7 +123,7 @@ mod tests {
     /// With `quorum: 1`, a server that starts and hears neither the other one nor the witness has
     /// no quorum.
     #[test]
-    fn who_hears_neither_another_voter_nor_the_witness_has_no_quorum() {
+    fn a_node_that_reaches_neither_another_voter_nor_the_witness_has_no_quorum() {
         let mut config = testing::config("ab", "a");
         (config.quorum, config.witness) = (1, Some([10, 0, 0, 9].into()));
         let mut now = Time::from_millis(1000);

@@ -9,8 +9,8 @@ fn keys_rotate_under_load_without_a_gap() {
     let mut lan = RecordedLan::new("abcde");
     let (old, new) = (key_id(&testing::config("a", "a").key), key_id(&NEW));
     let recorded = lan.record.last().expect("some").clone();
-    let said = lan.command(0, Command::KeyAdd { key: NEW.clone() });
-    assert_eq!(said, Ok(format!("key {new:02x} added on all servers that are up")));
+    let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() });
+    assert_eq!(answer, Ok(format!("key {new:02x} added on all servers that are up")));
     assert!(lan.command(1, Command::KeyRemove { id: old }).is_err(), "it is in use");
     assert_eq!(
         lan.command(1, Command::KeyUse { id: new }),
@@ -71,14 +71,17 @@ fn keys_rotate_however_packets_are_ordered() {
 
 /// A member that was away learns the ring from those with which it shares a key.
 #[test]
-fn who_was_away_learns_the_keys() {
+fn a_returning_server_learns_the_keys() {
     let mut lan = RecordedLan::new("abcde");
     let (away, new) = (lan.nodes[4].0, key_id(&NEW));
     lan.cut = (0..4).map(|n| (lan.nodes[n].0, away)).collect();
     lan.run(5 * SECOND);
     assert!(!lan.nodes[0].1.parts.base.members.view.is_up(4));
-    let said = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
-    assert!(said.ends_with("e will learn it on return, if one of its keys is still valid then"), "{said}");
+    let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
+    assert!(
+        answer.ends_with("e will learn it on return, if one of its keys is still valid then"),
+        "{answer}"
+    );
     assert!(lan.command(0, Command::KeyUse { id: new }).is_ok());
     let alone = lan.command(4, Command::KeyAdd { key: ClusterKey([43; 32]) });
     assert!(alone.is_err_and(|error| error.contains("no quorum")));
@@ -102,7 +105,7 @@ fn who_was_away_learns_the_keys() {
 
 /// The key was written into the config of a cluster that had none, and the daemons were restarted.
 #[test]
-fn a_key_that_is_not_in_use_yet_is_told() {
+fn a_key_that_is_not_in_use_yet_is_reported() {
     let mut lan = RecordedLan::empty();
     let config = testing::config("a", "a");
     let none = default_key(&config.cluster_id);
@@ -123,7 +126,7 @@ fn a_key_that_is_not_in_use_yet_is_told() {
 
 /// Nobody may have kept the text of the new key. The old one is in every config file.
 #[test]
-fn who_missed_a_whole_change_of_the_key_is_let_in_by_a_command() {
+fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
     let mut lan = RecordedLan::new("abc");
     let (away, old, new) = (lan.nodes[2].0, key_id(&testing::config("a", "a").key), key_id(&NEW));
     lan.cut = (0..2).map(|n| (lan.nodes[n].0, away)).collect();

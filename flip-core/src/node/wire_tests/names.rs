@@ -1,4 +1,5 @@
-//! Servers by host name: what nodes do while a name leads nowhere, elsewhere, or to an old address.
+//! Servers by host name: what nodes do while a name does not resolve, or resolves to a wrong or old
+//! address.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -96,11 +97,11 @@ fn nobody_takes_items_alone_because_a_name_was_not_found() {
         assert!(lan.record.is_empty() && lan.verdicts() == 0, "there is nobody to ask: {:?}", lan.events);
         let hint = "cannot find b.net of server b: Name or service not known; until it is found, this server takes \
                     no items alone";
-        assert!(status.hints.iter().any(|said| said.starts_with(hint)), "{:?}", status.hints);
+        assert!(status.hints.iter().any(|shown| shown.starts_with(hint)), "{:?}", status.hints);
         let pauses: Vec<_> = dns.asked.windows(2).map(|two| two[1].0.since(two[0].0).as_secs()).collect();
         assert!(pauses.is_sorted() && pauses.len() < 9 && pauses.last() > Some(&20), "{pauses:?}");
 
-        // The name leads to a host that does not answer: that is silence.
+        // The name resolves to a host that does not answer: that is silence.
         dns.known.insert("b.net".into(), ip(2));
         dns.run(&mut lan, 90 * SECOND);
         let status = lan.nodes[0].1.status(lan.now);
@@ -111,7 +112,7 @@ fn nobody_takes_items_alone_because_a_name_was_not_found() {
 /// A majority that hears each other may judge the third server, as it may if the network is cut. So
 /// a dead server whose name is gone keeps nothing down.
 #[test]
-fn a_majority_goes_on_without_a_server_that_nobody_finds() {
+fn a_majority_continues_without_a_server_that_nobody_finds() {
     let mut lan = RecordedLan::empty();
     for (own, id) in (1..).zip(["a", "b"]) {
         let mut config = named("abc", id, own, "");

@@ -9,8 +9,8 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::{IndexMap, reindex_item_vec};
 
-/// All claims of one node. Items are positions in a [`super::Row`], voters are positions of
-/// servers.
+/// All claims of one node. Items are positions in an [`ItemIndex`](super::ItemIndex), voters are
+/// positions in the server list.
 #[derive(Debug)]
 pub struct LeaseHolder {
     session: u64,
@@ -25,7 +25,7 @@ pub struct LeaseHolder {
     claims: Vec<Option<u32>>,
     /// The voters that count, ascending.
     voters: Vec<usize>,
-    /// What each of them granted, and what servers granted that will be voters.
+    /// The grants of each voter, and of servers that are about to become voters.
     grants: BTreeMap<usize, VoterGrants>,
     count: usize,
 }
@@ -34,7 +34,7 @@ pub struct LeaseHolder {
 #[derive(Clone, Debug)]
 struct VoterGrants {
     items: Vec<Option<HeldGrant>>,
-    /// Sum of the digests of all current grants: a renewal names it.
+    /// Sum of the digests of all current grants: each renewal carries it.
     digest: u64,
     count: usize,
     /// When the newest renewal that it acknowledged was sent, and the length that was asked for.
@@ -81,9 +81,9 @@ impl LeaseHolder {
         }
     }
 
-    /// Goes on under another config with `items` items; `at` maps an old position to the new one.
-    /// An item that is gone must not be claimed. Grants of servers that still grant leases
-    /// (`granters`) remain valid.
+    /// Remaps positions after a change to a config with `items` items; `at` maps an old position to
+    /// the new one. An item that is gone must not be claimed. Grants of servers that still grant
+    /// leases (`granters`) remain valid.
     pub fn reindex(
         &mut self,
         to: &IndexMap,
@@ -98,24 +98,24 @@ impl LeaseHolder {
             lease: _,
             lengthened_at: _,
             previous_lease: _,
-            quorum: needed,
+            quorum: own_quorum,
             claims,
-            voters: counted,
-            grants: granted,
+            voters: own_voters,
+            grants,
             count,
         } = self;
-        *needed = quorum;
-        *counted = voters.to_vec();
+        *own_quorum = quorum;
+        *own_voters = voters.to_vec();
         reindex_item_vec(claims, items, at);
         *count = claims.iter().flatten().count();
-        to.by_server(granted);
-        granted.retain(|voter, _| granters.contains(voter));
-        for VoterGrants { items: row, digest: _, count: _, renewed: _ } in granted.values_mut() {
-            reindex_item_vec(row, items, at);
+        to.by_server(grants);
+        grants.retain(|voter, _| granters.contains(voter));
+        for VoterGrants { items: held, digest: _, count: _, renewed: _ } in grants.values_mut() {
+            reindex_item_vec(held, items, at);
         }
         for voter in granters {
             let none = VoterGrants { items: vec![None; items], digest: 0, count: 0, renewed: None };
-            granted.entry(*voter).or_insert(none);
+            grants.entry(*voter).or_insert(none);
         }
         self.set_lease(lease, now);
     }
@@ -124,7 +124,7 @@ impl LeaseHolder {
     /// no more than they were asked for.
     pub fn set_lease(&mut self, lease: Duration, now: Time) {
         if lease > self.lease {
-            // A message that leaves at this very moment may have been written before.
+            // A message that leaves at this very moment may still carry the old length.
             (self.lengthened_at, self.previous_lease) = (now + Duration::from_nanos(1), self.length(now));
         }
         self.lease = lease;
@@ -153,7 +153,7 @@ impl LeaseHolder {
         self.count
     }
 
-    /// Claims an item under a new epoch, unless it is claimed (R1).
+    /// Claims an item under a new epoch, unless it is claimed already (R1: no epoch is used twice).
     pub fn claim(&mut self, at: usize) {
         if self.claims[at].is_none() {
             self.counter += 1;
@@ -173,7 +173,8 @@ impl LeaseHolder {
         self.claims.iter().enumerate().filter(|(_, claim)| claim.is_some()).map(|(at, _)| at)
     }
 
-    /// Gives a claim up and returns its epoch, which is to be released. The item must be gone (R8).
+    /// Gives a claim up and returns its epoch, which is to be released. The item must already be
+    /// down (R8: first the item goes, then the claim).
     pub fn give_up(&mut self, at: usize, id: ItemId) -> Option<ClaimEpoch> {
         let epoch = self.epoch(at)?;
         self.claims[at] = None;
@@ -184,7 +185,7 @@ impl LeaseHolder {
         Some(epoch)
     }
 
-    /// A voter answered the claim on an item that was sent at `sent`.
+    /// Records a voter's answer to the claim that was sent at `sent`.
     pub fn answered(
         &mut self,
         voter: usize,
@@ -202,36 +203,36 @@ impl LeaseHolder {
         let session = self.session;
         let items = self.claims.len();
         let none = || VoterGrants { items: vec![None; items], digest: 0, count: 0, renewed: None };
-        let granted = self.grants.entry(voter).or_insert_with(none);
+        let grants = self.grants.entry(voter).or_insert_with(none);
         match answer {
             // A refusal may be overtaken by the grant of a later claim.
-            ClaimResponse::Refused if granted.sent(at).is_some_and(|newer| newer > sent) => {}
-            ClaimResponse::Refused => granted.drop_item(at, id, session),
+            ClaimResponse::Refused if grants.sent(at).is_some_and(|newer| newer > sent) => {}
+            ClaimResponse::Refused => grants.drop_item(at, id, session),
             // A grant that arrives after its end is worthless.
             ClaimResponse::Granted if now.since(sent) >= self.lease => {}
             ClaimResponse::Granted => {
                 let (mut sent, mut received) = (sent, now);
-                if let Some(known) = granted.items[at].filter(|known| known.counter == counter) {
-                    sent = sent.max(known.sent);
-                    received = known.received;
+                if let Some(existing) = grants.items[at].filter(|existing| existing.counter == counter) {
+                    sent = sent.max(existing.sent);
+                    received = existing.received;
                 } else {
-                    granted.drop_item(at, id, session);
-                    granted.digest = granted.digest.wrapping_add(ClaimEpoch { session, counter }.digest(id));
-                    granted.count += 1;
+                    grants.drop_item(at, id, session);
+                    grants.digest = grants.digest.wrapping_add(ClaimEpoch { session, counter }.digest(id));
+                    grants.count += 1;
                 }
-                granted.items[at] = Some(HeldGrant { counter, sent, received, lease: self.lease });
+                grants.items[at] = Some(HeldGrant { counter, sent, received, lease: self.lease });
             }
         }
     }
 
-    /// The digest that a renewal to `voter` names. None if there is nothing to renew.
+    /// The digest that a renewal to `voter` carries. None if there is nothing to renew.
     #[must_use]
     pub fn digest(&self, voter: usize) -> Option<u64> {
         let granted = self.grants.get(&voter)?;
         (granted.count > 0).then_some(granted.digest)
     }
 
-    /// A voter renewed everything that a renewal sent at `sent` named.
+    /// Records that a voter accepted the renewal that was sent at `sent`.
     pub fn renewed(&mut self, voter: usize, sent: Time, now: Time) {
         if sent > now || sent < self.lengthened_at {
             return;
@@ -260,8 +261,8 @@ impl LeaseHolder {
         self.voters.iter().copied().filter(move |voter| self.has(*voter, at))
     }
 
-    /// Returns until when an item may be held (R3): the q-th largest of the voters' grants, each
-    /// counted from when its claim or renewal was sent.
+    /// Returns until when an item may be held (R3): until fewer than a quorum of grants remain
+    /// valid, each counted from when its claim or renewal was sent.
     #[must_use]
     pub fn deadline(&self, at: usize) -> Option<Time> {
         self.claims[at]?;
@@ -337,19 +338,19 @@ mod tests {
         grant(&mut holder, 0, 1500, 1900);
         assert_eq!(holder.deadline(0), None, "one voter counts once");
         grant(&mut holder, 7, 1500, 1600);
-        assert_eq!(holder.deadline(0), None, "who has no vote does not count");
+        assert_eq!(holder.deadline(0), None, "a non-voter does not count");
         grant(&mut holder, 1, 1200, 2900);
         assert_eq!(holder.deadline(0), Some(at(1200) + L), "the second largest");
         grant(&mut holder, 2, 1400, 1900);
         assert_eq!(holder.deadline(0), Some(at(1400) + L));
         holder.answered(2, X, 1, at(1300), ClaimResponse::Refused, at(2000));
-        assert_eq!(holder.deadline(0), Some(at(1400) + L), "an older refusal says nothing");
+        assert_eq!(holder.deadline(0), Some(at(1400) + L), "an older refusal is ignored");
         holder.answered(2, X, 1, at(1400), ClaimResponse::Refused, at(2000));
         assert_eq!(holder.deadline(0), Some(at(1200) + L));
     }
 
     #[test]
-    fn what_answers_an_older_claim_or_comes_too_late_says_nothing() {
+    fn stale_and_late_grants_are_ignored() {
         let mut holder = holder();
         grant(&mut holder, 0, 1000, 5000);
         grant(&mut holder, 1, 1000, 5000);

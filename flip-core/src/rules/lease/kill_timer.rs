@@ -1,7 +1,8 @@
-//! When a command has to end that runs under a lease (`flip run`).
+//! The deadlines for stopping a command that runs under a lease (`flip run`). L is the length of
+//! the lease; the bottom row shows the time that is left of it.
 //!
 //! ```text
-//!  begins only here   no renewal: told to end     killed     the fuse, even if nothing else runs
+//!  may start          no renewal: SIGTERM         SIGKILL    kernel timer, even if flip hangs
 //!  ├──────────────────┼───────────────────────────┼──────────┼─────────┤ end of the lease
 //!  L                 L/2       L/3                max(L/16, 100 ms) + 50 ms
 //! ```
@@ -10,9 +11,9 @@ use std::time::Duration;
 
 use crate::base::time::Time;
 
-/// The delay of the end of a command while a hypervisor takes the CPU away.
+/// How late a kill may take effect, for example while a hypervisor withholds the CPU.
 const MIN_KILL_MARGIN: Duration = Duration::from_millis(100);
-/// The time for a last message before the fuse acts.
+/// The time for a last message before the kernel's kill timer fires.
 const FINAL_MESSAGE_MARGIN: Duration = Duration::from_millis(50);
 
 /// Whether this server may run commands that belong to an item.
@@ -22,11 +23,11 @@ pub enum LeaseStatus {
     Unknown,
     /// The item is not here.
     Away,
-    /// The item is being brought up. Commands that it needs before may run.
+    /// The item is being brought up. Its `first` commands may run.
     Coming(Deadline),
     /// The item is here.
     Here(Deadline),
-    /// The item is being released. Commands that run may still end in peace.
+    /// The item is being released. Running commands may still exit gracefully.
     Leaving(Deadline),
 }
 
@@ -39,21 +40,21 @@ pub struct Deadline {
     pub lease: Duration,
 }
 
-/// The moments at which a command ends if its lease is not renewed.
+/// The times at which a command is stopped if its lease is not renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KillSchedule {
-    /// The last moment at which a command may begin.
+    /// The last moment at which a command may start.
     pub begin: Time,
-    /// It is told to end.
+    /// It gets SIGTERM.
     pub ask: Time,
-    /// It is killed.
+    /// It gets SIGKILL.
     pub kill: Time,
     /// The kernel kills it, whether or not any part of flip runs.
     pub burn: Time,
 }
 
 impl KillSchedule {
-    /// Returns the moments for a lease of this length that ends at `until`.
+    /// Returns the schedule for a lease of this length that ends at `until`.
     #[must_use]
     pub fn new(until: Time, lease: Duration) -> Self {
         let margin = (lease / 16).max(MIN_KILL_MARGIN);

@@ -1,5 +1,6 @@
-//! The longest promise that a voter may have forgotten, which it waits out after a start (rule R4).
-//! It may be longer than the lease of the config, if somebody has shortened the lease meanwhile.
+//! The longest lease that a voter may have promised. Promises are not persisted, so after a restart
+//! the voter grants nothing for that long (rule R4, quarantine). It may exceed the configured
+//! lease, if that was shortened meanwhile.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,11 +8,11 @@ use std::time::Duration;
 use super::quarantine_duration;
 use crate::base::time::Time;
 
-/// The longest lease for which promises of this voter may stand, as its disk knows it.
+/// The longest lease for which promises of this voter may still be valid, and its copy on disk.
 #[derive(Debug)]
 pub struct LongestPromise {
     /// Lengths that were promised, each shorter than the one before, and when each was promised
-    /// last. Each of them may become the longest one day.
+    /// last. Each of them becomes the longest when those before it have expired.
     lengths: VecDeque<(Duration, Time)>,
     /// The length on disk.
     stored: Duration,
@@ -21,7 +22,7 @@ pub struct LongestPromise {
 const ROUNDING_MS: u128 = 100;
 
 impl LongestPromise {
-    /// Starts a voter whose earlier life had `before` on disk.
+    /// Starts with `before`, the length that the previous run left on disk.
     #[must_use]
     pub fn new(before: Duration, now: Time) -> Self {
         Self { lengths: VecDeque::from([(before, now)]), stored: before }
@@ -33,8 +34,8 @@ impl LongestPromise {
         self.stored
     }
 
-    /// Notes that something is about to be promised for `lease`. Returns the length that must be on
-    /// disk before that, if it changes.
+    /// Records that something is about to be promised for `lease`. Returns the length that must be
+    /// on disk before that, if it changes.
     pub fn promise(&mut self, lease: Duration, now: Time) -> Option<Duration> {
         let steps = lease.as_millis().div_ceil(ROUNDING_MS);
         let lease = Duration::from_millis(u64::try_from(steps * ROUNDING_MS).unwrap_or(u64::MAX));
@@ -72,7 +73,11 @@ mod tests {
         assert_eq!(longest.lease(), long);
         assert_eq!(longest.promise(short, over), Some(short));
         let mut next = LongestPromise::new(long, over);
-        assert_eq!(next.promise(short, over + short), None, "what the earlier life promised may stand");
+        assert_eq!(
+            next.promise(short, over + short),
+            None,
+            "promises of the previous run may still be valid"
+        );
     }
 
     #[test]

@@ -1,11 +1,12 @@
-//! Item leases: a majority's grants to hold an item until a time (rules R1 to R10 of the
-//! guarantees).
+//! Item leases: a majority's grants to hold an item until a time (rules R1 to R10 in
+//! `docs/internals/guarantees.md`). L is the length of a lease, and δ the allowance for clock
+//! drift.
 //!
 //! ```text
 //!  holder                          voter
 //!    │ Claim {epoch, sent}  ─────▶  │  promises the item until its own now + L(1+δ)   R2
 //!    │ ◀───────── Grant {sent}      │  unless it promised it to another
-//!    │ may hold it until sent + L, by the q-th largest of these                       R3
+//!    │ may hold it until sent + L, while a quorum of such grants is valid             R3
 //!    │ Renew {digest, sent} ─────▶  │  all items of the digest at once
 //!    │ Release {epoch}      ─────▶  │  only after the item is gone                     R8
 //! ```
@@ -39,15 +40,17 @@ const MAX_CLOCK_DRIFT: f64 = 0.01;
 /// may be off by [`MAX_CLOCK_DRIFT`].
 const CLOCK_DRIFT_ALLOWANCE: f64 = 2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT);
 pub use crate::base::limits::MAX_KERNEL_EXPIRY_DELAY;
-/// Time that is left for the way from the decision to the system call.
+/// Time reserved between the decision and the system call.
 const SYSCALL_MARGIN: Duration = Duration::from_millis(100);
-/// The same if a fence ends the address: a fence is as exact as a timer.
+/// The same margin if a fence (a packet filter rule with a timeout) cuts the address off. A fence
+/// is as exact as a timer.
 const FENCED_SYSCALL_MARGIN: Duration = Duration::from_millis(20);
-/// The shortest lease under which the kernel can end an address by itself: it needs a whole second
-/// of lifetime, ends it up to 1.25 s late, and the refresh must come before (rule R5).
+/// The shortest lease that the kernel's address lifetimes can enforce without a fence: a lifetime
+/// is at least one second, expires up to 1.25 s late, and must be refreshed before that (rule R5:
+/// no address outlives its lease).
 pub const MIN_UNFENCED_LEASE_TTL: Duration = Duration::from_secs(3);
-/// The length that a node without a fence asks for, if the lease of its config is too short for
-/// that.
+/// The length that a node without a fence asks for, if the lease of its config is below
+/// [`MIN_UNFENCED_LEASE_TTL`].
 pub const UNFENCED_LEASE_TTL: Duration = crate::config::DEFAULT_LEASE_TTL;
 
 /// Number of one claim on one item: the random session of a process and a counter. Never used
@@ -85,14 +88,15 @@ pub fn promise_duration(lease: Duration) -> Duration {
 }
 
 /// How long a voter that has just started promises nothing, because it may have forgotten promises
-/// of its earlier life (R4).
+/// of its previous run (R4, quarantine).
 #[must_use]
 pub fn quarantine_duration(lease: Duration) -> Duration {
     promise_duration(lease) + Duration::from_secs(1)
 }
 
 /// The longest lifetime that a kernel may give an address now, so that the address is gone when the
-/// lease ends at `deadline`, however late the kernel is (R5). None if not even a second fits.
+/// lease ends at `deadline`, however late the kernel is (R5: no address outlives its lease). None
+/// if not even a second fits.
 #[must_use]
 pub fn lifetime(deadline: Time, now: Time) -> Option<Lifetime> {
     let fits = deadline.since(now).checked_sub(MAX_KERNEL_EXPIRY_DELAY + SYSCALL_MARGIN)?;
@@ -104,27 +108,27 @@ pub fn lifetime(deadline: Time, now: Time) -> Option<Lifetime> {
     Some(Lifetime { seconds, latest: Some(latest) })
 }
 
-/// The lifetime of an address that a fence ends at `deadline`, whatever the kernel does. None if
-/// the deadline has passed.
+/// The lifetime of an address that a fence cuts off at `deadline`, whatever the kernel does. None
+/// if the deadline has passed.
 #[must_use]
 pub fn fenced_lifetime(deadline: Time, now: Time) -> Option<Lifetime> {
     let latest = deadline - FENCED_SYSCALL_MARGIN;
     (latest > now + FENCED_SYSCALL_MARGIN).then_some(Lifetime { seconds: 0, latest: Some(latest) })
 }
 
-/// Adjusts a lifetime that is given later than planned, because the hook had to ask or to wait. It
-/// ends no later than before, and is shorter by as many whole seconds as necessary. At least one
+/// Adjusts a lifetime that is given later than planned, because the hook had to probe or to wait.
+/// It ends no later than before, and is shorter by as many whole seconds as necessary. At least one
 /// second remains, so the result may still be too late.
 #[must_use]
 pub fn adjust_for_delay(given: Lifetime, now: Time) -> Lifetime {
     let Lifetime { seconds: seconds @ 1.., latest: Some(latest) } = given else { return given };
-    let missing = (now + SYSCALL_MARGIN).since(latest);
-    let whole = u32::try_from(missing.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u32::MAX);
-    let less = whole.min(seconds.saturating_sub(1));
-    Lifetime { seconds: seconds - less, latest: Some(latest + Duration::from_secs(less.into())) }
+    let overdue = (now + SYSCALL_MARGIN).since(latest);
+    let overdue_seconds = u32::try_from(overdue.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u32::MAX);
+    let cut = overdue_seconds.min(seconds.saturating_sub(1));
+    Lifetime { seconds: seconds - cut, latest: Some(latest + Duration::from_secs(cut.into())) }
 }
 
-/// All items of a config in one row, so that tables about them are vectors.
+/// Numbers the items of all systems consecutively, so that per-item tables can be vectors.
 #[derive(Clone, Debug)]
 pub struct ItemIndex {
     ids: Vec<ItemId>,
@@ -146,7 +150,7 @@ impl ItemIndex {
         Self { ids, starts, by_id }
     }
 
-    /// How many there are.
+    /// The number of items.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ids.len()
@@ -209,7 +213,7 @@ mod tests {
 
     /// A hook that took long gives a shorter lifetime with the same end.
     #[test]
-    fn whoever_gives_it_later_gives_less() {
+    fn a_delayed_lifetime_is_shorter() {
         let start = Time::from_millis(5000);
         let end = |given: Lifetime| given.latest.expect("an end") + S * given.seconds;
         let given = lifetime(start + 6 * S, start).expect("enough");
@@ -239,20 +243,20 @@ mod tests {
     }
 
     #[test]
-    fn a_row_finds_its_items() {
+    fn the_index_finds_its_items() {
         let mut config = crate::testing::config("ab", "a");
         config.systems.push(config.systems[0].clone());
         config.systems[0].items = crate::testing::items(3);
         config.systems.push(config.systems[0].clone());
         config.systems[2].items =
             vec![crate::config::Item { id: ItemId(77), ..crate::config::Item::plain("test", "z") }];
-        let row = ItemIndex::new(&config);
-        assert_eq!(row.len(), 4);
-        for at in 0..row.len() {
-            assert_eq!(row.at(row.item(at)), at);
-            assert_eq!(row.find(row.id(at)), Some(at));
+        let index = ItemIndex::new(&config);
+        assert_eq!(index.len(), 4);
+        for at in 0..index.len() {
+            assert_eq!(index.at(index.item(at)), at);
+            assert_eq!(index.find(index.id(at)), Some(at));
         }
-        assert_eq!(row.item(3), ItemRef { system: 2, item: 0 });
-        assert_eq!(row.find(ItemId(1)), None);
+        assert_eq!(index.item(3), ItemRef { system: 2, item: 0 });
+        assert_eq!(index.find(ItemId(1)), None);
     }
 }

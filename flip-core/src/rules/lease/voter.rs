@@ -8,15 +8,17 @@ use crate::base::id::ItemId;
 use crate::base::time::Time;
 use crate::config::index_map::{IndexMap, reindex_item_vec};
 
-/// All promises of one voter. Items are positions in a [`super::Row`], nodes positions of servers.
+/// All promises of one voter. Items are positions in an [`ItemIndex`](super::ItemIndex), nodes are
+/// positions in the server list.
 #[derive(Debug)]
 pub struct LeaseVoter {
-    /// Until then, nothing is promised (R4).
+    /// Until then, nothing is promised, because promises from before the restart may still be valid
+    /// (R4).
     quarantined_until: Time,
-    /// False if the next life would not know for how long this one promised. Then nothing is
-    /// promised (R4).
+    /// False if the length of promises cannot be stored. Then nothing is promised, because the next
+    /// run would not know how long its quarantine must be (R4).
     persistent: bool,
-    /// Until then, nothing new is promised, because the list of voters has changed (R9).
+    /// Until then, nothing new is promised, because the voter set has changed (R9).
     no_new_grants_until: Time,
     promises: Vec<Option<LeasePromise>>,
     /// The newest release of each item. A claim from before it that arrives late is not granted.
@@ -45,8 +47,8 @@ struct PromiseSet {
 pub enum ClaimDecision {
     /// The item is promised to the claimant.
     Granted,
-    /// The item is promised to another node, or this voter promises nothing yet. Asking again
-    /// before this time has passed is in vain.
+    /// The item is promised to another node, or this voter promises nothing yet. A retry within
+    /// this time will be refused too.
     Refused(Duration),
     /// The claim is older than the newest one known of the same process: it gets no answer.
     Stale,
@@ -67,20 +69,19 @@ impl LeaseVoter {
         }
     }
 
-    /// Sets whether the next life will know for how long this one promised.
+    /// Sets whether the length of promises can be stored for the next run.
     pub const fn set_remembered(&mut self, remembered: bool) {
         self.persistent = remembered;
     }
 
-    /// Notes that an earlier life of this voter may have made promises for leases of up to `lease`
-    /// until it ended.
+    /// Restarts the quarantine, because the previous run may have promised leases of up to `lease`.
     pub fn forgot(&mut self, lease: Duration, now: Time) {
         self.quarantined_until = now + quarantine_duration(lease);
     }
 
-    /// Goes on under another config with `items` items; `at` maps an old position to the new one,
-    /// and `id` to the item's id. Promises for items that are gone, or to servers that are gone,
-    /// must be over.
+    /// Remaps positions after a change to a config with `items` items; `at` maps an old position to
+    /// the new one, and `id` to the item's id. Promises for items that are gone, or to servers that
+    /// are gone, must be over.
     pub fn reindex(
         &mut self,
         to: &IndexMap,
@@ -108,13 +109,13 @@ impl LeaseVoter {
         to.by_server(sets);
     }
 
-    /// Notes that the list of voters has changed. A holder may keep its promises of the earlier
+    /// Records that the voter set has changed. A holder may keep its promises of the earlier
     /// quorum, and nothing new is promised before all those are over (R9).
     pub fn voter_set_changed(&mut self, lease: Duration, now: Time) {
         self.no_new_grants_until = self.no_new_grants_until.max(now + quarantine_duration(lease));
     }
 
-    /// Until when nothing new is promised, because the list of voters has changed (R9).
+    /// Until when nothing new is promised, because the voter set has changed (R9).
     #[must_use]
     pub const fn nothing_new_until(&self) -> Time {
         self.no_new_grants_until
@@ -132,7 +133,8 @@ impl LeaseVoter {
         self.quarantined_until.since(now)
     }
 
-    /// Node `to` claims item `at` under `epoch` for leases of `lease` (R2).
+    /// Node `to` claims item `at` under `epoch` for leases of `lease`. An item is promised to one
+    /// node at a time (R2).
     pub fn claim(
         &mut self,
         (at, id): (usize, ItemId),
@@ -156,15 +158,15 @@ impl LeaseVoter {
             if promised.to == to && promised.epoch != epoch && older(promised.epoch) {
                 return ClaimDecision::Stale;
             }
-            let before = self.until(&promised);
-            if promised.to != to && now < before {
-                return ClaimDecision::Refused(before.since(now));
+            let promised_until = self.until(&promised);
+            if promised.to != to && now < promised_until {
+                return ClaimDecision::Refused(promised_until.since(now));
             }
             if promised.to == to {
                 // Its kernel may keep the address until the end of an earlier, longer promise.
-                until = until.max(before);
+                until = until.max(promised_until);
             }
-            if now < self.no_new_grants_until && !(promised.to == to && now < before) {
+            if now < self.no_new_grants_until && !(promised.to == to && now < promised_until) {
                 return ClaimDecision::Refused(self.no_new_grants_until.since(now));
             }
             self.forget(at, id);
@@ -204,8 +206,8 @@ impl LeaseVoter {
         false
     }
 
-    /// Node `by` says that it has released the item. Only the claim that it names ends by this, or
-    /// an older one of the same process (R8).
+    /// Handles the release of an item by node `by`, which has taken it down (R8). It ends only the
+    /// claim that it names, or an older one of the same process.
     pub fn release(&mut self, (at, id): (usize, ItemId), by: usize, epoch: ClaimEpoch) {
         let newer = |known: ClaimEpoch| known.session == epoch.session && known.counter > epoch.counter;
         if self.released[at].is_none_or(|(other, known)| other != by || !newer(known)) {
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_whose_next_life_would_not_know_promises_nothing() {
+    fn a_voter_that_cannot_store_its_lease_promises_nothing() {
         let (mut voter, now) = voter();
         voter.set_remembered(false);
         assert_eq!(voter.claim(X, 1, epoch(5, 1), L, now), ClaimDecision::Refused(L));
@@ -309,7 +311,7 @@ mod tests {
         assert_eq!(voter.promised_to(0, over - Duration::from_nanos(1)), Some(1));
         assert_eq!(voter.claim(X, 2, epoch(6, 3), L, over), ClaimDecision::Granted);
         voter.release(X, 1, epoch(5, 1));
-        assert_eq!(voter.promised_to(0, over), Some(2), "a release of who holds nothing changes nothing");
+        assert_eq!(voter.promised_to(0, over), Some(2), "a release by a non-holder changes nothing");
         voter.release(X, 2, epoch(6, 2));
         assert_eq!(voter.promised_to(0, over), Some(2), "a release of an older claim neither");
         voter.release(X, 2, epoch(6, 3));
@@ -325,10 +327,10 @@ mod tests {
         assert_eq!(voter.claim(X, 1, epoch(5, 6), L, now), ClaimDecision::Stale);
         voter.release(X, 1, epoch(5, 7));
         assert_eq!(voter.promised_to(0, now), Some(1), "a release from before the claim");
-        // Another life of the same server numbers its claims anew.
+        // Another run of the same server numbers its claims anew.
         assert_eq!(voter.claim(X, 1, epoch(9, 1), L, now), ClaimDecision::Granted);
         voter.release(X, 1, epoch(5, 8));
-        assert_eq!(voter.promised_to(0, now), Some(1), "a release by its earlier life");
+        assert_eq!(voter.promised_to(0, now), Some(1), "a release by its previous run");
     }
 
     #[test]
@@ -354,6 +356,6 @@ mod tests {
         assert!(!voter.renew(1, a.digest(X.1), L, ids, later));
         assert_eq!(voter.claim(X, 1, a, L, later), ClaimDecision::Granted);
         assert!(voter.renew(1, a.digest(X.1), L, ids, later));
-        assert!(voter.renew(2, 0, L, ids, later), "who claimed nothing agrees to nothing");
+        assert!(voter.renew(2, 0, L, ids, later), "a node without claims renews the empty set");
     }
 }

@@ -15,98 +15,98 @@ const LONG: Duration = Duration::from_secs(25);
 /// Item x, whose home is server 0.
 const X: ItemRef = ItemRef { system: 0, item: 0 };
 
-fn holders(world: &ClusterWorld, up: &[usize]) -> Vec<usize> {
-    let has = |at: &usize| world.node(*at).parts.item_state(X).0 == ItemState::Active;
+fn holders(cluster: &ClusterWorld, up: &[usize]) -> Vec<usize> {
+    let has = |at: &usize| cluster.node(*at).parts.item_state(X).0 == ItemState::Active;
     up.iter().copied().filter(has).collect()
 }
 
 /// Kills the home of x and starts it again. Returns the holders of x while its home is down, and
 /// those a long while after its return.
-fn home_is_away(world: &mut ClusterWorld) -> (Vec<usize>, Vec<usize>) {
-    world.run(SECOND * 2);
-    assert_eq!(holders(world, &[0, 1, 2]), [0]);
-    world.kill(0);
-    world.run(SECOND * 4);
-    let taken = holders(world, &[1, 2]);
-    world.start(0);
-    world.run(LONG);
-    (taken, holders(world, &[0, 1, 2]))
+fn home_is_away(cluster: &mut ClusterWorld) -> (Vec<usize>, Vec<usize>) {
+    cluster.run(SECOND * 2);
+    assert_eq!(holders(cluster, &[0, 1, 2]), [0]);
+    cluster.kill(0);
+    cluster.run(SECOND * 4);
+    let taken = holders(cluster, &[1, 2]);
+    cluster.start(0);
+    cluster.run(LONG);
+    (taken, holders(cluster, &[0, 1, 2]))
 }
 
 #[test]
 fn by_default_it_goes_home() {
-    let mut world = ClusterWorld::with(1, "");
-    let (taken, after) = home_is_away(&mut world);
+    let mut cluster = ClusterWorld::with(1, "");
+    let (taken, after) = home_is_away(&mut cluster);
     assert_eq!((taken.len(), after), (1, vec![0]));
 }
 
 #[test]
 fn it_stays_until_its_holder_fails() {
-    let mut world = ClusterWorld::with(2, "\"failback\": \"never\", ");
-    let (taken, after) = home_is_away(&mut world);
+    let mut cluster = ClusterWorld::with(2, "\"failback\": \"never\", ");
+    let (taken, after) = home_is_away(&mut cluster);
     assert_eq!((taken.len(), &after), (1, &taken));
     // Only the disks remember where it stays.
-    (0..3).for_each(|at| world.kill(at));
-    (0..3).for_each(|at| world.start(at));
-    world.run(SECOND * 5);
-    assert_eq!(holders(&world, &[0, 1, 2]), taken);
+    (0..3).for_each(|at| cluster.kill(at));
+    (0..3).for_each(|at| cluster.start(at));
+    cluster.run(SECOND * 5);
+    assert_eq!(holders(&cluster, &[0, 1, 2]), taken);
     // Its holder fails: it returns to its home, and stays there.
-    world.kill(taken[0]);
-    world.run(SECOND * 4);
+    cluster.kill(taken[0]);
+    cluster.run(SECOND * 4);
     let others: Vec<_> = (0..3).filter(|at| *at != taken[0]).collect();
-    assert_eq!(holders(&world, &others), [0]);
-    world.start(taken[0]);
-    world.run(LONG);
-    assert_eq!(holders(&world, &[0, 1, 2]), [0]);
+    assert_eq!(holders(&cluster, &others), [0]);
+    cluster.start(taken[0]);
+    cluster.run(LONG);
+    assert_eq!(holders(&cluster, &[0, 1, 2]), [0]);
 }
 
 #[test]
 fn somebody_sends_it_home() {
-    let mut world = ClusterWorld::with(3, "\"failback\": \"manual\", ");
-    let (taken, after) = home_is_away(&mut world);
+    let mut cluster = ClusterWorld::with(3, "\"failback\": \"manual\", ");
+    let (taken, after) = home_is_away(&mut cluster);
     assert_eq!(after, taken);
-    let hints = |world: &ClusterWorld| {
-        let status = world.node(1).status(world.node(1).parts.base.cx.now);
+    let hints = |cluster: &ClusterWorld| {
+        let status = cluster.node(1).status(cluster.node(1).parts.base.cx.now);
         status.hints.iter().filter(|hint| hint.contains("`flip move job/x home`")).count()
     };
-    assert_eq!(hints(&world), 1);
-    let why = world.node(taken[0]).explain("x", world.node(taken[0]).parts.base.cx.now).expect("an item");
+    assert_eq!(hints(&cluster), 1);
+    let why = cluster.node(taken[0]).explain("x", cluster.node(taken[0]).parts.base.cx.now).expect("an item");
     assert_eq!(why.stay.map(|stay| stay.failback), Some("\"manual\"".to_owned()));
     let home = r#"[{"move_item": {"system": "job", "item": "x", "to": "home"}}]"#;
-    world.answer(2, home).expect("it has one");
-    world.run(SECOND * 3);
-    assert_eq!((holders(&world, &[0, 1, 2]), hints(&world)), (vec![0], 0));
+    cluster.answer(2, home).expect("it has one");
+    cluster.run(SECOND * 3);
+    assert_eq!((holders(&cluster, &[0, 1, 2]), hints(&cluster)), (vec![0], 0));
     // A move to another server is always for good.
     let away = r#"[{"move_item": {"system": "job", "item": "x", "to": "c"}}]"#;
-    world.answer(2, away).expect("a server");
-    world.run(SECOND * 3);
-    assert_eq!((holders(&world, &[0, 1, 2]), hints(&world)), (vec![2], 0));
+    cluster.answer(2, away).expect("a server");
+    cluster.run(SECOND * 3);
+    assert_eq!((holders(&cluster, &[0, 1, 2]), hints(&cluster)), (vec![2], 0));
 }
 
 #[test]
 fn it_goes_home_after_a_time() {
-    let mut world = ClusterWorld::with(4, "\"failback\": 60000, ");
-    let (taken, after) = home_is_away(&mut world);
+    let mut cluster = ClusterWorld::with(4, "\"failback\": 60000, ");
+    let (taken, after) = home_is_away(&mut cluster);
     assert_eq!(after, taken);
-    let holder = world.node(taken[0]);
+    let holder = cluster.node(taken[0]);
     let why = holder.explain("x", holder.parts.base.cx.now).expect("an item");
     let left = why.stay.and_then(|stay| stay.home_in_ms).expect("its home is well");
     assert!((1..60_000).contains(&left), "{left}");
-    world.run(Duration::from_millis(left - 1000));
-    assert_eq!(holders(&world, &[0, 1, 2]), taken);
-    world.run(SECOND * 5);
-    assert_eq!(holders(&world, &[0, 1, 2]), [0]);
+    cluster.run(Duration::from_millis(left - 1000));
+    assert_eq!(holders(&cluster, &[0, 1, 2]), taken);
+    cluster.run(SECOND * 5);
+    assert_eq!(holders(&cluster, &[0, 1, 2]), [0]);
 }
 
 #[test]
 fn it_stays_where_a_planned_move_took_it() {
-    let mut world = ClusterWorld::with(5, "\"failback\": \"never\", ");
-    world.run(SECOND * 2);
-    world.ask(1, Command::Drain { server: "a".into() });
-    world.run(SECOND * 2);
-    let taken = holders(&world, &[0, 1, 2]);
+    let mut cluster = ClusterWorld::with(5, "\"failback\": \"never\", ");
+    cluster.run(SECOND * 2);
+    cluster.ask(1, Command::Drain { server: "a".into() });
+    cluster.run(SECOND * 2);
+    let taken = holders(&cluster, &[0, 1, 2]);
     assert!(taken.len() == 1 && taken != [0], "{taken:?}");
-    world.ask(1, Command::Undrain { server: "a".into() });
-    world.run(SECOND * 3);
-    assert_eq!(holders(&world, &[0, 1, 2]), taken);
+    cluster.ask(1, Command::Undrain { server: "a".into() });
+    cluster.run(SECOND * 3);
+    assert_eq!(holders(&cluster, &[0, 1, 2]), taken);
 }

@@ -8,23 +8,25 @@
 //!        fall failures in a row   fall failures in a row
 //! ```
 //!
-//! Not every answer counts alike:
+//! `rise` and `fall` work as in HAProxy, with these exceptions:
 //!
-//! - A service that says which role it has does not flicker. One such answer is enough.
-//! - If the check could not ask, that says nothing about the service. What was healthy stays so. A
-//!   server where it never could takes an item only if no other server may have it.
-//! - A check that asks an address of its own item can be answered only where the item is, and so can
-//!   one of a service that runs only there (`first`). So only the holder runs it, and the others count
-//!   as fit until they have the item themselves.
-//! - A service that comes and goes would move its items each time. From the second time on, it has
-//!   to succeed for a while before it counts as healthy, unless no other server is fit.
+//! - A service that reports its role (primary or standby) does not flap, so one such answer is
+//!   enough.
+//! - An inconclusive run (the check could not query the service) says nothing about the service, so
+//!   a healthy check stays healthy. A server whose check was never conclusive takes an item only if
+//!   no other server may have it.
+//! - A check of the item's own address can succeed only on the holder, and so can a check of a
+//!   service that runs only there (`first`). So only the holder runs it, and the others count as
+//!   fit until they have the item themselves.
+//! - A flapping service would move its items each time. From the second time on, it has to succeed
+//!   for a while before it counts as healthy, unless no other server is fit.
 //! - The same holds just after another server has taken an item that is to stay there (`failback`).
 //!   Otherwise one answer of a sick former primary would get it back.
 //!
 //! An item is as fit as the worst of its checks. An `Unproven` item is not taken, but stays if it
 //! is here, so that a restart of the daemon moves nothing. In the first second after the start, the
-//! other servers also wait for it (`Young`): most checks end in that time, and an item that is at
-//! home here need not move twice. Every server states its fitness for each checked item
+//! other servers also wait for it (`Young`): most checks finish in that time, and an item that is
+//! at home here need not move twice. Every server publishes its fitness for each checked item
 //! ([`crate::rules::facts`]), so all servers compute the same placement.
 
 pub(crate) mod passes;
@@ -70,7 +72,7 @@ pub(crate) struct HealthChecks {
 struct CheckTracker {
     at: CheckRef,
     spec: Check,
-    /// The item without which nobody answers it.
+    /// The item that must be active here for the check to succeed.
     required_item: Option<usize>,
     state: Fitness,
     since: Time,
@@ -80,9 +82,9 @@ struct CheckTracker {
     failures: u32,
     /// The error of the last failure, and its time.
     error: Option<(String, Time)>,
-    /// Runs in a row that could not ask, if the last one could not.
+    /// Inconclusive runs in a row, if the last run was one.
     inconclusive_runs: u32,
-    /// A run could ask.
+    /// At least one run was conclusive.
     ever_conclusive: bool,
     /// How many times it became unhealthy after it had been healthy, and the last time.
     flaps: (u32, Time),
@@ -92,20 +94,20 @@ struct CheckTracker {
 }
 
 impl CheckTracker {
-    /// Returns whether it has said nothing of the service so far, and probably never will. Without
-    /// an answer about a role, an item might come to a standby.
+    /// Returns whether no run has been conclusive so far, and probably none will be. Never true for
+    /// a role check: ignoring that one could put the item on a standby.
     fn is_never_conclusive(&self) -> bool {
         !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.looks_for_role()
     }
 
     /// Returns for how long it has to succeed before it counts as healthy again.
     fn hold_down(&self, mature: Duration, now: Time) -> Duration {
-        let (falls, last) = self.flaps;
-        // A role that comes back is not a flicker, and nobody else has it.
-        if falls < 2 || now.since(last) >= limits::FLAP_WINDOW || self.spec.looks_for_role() {
+        let (flaps, last) = self.flaps;
+        // A role that comes back is not a flap, and nobody else has it.
+        if flaps < 2 || now.since(last) >= limits::FLAP_WINDOW || self.spec.looks_for_role() {
             return Duration::ZERO;
         }
-        (mature.max(limits::CHECK_HOLD_DOWN_PERIOD) * 2u32.pow((falls - 1).min(16)))
+        (mature.max(limits::CHECK_HOLD_DOWN_PERIOD) * 2u32.pow((flaps - 1).min(16)))
             .min(limits::MAX_HOLD_DOWN_PERIOD)
     }
 }
@@ -124,8 +126,8 @@ impl HealthChecks {
     pub(crate) fn new(config: &Config, now: Time) -> Self {
         let mut health = Self { next_id: 1, ..Self::default() };
         for (system, spec) in config.systems.iter().enumerate() {
-            let mine = config.my().systems.contains(&system);
-            let asked = |item: Option<usize>, check: &Check| {
+            let takes_part = config.my().systems.contains(&system);
+            let required_item_of = |item: Option<usize>, check: &Check| {
                 if item.is_some_and(|item| !spec.items[item].first.is_empty()) {
                     return item;
                 }
@@ -136,10 +138,10 @@ impl HealthChecks {
             let mut add = |item: Option<usize>, checks: &[Check]| {
                 health.has_checks |= !checks.is_empty();
                 let begin = health.trackers.len();
-                let specs = checks.iter().enumerate().filter(|_| mine);
+                let specs = checks.iter().enumerate().filter(|_| takes_part);
                 health.trackers.extend(specs.map(|(check, spec)| CheckTracker {
                     at: CheckRef { system, item, check },
-                    required_item: asked(item, spec),
+                    required_item: required_item_of(item, spec),
                     spec: spec.clone(),
                     state: Fitness::Unproven,
                     since: now,
@@ -169,8 +171,8 @@ impl HealthChecks {
         self.waiting.len()
     }
 
-    /// Continues with another config. A check that is the same at the same item or system keeps its
-    /// state. Returns the new position of each check, and the checks that are new.
+    /// Remaps positions after a config change. A check that is the same at the same item or system
+    /// keeps its state. Returns the new position of each check, and the checks that are new.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
@@ -178,39 +180,39 @@ impl HealthChecks {
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
         let Self {
-            trackers: probes,
+            trackers: old_trackers,
             systems: _,
             items: _,
             running,
             waiting,
             next_id,
             has_checks: _,
-            warming_up: young,
+            warming_up,
         } = std::mem::replace(self, Self::new(config, now));
         let mut fresh: BTreeSet<_> = (0..self.trackers.len()).collect();
-        let mut moved = Vec::with_capacity(probes.len());
-        for probe in probes {
-            let CheckRef { system, item, .. } = probe.at;
+        let mut moved = Vec::with_capacity(old_trackers.len());
+        for tracker in old_trackers {
+            let CheckRef { system, item, .. } = tracker.at;
             let range = match item {
                 None => to.system(system).map(|system| self.systems[system].clone()),
                 Some(item) => {
                     to.item(ItemRef { system, item }).map(|at| self.items[at.system][at.item].clone())
                 }
             };
-            let same = |at: &usize| fresh.contains(at) && self.trackers[*at].spec == probe.spec;
+            let same = |at: &usize| fresh.contains(at) && self.trackers[*at].spec == tracker.spec;
             let place = range.into_iter().flatten().find(same);
             if let Some(place) = place {
                 fresh.remove(&place);
-                let CheckTracker { at, required_item: asks, .. } = self.trackers[place];
-                self.trackers[place] = CheckTracker { at, required_item: asks, ..probe };
+                let CheckTracker { at, required_item, .. } = self.trackers[place];
+                self.trackers[place] = CheckTracker { at, required_item, ..tracker };
             }
             moved.push(place);
         }
-        let place = |probe: usize| moved.get(probe).copied().flatten();
-        self.running = running.into_iter().filter_map(|(id, probe)| Some((id, place(probe)?))).collect();
+        let place = |index: usize| moved.get(index).copied().flatten();
+        self.running = running.into_iter().filter_map(|(id, index)| Some((id, place(index)?))).collect();
         self.waiting = waiting.into_iter().filter_map(place).collect();
         self.next_id = next_id;
-        self.warming_up = young && !self.trackers.is_empty();
+        self.warming_up = warming_up && !self.trackers.is_empty();
         (moved, fresh.into_iter().collect())
     }
 
@@ -221,17 +223,17 @@ impl HealthChecks {
 
     /// Returns the checks on which an item depends here.
     fn checks_of(&self, at: ItemRef) -> impl Iterator<Item = &CheckTracker> {
-        self.check_indices(at).map(|probe| &self.trackers[probe])
+        self.check_indices(at).map(|index| &self.trackers[index])
     }
 
-    /// Returns their positions.
+    /// Returns the positions of those checks in `trackers`.
     fn check_indices(&self, at: ItemRef) -> impl Iterator<Item = usize> + use<> {
         self.systems[at.system].clone().chain(self.items[at.system][at.item].clone())
     }
 
     /// Returns how fit this node is for an item, by its health checks.
     pub(crate) fn fitness(&self, at: ItemRef) -> Fitness {
-        match self.checks_of(at).map(|probe| probe.state).max() {
+        match self.checks_of(at).map(|tracker| tracker.state).max() {
             Some(Fitness::Unproven) if self.warming_up => Fitness::Young,
             worst => worst.unwrap_or_default(),
         }
@@ -271,33 +273,34 @@ pub(crate) struct CheckReport<'a> {
 impl Items {
     /// Returns the checks of an item here, for the status.
     pub(crate) fn health_of(&self, at: ItemRef) -> impl Iterator<Item = CheckReport<'_>> {
-        self.health.checks_of(at).map(|probe| CheckReport {
-            spec: &probe.spec,
-            state: probe.state,
-            since: probe.since,
-            // One that could not be asked is not watched either.
-            failures: probe.failures.max(probe.inconclusive_runs),
-            error: probe.error.as_ref(),
-            inconclusive: probe.inconclusive_runs > 0 && probe.state != Fitness::Unhealthy,
+        self.health.checks_of(at).map(|tracker| CheckReport {
+            spec: &tracker.spec,
+            state: tracker.state,
+            since: tracker.since,
+            // Inconclusive runs are shown as failures, because the service is not monitored
+            // meanwhile.
+            failures: tracker.failures.max(tracker.inconclusive_runs),
+            error: tracker.error.as_ref(),
+            inconclusive: tracker.inconclusive_runs > 0 && tracker.state != Fitness::Unhealthy,
         })
     }
 
-    /// Returns how fit a server is for an item, as it states itself. A server that has stated
+    /// Returns how fit a server is for an item, by its own facts. A server that has published
     /// nothing in its present generation counts as fit: otherwise its restart would move items that
     /// it still has.
     pub(crate) fn fitness_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> Fitness {
         if server == base.cx.config.me {
             return self.own_fitness(at);
         }
-        let stated = base.gossip.facts.of(server);
-        if stated.generation != base.members.view.get(server).generation {
+        let published = base.gossip.facts.of(server);
+        if published.generation != base.members.view.get(server).generation {
             return Fitness::Fit;
         }
         let id = base.cx.item_id(at);
-        stated.unfit.get(&id).copied().unwrap_or_default()
+        published.unfit.get(&id).copied().unwrap_or_default()
     }
 
-    /// Returns whether a server has an item or is about to have it, as it states itself.
+    /// Returns whether a server has an item or is about to have it, by its own facts.
     pub(crate) fn holds_or_acquires(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
         let state = if server == base.cx.config.me {
             Some(self.item_state(at).0)
@@ -308,8 +311,8 @@ impl Items {
         matches!(state, Some(ItemState::Active | ItemState::Acquiring))
     }
 
-    /// Returns whether another server to which an item belongs has stated that it is fit for it. An
-    /// item that has to be released before another server takes it must not be released for an
+    /// Returns whether another server to which an item belongs has published that it is fit for it.
+    /// An item that has to be released before another server takes it must not be released for an
     /// unfit one.
     pub(crate) fn has_fit_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
         !base.cx.has_health_check(at)
@@ -330,8 +333,8 @@ impl Items {
                 .any(|server| *server != me && self.fitness_on(base, *server, at) == Fitness::Fit)
     }
 
-    /// Returns whether another server has stated that it is fit for an item. A server that has
-    /// stated nothing does not count.
+    /// Returns whether another server has published that it is fit for an item. A server that has
+    /// published nothing does not count.
     pub(crate) fn has_fit_peer(&self, base: &LowerLayers, at: ItemRef) -> bool {
         base.cx.others().any(|server| {
             base.members.view.is_up(server)
@@ -342,7 +345,7 @@ impl Items {
     }
 
     /// Returns whether an item stays although its checks fail, because no other server is better or
-    /// no quorum is in sight.
+    /// there is no quorum.
     pub(crate) fn is_kept_while_unhealthy(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
         let here = matches!(state, ItemState::Active | ItemState::Acquiring | ItemState::Releasing);
         let spec = &base.cx.config.systems[at.system].items[at.item];
@@ -351,11 +354,11 @@ impl Items {
                 || self.assigned_holders(base, at).contains(&base.cx.config.me))
     }
 
-    /// Gives up the plan to take an item: its holder and the network are not asked again, and a
+    /// Cancels the acquisition of an item: its holder and the network are not probed again, and a
     /// claim on its lease ends.
     pub(crate) fn cancel_acquisition(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let taking = &mut self.table.at_mut(at).acquisition;
-        (taking.wanted_since, taking.holder_probe) = (None, None);
+        let acquisition = &mut self.table.at_mut(at).acquisition;
+        (acquisition.wanted_since, acquisition.holder_probe) = (None, None);
         if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
             base.leases.release_lease(&mut base.cx, at);
         }

@@ -1,9 +1,10 @@
-//! Finds out whether several servers pass an item's checks at once, where the config does not say.
+//! Finds out whether several servers pass an item's checks at once, if the config does not specify
+//! that (`passes_on`).
 //!
-//! A server that fails a check is either broken or the standby of an active/standby service. It counts
-//! as broken only if this node has seen two servers pass the checks at the same time. While a role
-//! moves, the former holder still counts as fit until `fall` runs have failed, so an overlap that
-//! begins with a recovery has to last longer than that.
+//! A server that fails a check is either broken or the standby of an active/standby service. It
+//! counts as broken only if this node has seen two servers pass the checks at the same time. While
+//! a role moves, the former holder still counts as fit until `fall` runs have failed, so an overlap
+//! that begins with a recovery has to last longer than that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +51,7 @@ impl PassPattern {
 }
 
 impl PassHistory {
-    /// Continues with another config, and forgets the items whose checks differ there.
+    /// Remaps positions after a config change, and forgets the items whose checks differ there.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) {
         self.0.retain(|at, _| to.item(*at).is_some_and(|now| checks(old, *at).eq(checks(new, now))));
         to.by_item(&mut self.0);
@@ -68,14 +69,15 @@ fn checks_without_passes_on(config: &Config, at: ItemRef) -> impl Iterator<Item 
 }
 
 impl Items {
-    /// Notes how many servers pass the checks of each item now.
+    /// Records how many servers pass the checks of each item now.
     pub(crate) fn note_passes(&mut self, base: &LowerLayers) {
         let (cx, members) = (&base.cx, &base.members);
         let mut servers = None;
         for at in cx.item_refs() {
-            // `fall` runs and the wait for the first one, each with its random tenth.
-            let falls = |check: &Check| check.interval.max(check.timeout) * (check.fall + 1) * 11 / 10;
-            let Some(switchover) = checks_without_passes_on(&cx.config, at).map(falls).max() else {
+            // `fall` runs and the wait for the first one, each with up to 10 % jitter.
+            let detection_time =
+                |check: &Check| check.interval.max(check.timeout) * (check.fall + 1) * 11 / 10;
+            let Some(switchover) = checks_without_passes_on(&cx.config, at).map(detection_time).max() else {
                 continue;
             };
             let before = self.passes.0.get(&at).copied().unwrap_or_default();
@@ -83,10 +85,10 @@ impl Items {
                 continue;
             }
             let runs_checks = |server: &usize| {
-                let has_stated =
+                let has_published =
                     base.gossip.facts.of(*server).generation == members.view.get(*server).generation;
                 *server == cx.config.me
-                    || members.view.is_up(*server) && has_stated && !members.has_other_config(*server)
+                    || members.view.is_up(*server) && has_published && !members.has_other_config(*server)
             };
             let servers = servers
                 .get_or_insert_with(|| Vec::from_iter((0..cx.config.servers.len()).filter(runs_checks)));

@@ -131,9 +131,10 @@ fn an_answer_about_the_role_is_enough_and_the_others_are_asked_at_once() {
         cluster.run(MS(8000 + seed * 600));
         assert_eq!(cluster.holders(), [0]);
         cluster.answers = vec![CheckAnswer::Other, CheckAnswer::Well, CheckAnswer::Other];
-        let told = |cluster: &TestCluster| cluster.health_events(0).len() + cluster.health_events(1).len();
-        let before = told(&cluster);
-        while told(&cluster) == before {
+        let reported =
+            |cluster: &TestCluster| cluster.health_events(0).len() + cluster.health_events(1).len();
+        let before = reported(&cluster);
+        while reported(&cluster) == before {
             cluster.run(MS(1));
         }
         cluster.run(MS(50));
@@ -170,7 +171,7 @@ fn one_answer_of_a_sick_former_primary_does_not_get_the_item_back() {
 }
 
 #[test]
-fn a_check_that_cannot_ask_changes_nothing() {
+fn an_inconclusive_check_changes_nothing() {
     let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(3000));
     cluster.answers = vec![CheckAnswer::Full; 3];
@@ -179,10 +180,10 @@ fn a_check_that_cannot_ask_changes_nothing() {
     let own = &cluster.nodes[0].status(cluster.now).items[0].checks[0];
     assert_eq!((own.health, own.unanswered), (CheckHealth::Healthy, true));
     assert_eq!(own.error.as_deref(), Some("no connection left"));
-    let told = cluster.events.iter().filter(|(node, event)| {
+    let reported = cluster.events.iter().filter(|(node, event)| {
         *node == 0 && matches!(event, Event::CheckFailed { error, .. } if error == "no connection left")
     });
-    assert_eq!(told.count(), 1, "once, not at each run");
+    assert_eq!(reported.count(), 1, "once, not at each run");
     let status = cluster.nodes[0].status(cluster.now);
     assert_eq!(status.problems().next().as_deref(), Some("0 is not checked on a: no connection left"));
 
@@ -223,7 +224,7 @@ fn where_a_check_could_never_ask_an_item_comes_only_if_it_would_be_nowhere() {
 }
 
 #[test]
-fn a_check_that_cannot_ask_anywhere_does_not_cost_the_item() {
+fn a_check_that_is_inconclusive_everywhere_does_not_cost_the_item() {
     let mut cluster = answering([CheckAnswer::Full; 3], |_| {});
     cluster.run(MS(10_000));
     assert_eq!(cluster.holders().len(), 1);
@@ -287,7 +288,8 @@ fn waits_for_the_item(host: &str, first: bool) {
     cluster.answers[0] = CheckAnswer::Sick;
     cluster.run(MS(20_000));
     assert_eq!(cluster.holders(), [1], "and it does not return to where it failed");
-    // The service is down everywhere: each server tries in turn, and the first that is well keeps it.
+    // The service is down everywhere: each server tries in turn, and the first that is well keeps
+    // it.
     cluster.answers = vec![CheckAnswer::Sick; 3];
     cluster.run(MS(20_000));
     cluster.answers[2] = CheckAnswer::Well;
@@ -296,7 +298,7 @@ fn waits_for_the_item(host: &str, first: bool) {
 }
 
 #[test]
-fn a_service_that_comes_and_goes_keeps_its_item_away() {
+fn a_flapping_service_keeps_its_item_away() {
     let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(3000));
     let arrivals = |cluster: &TestCluster| {
@@ -341,12 +343,12 @@ fn where_all_fail_nobody_holds_it_unless_the_config_says_keep() {
         assert_eq!(cluster.holders(), kept, "the last holder, not the home");
         let status = cluster.nodes[2].status(cluster.now);
         assert_eq!(status.items[0].unhealthy_on, ["a", "b", "c"]);
-        let trouble = if keeps {
+        let problem = if keeps {
             "0 is unhealthy on b, which has it"
         } else {
             "0 is active nowhere: unhealthy on a, b and c"
         };
-        assert_eq!(status.problems().next().as_deref(), Some(trouble));
+        assert_eq!(status.problems().next().as_deref(), Some(problem));
         // The first server that is healthy gets it.
         cluster.answers[2] = CheckAnswer::Well;
         cluster.run(MS(3000));
@@ -414,7 +416,7 @@ fn a_check_of_the_system_is_run_once_for_all_its_items() {
 }
 
 #[test]
-fn what_was_awaited_through_a_stop_of_this_process_counts_for_nothing() {
+fn a_check_that_ran_through_a_stall_is_ignored() {
     let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks[0].fall = 1);
     cluster.run(MS(3000));
     cluster.answers[0] = CheckAnswer::Slow(400);
@@ -483,7 +485,7 @@ fn is_healthy(cluster: &TestCluster) -> bool {
 }
 
 #[test]
-fn the_standby_of_an_active_standby_service_is_no_trouble() {
+fn the_standby_of_an_active_standby_service_is_no_problem() {
     use CheckAnswer::{Sick, Well};
     let mut cluster = TestCluster::new("abc", |_| {});
     for answers in [[Well, Sick, Sick], [Sick, Well, Sick], [Well, Sick, Sick]] {
@@ -496,7 +498,7 @@ fn the_standby_of_an_active_standby_service_is_no_trouble() {
 }
 
 #[test]
-fn a_server_that_fails_a_check_for_all_is_trouble() {
+fn a_server_that_fails_a_check_for_all_is_a_problem() {
     use CheckAnswer::{Sick, Well};
     for steps in [
         &[[Well, Well, Sick], [Well, Sick, Sick]][..],

@@ -15,8 +15,8 @@ use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 const MATURE: Duration = Duration::from_secs(3);
 
 /// Returns a letter for each state: Usable, uNusable, Returning.
-fn letter(ground: &LinkFaults) -> char {
-    match ground.faults.get(&ITEM) {
+fn letter(links: &LinkFaults) -> char {
+    match links.faults.get(&ITEM) {
         None => 'u',
         Some(ItemLinkFault { recovering: false, .. }) => 'n',
         Some(ItemLinkFault { recovering: true, .. }) => 'r',
@@ -24,53 +24,57 @@ fn letter(ground: &LinkFaults) -> char {
 }
 
 #[test]
-fn every_state_meets_every_word() {
+fn every_state_meets_every_report() {
     let t = Time::from_millis;
-    const WELL: Option<&str> = None;
-    const TROUBLE: Option<&str> = Some("eth0 has no carrier");
+    const NO_FAULT: Option<&str> = None;
+    const FAULT: Option<&str> = Some("eth0 has no carrier");
     // The reports before and their times, the report at 5000 ms, the state after it, and its
     // effect.
     type Word = Option<&'static str>;
     type Row = (&'static [(u64, Word)], Word, char, LinkTransition);
     let table: [Row; 6] = [
-        (&[], WELL, 'u', LinkTransition::Unchanged),
-        (&[], TROUBLE, 'n', LinkTransition::Lost),
-        (&[(0, TROUBLE)], TROUBLE, 'n', LinkTransition::Unchanged),
-        (&[(0, TROUBLE)], WELL, 'r', LinkTransition::Recovering),
-        (&[(0, TROUBLE), (4000, WELL)], WELL, 'r', LinkTransition::Unchanged),
-        (&[(0, TROUBLE), (4000, WELL)], TROUBLE, 'n', LinkTransition::Lost),
+        (&[], NO_FAULT, 'u', LinkTransition::Unchanged),
+        (&[], FAULT, 'n', LinkTransition::Lost),
+        (&[(0, FAULT)], FAULT, 'n', LinkTransition::Unchanged),
+        (&[(0, FAULT)], NO_FAULT, 'r', LinkTransition::Recovering),
+        (&[(0, FAULT), (4000, NO_FAULT)], NO_FAULT, 'r', LinkTransition::Unchanged),
+        (&[(0, FAULT), (4000, NO_FAULT)], FAULT, 'n', LinkTransition::Lost),
     ];
-    for (before, word, state, turn) in table {
-        let mut ground = LinkFaults::default();
-        for (at, word) in before {
-            ground.apply_report(ITEM, word.map(str::to_owned), t(*at));
+    for (before, report, state, transition) in table {
+        let mut links = LinkFaults::default();
+        for (at, report) in before {
+            links.apply_report(ITEM, report.map(str::to_owned), t(*at));
         }
-        assert_eq!(ground.apply_report(ITEM, word.map(str::to_owned), t(5000)), turn, "{before:?} {word:?}");
-        assert_eq!(letter(&ground), state, "{before:?} {word:?}");
+        assert_eq!(
+            links.apply_report(ITEM, report.map(str::to_owned), t(5000)),
+            transition,
+            "{before:?} {report:?}"
+        );
+        assert_eq!(letter(&links), state, "{before:?} {report:?}");
     }
 }
 
 #[test]
 fn it_returns_after_an_uninterrupted_while() {
     let t = Time::from_millis;
-    let mut ground = LinkFaults::default();
-    let trouble = || Some("eth0 is down".to_owned());
-    ground.apply_report(ITEM, trouble(), t(0));
+    let mut links = LinkFaults::default();
+    let fault = || Some("eth0 is down".to_owned());
+    links.apply_report(ITEM, fault(), t(0));
     assert_eq!(
-        (ground.next_deadline(MATURE), ground.take_recovered(MATURE, t(99_999))),
+        (links.next_deadline(MATURE), links.take_recovered(MATURE, t(99_999))),
         (None, vec![]),
         "it is not well"
     );
-    ground.apply_report(ITEM, None, t(1000));
-    ground.apply_report(ITEM, trouble(), t(3900));
-    ground.apply_report(ITEM, None, t(4000));
+    links.apply_report(ITEM, None, t(1000));
+    links.apply_report(ITEM, fault(), t(3900));
+    links.apply_report(ITEM, None, t(4000));
     // Another report without a problem does not restart the time.
-    ground.apply_report(ITEM, None, t(6000));
-    assert_eq!(ground.next_deadline(MATURE), Some(t(7000)));
-    assert_eq!(ground.take_recovered(MATURE, t(6999)), []);
-    assert_eq!(ground.fitness(ITEM), Fitness::Unproven);
-    assert_eq!(ground.take_recovered(MATURE, t(7000)), [ITEM]);
-    assert_eq!((ground.fitness(ITEM), ground.next_deadline(MATURE)), (Fitness::Fit, None));
+    links.apply_report(ITEM, None, t(6000));
+    assert_eq!(links.next_deadline(MATURE), Some(t(7000)));
+    assert_eq!(links.take_recovered(MATURE, t(6999)), []);
+    assert_eq!(links.fitness(ITEM), Fitness::Unproven);
+    assert_eq!(links.take_recovered(MATURE, t(7000)), [ITEM]);
+    assert_eq!((links.fitness(ITEM), links.next_deadline(MATURE)), (Fitness::Fit, None));
 }
 
 /// Returns a cluster whose first server holds the item, which has no health checks.
@@ -89,12 +93,12 @@ fn lose(cluster: &mut TestCluster, node: usize) {
     cluster.feed(node, Input::Usable { item: ITEM, trouble });
 }
 
-fn well(cluster: &mut TestCluster, node: usize) {
+fn restore(cluster: &mut TestCluster, node: usize) {
     cluster.feed(node, Input::Usable { item: ITEM, trouble: None });
 }
 
 #[test]
-fn an_item_without_ground_moves_at_once_and_returns_when_it_has_had_it_for_a_while() {
+fn an_item_without_a_link_moves_at_once_and_returns_when_it_has_had_it_for_a_while() {
     let mut cluster = cluster();
     lose(&mut cluster, 0);
     cluster.run(MS(60));
@@ -103,7 +107,7 @@ fn an_item_without_ground_moves_at_once_and_returns_when_it_has_had_it_for_a_whi
     assert_eq!(status.items[0].unusable.as_ref().expect("it says why").why, "eth0 has no carrier");
     assert_eq!(cluster.nodes[2].status(cluster.now).items[0].unhealthy_on, ["a"], "everybody knows");
     cluster.run(MS(5000));
-    well(&mut cluster, 0);
+    restore(&mut cluster, 0);
     cluster.run(MATURE - MS(10));
     assert_eq!(cluster.holders(), [1]);
     let returns = cluster.nodes[0].status(cluster.now).items[0].unusable.as_ref().unwrap().returns_in_ms;
@@ -116,7 +120,7 @@ fn an_item_without_ground_moves_at_once_and_returns_when_it_has_had_it_for_a_whi
 /// Somebody has corrected the name of the interface. The driver looks at the new form of the item,
 /// and reports only what is wrong with it.
 #[test]
-fn the_trouble_of_an_item_ends_with_its_old_form() {
+fn the_fault_of_an_item_ends_with_its_old_form() {
     let mut cluster = cluster();
     lose(&mut cluster, 0);
     lose(&mut cluster, 1);
@@ -134,7 +138,7 @@ fn the_trouble_of_an_item_ends_with_its_old_form() {
 }
 
 #[test]
-fn a_standby_without_ground_gets_nothing() {
+fn a_standby_without_a_link_gets_nothing() {
     let mut cluster = cluster();
     lose(&mut cluster, 1);
     cluster.run(MS(60));
@@ -146,7 +150,7 @@ fn a_standby_without_ground_gets_nothing() {
 }
 
 #[test]
-fn where_nobody_has_ground_the_holder_keeps_it_and_who_has_it_first_gets_it() {
+fn without_any_link_the_holder_keeps_it_until_the_first_link_returns() {
     let mut cluster = cluster();
     for node in [1, 2, 0] {
         lose(&mut cluster, node);
@@ -155,22 +159,22 @@ fn where_nobody_has_ground_the_holder_keeps_it_and_who_has_it_first_gets_it() {
     assert_eq!(cluster.holders(), [0], "there is none to give it to");
     assert!(!cluster.nodes[1].status(cluster.now).healthy());
     // The return of the holder's own link moves nothing.
-    well(&mut cluster, 0);
+    restore(&mut cluster, 0);
     cluster.run(MS(100));
     assert_eq!(cluster.holders(), [0]);
     lose(&mut cluster, 0);
     cluster.run(MS(100));
-    well(&mut cluster, 2);
+    restore(&mut cluster, 2);
     cluster.run(MS(100));
     assert_eq!(cluster.holders(), [2], "though it has not been well for long");
     // It stays there until another server has had no problem for long enough.
-    well(&mut cluster, 0);
+    restore(&mut cluster, 0);
     cluster.run(MATURE + MS(200));
     assert_eq!(cluster.holders(), [0]);
 }
 
 #[test]
-fn who_sees_no_quorum_keeps_what_it_has() {
+fn a_node_without_a_quorum_keeps_what_it_has() {
     let mut cluster = cluster();
     cluster.cut = vec![true; 3];
     cluster.run(MS(8000));
@@ -180,7 +184,7 @@ fn who_sees_no_quorum_keeps_what_it_has() {
 }
 
 #[test]
-fn an_exclusive_item_is_let_go_of_at_once() {
+fn an_exclusive_item_is_released_at_once() {
     let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
@@ -191,13 +195,13 @@ fn an_exclusive_item_is_let_go_of_at_once() {
         lose(&mut cluster, node);
     }
     assert_eq!(cluster.holders(), [] as [usize; 0]);
-    well(&mut cluster, 1);
+    restore(&mut cluster, 1);
     cluster.run(MS(8000));
     assert_eq!(cluster.holders(), [1]);
 }
 
 #[test]
-fn ground_and_checks_both_have_to_be_well() {
+fn link_and_checks_must_both_be_healthy() {
     let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(3000));
     lose(&mut cluster, 0);
@@ -205,7 +209,7 @@ fn ground_and_checks_both_have_to_be_well() {
     assert_eq!(cluster.holders(), [1]);
     cluster.answers[0] = CheckAnswer::Sick;
     cluster.run(MS(4000));
-    well(&mut cluster, 0);
+    restore(&mut cluster, 0);
     cluster.run(MS(20_000));
     assert_eq!(cluster.holders(), [1], "its checks fail");
     cluster.answers[0] = CheckAnswer::Well;
@@ -214,7 +218,7 @@ fn ground_and_checks_both_have_to_be_well() {
 }
 
 #[test]
-fn items_that_are_not_in_the_config_are_no_matter() {
+fn items_that_are_not_in_the_config_are_ignored() {
     let mut cluster = cluster();
     let trouble = Some("?".to_owned());
     for item in [ItemRef { system: 0, item: 9 }, ItemRef { system: 9, item: 0 }] {

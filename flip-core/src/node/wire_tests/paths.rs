@@ -93,7 +93,7 @@ fn a_network_can_fail_in_any_way() {
 }
 
 #[test]
-fn a_server_without_its_first_address_lets_go_only_when_no_network_is_left() {
+fn a_server_without_its_first_address_releases_only_when_no_network_is_left() {
     let mut lan = lan(2);
     let cut = |lan: &mut RecordedLan, network: u8| {
         for other in [1, 2] {
@@ -117,7 +117,7 @@ fn a_server_without_its_first_address_lets_go_only_when_no_network_is_left() {
 }
 
 #[test]
-fn a_way_that_carries_one_direction_only_is_avoided() {
+fn a_path_that_carries_one_direction_only_is_avoided() {
     let mut lan = lan(2);
     lan.lose(0, 1, 0, 1.0);
     lan.run(60 * SECOND);
@@ -126,7 +126,7 @@ fn a_way_that_carries_one_direction_only_is_avoided() {
 }
 
 #[test]
-fn without_any_way_a_server_is_down_as_soon_as_with_one_network() {
+fn without_any_path_a_server_is_down_as_soon_as_with_one_network() {
     let down = |networks: u8| {
         let mut lan = lan(networks);
         for network in 0..networks {
@@ -151,7 +151,7 @@ fn where_udp_is_blocked_servers_stay_members_by_tcp() {
         let mut lan = lan(1);
         lan.lose(from, to, 0, 1.0);
         lan.lose(to, from, 0, if from == 0 { 1.0 } else { 0.0 });
-        // Without a way by TCP, they are down to each other all the time.
+        // Without a TCP path, they are down to each other all the time.
         lan.run(20 * SECOND);
         lan.events.clear();
         lan.events.clear();

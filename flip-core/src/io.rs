@@ -22,7 +22,7 @@ pub enum Input<'a> {
         /// Source address.
         from: SocketAddr,
         /// Its content. It is refused if it is longer than
-        /// [`limits::DATAGRAM`](crate::base::limits::DATAGRAM).
+        /// [`limits::MAX_DATAGRAM_LEN`](crate::base::limits::MAX_DATAGRAM_LEN).
         data: &'a [u8],
     },
     /// The time of [`Node::poll_timeout`](crate::node::Node::poll_timeout) has come.
@@ -33,7 +33,7 @@ pub enum Input<'a> {
         /// Destination of the lost datagram.
         addr: SocketAddr,
     },
-    /// A hook ended.
+    /// A hook finished.
     HookDone {
         /// From `HookCall::id`.
         hook: u64,
@@ -41,15 +41,16 @@ pub enum Input<'a> {
         result: Result<(), String>,
     },
     /// The driver found an item on this host, or found it missing. Sent at start for everything
-    /// that an earlier life left behind, and later whenever the kernel reports a change.
+    /// that a previous run of the daemon left behind, and later whenever the kernel reports a
+    /// change.
     Observed {
         /// The item.
         item: ItemRef,
         /// True if the item is on this host.
         present: bool,
     },
-    /// Something that an item needs on this host failed or came back, such as its link. Sent on
-    /// each change, and at start for everything that is missing.
+    /// A local dependency of an item, such as its link, failed or recovered. Sent on each change,
+    /// and at start for everything that is missing.
     Usable {
         /// The item.
         item: ItemRef,
@@ -57,23 +58,23 @@ pub enum Input<'a> {
         /// is no problem.
         trouble: Option<String>,
     },
-    /// A program under `notify` that was told that an item is not here runs, or has ended. Until
-    /// then, the item stays on the server that has it.
+    /// The item's `notify` program started or finished handling the standby state on this host.
+    /// While it runs, the item stays on its current holder.
     Preparing {
         /// The item.
         item: ItemId,
         /// True if it runs.
         runs: bool,
     },
-    /// Whether announcements of an item reach anybody here. A link such as that of WireGuard has no
-    /// ARP.
+    /// Reports whether the item's interface lacks ARP (as with WireGuard), so that announcements
+    /// reach nobody.
     Quiet {
         /// The item.
         item: ItemRef,
-        /// The interface, if nobody hears announcements there.
+        /// The interface, if it has no ARP.
         on: Option<String>,
     },
-    /// Whether another host has the hardware address that an item brings with it.
+    /// A MAC address conflict began or ended: another host uses the item's virtual MAC address.
     SameMac {
         /// The item.
         item: ItemRef,
@@ -98,14 +99,14 @@ pub enum Input<'a> {
     Conflict {
         /// The item.
         item: ItemRef,
-        /// The hardware address of that host.
+        /// The MAC address of that host.
         with: String,
         /// True if the config says to give the item up. Otherwise the driver defends it.
         give_up: bool,
     },
     /// A peer opened a TCP connection and sent one frame. The answer is [`Output::StreamReply`].
     StreamRequest {
-        /// The driver's number for the connection.
+        /// The driver's id of the connection.
         conn: u64,
         /// The frame.
         data: &'a [u8],
@@ -122,13 +123,14 @@ pub enum Input<'a> {
         /// The reason.
         fault: StreamFault,
     },
-    /// Shut down: hand over all items, run the `down` hooks, say goodbye. [`Output::Left`] follows.
+    /// Shut down: hand over all items, run the `down` hooks, send the leave message.
+    /// [`Output::Left`] follows.
     Leave,
-    /// The machine slept: CLOCK_BOOTTIME has advanced further than CLOCK_MONOTONIC since the last
-    /// input. This must be the first input after a sleep, because the kernel's own timers stood
-    /// still meanwhile (rule R7).
+    /// The machine was suspended: CLOCK_BOOTTIME has advanced further than CLOCK_MONOTONIC since
+    /// the last input. This must be the first input after a suspend, because the kernel's own
+    /// timers were paused meanwhile (rule R7).
     Suspended {
-        /// Length of the sleep.
+        /// Length of the suspend.
         by: Duration,
     },
     /// An [`Output::Refresh`] is done.
@@ -144,7 +146,7 @@ pub enum Input<'a> {
         /// From the output.
         nonce: u16,
     },
-    /// A health check has run, and its failure is a [`CheckFault::Failed`].
+    /// Like [`Input::Checked`], with every failure taken as a [`CheckFault::Failed`].
     CheckDone {
         /// From `CheckCall::id`.
         id: u64,
@@ -167,23 +169,24 @@ pub enum Input<'a> {
         /// The host that answered.
         answered: AddressResponder,
     },
-    /// The result of an [`Output::Look`].
+    /// The result of an ARP or NDP probe ([`Output::Look`]).
     Looked {
         /// The item.
         item: ItemRef,
         /// The host that has the item; none if nobody answered.
         answered: Option<Neighbour>,
     },
-    /// A system of this node sends a message to the same system on other nodes, which receive it as
-    /// [`Output::Heard`]. It is sent once and may be lost or reordered. The core does not depend on
-    /// it.
+    /// Sends a user message from a system of this node to the same system on other nodes, which
+    /// receive it as [`Output::Heard`]. It is sent once and may be lost or reordered. The core does
+    /// not depend on it.
     Say {
         /// Position of the receiver; none for all servers. Only servers that are up receive it.
         to: Option<usize>,
         /// The subject of the message. `flip_systems::topic` lists the numbers in use.
         topic: u8,
-        /// The message, of at most [`limits::MAX_USER_MESSAGE_LEN`](crate::base::limits::MAX_USER_MESSAGE_LEN) bytes. A longer one is
-        /// not sent.
+        /// The message, of at most
+        /// [`limits::MAX_USER_MESSAGE_LEN`](crate::base::limits::MAX_USER_MESSAGE_LEN) bytes. A
+        /// longer one is not sent.
         data: Vec<u8>,
     },
     /// An [`Output::StoreCatalog`] is done.
@@ -194,15 +197,15 @@ pub enum Input<'a> {
         /// on the disk.
         result: Result<(), String>,
     },
-    /// The answer of the program to a question
+    /// The embedding program's response to a query
     /// ([`Node::poll_question`](crate::node::Node::poll_question)).
     Answered {
-        /// From the question.
+        /// From the query.
         id: u64,
-        /// The answer, in the language of the program.
+        /// The response, in a format that the program defines.
         text: String,
     },
-    /// The result of a lookup ([`Node::poll_lookup`](crate::node::Node::poll_lookup)).
+    /// The result of resolving a host name ([`Node::poll_lookup`](crate::node::Node::poll_lookup)).
     LookedUp {
         /// The host name.
         name: String,
@@ -211,7 +214,7 @@ pub enum Input<'a> {
     },
     /// An authorized command. The answer is [`Output::Done`] or [`Output::Late`].
     Command {
-        /// The driver's number for the request, below 2^63.
+        /// The driver's id of the request, below 2^63.
         asker: u64,
         /// The command.
         command: Command,
@@ -221,13 +224,13 @@ pub enum Input<'a> {
 /// The reason why a health check has not succeeded, with one line for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckFault {
-    /// The service gave no answer, or another one than expected. That may pass, so only several
-    /// failures in a row count.
+    /// The service did not respond as expected. That may be transient, so only several failures in
+    /// a row count.
     Failed(String),
-    /// The service says that it has another role. That is certain, so one answer is enough.
+    /// The service reports a different role. That is conclusive, so one result is enough.
     OtherRole(String),
-    /// The check could not ask, for a reason that says nothing about the service: its database has
-    /// no connection left, or a name could not be looked up.
+    /// Inconclusive: the check could not query the service, for example because the database has no
+    /// free connection or a name did not resolve.
     NotAsked(String),
 }
 
@@ -282,7 +285,8 @@ pub enum Command {
         /// Id of the server.
         server: String,
     },
-    /// Confirms that an item in state [`Unclean`](crate::base::event::ItemState::Unclean) is released.
+    /// Confirms that an item in state [`Unclean`](crate::base::event::ItemState::Unclean) is
+    /// released.
     ConfirmReleased {
         /// The item's name.
         item: String,
@@ -295,9 +299,9 @@ pub enum Command {
         value: Option<String>,
     },
     /// Declares this node fit or unfit for items, for one named reason. The node gets no items
-    /// while any reason is against it.
+    /// while any reason is set.
     SetActive {
-        /// False if the reason is against items on this node.
+        /// False sets the reason, true clears it.
         active: bool,
         /// Name of the reason.
         reason: String,
@@ -307,15 +311,13 @@ pub enum Command {
         /// The item's name.
         item: String,
     },
-    /// Reports that the driver has read its scripts again. Everybody who follows the events sees
-    /// it.
+    /// Reports that the driver has reloaded its scripts. It is published as an event.
     Reloaded {
         /// A summary of the changes; or the error, with file and line, if the old scripts stay in
         /// use.
         result: Result<String, String>,
     },
-    /// Reports a request for a change that the daemon has answered. Everybody who follows the
-    /// events sees it.
+    /// Audits a change request that the daemon has answered. It is published as an event.
     Asked {
         /// The user or token that asked.
         by: String,
@@ -331,15 +333,15 @@ pub enum Command {
         /// The item's name; none for all items that are here.
         item: Option<String>,
     },
-    /// Adds a key to the ring of the whole cluster. From then on the key opens messages, but seals
-    /// none yet.
+    /// Adds a key to the ring of the whole cluster. From then on the key decrypts messages, but
+    /// does not encrypt any yet.
     KeyAdd {
         /// The key.
         key: ClusterKey,
     },
     /// Adds the key in this server's config file to the ring again.
     KeyAddOwn,
-    /// Seals messages with another key of the ring.
+    /// Encrypts outgoing messages with another key of the ring.
     KeyUse {
         /// The id that `wire::ring::key_id` gives the key.
         id: u8,
@@ -361,20 +363,20 @@ pub enum Command {
         /// Time after which the node answers even if too few disks have the change.
         timeout: Duration,
     },
-    /// Applies a config file that was read again. If any part of it is wrong, nothing changes.
+    /// Applies a reloaded config file. If any part of it is wrong, nothing changes.
     File {
         /// Its text.
         text: String,
         /// The scripts that were found under the names in the file.
         scripts: Vec<ResolvedScript>,
     },
-    /// Runs a command for which the operator answers in the place of servers that are silent. It is
-    /// not refused because they neither agree nor say what they know.
+    /// Runs a command with `--force`: it is not refused because unreachable servers cannot confirm
+    /// it or report their state.
     ByForce(Box<Self>),
 }
 
 impl Command {
-    /// Returns the command itself, and whether the operator answers for silent servers.
+    /// Returns the inner command, and whether it is forced.
     pub(crate) fn split_force(&self) -> (&Self, bool) {
         match self {
             Self::ByForce(command) => (command.split_force().0, true),
@@ -393,11 +395,11 @@ impl fmt::Display for Command {
             Self::Undrain { server } => write!(f, "undrain {server}"),
             Self::ConfirmReleased { item } => write!(f, "confirm that {item} is released"),
             Self::SetFact { key, .. } => write!(f, "set fact {key}"),
-            Self::SetActive { active: true, reason } => write!(f, "take back the reason {reason}"),
-            Self::SetActive { active: false, reason } => write!(f, "take no items, because of {reason}"),
+            Self::SetActive { active: true, reason } => write!(f, "clear the inactive reason {reason}"),
+            Self::SetActive { active: false, reason } => write!(f, "set the inactive reason {reason}"),
             Self::Retry { item } => write!(f, "retry {item}"),
-            Self::Reloaded { .. } => f.write_str("note that scripts were read again"),
-            Self::Asked { what, .. } => write!(f, "note a request: {what}"),
+            Self::Reloaded { .. } => f.write_str("record a script reload"),
+            Self::Asked { what, .. } => write!(f, "record a request: {what}"),
             Self::Announce { item: Some(item) } => write!(f, "announce {item}"),
             Self::Announce { item: None } => f.write_str("announce all items"),
             Self::KeyAdd { .. } => f.write_str("add a key"),
@@ -413,7 +415,7 @@ impl fmt::Display for Command {
                     more => write!(f, "; and {more} more"),
                 }
             }
-            Self::File { .. } => f.write_str("read the config file again"),
+            Self::File { .. } => f.write_str("reload the config file"),
             Self::ByForce(command) => write!(f, "by force: {command}"),
         }
     }
@@ -425,9 +427,9 @@ const MAX_LOGGED_EDITS: usize = 5;
 /// A host on the network that answers for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Neighbour {
-    /// Position of the server; none if no member has reported this hardware address yet.
+    /// Position of the server; none if no member has reported this MAC address yet.
     pub server: Option<usize>,
-    /// Its hardware address.
+    /// Its MAC address.
     pub mac: [u8; 6],
 }
 
@@ -436,11 +438,12 @@ pub struct Neighbour {
 pub enum AddressResponder {
     /// This node and no other host.
     Here,
-    /// The host with this hardware address, alone or beside this node.
+    /// The host with this MAC address, instead of this node or in addition to it.
     Other([u8; 6]),
 }
 
-/// A task for the driver, which takes it from [`Node::poll_output`](crate::node::Node::poll_output).
+/// A task for the driver, which takes it from
+/// [`Node::poll_output`](crate::node::Node::poll_output).
 #[derive(Debug)]
 pub enum Output {
     /// Send a datagram.
@@ -452,13 +455,14 @@ pub enum Output {
     },
     /// Run a hook, and answer with [`Input::HookDone`]. Hooks of one item never overlap.
     Hook(HookCall),
-    /// Stop announcing an item at once, because another server is about to take it. The item stays
-    /// here. [`HookAction::Announce`] starts the announcements again.
+    /// Stop announcing an item (gratuitous ARP, unsolicited neighbour advertisements) at once,
+    /// because another server is about to take it. The item stays here. [`HookAction::Announce`]
+    /// starts the announcements again.
     Hush {
         /// The item.
         item: ItemRef,
     },
-    /// Check on the network whether a member still has an item that is about to be taken over
+    /// Probe with ARP or NDP whether a member still has an item that is about to be taken over
     /// (`arp_witness`). Answer with [`Input::Looked`] within a second.
     Look {
         /// The item.
@@ -467,7 +471,7 @@ pub enum Output {
     /// Run the `post` hook of a system, because all changes of a plan are done. Answer with
     /// [`Input::HookDone`].
     Post(PostCall),
-    /// End a running hook at once, and answer with [`Input::HookDone`] and an error.
+    /// Abort a running hook at once, and answer with [`Input::HookDone`] and an error.
     Cancel {
         /// From `HookCall::id`.
         hook: u64,
@@ -482,15 +486,15 @@ pub enum Output {
     /// the driver logs the failure and continues: the generation of the next start then comes from
     /// the clock.
     StoreGeneration(u64),
-    /// Store this length of a lease durably, before any later output. The next start passes it to
-    /// [`Node::set_longest_lease`](crate::node::Node::set_longest_lease), because it has to wait until
-    /// all grants of this life are over (rule R4).
+    /// Store this lease duration durably, before any later output. The next start passes it to
+    /// [`Node::set_longest_lease`](crate::node::Node::set_longest_lease), because it has to wait
+    /// until all grants of this run have expired (rule R4).
     StoreLease(Duration),
     /// Store these keys durably, before any later output. The next start gets them.
     StoreKeys(StoredKeys),
     /// Store these flags durably, soon. The next start passes them to
-    /// [`Node::set_flags`](crate::node::Node::set_flags), because it is possible that no other server
-    /// remembers them.
+    /// [`Node::set_flags`](crate::node::Node::set_flags), because it is possible that no other
+    /// server remembers them.
     StoreMarks(StoredFlags),
     /// Write this part of the catalog to the disk, and answer with [`Input::Stored`]. The next
     /// start gets all that was written. There is one write at a time.
@@ -530,7 +534,8 @@ pub enum Output {
         /// Repeated in the answer.
         nonce: u16,
     },
-    /// A message from the same system on another node, which sent it with [`Input::Say`].
+    /// A user message was received from the same system on another node, which sent it with
+    /// [`Input::Say`].
     Heard {
         /// Position of the server that sent it.
         from: usize,
@@ -560,7 +565,7 @@ pub enum Output {
     /// This node must not run, because another daemon has its id. It has taken no items. The driver
     /// exits.
     Refused {
-        /// The address at which the other daemon was heard.
+        /// The address of the other daemon.
         other: SocketAddr,
     },
 }
@@ -568,10 +573,10 @@ pub enum Output {
 /// The time for which the kernel keeps an address without a refresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lifetime {
-    /// Whole seconds from the system call on (`valid_lft`); [`Lifetime::FOREVER`] for no end. Zero
-    /// if less than a second is left, or if a kernel might end the address too late: then a fence
-    /// must end it at `latest`. A node gives such a lifetime only if its driver has a fence
-    /// ([`Node::set_fenced`](crate::node::Node::set_fenced)).
+    /// Whole seconds from the system call on (`valid_lft`); [`Lifetime::FOREVER`] for no expiry.
+    /// Zero if less than a second is left, or if a kernel might expire the address too late: then a
+    /// fence must disable it at `latest`. A node gives such a lifetime only if its driver has a
+    /// fence ([`Node::set_fenced`](crate::node::Node::set_fenced)).
     pub seconds: u32,
     /// The last moment at which this lifetime may be given. An address that gets it later would
     /// outlive the lease (rule R6 b). If that moment has passed before or after the system call,
@@ -580,12 +585,12 @@ pub struct Lifetime {
 }
 
 impl Lifetime {
-    /// The value of `seconds` for no end, as in the kernel (`INFINITY_LIFE_TIME`).
+    /// The value of `seconds` for an infinite lifetime, as in the kernel (`INFINITY_LIFE_TIME`).
     pub const FOREVER: u32 = u32::MAX;
-    /// A lifetime without an end.
+    /// An infinite lifetime.
     pub const ENDLESS: Self = Self { seconds: Self::FOREVER, latest: None };
 
-    /// Returns the end of the lease under which an address is here; none if it needs no lease.
+    /// Returns when the address's lease expires; none if it needs no lease.
     #[must_use]
     pub fn deadline(self) -> Option<Time> {
         let lasts = match self.seconds {
@@ -595,7 +600,7 @@ impl Lifetime {
         self.latest.map(|latest| latest + lasts)
     }
 
-    /// Returns the whole seconds to pass to the kernel. If a fence ends the address, the kernel
+    /// Returns the whole seconds to pass to the kernel. If a fence disables the address, the kernel
     /// keeps it for a moment longer than the lease.
     #[must_use]
     pub const fn kernel_seconds(self) -> u32 {
@@ -633,7 +638,8 @@ pub struct RefreshCall {
     pub lifetime: Lifetime,
 }
 
-/// Open connections of an item that has moved, on a server that still serves them.
+/// Connection draining: the open connections that a former holder still serves after an item has
+/// moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DrainingConnections {
     /// The item.
@@ -642,7 +648,7 @@ pub struct DrainingConnections {
     pub server: usize,
     /// Their number.
     pub connections: u32,
-    /// When those that are left are ended.
+    /// Deadline for the remaining connections.
     pub until: Time,
 }
 
@@ -653,8 +659,8 @@ pub struct CheckCall {
     pub id: u64,
     /// The check; [`Config::check`] returns its settings.
     pub check: CheckRef,
-    /// The driver must end the run and report an error after this time. A later result counts as an
-    /// error.
+    /// The driver must abort the run and report an error after this time. A later result counts as
+    /// an error.
     pub timeout: Duration,
 }
 
@@ -668,7 +674,7 @@ pub struct PostCall {
     pub system: usize,
     /// The changes since the last `post` hook, item by item.
     pub changes: Vec<Change>,
-    /// The driver must end the hook and report an error after this time.
+    /// The driver must abort the hook and report an error after this time.
     pub timeout: Duration,
 }
 
@@ -694,7 +700,7 @@ pub struct HookCall {
     pub action: HookAction,
     /// The reason for the change.
     pub reason: Reason,
-    /// The driver must end the hook and report an error after this time.
+    /// The driver must abort the hook and report an error after this time.
     pub timeout: Duration,
     /// The time for which the item may be here without a refresh. It matters only to systems whose
     /// items the kernel releases.

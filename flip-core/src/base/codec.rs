@@ -1,15 +1,14 @@
 //! The encoding of messages. Only this module uses bincode (2.0.1: finished, unmaintained, pinned).
 //! It also contains foca's codec.
 //!
-//! All input has been authenticated before and is limited in size. A value must use up its input to
-//! the last byte.
+//! All input is already authenticated and limited in size. Trailing bytes are an error.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bincode::{Decode, Encode};
 use bytes::{Buf, BufMut};
-use foca::{Header, Member, Message as Swim, State};
+use foca::{Header, Member, Message as SwimMessage, State};
 
 use crate::base::id::{Peer, ShortId};
 use crate::base::limits;
@@ -50,13 +49,14 @@ pub fn encode(value: &impl Encode, out: &mut Vec<u8>) {
 /// Decodes a value that fills `bytes` exactly.
 ///
 /// # Errors
-/// If the bytes are malformed, or some are left.
+/// If the bytes are malformed, or if there are trailing bytes.
 pub fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
     let (value, used) = bincode::decode_from_slice(bytes, BINCODE_CONFIG).map_err(|_| DecodeError)?;
     if used == bytes.len() { Ok(value) } else { Err(DecodeError) }
 }
 
-/// The verdicts, as far as the gate around foca needs them. The node and foca's codec share it.
+/// Keeps foca from marking a member down before a quorum has agreed. The node and foca's codec
+/// share it.
 ///
 /// foca owns its codec and gives no access to it, so this needs a lock. It is never contended.
 #[derive(Clone, Debug, Default)]
@@ -66,7 +66,7 @@ pub struct VerdictGate(Arc<Mutex<GateState>>);
 struct GateState {
     /// For each server, the newest generation that a quorum declared down or that left.
     down_generations: std::collections::BTreeMap<ShortId, u64>,
-    /// Suspicions from updates, until the node takes them.
+    /// Suspicions from received SWIM updates, until the node collects them.
     suspicions: Vec<Peer>,
 }
 
@@ -74,8 +74,8 @@ impl VerdictGate {
     /// Allows foca to consider `peer` down.
     pub fn agree(&self, peer: Peer) {
         let mut state = self.lock();
-        let over = state.down_generations.entry(peer.id).or_default();
-        *over = peer.generation.max(*over);
+        let newest_down = state.down_generations.entry(peer.id).or_default();
+        *newest_down = peer.generation.max(*newest_down);
     }
 
     /// Returns and clears the suspicions from updates.
@@ -88,7 +88,7 @@ impl VerdictGate {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a member for foca. A `Down` without a quorum becomes a suspicion.
+    /// Converts a received member update for foca. A `Down` without a quorum becomes a suspicion.
     fn filter_member(&self, member: WireMember) -> Member<Peer> {
         let peer = Peer { id: ShortId(member.id), generation: member.generation };
         let state = match member.state {
@@ -100,7 +100,8 @@ impl VerdictGate {
             return Member::new(peer, member.incarnation, State::Alive);
         }
         let mut gate = self.lock();
-        let agreed = gate.down_generations.get(&peer.id).is_some_and(|over| peer.generation <= *over);
+        let agreed =
+            gate.down_generations.get(&peer.id).is_some_and(|newest_down| peer.generation <= *newest_down);
         if state == State::Down && agreed {
             return Member::new(peer, member.incarnation, State::Down);
         }
@@ -175,19 +176,25 @@ impl foca::Codec<Peer> for SwimCodec {
 
     fn encode_header(&mut self, header: &Header<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {
         let (kind, number, other) = match &header.message {
-            Swim::Ping(number) => (0, *number, None),
-            Swim::Ack(number) => (1, *number, None),
-            Swim::PingReq { target, probe_number } => (2, *probe_number, Some(peer_to_wire(target))),
-            Swim::IndirectPing { origin, probe_number } => (3, *probe_number, Some(peer_to_wire(origin))),
-            Swim::IndirectAck { target, probe_number } => (4, *probe_number, Some(peer_to_wire(target))),
-            Swim::ForwardedAck { origin, probe_number } => (5, *probe_number, Some(peer_to_wire(origin))),
-            Swim::Announce => (6, 0, None),
-            Swim::Feed => (7, 0, None),
-            Swim::Gossip => (8, 0, None),
-            Swim::Broadcast => (9, 0, None),
+            SwimMessage::Ping(number) => (0, *number, None),
+            SwimMessage::Ack(number) => (1, *number, None),
+            SwimMessage::PingReq { target, probe_number } => (2, *probe_number, Some(peer_to_wire(target))),
+            SwimMessage::IndirectPing { origin, probe_number } => {
+                (3, *probe_number, Some(peer_to_wire(origin)))
+            }
+            SwimMessage::IndirectAck { target, probe_number } => {
+                (4, *probe_number, Some(peer_to_wire(target)))
+            }
+            SwimMessage::ForwardedAck { origin, probe_number } => {
+                (5, *probe_number, Some(peer_to_wire(origin)))
+            }
+            SwimMessage::Announce => (6, 0, None),
+            SwimMessage::Feed => (7, 0, None),
+            SwimMessage::Gossip => (8, 0, None),
+            SwimMessage::Broadcast => (9, 0, None),
             // This is never sent, because the gate keeps foca from telling a member that it is
             // dead.
-            Swim::TurnUndead => return Err(DecodeError),
+            SwimMessage::TurnUndead => return Err(DecodeError),
         };
         let wire = WireHeader {
             src: peer_to_wire(&header.src),
@@ -204,16 +211,22 @@ impl foca::Codec<Peer> for SwimCodec {
         let wire: WireHeader = Self::read(buf)?;
         let number = wire.number;
         let message = match (wire.kind, wire.other) {
-            (0, None) => Swim::Ping(number),
-            (1, None) => Swim::Ack(number),
-            (2, Some(other)) => Swim::PingReq { target: peer_from_wire(other), probe_number: number },
-            (3, Some(other)) => Swim::IndirectPing { origin: peer_from_wire(other), probe_number: number },
-            (4, Some(other)) => Swim::IndirectAck { target: peer_from_wire(other), probe_number: number },
-            (5, Some(other)) => Swim::ForwardedAck { origin: peer_from_wire(other), probe_number: number },
-            (6, None) => Swim::Announce,
-            (7, None) => Swim::Feed,
-            (8, None) => Swim::Gossip,
-            (9, None) => Swim::Broadcast,
+            (0, None) => SwimMessage::Ping(number),
+            (1, None) => SwimMessage::Ack(number),
+            (2, Some(other)) => SwimMessage::PingReq { target: peer_from_wire(other), probe_number: number },
+            (3, Some(other)) => {
+                SwimMessage::IndirectPing { origin: peer_from_wire(other), probe_number: number }
+            }
+            (4, Some(other)) => {
+                SwimMessage::IndirectAck { target: peer_from_wire(other), probe_number: number }
+            }
+            (5, Some(other)) => {
+                SwimMessage::ForwardedAck { origin: peer_from_wire(other), probe_number: number }
+            }
+            (6, None) => SwimMessage::Announce,
+            (7, None) => SwimMessage::Feed,
+            (8, None) => SwimMessage::Gossip,
+            (9, None) => SwimMessage::Broadcast,
             _ => return Err(DecodeError),
         };
         Ok(Header {

@@ -4,7 +4,7 @@
 //! `reached!("…")` costs nothing without the feature `harness`. A name that is not in [`NAMES`]
 //! does not compile.
 
-/// Remembers that this situation was reached.
+/// Records that this situation was reached.
 macro_rules! reached {
     ($name:literal) => {{
         #[cfg(feature = "harness")]
@@ -163,7 +163,7 @@ mod harness {
     /// Returns the position of a name in [`NAMES`].
     ///
     /// # Panics
-    /// If the name is not there. In the constant of `reached!`, this is an error of the compiler.
+    /// If the name is not there. In the constant of `reached!`, this is a compile error.
     #[must_use]
     pub const fn position(name: &str) -> usize {
         let mut at = 0;
@@ -173,7 +173,7 @@ mod harness {
             }
             at += 1;
         }
-        panic!("this mark is not in NAMES")
+        panic!("this situation is not in NAMES")
     }
 
     /// Compares two slices in a `const fn`.
@@ -192,8 +192,8 @@ mod harness {
     }
 
     /// Remembers that a situation was reached.
-    pub fn hit(mark: usize) {
-        REACHED.set(REACHED.get() | 1 << mark);
+    pub fn hit(situation: usize) {
+        REACHED.set(REACHED.get() | 1 << situation);
     }
 
     /// Returns the situations that this thread reached since the last call, one bit per name.

@@ -32,14 +32,14 @@ pub enum Event {
         /// Positions of the voters whose ballots made the verdict.
         voters: Vec<usize>,
     },
-    /// A member stopped in order and said goodbye.
+    /// A member shut down gracefully and sent a leave message.
     MemberLeft {
         /// Position of the server.
         server: usize,
         /// The generation that left.
         generation: u64,
     },
-    /// This node opened a case, because a member may be down.
+    /// This node opened a case: it suspects a member, and pings it before it votes.
     CaseOpened {
         /// Position of the server.
         server: usize,
@@ -53,7 +53,7 @@ pub enum Event {
         /// Age of the case.
         after: Duration,
     },
-    /// This node cast a ballot that a member is down.
+    /// This node voted that a member is down.
     BallotCast {
         /// Position of the server.
         server: usize,
@@ -62,14 +62,15 @@ pub enum Event {
         /// Number of ballots that a verdict needs.
         quorum: usize,
     },
-    /// A member does not answer, but this node casts no ballot, because the fault may be its own.
+    /// A member does not answer, but this node withholds its vote, because the fault may be its
+    /// own.
     Abstained {
         /// Position of the server.
         server: usize,
-        /// The reason for that doubt.
+        /// Why the fault may be local.
         reason: AbstainReason,
     },
-    /// The clocks of this node and of a server that holds leases run further apart than leases
+    /// The clocks of this node and of a server that holds leases drift apart faster than leases
     /// allow (assumption A1).
     ClockDiffers {
         /// Position of the server.
@@ -89,7 +90,7 @@ pub enum Event {
     Isolated,
     /// This node sees a quorum again.
     QuorumSeen,
-    /// The loop of this node was late, because the process was stopped, suspended or starved.
+    /// The event loop of this node was late, because the process was stopped, suspended or starved.
     Stalled {
         /// The delay.
         late: Duration,
@@ -98,11 +99,11 @@ pub enum Event {
     DuplicateId {
         /// Position of the server.
         server: usize,
-        /// The address at which the second daemon was heard.
+        /// Source address of the second daemon.
         from: SocketAddr,
     },
-    /// A member runs another config and keeps it. If its list of servers or its quorum differs, its
-    /// ballots do not count.
+    /// A member runs a different config and keeps it. If its list of servers or its quorum differs,
+    /// its ballots do not count.
     ConfigDiffers {
         /// Position of the server.
         server: usize,
@@ -112,10 +113,10 @@ pub enum Event {
         /// The differences, for the operator.
         what: String,
     },
-    /// The new config does not name this server. The node releases everything and leaves.
+    /// This server was removed from the config. The node releases everything and leaves.
     Outcast,
-    /// The other servers see a quorum, and their config does not name this server, which sees none.
-    /// It holds nothing until their config names it.
+    /// This server has no quorum, and is not in the config of the servers that have one. It holds
+    /// nothing until it is added there.
     Outside,
     /// An item changed its state on this node.
     Item {
@@ -148,13 +149,13 @@ pub enum Event {
         /// The error from the handler.
         error: String,
     },
-    /// The scripts of this node were read again on request.
+    /// The scripts of this node were reloaded on request.
     Reloaded {
         /// A summary of the changes; or the error, with file and line, if the old scripts stay in
         /// use.
         result: Result<String, String>,
     },
-    /// A client of the API requested a change.
+    /// Audit event: an API client requested a change.
     Asked {
         /// The client: the name of a token, or the user and process at the other end of the Unix
         /// socket.
@@ -171,7 +172,7 @@ pub enum Event {
         /// The item.
         item: ItemRef,
     },
-    /// Another server had an item too for a while, and this node keeps it.
+    /// Another server held the same item for a while, and this node keeps it.
     Kept {
         /// The item.
         item: ItemRef,
@@ -191,27 +192,26 @@ pub enum Event {
         item: ItemRef,
         /// Position of the server that checked.
         by: usize,
-        /// The hardware address that answered.
+        /// The MAC address that answered.
         mac: [u8; 6],
     },
-    /// Whether another host has the hardware address that an item brings with it.
+    /// A MAC address conflict began or ended: another host uses the item's virtual MAC address.
     SameMac {
         /// The item.
         item: ItemRef,
         /// That host, in one line for the operator; none if there is none any more.
         with: Option<String>,
     },
-    /// A former holder still answers for an item on the network, though no daemon hears it
-    /// (`arp_witness`).
+    /// A former holder still answers ARP or NDP probes for an item, though its daemon is
+    /// unreachable (`arp_witness`).
     StillAnswered {
         /// The item.
         item: ItemRef,
-        /// Position of the server; none if no member has reported this hardware address yet.
+        /// Position of the server; none if no member has reported this MAC address yet.
         by: Option<usize>,
-        /// Its hardware address.
+        /// Its MAC address.
         mac: [u8; 6],
-        /// True if the time that the config allows for waiting is over, so the item is taken over
-        /// anyway.
+        /// True if the configured wait has expired, so the item is taken over anyway.
         taken: bool,
     },
     /// Drift: something other than flip added or removed an item on this host.
@@ -220,45 +220,44 @@ pub enum Event {
         item: ItemRef,
         /// True if the item was added, false if it was removed.
         present: bool,
-        /// Number of times that this happened without a pause of
+        /// Number of times that this happened with no gap as long as
         /// [`limits::DRIFT_WINDOW`](crate::base::limits::DRIFT_WINDOW), this time included.
         times: u32,
     },
-    /// Something that an item needs here failed, such as its link, so the item moves. Or it has
-    /// been back for long enough.
+    /// A local dependency of an item, such as its link, failed, so the item moves; or it has
+    /// recovered and its hold-down is over.
     Usable {
         /// The item.
         item: ItemRef,
         /// The problem; none if there is none.
         trouble: Option<String>,
     },
-    /// Something that an item needs here is back, and has to last for a while before the item may
-    /// return.
+    /// A local dependency of an item has recovered. The item may return after a hold-down.
     Returning {
         /// The item.
         item: ItemRef,
-        /// Length of that while.
+        /// Length of the hold-down.
         after: Duration,
     },
     /// A conflict: a host outside of the cluster uses an item that is here.
     Conflict {
         /// The item.
         item: ItemRef,
-        /// The hardware address of that host.
+        /// The MAC address of that host.
         with: String,
         /// True if this node gives the item up.
         give_up: bool,
     },
-    /// A majority granted this node the lease of an item, or the lease ended.
+    /// A majority granted this node the lease of an item, or the lease expired.
     Lease {
         /// The item.
         item: ItemRef,
         /// True if this node may hold the item.
         held: bool,
     },
-    /// The machine slept.
+    /// The machine was suspended.
     Suspended {
-        /// Length of the sleep.
+        /// Length of the suspend.
         by: Duration,
     },
     /// An operator drained a server, so that it gets no items, or undrained it.
@@ -274,7 +273,7 @@ pub enum Event {
         server: usize,
         /// Name of the reason.
         reason: String,
-        /// True if the reason holds.
+        /// True if the reason applies, false if it was cleared.
         inactive: bool,
     },
     /// An item is unclean: it may still be on a server that should have released it. Or an operator
@@ -309,7 +308,7 @@ pub enum Event {
     KeysChanged {
         /// Ids of all keys in the ring.
         ids: Vec<u8>,
-        /// Id of the key that seals messages.
+        /// Id of the key that encrypts outgoing messages.
         active: u8,
     },
     /// A config file of a higher version is in effect in the whole cluster.
@@ -318,7 +317,7 @@ pub enum Event {
         version: u64,
         /// Position of the server that it came from; none if it is this node's own file.
         from: Option<usize>,
-        /// Names of the entries whose edits it ended. Those edits had changed an older file.
+        /// Names of the entries whose edits it superseded. Those edits had changed an older file.
         ended: Vec<String>,
     },
     /// A member has another config file of the same version. Neither server applies the other's
@@ -329,12 +328,12 @@ pub enum Event {
         /// The version.
         version: u64,
     },
-    /// The catalog makes no valid config, so this node keeps the previous one.
+    /// The catalog does not yield a valid config, so this node keeps the previous one.
     CatalogInvalid {
         /// All errors, by entry.
         why: String,
     },
-    /// The disk did not store a change of the catalog. This node refuses edits.
+    /// A catalog change could not be written to disk. This node refuses edits.
     CatalogNotStored {
         /// The error.
         why: String,
@@ -359,17 +358,18 @@ pub enum Event {
     },
 }
 
-/// The protocols that a firewall or a tunnel between two servers may block one by one.
+/// The protocols that a firewall or a tunnel between two servers may block separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Transport {
     /// UDP.
     Udp,
-    /// UDP, or nothing at all: TCP connects, but its daemon answers nothing, so it may refuse this
-    /// server.
+    /// UDP is blocked, or the peer rejects this server: TCP connects, but its daemon does not
+    /// respond.
     UdpOrRefused,
     /// TCP.
     Tcp,
-    /// TCP with full packets. Connections open, but long data does not arrive.
+    /// Full-size TCP packets, as in a path MTU black hole: connections open, but large transfers
+    /// stall.
     LongPackets,
 }
 
@@ -391,8 +391,8 @@ impl Transport {
                 "TCP does not pass from this server to {server} ({at}), though UDP does: open TCP port {port} in its firewall"
             ),
             Self::LongPackets => format!(
-                "full TCP packets vanish between this server and {server} ({at}), small ones pass: lower the MTU of the \
-                 interfaces to what the path takes, or let ICMP through the firewalls"
+                "full-size TCP packets are lost between this server and {server} ({at}), small ones pass: lower the MTU of the \
+                 interfaces to the path MTU, or let ICMP through the firewalls"
             ),
         }
     }
@@ -404,7 +404,7 @@ impl Transport {
             Self::Udp => "UDP",
             Self::UdpOrRefused => return format!("{server} ({at}) answers now"),
             Self::Tcp => "TCP",
-            Self::LongPackets => "TCP in full packets",
+            Self::LongPackets => "full-size TCP traffic",
         };
         format!("{protocol} passes again between this server and {server} ({at})")
     }
@@ -420,18 +420,18 @@ pub enum CaseCause {
     Suspicion,
     /// Another voter sent a ballot or a hint against it.
     Ballot,
-    /// The kernel of its host reports that nothing listens at its port.
+    /// Its host sent an ICMP port unreachable.
     PortUnreachable,
     /// It is in the config and was never seen since this node started.
     NeverSeen,
 }
 
-/// The reasons for a voter to doubt itself.
+/// Why a voter withholds its vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AbstainReason {
     /// It has two-way contact with fewer than quorum - 1 other servers.
     NoContact,
-    /// Its own loop was late within the window of the case.
+    /// Its own event loop stalled within the window of the case.
     Stalled,
     /// Its witness did not answer within the window of the case.
     WitnessSilent,
@@ -445,19 +445,19 @@ pub enum Refusal {
     Length,
     /// It has another wire version.
     Version,
-    /// Its header is of another cluster or key, is for another server, or was changed on the way.
+    /// Its header is of another cluster or key, is for another server, or was modified in transit.
     Cluster,
     /// Its sender is unknown: no server in the config has that short id.
     Sender,
-    /// Its source sent more than this node is willing to decrypt.
+    /// Its source exceeded the rate limit for decryption.
     Budget,
     /// Its counter was seen before or is too old.
     Replay,
-    /// Its seal does not open, because it is forged or damaged.
+    /// It fails authentication, because it is forged or corrupt.
     Seal,
-    /// Its seal is valid, but its session has not proven that it is alive.
+    /// It is authentic, but its session has not completed the challenge handshake.
     Session,
-    /// Its seal is valid, but its content is malformed.
+    /// It is authentic, but its content is malformed.
     Malformed,
     /// It has this node's own id, but comes from elsewhere.
     OwnId,
@@ -494,8 +494,8 @@ pub enum ItemState {
     Releasing,
     /// The `alive` hook failed too often, or a health check fails: the item goes to another server.
     Failing,
-    /// The `down` hook did not end before the lease did. The item may still be here, and no other
-    /// server takes it until an operator confirms that it is released.
+    /// The `down` hook did not finish before the lease expired. The item may still be here, and no
+    /// other server takes it until an operator confirms that it is released.
     Unclean,
 }
 
@@ -507,7 +507,7 @@ pub enum Reason {
     Home,
     /// Its home is down.
     Failover,
-    /// Its home stopped in order.
+    /// Its home shut down gracefully.
     Leave,
     /// Its home is back.
     Failback,
@@ -517,15 +517,15 @@ pub enum Reason {
     Shutdown,
     /// Something other than flip removed it.
     Drift,
-    /// No quorum is in sight, and no server in reach holds it (`"isolated": "take"`).
+    /// There is no quorum, and no reachable server holds it (`"isolated": "take"`).
     Isolated,
-    /// Its lease ends (`"isolated": "drop"`).
+    /// Its lease expires (`"isolated": "drop"`).
     LeaseLost,
     /// An operator confirmed that it is released.
     Confirmed,
     /// Its home is drained.
     Drain,
-    /// Its health checks began or ceased to fail here.
+    /// Its health checks started failing or recovered here.
     HealthCheck,
     /// Its home reports that it is unfit for items.
     Inactive,
@@ -552,6 +552,6 @@ pub enum HookAction {
     Alive,
     /// Takes the item down.
     Down,
-    /// Announces an item that is here again.
+    /// Repeats the announcement of an item that is held here.
     Announce,
 }

@@ -6,10 +6,10 @@ pub enum Fitness {
     /// All checks succeed, or there are none.
     #[default]
     Fit,
-    /// Not enough checks have ended yet, because the daemon was started a moment ago. It is worth
-    /// waiting for them.
+    /// Warming up: the daemon has just started, and too few checks have completed. Other servers
+    /// wait for them.
     Young,
-    /// Not enough checks have ended since the start.
+    /// Too few checks have completed since the start, and the warm-up period is over.
     Unproven,
     /// Checks fail.
     Unhealthy,

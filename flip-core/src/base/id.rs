@@ -20,7 +20,7 @@ impl ShortId {
     }
 
     /// Returns the short ids of servers in listed order, all different. Every server with the same
-    /// list gets the same result. Another server at the end of the list changes none of the others.
+    /// list gets the same result. Appending a server changes none of the other ids.
     #[must_use]
     pub fn of_all<'i>(ids: impl IntoIterator<Item = &'i str>) -> Vec<Self> {
         let mut taken = BTreeSet::new();
@@ -70,12 +70,13 @@ impl fmt::Debug for ItemId {
     }
 }
 
-/// A member: a server during one life of its daemon.
+/// A member: a server in one generation, which usually is one run of its daemon.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer {
     /// The server.
     pub id: ShortId,
-    /// The life. The number grows at every start of the daemon. Zero means "never seen alive".
+    /// The generation (like an incarnation in SWIM). It grows at every start of the daemon. Zero
+    /// means "never seen alive".
     pub generation: u64,
 }
 

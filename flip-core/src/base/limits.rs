@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-/// Shortest pause between two pings to the witness while no other server is in contact.
+/// Minimum interval between two pings to the witness while no other server is in contact.
 pub const MIN_WITNESS_PING_INTERVAL: Duration = Duration::from_millis(100);
 /// Largest datagram that is sent or accepted, in bytes. It fits every path with an MTU of 1280 or
 /// more.
 pub const MAX_DATAGRAM_LEN: usize = 1200;
 /// Largest frame over TCP, in bytes. The facts of 100,000 items fit into it.
 pub const MAX_FRAME_LEN: usize = 4 << 20;
-/// Smallest datagram that is accepted, in bytes. A challenge is as long, so an unknown session
-/// never gets an answer longer than its datagram.
+/// Smallest datagram that is accepted, in bytes. A challenge has this length, so responses to
+/// unknown sessions cannot amplify traffic.
 pub const MIN_DATAGRAM_LEN: usize = 68;
 /// Number of sessions of one sender whose replay windows are kept: that of the running daemon and
 /// the previous one.
@@ -19,33 +19,34 @@ pub const MAX_SESSIONS_PER_PEER: usize = 2;
 /// Time for which a challenge can be answered. It is also the longest possible delay of an answer
 /// on the network.
 pub const CHALLENGE_TTL: Duration = Duration::from_secs(10);
-/// Shortest time between two answers to a session that has not proven itself, per sender.
+/// Minimum interval between two challenges to an unverified session, per sender.
 pub const MIN_CHALLENGE_INTERVAL: Duration = Duration::from_millis(10);
 /// Largest age of a datagram that is sent again after its receiver has accepted this session.
 pub const HANDSHAKE_RESEND_WINDOW: Duration = Duration::from_millis(500);
-/// Datagrams per second that are decrypted for one source.
+/// Rate limit for decryption, in datagrams per second and source.
 pub const DECRYPT_RATE: u32 = 2_000;
-/// Datagrams that are decrypted at once for one source.
+/// Burst size of that rate limit.
 pub const DECRYPT_BURST: u32 = 4_000;
-/// Shortest time between two events about refusals for the same reason.
+/// Minimum interval between two events about refusals for the same reason.
 pub const MIN_REFUSAL_EVENT_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which a server that was heard counts as running if another daemon claims its id.
+/// Time after its last message for which a server counts as running if another daemon claims its
+/// id.
 pub const DUPLICATE_ID_WINDOW: Duration = Duration::from_secs(10);
 /// Time for which a hint is shown after its cause is gone.
 pub const HINT_TTL: Duration = Duration::from_secs(60);
-/// Time without another change after which the count of an item's changes by others starts again.
+/// Quiet time after which an item's drift count (changes by other programs) is reset.
 pub const DRIFT_WINDOW: Duration = Duration::from_secs(60);
 /// Number of keys in the ring.
 pub const MAX_RING_KEYS: usize = 3;
 /// Longest time that members have to confirm a change of the keys.
 pub const KEY_CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Pause between two messages about that change to the same member.
+/// Interval between two messages about that change to the same member.
 pub const KEY_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for which a removed key still opens messages of servers that do not know of its removal
-/// yet.
+/// Time for which a removed key still decrypts messages from servers that do not know of its
+/// removal yet.
 pub const KEY_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Number of voters in a cluster of more than [`MAX_ALL_VOTING_SERVERS`] servers: those with the lowest
-/// rendezvous hashes.
+/// Number of voters in a cluster of more than [`MAX_ALL_VOTING_SERVERS`] servers: those with the
+/// lowest rendezvous hashes.
 pub const LARGE_CLUSTER_VOTERS: usize = 31;
 /// Largest cluster in which all servers vote.
 pub const MAX_ALL_VOTING_SERVERS: usize = 63;
@@ -65,22 +66,22 @@ pub const MAX_INACTIVE_REASONS: usize = 16;
 pub const MAX_SCRIPT_FACT_NAME_LEN: usize = 48;
 /// Total length of a node's script facts and reasons, in bytes. They fit into one datagram.
 pub const MAX_SCRIPT_FACTS_LEN: usize = 900;
-/// Length of a message between systems of two nodes ([`Input::Say`](crate::io::Input::Say)), in bytes.
-/// It fits into one datagram.
+/// Length of a user message between systems of two nodes ([`Input::Say`](crate::io::Input::Say)),
+/// in bytes. It fits into one datagram.
 pub const MAX_USER_MESSAGE_LEN: usize = 1_000;
-/// Number of such messages per second that are accepted from one sender.
+/// Rate limit for user messages, per second and sender.
 pub const USER_MESSAGE_RATE: u32 = 200;
-/// Number of such messages that are accepted from one sender at once.
+/// Burst size of that rate limit.
 pub const USER_MESSAGE_BURST: u32 = 1_000;
-/// Number of servers in one list of known script facts.
+/// Number of servers in one list of script fact versions.
 pub const MAX_SCRIPT_FACT_VERSIONS: usize = 64;
 /// Number of items that are processed in one turn. Meanwhile the loop does not read from the
 /// network for some milliseconds.
 pub const MAX_ITEMS_PER_TURN: usize = 4096;
-/// Number of items of one system that are announced again at once. Ten thousand would keep the loop
-/// from the network for so long that other servers miss this one and declare it down.
+/// Number of items of one system that are announced again at once. Ten thousand would block the
+/// event loop for so long that other servers declare this one down.
 pub const REANNOUNCE_BATCH_SIZE: usize = 256;
-/// Pause between two repetitions of a message to all servers.
+/// Interval between retransmissions of a broadcast.
 pub const BROADCAST_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of addresses that get a new lifetime in one call of the driver. It takes some
 /// milliseconds.
@@ -91,24 +92,24 @@ pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
 pub const FLAP_HISTORY_LEN: usize = 8;
 /// Time for which a verdict counts for flap damping.
 pub const FLAP_WINDOW: Duration = Duration::from_secs(600);
-/// Longest time for which a flapping server gets no items.
+/// Longest hold-down, during which a flapping server gets no items.
 pub const MAX_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(300);
 /// Longest time that a leaving node waits for other servers to take its items.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest piece of a long message that is sent in datagrams, in bytes.
+/// Largest fragment of a message that exceeds one datagram, in bytes.
 pub const MAX_FRAGMENT_LEN: usize = 1_000;
-/// The same if larger datagrams seem to get lost.
+/// Fragment size if larger datagrams seem to get lost.
 pub const SMALL_FRAGMENT_LEN: usize = 400;
-/// Number of pieces of one message that are sent at once.
+/// Number of fragments of one message that are sent at once.
 pub const FRAGMENTS_PER_BURST: usize = 16;
-/// Shortest time between two requests for that many pieces. It limits one message to a thousand
-/// datagrams per second.
+/// Minimum interval between two requests for that many fragments. It limits one message to a
+/// thousand datagrams per second.
 pub const MIN_FRAGMENT_REQUEST_INTERVAL: Duration = Duration::from_millis(16);
-/// Time after which a piece counts as lost, for the first time.
+/// Initial timeout after which a fragment counts as lost.
 pub const INITIAL_FRAGMENT_TIMEOUT: Duration = Duration::from_millis(50);
-/// Number of times that a piece is requested, or a first piece is sent, without an answer.
+/// Number of times that a fragment is requested, or a first fragment is sent, without an answer.
 pub const MAX_FRAGMENT_ATTEMPTS: u32 = 6;
-/// Number of long messages in pieces that one server may send at once.
+/// Number of fragmented messages from one server that are reassembled at once.
 pub const MAX_REASSEMBLIES_PER_PEER: usize = 4;
 /// Time that one TCP exchange may take, on either side.
 pub const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -118,9 +119,9 @@ pub const STREAM_FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// Additional time for each item.
 pub const PER_ITEM_STREAM_FALLBACK_DELAY: Duration = Duration::from_micros(20);
 /// Time after a stall for which silence and failures of the network may be this node's own fault.
-/// Streams that began before it have ended by then, and failed ways were tried again.
+/// By then, TCP exchanges from before the stall have timed out, and failed paths were retried.
 pub const STALL_RECOVERY_PERIOD: Duration = Duration::from_secs(15);
-/// Time until a failed way to a server is tried again: at first, and later.
+/// Delay before a failed network path is retried: the first time, and later.
 pub const PATH_RETRY_BACKOFF: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 /// Number of silent servers to which TCP is tried in one turn.
 pub const MAX_PATH_PROBES_PER_TURN: usize = 8;
@@ -129,37 +130,38 @@ pub const MAX_PATH_PROBES_PER_TURN: usize = 8;
 pub const STALE_FACTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Items that one member may report.
 pub const MAX_FACTS_PER_MEMBER: usize = 100_000;
-/// Time for which a voter's answer counts, whether this server is in the cluster or not.
+/// Validity of a voter's response on whether this server is in the cluster.
 pub const MEMBERSHIP_RESPONSE_TTL: Duration = Duration::from_secs(10);
-/// Number of times that a verdict or a goodbye is sent to a member that does not acknowledge it.
+/// Number of times that a verdict or a leave message is sent to a member that does not acknowledge
+/// it.
 pub const MAX_RETRANSMITS: u32 = 12;
 /// Number of random members to which each member passes on a rumour that is new to it.
 pub const RUMOUR_FANOUT: usize = 8;
-/// Number of host names that are looked up at the same time.
+/// Number of host names that are resolved at the same time.
 pub const MAX_CONCURRENT_LOOKUPS: usize = 8;
-/// Longest pause between two lookups of the host name of a server that does not answer.
+/// Maximum interval between two lookups of the host name of a server that does not answer.
 pub const MAX_LOOKUP_BACKOFF: Duration = Duration::from_secs(60);
-/// Longest pause between two greetings to a server that does not answer.
+/// Maximum interval between two greetings to a server that does not answer.
 pub const MAX_GREETING_BACKOFF: Duration = Duration::from_secs(2);
-/// Longest pause before a node that stalls repeatedly asks the voters again whether they are alive.
+/// Maximum backoff before a node that stalls repeatedly probes the voters again.
 pub const MAX_STALL_PROBE_BACKOFF: Duration = Duration::from_secs(2);
 /// Failures of a hook in a row after which an item is `Failing` on this node.
 pub const HOOK_FALL: u32 = 3;
 /// Number of hooks of one system that run at once, unless the config says otherwise (`parallel`).
 pub const DEFAULT_PARALLEL_HOOKS: usize = 16;
 /// Time for which a holder keeps an item after its successor confirmed that it has it, for packets
-/// that are still on their way.
+/// that are still in flight.
 pub const HANDOVER_LINGER_PERIOD: Duration = Duration::from_millis(100);
-/// Shortest pause between two messages with facts that do not fit into a datagram.
+/// Minimum interval between two messages with facts that do not fit into a datagram.
 pub const MIN_LONG_FACTS_INTERVAL: Duration = Duration::from_millis(50);
-/// The same pause for each item. It applies if there are so many items that it is longer.
+/// That interval per item. It applies if the total for all items is longer.
 pub const PER_ITEM_FACTS_INTERVAL: Duration = Duration::from_micros(5);
-/// First pause before a failed hook runs again. It doubles up to [`MAX_HOOK_BACKOFF`].
+/// Initial backoff before a failed hook is retried. It doubles up to [`MAX_HOOK_BACKOFF`].
 pub const INITIAL_HOOK_BACKOFF: Duration = Duration::from_millis(250);
-/// First pause before a server tries an item again that failed there, if no other server may have
-/// it. It doubles up to `cool_down`.
+/// Initial backoff before a server retries a failed item that no other server may hold. It doubles
+/// up to `cool_down`.
 pub const SOLE_CANDIDATE_BACKOFF: Duration = Duration::from_secs(1);
-/// Longest pause before a failed hook runs again.
+/// Maximum backoff before a failed hook is retried.
 pub const MAX_HOOK_BACKOFF: Duration = Duration::from_secs(60);
 /// Time for which an item stays `Failing` before this node may get it again.
 pub const FAILING_COOL_DOWN_PERIOD: Duration = Duration::from_secs(30);
@@ -167,13 +169,13 @@ pub const FAILING_COOL_DOWN_PERIOD: Duration = Duration::from_secs(30);
 pub const MAX_CONCURRENT_CHECKS: usize = 64;
 /// Time between the first runs of two checks, so that they do not all begin at once.
 pub const CHECK_STAGGER_INTERVAL: Duration = Duration::from_millis(5);
-/// Time after its timeout at which a check without a result is given up.
+/// Extra time after its timeout before a check without a result is abandoned.
 pub const CHECK_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
-/// Time for which a check has to succeed while another server is taking its item for good. After
-/// its second failure it needs twice as long, if `mature` is not longer.
+/// Hold-down for which a recovered check must succeed while another server is taking its item
+/// permanently. After its second failure it needs twice as long, if `mature` is not longer.
 pub const CHECK_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(5);
-/// Longest time between two runs of a check that asks for a role and gets no answer, while another
-/// server has that role.
+/// Maximum interval between two runs of a role check that gets no response, while another server
+/// has that role.
 pub const MAX_ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after the start of a daemon for which other servers wait for its checks before they take
 /// items that belong there.
@@ -187,21 +189,20 @@ pub const LEASE_REFUSAL_HISTORY_LEN: usize = 4096;
 /// Time, or a multiple of it, for which servers with different configs wait before they settle
 /// which of them keeps an item.
 pub const CONFIG_SKEW_DELAY: Duration = Duration::from_secs(1);
-/// Number of earlier lists of voters that are remembered, because their verdicts still count.
+/// Number of previous voter sets that are remembered, because their verdicts still count.
 pub const VOTER_SET_HISTORY_LEN: usize = 16;
 /// Number of items up to which leftovers of an earlier config are dropped as soon as they are not
 /// needed.
 pub const MAX_SMALL_CONFIG_ITEMS: usize = 64;
 /// Additional delay for each item if there are more, because the search goes through all of them.
 pub const PER_ITEM_CLEANUP_DELAY: Duration = Duration::from_micros(20);
-/// Pause for each item between two changes of many items.
+/// Delay per item between two config changes, which limits the load with many items.
 pub const PER_ITEM_ADOPTION_DELAY: Duration = Duration::from_micros(20);
 /// Length of one entry of the catalog, in bytes.
 pub const MAX_CATALOG_ENTRY_LEN: usize = 64 << 10;
 /// Length of the names in the key of an entry, in bytes.
 pub const MAX_CATALOG_NAME_LEN: usize = 512;
-/// Length of the catalog's file layer, in bytes. It is the text of a config file, which may become
-/// a little longer.
+/// Length of the catalog's file layer, in bytes: the text of a config file, with some headroom.
 pub const MAX_CATALOG_FILE_LEN: usize = 2 << 20;
 /// Number of other servers whose config files are kept, to tell how they differ from this one.
 pub const MAX_PEER_CONFIG_FILES: usize = 16;
@@ -212,14 +213,13 @@ pub const MAX_CATALOG_PAGE_LEN: usize = 1 << 20;
 pub const MAX_CATALOG_RESPONSE_LEN: usize = 3 << 20;
 /// Length of the entries in one datagram, in bytes.
 pub const MAX_CATALOG_DATAGRAM_LEN: usize = 900;
-/// The share of lost pings that an operator has to know of.
+/// Ping loss rate from which operators are warned.
 pub const HIGH_LOSS_THRESHOLD: f64 = 0.1;
-/// How long a server that an operator stopped counts as planned to be away.
+/// Time for which a gracefully stopped server counts as planned maintenance.
 pub const PLANNED_STOP_PERIOD: Duration = Duration::from_secs(15 * 60);
-/// flip gives servers that joined a vote up to this number of voters: three survive the death of
-/// one.
+/// Servers that join are promoted to voters until there are this many: three tolerate one failure.
 pub const AUTO_VOTER_TARGET: usize = 3;
-/// Time for which a voter that accepted a change of the voters accepts no other one.
+/// Time for which a voter that accepted a voter set change accepts no other one.
 pub const PROPOSAL_TTL: Duration = Duration::from_secs(10);
 /// Number of edits in one command.
 pub const MAX_EDITS_PER_COMMAND: usize = 20_000;
@@ -230,9 +230,9 @@ pub(crate) const MAX_PLAN_EVENTS: usize = 256;
 /// Largest cost of a plan with several events, in visits of an item. The node does nothing else
 /// meanwhile.
 pub(crate) const MAX_PLAN_COST: usize = 1_000_000;
-/// Length of a joining server's question, in bytes: its entry for the catalog and some room.
+/// Length of a join request, in bytes: the server's catalog entry and some headroom.
 pub const MAX_JOIN_REQUEST_LEN: usize = 2 * MAX_CATALOG_ENTRY_LEN;
-/// Number of servers that one member lets in at once.
+/// Number of servers that one member admits at once.
 pub const MAX_CONCURRENT_JOINS: usize = 64;
-/// Λ: how late the kernel removes an address at most (assumption A2, measured).
+/// Λ: the maximum delay with which the kernel removes an expired address (assumption A2, measured).
 pub const MAX_KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(1250);

@@ -1,10 +1,9 @@
-//! Quorum arithmetic: the number of ballots for a verdict, and the default list of voters.
+//! Quorum arithmetic: the number of ballots for a verdict, and the default voter set.
 
 use crate::base::id::ShortId;
 use crate::base::limits;
 
-/// The end of a refusal that a later try may not get, because the voters were not ready for a change
-/// of the voters.
+/// Suffix of a refusal that is temporary, because the voters were not ready for a voter set change.
 pub const RETRY_LATER_SUFFIX: &str = "try again in 10 s";
 
 /// Returns the default quorum: a majority of the configured voters. Voters that are down still

@@ -1,5 +1,4 @@
-//! Time as an argument: a point on the caller's clock, which never goes back and includes the time
-//! that the machine sleeps.
+//! Time as an argument: a point on the caller's monotonic clock, which includes time in suspend.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};

@@ -10,7 +10,7 @@ use crate::wire::message;
 pub struct TrafficCounter {
     /// Number of messages or datagrams.
     pub count: u64,
-    /// Their total length in bytes; for messages, before they are sealed.
+    /// Their total length in bytes; for messages, before encryption.
     pub bytes: u64,
 }
 
@@ -61,8 +61,8 @@ pub const RTT_BUCKETS_US: [u64; 15] = [
 /// The distribution of round trips.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RttHistogram {
-    /// Number of round trips in each bucket of [`RTT_BUCKETS_US`], not cumulative. Longer ones are in
-    /// no bucket.
+    /// Number of round trips in each bucket of [`RTT_BUCKETS_US`], not cumulative. Longer ones are
+    /// in no bucket.
     pub buckets: [u64; RTT_BUCKETS_US.len()],
     /// Number of all round trips.
     pub count: u64,
@@ -71,7 +71,6 @@ pub struct RttHistogram {
 }
 
 impl RttHistogram {
-    /// Counts a round trip.
     pub(crate) fn add(&mut self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if let Some(at) = RTT_BUCKETS_US.iter().position(|bound| micros <= *bound) {
@@ -82,7 +81,7 @@ impl RttHistogram {
     }
 }
 
-/// The results of claims.
+/// The results of lease claims.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseCounters {
     /// As a voter: claims of others that this node granted.
@@ -93,7 +92,7 @@ pub struct LeaseCounters {
     pub got: u64,
     /// As a holder: refusals by others.
     pub denied: u64,
-    /// As a holder: items that it had to release because their lease ended.
+    /// As a holder: items that it had to release because their lease expired.
     pub expired: u64,
 }
 
@@ -102,7 +101,7 @@ pub struct LeaseCounters {
 pub struct Counters {
     /// Messages that the node sent.
     pub sent: TrafficByKind,
-    /// Messages that it accepted. They came from members whose session has proven itself.
+    /// Messages that it accepted. They came from members with a verified session.
     pub received: TrafficByKind,
     /// Datagrams that it accepted.
     pub datagrams: TrafficCounter,
@@ -112,7 +111,7 @@ pub struct Counters {
     pub leases: LeaseCounters,
 }
 
-/// The present numbers of tasks that run or wait.
+/// Current numbers of running and queued tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueDepths {
     /// Running hooks.

@@ -5,10 +5,10 @@ use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{CheckHealth, ExposureCause, ItemStatus, MemberState, MemberStatus, Status};
 
 impl Status {
-    /// Returns true if the cluster is healthy: every member is up (or left on purpose) and has been
-    /// for long enough to get items, a quorum is seen, no case is open, and every item is active
-    /// exactly where placement wants it, healthy and undisturbed there, or works outside of flip.
-    /// And no trouble keeps all other servers from taking an item over.
+    /// Returns true if the cluster is healthy: there is a quorum, every member is up and past its
+    /// hold-down (or left gracefully), and none is suspect. Every item is active exactly where
+    /// placement wants it, healthy and free of conflicts (or is served outside of flip). No fault
+    /// leaves an item without a standby.
     #[must_use]
     pub fn healthy(&self) -> bool {
         self.problems().next().is_none()
@@ -17,7 +17,7 @@ impl Status {
     /// Returns the reasons why the cluster is not healthy, one line each, the worst first.
     pub fn problems(&self) -> impl Iterator<Item = String> + '_ {
         let quorum = (!self.has_quorum).then(|| "this server sees no quorum".to_owned());
-        let (nowhere, items): (Vec<_>, Vec<_>) =
+        let (unheld, items): (Vec<_>, Vec<_>) =
             self.items.iter().filter(|item| !is_correctly_placed(item)).partition(|item| is_unheld(item));
         let items = items.into_iter().map(|item| {
             let name = &item.item;
@@ -26,7 +26,7 @@ impl Status {
                 false => format!("{name} was on {}, which does not answer", item.silent_on.join(", ")),
             }
         });
-        let items = describe_unheld_items(&nowhere).into_iter().chain(items);
+        let items = describe_unheld_items(&unheld).into_iter().chain(items);
         let unhealthy =
             self.items.iter().filter(|item| is_correctly_placed(item)).filter_map(describe_unhealthy_holders);
         let conflicts = self.conflicts();
@@ -47,7 +47,7 @@ impl Status {
             .chain(leases)
     }
 
-    /// Returns which items nobody watches here, because their checks cannot be asked.
+    /// Describes the items held here whose checks keep being inconclusive.
     fn unmonitored_items(&self) -> impl Iterator<Item = String> + '_ {
         let is_here = |item: &&ItemStatus| is_active_on(item, &self.node);
         self.items.iter().filter(is_here).filter_map(|item| {
@@ -55,19 +55,20 @@ impl Status {
                 .checks
                 .iter()
                 .find(|check| check.unanswered && check.failures >= UNMONITORED_AFTER_FAILURES)?;
-            let why = check.error.as_deref().unwrap_or("it cannot be asked");
+            let why = check.error.as_deref().unwrap_or("the check is inconclusive");
             Some(format!("{} is not checked on {}: {why}", item.item, self.node))
         })
     }
 
-    /// Returns which items are disturbed by other hosts where they are: what this server knows of
-    /// its own, and what the others told of theirs.
+    /// Describes the address conflicts of active items: the local ones, then those that other
+    /// servers reported.
     fn conflicts(&self) -> impl Iterator<Item = String> + '_ {
         let line = |item: &ItemStatus, server: &str, why: &str| format!("{} on {server}: {why}", item.item);
         let own = self.items.iter().filter_map(move |item| Some(line(item, &self.node, &item.conflict()?)));
-        let told = self.members.iter().filter(|member| !member.is_self);
-        let told = told.flat_map(|member| member.troubles.iter().map(move |trouble| (&member.id, trouble)));
-        own.chain(told.filter_map(move |(server, (at, why))| {
+        let reported = self.members.iter().filter(|member| !member.is_self);
+        let reported =
+            reported.flat_map(|member| member.troubles.iter().map(move |problem| (&member.id, problem)));
+        own.chain(reported.filter_map(move |(server, (at, why))| {
             let is_it = |item: &&ItemStatus| {
                 at.split_once('/') == Some((&item.system, &item.item)) && is_active_on(item, server)
             };
@@ -75,11 +76,11 @@ impl Status {
         }))
     }
 
-    /// Returns what becomes of the items if one more server dies, in one line. None if nobody can
-    /// say so, or if [`Self::problems`] does.
+    /// Returns what becomes of the items if one more server dies, in one line. None if that is
+    /// unknown, or if [`Self::problems`] already reports it.
     #[must_use]
     pub fn if_one_more_dies(&self) -> Option<String> {
-        // Nobody takes what is nowhere already.
+        // If no item has a holder, there is nothing to take over.
         let exposed = self.exposed.as_ref().filter(|_| !self.items.iter().all(is_unheld))?;
         if exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble) {
             return None;
@@ -89,9 +90,9 @@ impl Status {
     }
 }
 
-/// After so many runs in vain, nobody watches a service any more.
+/// Number of inconclusive checks in a row after which an item counts as unmonitored.
 const UNMONITORED_AFTER_FAILURES: u32 = 10;
-/// The number of troubles that one line names.
+/// The number of problems that one line names.
 const MAX_LISTED_PROBLEMS: usize = 3;
 
 impl Status {
@@ -100,18 +101,18 @@ impl Status {
     #[must_use]
     pub fn in_one_line(&self) -> String {
         match (self.problem_summary(), self.if_one_more_dies()) {
-            (Some(troubles), _) => format!("degraded: {troubles}"),
+            (Some(problems), _) => format!("degraded: {problems}"),
             (None, Some(then)) => format!("healthy; if one more server dies: {then}"),
             (None, None) => "healthy".to_owned(),
         }
     }
 
-    /// Returns the worst troubles, and how many more there are; none if the cluster is healthy.
+    /// Returns the worst problems, and how many more there are; none if the cluster is healthy.
     #[must_use]
     pub fn problem_summary(&self) -> Option<String> {
-        let mut troubles = self.problems();
-        let first: Vec<_> = troubles.by_ref().take(MAX_LISTED_PROBLEMS).collect();
-        let more = match troubles.count() {
+        let mut problems = self.problems();
+        let first: Vec<_> = problems.by_ref().take(MAX_LISTED_PROBLEMS).collect();
+        let more = match problems.count() {
             0 => String::new(),
             more => format!("; and {more} more"),
         };
@@ -120,12 +121,13 @@ impl Status {
 }
 
 impl ItemStatus {
-    /// Returns which other host disturbs the item on the answering node, which holds it.
+    /// Describes the item's conflict with another host, if the answering node holds it.
     #[must_use]
     pub fn conflict(&self) -> Option<String> {
         let announced = self.announced.as_ref()?;
         let other = announced.other.as_ref();
-        let other = other.map(|mac| format!("another host answers for it, too ({mac}): take it off there"));
+        let other =
+            other.map(|mac| format!("another host answers for it, too ({mac}): remove it from that host"));
         other.or_else(|| announced.same_mac.clone())
     }
 
@@ -160,12 +162,12 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
         }
         MemberState::Up | MemberState::Left => {
             let wait = member.immature_ms?.div_ceil(1000);
-            Some(format!("{id} is not up for long enough, and gets items in {wait} s"))
+            Some(format!("{id} has not been up long enough, and gets items in {wait} s"))
         }
     }
 }
 
-/// Says which items are nowhere. Those with the same cause are one line.
+/// Describes the items without a holder, in one line per cause.
 fn describe_unheld_items(items: &[&ItemStatus]) -> Vec<String> {
     let mut causes: Vec<(String, Vec<&str>)> = Vec::new();
     for item in items {
@@ -185,10 +187,10 @@ fn describe_unheld_items(items: &[&ItemStatus]) -> Vec<String> {
     causes.into_iter().map(line).collect()
 }
 
-/// Says on which servers an item failed: its hooks, or its checks.
+/// Lists the servers on which an item's hooks or checks fail.
 fn describe_unfit_servers(item: &ItemStatus) -> String {
-    let gave_up = servers_in_state(item, ItemState::Failing);
-    let hooks: Vec<_> = gave_up.filter(|server| !item.unhealthy_on.contains(server)).collect();
+    let failing = servers_in_state(item, ItemState::Failing);
+    let hooks: Vec<_> = failing.filter(|server| !item.unhealthy_on.contains(server)).collect();
     let hooks = (!hooks.is_empty()).then(|| format!("hooks fail on {}", join_names(&hooks)));
     let checks =
         (!item.unhealthy_on.is_empty()).then(|| format!("unhealthy on {}", join_names(&item.unhealthy_on)));
@@ -196,7 +198,7 @@ fn describe_unfit_servers(item: &ItemStatus) -> String {
     if causes.is_empty() { String::new() } else { format!(": {}", causes.join(", ")) }
 }
 
-/// Says where an item is although its checks fail there, because they fail everywhere
+/// Lists the servers that hold an item although its checks fail there, because they fail everywhere
 /// (`when_all_fail`).
 fn describe_unhealthy_holders(item: &ItemStatus) -> Option<String> {
     let active = servers_in_state(item, ItemState::Active);
@@ -220,7 +222,7 @@ fn is_active_on(item: &ItemStatus, server: &str) -> bool {
     servers_in_state(item, ItemState::Active).any(|holder| holder == server)
 }
 
-/// Returns whether no server has an item that one should have, also none that does not answer.
+/// Returns whether an item that should be held has no holder, not even an unreachable one.
 fn is_unheld(item: &ItemStatus) -> bool {
     !is_correctly_placed(item) && !is_active(item) && item.silent_on.is_empty()
 }
@@ -229,7 +231,7 @@ fn is_correctly_placed(item: &ItemStatus) -> bool {
     if item.trial {
         return true;
     }
-    // It works, and flip may have it on the same host.
+    // It is served outside of flip, and flip may hold it on the same host too.
     if let Some(outside) = &item.outside {
         return item.holders.iter().all(|h| h.state == ItemState::Active && h.server == *outside);
     }

@@ -1,5 +1,5 @@
-//! Hints: what is wrong, the steps that mend it, what they cost, and when it ends by itself. They are
-//! data, from which the status, the page and refusals are written.
+//! Hints for operators: a problem, the steps that fix it, their cost, and when it expires. They are
+//! data, from which the status, the web page and error messages are rendered.
 
 use std::fmt::{self, Write};
 use std::net::SocketAddr;
@@ -10,16 +10,16 @@ use crate::catalog::Edit;
 use crate::io::Command;
 use crate::report::status::{HintDetail, Status, StepDetail};
 
-/// Something that is wrong, and the way out.
+/// A problem and its remedy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorHint {
-    /// What is wrong and what follows from it, without a full stop at the end.
+    /// The problem and its consequences, without a full stop at the end.
     pub trouble: String,
-    /// The steps that mend it, in this order. A step whose premise is not true is left out.
+    /// The steps that fix it, in this order. A step whose precondition is not true is left out.
     pub steps: Vec<HintStep>,
     /// What the steps cost, as a sentence; none if they cost nothing.
     pub cost: Option<String>,
-    /// The time after which the trouble ends by itself; none if it does not.
+    /// The time after which the problem resolves itself; none if it does not.
     pub ends: Option<Duration>,
     /// True if the commands are for the federation, not for this cluster.
     pub global: bool,
@@ -33,25 +33,25 @@ impl Status {
     }
 }
 
-/// One step out of a trouble.
+/// One step of a remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HintStep {
-    /// Something that is done without a command of flip, such as "start web2".
+    /// A manual action outside of flip, such as "start web2".
     Act(String),
-    /// Start the daemon of this server again.
+    /// Restart the daemon of this server.
     Restart(String),
-    /// A command to type.
+    /// A flip command to run.
     Type {
         /// The command.
         command: Command,
-        /// When to type it.
+        /// The precondition for running it.
         premise: StepPrecondition,
-        /// Ids of the servers on any of which to type it; empty for the server that gives the hint.
+        /// Ids of the servers on any of which to run it; empty for the server that gives the hint.
         on: Vec<String>,
     },
 }
 
-/// What must be true in the world, and only the operator can know, before a step is taken.
+/// The precondition of a step, which only the operator can verify.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepPrecondition {
     /// Nothing.
@@ -60,7 +60,7 @@ pub enum StepPrecondition {
     Gone(Vec<String>),
     /// This server is at this address now.
     Moved(String, SocketAddr),
-    /// The operator wants this: "to send it home".
+    /// The operator's intent, such as "to send it home".
     Wish(String),
 }
 
@@ -71,35 +71,35 @@ impl OperatorHint {
         Self { trouble: trouble.into(), ..Self::default() }
     }
 
-    /// Adds something that is done without a command of flip.
+    /// Adds a manual action outside of flip.
     #[must_use]
     pub fn act(self, what: impl Into<String>) -> Self {
         self.step(HintStep::Act(what.into()))
     }
 
-    /// Adds a command to type on this server.
+    /// Adds a command to run on this server.
     #[must_use]
     pub fn run(self, premise: StepPrecondition, command: Command) -> Self {
         self.step(HintStep::Type { command, premise, on: Vec::new() })
     }
 
-    /// Adds a command to type on any of these servers.
+    /// Adds a command to run on any of these servers.
     #[must_use]
     pub fn run_on(self, on: Vec<String>, premise: StepPrecondition, command: Command) -> Self {
         self.step(HintStep::Type { command, premise, on })
     }
 
-    /// Adds a command to type if these servers are gone for good: it removes them.
+    /// Adds the command that removes these servers, on condition that they are permanently gone.
     pub(crate) fn with_removal_step(self, ids: &[String], force: bool) -> Self {
         let edits = ids.iter().map(|id| Edit::RemoveServer { id: id.clone() }).collect();
         self.run(StepPrecondition::Gone(ids.to_vec()), Command::from_edits(edits, force))
     }
 
-    /// Returns a hint about servers that do not answer; `before` is the beginning of its trouble.
-    pub(crate) fn unreachable_servers(before: &str, ids: &[String]) -> Self {
+    /// Returns a hint about servers that do not answer; its text starts with `prefix`.
+    pub(crate) fn unreachable_servers(prefix: &str, ids: &[String]) -> Self {
         let verb = pluralize(ids.len(), "does", "do");
-        Self::new(format!("{before}{} {verb} not answer", join_names(ids)))
-            .act(format!("start {}, or mend the network", pluralize(ids.len(), "it", "them")))
+        Self::new(format!("{prefix}{} {verb} not answer", join_names(ids)))
+            .act(format!("start {}, or fix the network", pluralize(ids.len(), "it", "them")))
     }
 
     /// Adds a step.
@@ -170,7 +170,7 @@ impl fmt::Display for OperatorHint {
         if let Some(cost) = &self.cost {
             write!(f, ". {cost}")?;
         }
-        // Watchers of the status get every change of a hint, so it has no seconds.
+        // Round up coarsely, because every change of a hint is sent to the watchers of the status.
         match self.ends.map(|ends| ends.as_secs().div_ceil(60)) {
             None => Ok(()),
             Some(minutes @ 0..60) => write!(f, ". It ends by itself within {} min", minutes.max(1)),
@@ -179,19 +179,19 @@ impl fmt::Display for OperatorHint {
     }
 }
 
-/// The step as a sentence that begins with a small letter and has no full stop.
+/// The step as a sentence that begins in lower case and has no full stop.
 impl fmt::Display for HintStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text(false))
     }
 }
 
-/// Returns the line to type for a command, which may be for the federation.
+/// Returns the command line, with `--global` if it is for the federation.
 fn shell_line(command: &Command, global: bool) -> Option<String> {
     command.shell_line().map(|line| line + if global { " --global" } else { "" })
 }
 
-/// The premise as the beginning of a sentence; empty if there is none.
+/// The precondition as the beginning of a sentence; empty if there is none.
 impl fmt::Display for StepPrecondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -205,7 +205,7 @@ impl fmt::Display for StepPrecondition {
     }
 }
 
-/// Returns the word that fits this number of things.
+/// Returns the singular or the plural form.
 pub(crate) const fn pluralize(count: usize, one: &'static str, more: &'static str) -> &'static str {
     if count == 1 { one } else { more }
 }
@@ -221,7 +221,7 @@ pub fn join_names(names: &[impl AsRef<str>]) -> String {
     }
 }
 
-/// Number of names that a hint has of one kind.
+/// Number of names after which a list is abbreviated.
 const MAX_LISTED_NAMES: usize = 3;
 
 /// Returns the first names of a list, and how many more there are.

@@ -9,10 +9,10 @@
 //! | `FAILING` | kept away from this server by its checks or hooks |
 //!
 //! The events of LINK correspond to these in flip: `elected` means that placement puts the item
-//! here, and `demoted` that it puts it elsewhere. `fault` means that no quorum is in sight;
+//! here, and `demoted` that it puts it elsewhere. `fault` means that there is no quorum;
 //! `"isolated": "take"` then behaves like LINK. `health_check_fail` and `health_check_success` are
 //! `fall` failures and `rise` successes in a row. There are two intended differences: an item is
-//! not activated before its checks have ended once since the start, and LINK's `fault` is the
+//! not activated before its checks have completed once since the start, and LINK's `fault` is the
 //! opinion of one server, while flip needs a quorum to declare a server down.
 
 use std::fmt;
@@ -100,7 +100,7 @@ mod tests {
         let server = usize::from(state != Activated);
         let mut cluster = TestCluster::new("abc", config);
         if state == Booting {
-            // The other servers run. This one has just been started and hears none of them.
+            // The other servers run. This one has just been started and reaches none of them.
             cluster.run(MS(2000));
             cluster.cut[server] = true;
             cluster.nodes[server] = TestCluster::node("abc", 'b', 2, cluster.now, &config);
@@ -119,7 +119,7 @@ mod tests {
     fn happen(cluster: &mut TestCluster, server: usize, event: &str) {
         let drain = |cluster: &mut TestCluster, server: usize| {
             let id = if server == 0 { "a" } else { "b" };
-            // The command goes to a server that hears the others.
+            // The command goes to a server that reaches the others.
             cluster.feed(2, Input::Command { asker: 1, command: Command::Drain { server: id.into() } });
         };
         match event {
@@ -144,7 +144,7 @@ mod tests {
                 let (mut cluster, server) = arrange(state, event);
                 let runs = cluster.ran[server].len();
                 happen(&mut cluster, server, event);
-                // It takes a while until a fault is believed. A booting server that hears nobody
+                // It takes a while until a fault is detected. A booting server that reaches nobody
                 // must not wait long enough for one.
                 let checks = event.starts_with("health");
                 cluster.run(if state == Booting && checks { MS(250) } else { MS(6000) });

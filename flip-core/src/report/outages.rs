@@ -1,19 +1,20 @@
-//! Outages: for how long nobody reached an address, and for how long two hosts had it, from what
-//! each server has recorded ([`ObservedSpan`]). It believes kernels and answers, never flip's item states.
+//! Outage reports: for how long an address was unreachable, and for how long two hosts had it,
+//! computed from each server's log ([`ObservedSpan`]). They rely on kernel state and probe
+//! responses, never on flip's item states.
 //!
 //! ```text
-//!  spans of all servers ─► facts ─► slices in which nothing changes ─► verdict of each ─► outages
+//!  spans of all servers ─► evidence ─► constant time slices ─► kind of each ─► outages
 //! ```
 //!
-//! | verdict | when |
+//! | kind | when |
 //! | --- | --- |
-//! | nobody | every server that asks gets no answer; or, if none asks, each server that may have the address is known to lack it, or to be down |
+//! | nobody | no probing server gets a response; or, if none probes, each server that may have the address is known to lack it, or to be down |
 //! | two | the kernels of two hosts have it |
-//! | partly | one server that asks gets no answer, and another one does |
-//! | unknown | a server without a record may have had it, or the servers have all lost each other |
+//! | partly | one probing server gets a response, and another one does not |
+//! | unknown | a server without a record may have had it, or all servers were partitioned from each other |
 //!
-//! A missing answer does not count while the server that asks sees no quorum. For the items of a
-//! trial, the same rules say what flip would have had.
+//! A missing response does not count while the probing server has no quorum. For the items of a
+//! trial, the same rules show what would have happened with flip.
 
 mod classify;
 mod evidence;
@@ -29,34 +30,34 @@ use evidence::OutageEvidence;
 pub enum SpanKind {
     /// It was recording. Concerns no item.
     Watched,
-    /// It saw no quorum, or stood still. With an item: that one was not in its config.
+    /// It had no quorum, or was stalled. With an item: that item was not in its config.
     Blind,
-    /// It took another server for dead, whose id stands in place of the item.
+    /// It considered another server down. That server's id is in the item field.
     Lost,
     /// Its kernel had the address.
     Has,
-    /// It asked the address for answers.
+    /// It was probing the address.
     Asks,
-    /// It got none.
+    /// Its probes got no response.
     Silent,
     /// flip had the item there, or would have had it in a trial.
     Flip,
 }
 
-/// Stands in place of the item of [`SpanKind::Watched`] for a time in which the host was up, and its
-/// daemon was not.
+/// The item field of [`SpanKind::Watched`] for a time in which the host was up, and its daemon was
+/// not.
 pub const HOST_ONLY_SUBJECT: &str = "host";
 
-/// What a server records about another one. It stands in place of the item of [`SpanKind::Watched`],
-/// where older releases ignore it.
+/// What a server records about another one. It is stored in the item field of
+/// [`SpanKind::Watched`], where older releases ignore it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerObservation {
     /// The config allows it to have addresses. A server also records this of itself.
     Member,
-    /// It stopped in order.
+    /// It shut down gracefully.
     Left,
-    /// It was declared down before it was ever heard.
+    /// It was declared down before it was ever seen.
     NeverSeen,
     /// It was declared down, but its kernel still answered.
     HostAnswers,
@@ -67,7 +68,7 @@ pub enum PeerObservation {
 impl PeerObservation {
     const ALL: [Self; 5] = [Self::Member, Self::Left, Self::NeverSeen, Self::HostAnswers, Self::SameHost];
 
-    /// Returns the item of a span that says this of a server.
+    /// Returns the item field of a span that records this about a server.
     #[must_use]
     pub fn subject_for(self, server: &str) -> String {
         format!("{} {server}", self.keyword())
@@ -89,10 +90,10 @@ impl PeerObservation {
     }
 }
 
-/// A time in which a server saw something.
+/// An interval during which a server observed something.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedSpan {
-    /// What it saw.
+    /// What it observed.
     pub what: SpanKind,
     /// The item as `system/name`; empty if it concerns none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -112,7 +113,7 @@ pub struct ServerSpans {
     pub spans: Vec<ObservedSpan>,
 }
 
-/// For how long something was wrong, in milliseconds.
+/// The durations of an outage by kind, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "schema", schema(as = Times))]
@@ -133,20 +134,20 @@ pub struct Outage {
     pub item: String,
     /// Its start, in milliseconds since 1970.
     pub from_ms: u64,
-    /// What clients had.
+    /// The outage that clients experienced.
     pub had: OutageDurations,
-    /// What they would have had with flip, if the item is in a trial.
+    /// The outage that they would have experienced with flip, if the item is in a trial.
     pub flip: Option<OutageDurations>,
     /// What happened to servers at that time, one entry each.
     pub saw: Vec<String>,
 }
 
-/// The outages of a time.
+/// The outages in a period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "schema", schema(as = Report))]
 pub struct OutageReport {
-    /// Since when some server has recorded, in milliseconds since 1970.
+    /// Start of the earliest record, in milliseconds since 1970.
     pub from_ms: u64,
     /// The time of the report.
     pub to_ms: u64,
@@ -158,7 +159,8 @@ pub struct OutageReport {
     pub outages: Vec<Outage>,
 }
 
-/// A time for which the records do not show whether clients reached an item. It is no outage.
+/// An interval for which the records do not show whether clients reached an item. It does not count
+/// as an outage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -187,18 +189,18 @@ pub struct FullOutageReport {
 }
 
 impl FullOutageReport {
-    /// Judges these items between two times. Each item is `system/name`, with whether it is in a
-    /// trial. A server whose record is missing has one without spans. The caller fills in
-    /// [`OutageReport::servers`] and [`OutageReport::missing`].
+    /// Builds the report for these items between two times. Each item is `system/name`, with
+    /// whether it is in a trial. A server whose record is missing has one without spans. The caller
+    /// fills in [`OutageReport::servers`] and [`OutageReport::missing`].
     #[must_use]
     pub fn new(records: &[ServerSpans], items: &[(String, bool)], from_ms: u64, to_ms: u64) -> Self {
-        let facts = OutageEvidence::new(records);
+        let evidence = OutageEvidence::new(records);
         let (mut outages, mut unknown) = (Vec::new(), Vec::new());
         for (item, trial) in items {
-            let own = facts.item_spans.get(item.as_str()).map_or(&[][..], Vec::as_slice);
-            let troubles =
-                ItemEvidence { evidence: &facts, item_spans: own, trial: *trial }.intervals(from_ms, to_ms);
-            let gaps = troubles
+            let own = evidence.item_spans.get(item.as_str()).map_or(&[][..], Vec::as_slice);
+            let intervals = ItemEvidence { evidence: &evidence, item_spans: own, trial: *trial }
+                .intervals(from_ms, to_ms);
+            let gaps = intervals
                 .iter()
                 .filter(|one| (one.view, one.kind) == (OutageView::Actual, OutageKind::Unknown));
             unknown.extend(gaps.map(|gap| EvidenceGap {
@@ -206,8 +208,8 @@ impl FullOutageReport {
                 from_ms: gap.from,
                 to_ms: gap.to,
             }));
-            for (outage, end) in merge_into_outages(item, *trial, &troubles) {
-                outages.push(Outage { saw: facts.causes((outage.from_ms, end), to_ms), ..outage });
+            for (outage, end) in merge_into_outages(item, *trial, &intervals) {
+                outages.push(Outage { saw: evidence.causes((outage.from_ms, end), to_ms), ..outage });
             }
         }
         outages.sort_by(|a, b| (a.from_ms, &a.item).cmp(&(b.from_ms, &b.item)));
@@ -216,18 +218,18 @@ impl FullOutageReport {
     }
 }
 
-/// The questions of one server whether an address answers.
+/// Tracks the responses to one server's probes of an address.
 ///
 /// ```text
-///  answered ──missed──▶ missed once ──missed, and bad luck is unlikely──▶ silent
+///  answered ──missed──▶ missed once ──missed, too often for random loss─▶ silent
 ///     ▲                      │                                              │
 ///     └───────answered───────┴──────────────────answered────────────────────┘
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReachabilityTracker {
-    /// Somebody has answered, so a missing answer means something.
+    /// True after the first response. Before that, probes may simply be filtered.
     ever_answered: bool,
-    /// Questions without an answer since the last answer.
+    /// Unanswered probes since the last response.
     missed: u32,
     /// The time of the first one.
     first_missed_ms: u64,
@@ -235,23 +237,23 @@ pub struct ReachabilityTracker {
     loss: f64,
 }
 
-/// A change in what [`ReachabilityTracker`] show, with its time.
+/// A state change of a [`ReachabilityTracker`], with its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReachabilityChange {
-    /// The first answer: from here on, the questions count.
+    /// The first response: from here on, missed probes count.
     First(u64),
-    /// There has been no answer since.
+    /// The address has been unreachable since this time.
     Silent(u64),
-    /// There is an answer again.
+    /// The address responds again.
     Again(u64),
 }
 
-/// Accepted probability that the silence which one server hears is bad luck. Two servers make that
-/// one in a million.
+/// Accepted probability that one server mistakes random packet loss for an outage. Two servers make
+/// that one in a million.
 const FALSE_POSITIVE_RATE: f64 = 1e-3;
 
 impl ReachabilityTracker {
-    /// Takes in whether a question was answered that was asked at this time.
+    /// Records the result of a probe that was sent at `at`.
     pub fn take(&mut self, answered: bool, at: u64) -> Option<ReachabilityChange> {
         if !answered {
             if self.missed == 0 {
@@ -263,7 +265,7 @@ impl ReachabilityTracker {
         }
         let was_silent = self.missed >= self.miss_threshold();
         let was_known = std::mem::replace(&mut self.ever_answered, true);
-        // A longer silence was an outage, and says nothing about single questions.
+        // A longer silence was an outage, and says nothing about the loss rate.
         let lost = if was_known && self.missed <= crate::rules::loss::MAX_CONSECUTIVE_LOSSES {
             self.missed
         } else {
@@ -279,13 +281,13 @@ impl ReachabilityTracker {
         was_silent.then_some(ReachabilityChange::Again(at))
     }
 
-    /// Returns whether the last question was in vain. Then the next one is asked sooner.
+    /// Returns whether the last probe got no response. Then the next one is sent sooner.
     #[must_use]
     pub const fn is_in_doubt(&self) -> bool {
         self.missed > 0
     }
 
-    /// Returns how many questions in vain are no bad luck.
+    /// Returns how many missed probes in a row are unlikely to be random loss.
     fn miss_threshold(&self) -> u32 {
         let needed = FALSE_POSITIVE_RATE.ln() / self.loss.clamp(0.03, 0.9).ln();
         // At most 66.
@@ -293,10 +295,10 @@ impl ReachabilityTracker {
     }
 }
 
-/// Troubles of an item with less time in between are one outage.
+/// Intervals of an item with a shorter gap are merged into one outage.
 const OUTAGE_MERGE_WINDOW_MS: u64 = 5_000;
 /// How long a host keeps its addresses without a daemon, unless `on_daemon_death` says otherwise,
-/// in milliseconds. A report needs the records from so much earlier on.
+/// in milliseconds. A report needs the records from this long before its start.
 pub const ORPHAN_TTL_MS: u64 = 60_000;
 /// A cause may be recorded this much before its effect, or after it.
 const CORRELATION_WINDOW_MS: u64 = 2_000;
@@ -308,11 +310,11 @@ pub fn outages(records: &[ServerSpans], items: &[(String, bool)], from: u64, to:
     FullOutageReport::new(records, items, from, to).report.outages
 }
 
-/// Merges the troubles of an item into outages, and returns each with its end.
-fn merge_into_outages(item: &str, trial: bool, troubles: &[OutageInterval]) -> Vec<(Outage, u64)> {
+/// Merges the intervals of an item into outages, and returns each with its end.
+fn merge_into_outages(item: &str, trial: bool, intervals: &[OutageInterval]) -> Vec<(Outage, u64)> {
     let mut outages: Vec<(Outage, u64)> = Vec::new();
-    for &OutageInterval { from, to, view: subject, kind: verdict } in troubles {
-        let part: fn(&mut OutageDurations) -> &mut u64 = match verdict {
+    for &OutageInterval { from, to, view, kind } in intervals {
+        let part: fn(&mut OutageDurations) -> &mut u64 = match kind {
             OutageKind::Unreachable => |times| &mut times.nobody_ms,
             OutageKind::HeldTwice => |times| &mut times.two_ms,
             OutageKind::PartlyReachable => |times| &mut times.partly_ms,
@@ -324,7 +326,7 @@ fn merge_into_outages(item: &str, trial: bool, troubles: &[OutageInterval]) -> V
         }
         let Some((outage, end)) = outages.last_mut() else { continue };
         *end = to.max(*end);
-        *part(match subject {
+        *part(match view {
             OutageView::Actual => &mut outage.had,
             OutageView::WithFlip => outage.flip.get_or_insert_default(),
         }) += to - from;
@@ -435,7 +437,7 @@ mod tests {
         let killed = "a: watched 0-100, host 100-180, watched 180-1000, has 0-100, has 182-185\n \
                       b: watched 0-1000, lost 105-183, has 113-1000";
         assert_eq!(judged(killed, false), [(113, times(0, 67, 0), None)]);
-        // It is stopped in order, and the last look at the kernel was a little earlier.
+        // It is shut down gracefully, and the last look at the kernel was a little earlier.
         let stopped = "a: watched 0-100, host 100-180, watched 180-1000, has 0-100\n \
                        b: watched 0-1000, has 101-1000";
         assert_eq!(judged(stopped, false), []);
@@ -474,7 +476,7 @@ mod tests {
     }
 
     /// Returns a report in words, with times in tenths of a second.
-    fn told(text: &str, trial: bool) -> String {
+    fn report_text(text: &str, trial: bool) -> String {
         let full = FullOutageReport::new(&records(text), &[("ip/x".to_owned(), trial)], 0, 100_000);
         let mut words = Vec::new();
         for outage in &full.report.outages {
@@ -566,7 +568,7 @@ mod tests {
                 "",
             ),
         ] {
-            assert_eq!(told(text, false), expected, "{name}");
+            assert_eq!(report_text(text, false), expected, "{name}");
         }
     }
 
@@ -574,36 +576,43 @@ mod tests {
     fn a_first_start_is_no_outage() {
         let late = "a: watched 0-1000, members abc 0-1000, blind 0-82, never_seen c 90-1000, has 110-1000\n \
                     b: watched 80-1000, members abc 80-1000, blind 80-82";
-        assert_eq!(told(late, false), "unknown 0-90");
-        assert_eq!(told("a: watched 0-1000, has 30-1000\n b: watched 0-1000", false), "");
-        assert_eq!(told("a: watched 0-1000\n b: watched 0-1000", false), "nobody 1000 ()", "it never comes");
+        assert_eq!(report_text(late, false), "unknown 0-90");
+        assert_eq!(report_text("a: watched 0-1000, has 30-1000\n b: watched 0-1000", false), "");
+        assert_eq!(
+            report_text("a: watched 0-1000\n b: watched 0-1000", false),
+            "nobody 1000 ()",
+            "it never comes"
+        );
     }
 
     #[test]
     fn a_pair_knows_only_what_both_kernels_show() {
         let both = |ms: &str| {
-            format!("(a saw no quorum or stood still for {ms}; b saw no quorum or stood still for {ms})")
+            format!("(a saw no quorum or was stalled for {ms}; b saw no quorum or was stalled for {ms})")
         };
         // The cable of the master is out, and keepalived gives up the address.
         let master = "a: watched 0-1000, has 0-100, flip 0-100, blind 100-350, asks 0-1000, silent 100-350\n \
                       b: watched 0-1000, blind 100-350, asks 0-1000, silent 100-130, has 130-1000, flip 106-1000";
-        assert_eq!(told(master, true), format!("nobody 30 flip 6 {} unknown 130-350", both("25.0 s")));
+        assert_eq!(report_text(master, true), format!("nobody 30 flip 6 {} unknown 130-350", both("25.0 s")));
         let standby = "a: watched 0-1000, has 0-1000, flip 0-1000, blind 100-350\n \
                        b: watched 0-1000, blind 100-350, asks 0-1000, silent 100-350";
-        assert_eq!(told(standby, true), "unknown 100-350");
+        assert_eq!(report_text(standby, true), "unknown 100-350");
         // With `quorum: 1`, each declares the other down.
         let mutual =
             "a: watched 0-1000, has 0-1000, lost b 101-350\n b: watched 0-1000, lost 100-350, has 106-351";
-        assert_eq!(told(mutual, false), "two 245 (a was declared down; b was declared down) unknown 101-350");
-        let dead = "a:\n b: watched 0-1000, members ab 0-1000, blind 500-1000";
-        assert_eq!(told(dead, false), "unknown 0-1000", "b may be the one that is cut off");
         assert_eq!(
-            told(&format!("{dead}, has 507-1000"), false),
-            "nobody 7 (a has no record of that time; b saw no quorum or stood still for 50.0 s) unknown 0-500"
+            report_text(mutual, false),
+            "two 245 (a was declared down; b was declared down) unknown 101-350"
+        );
+        let dead = "a:\n b: watched 0-1000, members ab 0-1000, blind 500-1000";
+        assert_eq!(report_text(dead, false), "unknown 0-1000", "b may be the one that is cut off");
+        assert_eq!(
+            report_text(&format!("{dead}, has 507-1000"), false),
+            "nobody 7 (a has no record of that time; b saw no quorum or was stalled for 50.0 s) unknown 0-500"
         );
         let rebooted =
             "a: watched 0-500, has 0-500, watched 800-1000, has 810-1000\n b: watched 0-1000, blind 500-802";
-        assert!(told(rebooted, false).starts_with("nobody 310 ("), "{}", told(rebooted, false));
+        assert!(report_text(rebooted, false).starts_with("nobody 310 ("), "{}", report_text(rebooted, false));
     }
 
     #[test]
@@ -617,23 +626,23 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_answer_is_no_silence() {
-        let mut questions = ReachabilityTracker::default();
-        assert_eq!(questions.take(false, 1), None, "perhaps pings are filtered");
-        assert_eq!(questions.take(true, 2), Some(ReachabilityChange::First(2)));
-        assert_eq!((questions.take(false, 3), questions.is_in_doubt()), (None, true));
-        assert_eq!(questions.take(false, 4), Some(ReachabilityChange::Silent(3)));
-        assert_eq!(questions.take(false, 5), None);
-        assert_eq!(questions.take(true, 6), Some(ReachabilityChange::Again(6)));
+    fn one_lost_probe_is_not_an_outage() {
+        let mut tracker = ReachabilityTracker::default();
+        assert_eq!(tracker.take(false, 1), None, "perhaps pings are filtered");
+        assert_eq!(tracker.take(true, 2), Some(ReachabilityChange::First(2)));
+        assert_eq!((tracker.take(false, 3), tracker.is_in_doubt()), (None, true));
+        assert_eq!(tracker.take(false, 4), Some(ReachabilityChange::Silent(3)));
+        assert_eq!(tracker.take(false, 5), None);
+        assert_eq!(tracker.take(true, 6), Some(ReachabilityChange::Again(6)));
         // Every second answer is lost for a while: now more silence is needed.
-        let heard = (0..200).filter_map(|at| questions.take(at % 2 == 0, at)).count();
-        assert_eq!(heard, 0);
-        let missed = (0..50).position(|at| questions.take(false, at).is_some()).expect("at last");
+        let changes = (0..200).filter_map(|at| tracker.take(at % 2 == 0, at)).count();
+        assert_eq!(changes, 0);
+        let missed = (0..50).position(|at| tracker.take(false, at).is_some()).expect("at last");
         assert!(missed > 4, "{missed}");
     }
 
     #[test]
-    fn troubles_close_together_are_one_outage() {
+    fn intervals_close_together_are_one_outage() {
         let text = "a: watched 0-1000, has 0-100, has 110-200, has 300-1000\n b: watched 0-1000";
         assert_eq!(judged(text, false), [(100, times(10, 0, 0), None), (200, times(100, 0, 0), None)]);
     }

@@ -1,7 +1,7 @@
 //! Records: events as the log, plugins, event streams and their clients get them. They have names
 //! instead of positions, numbers with their units, and a sentence for the operator.
 //!
-//! Only this module turns an [`Event`] into words. `docs/events.md` has a table of all kinds.
+//! Only this module turns an [`Event`] into text. `docs/events.md` has a table of all kinds.
 
 mod causes;
 mod describe;
@@ -56,8 +56,8 @@ pub struct Record {
     /// The reason, as one word.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Cow<'static, str>>,
-    /// The reason why an item came here or left, when its hook is done. Then `reason` only says
-    /// that.
+    /// Why an item was acquired or released. It is set when the hook has finished, because `reason`
+    /// is then only `hook_done`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cow<'static, str>>,
     /// The member's generation, or its new one.
@@ -78,7 +78,7 @@ pub struct Record {
     /// A duration or delay that belongs to the event, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after_ms: Option<f64>,
-    /// The delay of this process, or the length of the machine's sleep, ms.
+    /// The delay of this process, or the length of the machine's suspend, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub late_ms: Option<f64>,
     /// Time until the next try, ms.
@@ -99,14 +99,14 @@ pub struct Record {
     /// Number of failures in a row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failures: Option<u64>,
-    /// Number of failures in a row that make a difference.
+    /// Number of failures in a row that make the check unhealthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fall: Option<u64>,
     /// Id of the server that observed it; or the client that requested it: a token, or a user and a
     /// process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
-    /// Hardware address of the other host.
+    /// MAC address of the other host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
     /// Number of times that it happened in a row.
@@ -119,10 +119,10 @@ pub struct Record {
     /// Version of a config file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Names of the entries whose edits a config file ended.
+    /// Names of the entries whose edits a config file superseded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended: Vec<String>,
-    /// Ids of the keys, first the one that seals messages.
+    /// Ids of the keys, starting with the one that encrypts outgoing messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
 }
@@ -153,8 +153,8 @@ impl Record {
         record
     }
 
-    /// Creates the record of a site of the federation that went up or down. The node gives it its
-    /// number and time.
+    /// Creates the record of a site of the federation that went up or down. The node fills in the
+    /// sequence number and time.
     #[must_use]
     pub fn site(name: &str, up: bool) -> Self {
         describe::site_record(name, up)
@@ -162,11 +162,11 @@ impl Record {
 
     /// Creates the record that no server could take some items if their holder died, with the items
     /// and the reasons as `text`; or, if that is empty, that others could take them again.
-    /// `trouble` is false if an operator wants that for a while. The node gives it its number and
-    /// time.
+    /// `is_fault` is false if the cause is planned, such as a drain. The node fills in the sequence
+    /// number and time.
     #[must_use]
-    pub fn standby(text: String, trouble: bool) -> Self {
-        describe::standby_record(text, trouble)
+    pub fn standby(text: String, is_fault: bool) -> Self {
+        describe::standby_record(text, is_fault)
     }
 
     /// Returns a record with a kind, a level and a text only.
@@ -279,7 +279,6 @@ impl Record {
     }
 }
 
-/// Returns whether a text needs no quotes.
 fn needs_no_quotes(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"' && byte != b'=')
 }

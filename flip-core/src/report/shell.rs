@@ -1,4 +1,4 @@
-//! Writes commands as an operator types them. Hints and refusals name their remedies in this form,
+//! Renders commands as shell command lines. Hints and refusals name their remedies in this form,
 //! and a test reads each line with the parser of the command line.
 
 use std::fmt::Write;
@@ -60,7 +60,7 @@ impl Command {
     }
 }
 
-/// Returns the words for edits that one command makes together.
+/// Returns the arguments for edits that one command makes together.
 fn edit_args(edits: &[Edit]) -> Option<Vec<String>> {
     let removed = |edit: &Edit| match edit {
         Edit::RemoveServer { id } => Some(id.clone()),
@@ -127,7 +127,7 @@ fn server_option_args(value: &Map<String, Value>) -> Vec<String> {
     rest.flat_map(option).collect()
 }
 
-/// Returns a change as the words `KEY=VALUE`.
+/// Returns a change as `KEY=VALUE` arguments.
 fn setting_args(change: &Map<String, Value>) -> Vec<String> {
     let words = |(key, value): (&String, &Value)| match value {
         Value::Object(config) if key == "config" && !config.is_empty() => {

@@ -10,7 +10,8 @@ use crate::config::ClusterFreeze;
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Status {
-    /// Whether all is well, and would be if one more server died, in one line.
+    /// One-line summary: whether the cluster is healthy, and whether it would survive one more
+    /// server failure.
     #[serde(default)]
     pub summary: String,
     /// Id of the answering node.
@@ -34,7 +35,7 @@ pub struct Status {
     /// Number of refused datagrams since the start, by reason.
     pub refused: std::collections::BTreeMap<String, u64>,
     /// Time until the answering voter grants leases after its start, ms; none if it does, or if no
-    /// item needs one. If another voter stops before that, such items may be nowhere for a moment.
+    /// item needs one. If another voter stops before that, such items may briefly have no holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grants_in_ms: Option<u64>,
     /// The items that no server could take if their holder died, grouped by the reasons. None
@@ -62,8 +63,8 @@ pub struct Status {
     /// User and privileges of the answering daemon; none if a program embeds the node.
     #[serde(default)]
     pub privileges: Option<PrivilegeStatus>,
-    /// The mechanism that ends this server's leased addresses in time if its daemon does not run;
-    /// none if it has no such address.
+    /// The fencing mechanism that disables this server's leased addresses in time if its daemon
+    /// does not run; none if it has no such address.
     #[serde(default)]
     pub fence: Option<String>,
     /// Number of datagrams sent since the start.
@@ -79,26 +80,26 @@ pub struct Status {
 pub struct ExposureStatus {
     /// Their names.
     pub items: Vec<String>,
-    /// The kind of the reasons.
+    /// The category of the reasons.
     pub by: ExposureCause,
     /// The items and the reasons in one line: `no other server could take 10.0.0.50 (web2: there is
     /// no interface eth0)`.
     pub text: String,
 }
 
-/// The kinds of reasons for which no other server could take an item.
+/// Why no other server could take an item.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 #[cfg_attr(feature = "schema", schema(as = ExposedBy))]
 pub enum ExposureCause {
-    /// Something is wrong on a server that should be able to take them.
+    /// There is a fault on a server that should be able to take them.
     Trouble,
     /// All servers that could take them were drained or stopped, have just started, or fail a check
     /// that only one server has passed at a time so far.
     Operator,
-    /// The config lets no other server take them over, even while all are well.
+    /// The config lets no other server take them over, even while all are healthy.
     Config,
 }
 
@@ -117,21 +118,21 @@ impl ExposureCause {
     }
 }
 
-/// The script fact under which a daemon tells the others what is wrong on its host: a JSON object
-/// of texts, by system or `system/item`.
+/// The script fact under which a daemon publishes the problems of its host: a JSON object of texts,
+/// by system or `system/item`.
 pub const PROBLEMS_FACT: &str = "flip/troubles";
 
-/// A hint as data: what is wrong, and the way out.
+/// A hint as data: a problem and its remedy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct HintDetail {
-    /// What is wrong and what follows from it.
+    /// The problem and its consequences.
     pub trouble: String,
-    /// The steps that mend it, in this order.
+    /// The steps that fix it, in this order.
     pub steps: Vec<StepDetail>,
     /// What the steps cost; none if they cost nothing.
     pub cost: Option<String>,
-    /// Time after which the trouble ends by itself, ms; none if it does not.
+    /// Time after which the problem resolves itself, ms; none if it does not.
     pub ends_ms: Option<u64>,
 }
 
@@ -141,11 +142,12 @@ pub struct HintDetail {
 pub struct StepDetail {
     /// The whole step as a sentence.
     pub text: String,
-    /// The command to type; none if the step is something else.
+    /// The command to run; none if the step is something else.
     pub command: Option<String>,
-    /// Ids of the servers on any of which to type it; empty for the answering server.
+    /// Ids of the servers on any of which to run it; empty for the answering server.
     pub on: Vec<String>,
-    /// The condition under which to take the step: "if web2 is gone for good". None if there is none.
+    /// The condition under which to take the step: "if web2 is gone for good". None if there is
+    /// none.
     pub only_if: Option<String>,
 }
 
@@ -158,7 +160,7 @@ pub struct FederationStatus {
     pub site: String,
     /// Its state: `standalone`, `invited`, `member`, `candidate-review` or `leaving`.
     pub state: String,
-    /// The server that speaks for it.
+    /// The site leader: the server that represents the site in the federation.
     pub voice: String,
     /// All sites, this one included.
     pub sites: Vec<SiteStatus>,
@@ -183,7 +185,7 @@ pub struct SiteStatus {
 }
 
 impl SiteStatus {
-    /// Returns whether the site is up, as far as anybody knows.
+    /// Returns whether the site is up, or only suspect.
     #[must_use]
     pub fn is_up(&self) -> bool {
         matches!(self.state.as_str(), "up" | "suspect")
@@ -210,7 +212,7 @@ pub struct CatalogStatus {
     pub conflicts: Vec<String>,
     /// The reason why edits are refused: an error of the disk. None if they are accepted.
     pub refuses: Option<String>,
-    /// The reason why the node does not run what is on its disk; none if it does.
+    /// Why the stored catalog is not applied; none if it is.
     pub invalid: Option<String>,
 }
 
@@ -220,7 +222,7 @@ pub struct CatalogStatus {
 pub struct KeyStatus {
     /// Its id: two hexadecimal digits.
     pub id: String,
-    /// True if it seals messages.
+    /// True if it encrypts outgoing messages.
     pub in_use: bool,
     /// True if it is the key in this server's config.
     pub in_config: bool,
@@ -248,7 +250,7 @@ pub struct PrivilegeStatus {
 pub struct MemberStatus {
     /// Id of the server.
     pub id: String,
-    /// Its address in use and its port, `ip:port`; `name:port` while its host name is not found.
+    /// Its address in use and its port, `ip:port`; `name:port` while its host name is unresolved.
     pub address: String,
     /// Its state, as the answering node sees it.
     pub state: MemberState,
@@ -265,8 +267,7 @@ pub struct MemberStatus {
     pub generation: u64,
     /// Age of this state, ms.
     pub since_ms: u64,
-    /// Estimated packet loss on the way to it and back, 0 to 1, from the answering node's own
-    /// pings.
+    /// Estimated round-trip packet loss to it, 0 to 1, from the answering node's own pings.
     pub loss: f64,
     /// Estimated round-trip time to it in microseconds; none before its first answer, and for the
     /// answering node itself.
@@ -290,14 +291,14 @@ pub struct MemberStatus {
     /// The facts that its scripts published, as JSON texts.
     #[serde(default)]
     pub facts: std::collections::BTreeMap<String, String>,
-    /// What is wrong on that host, as its daemon tells, by system or `system/item`.
+    /// The problems that its daemon reports, by system or `system/item`.
     #[serde(default)]
     pub troubles: std::collections::BTreeMap<String, String>,
-    /// Time until it gets items again after it was down, ms.
+    /// Remaining hold-down, ms: the time until it gets items again after it was down.
     pub immature_ms: Option<u64>,
 }
 
-/// Returns the default for daemons that do not report this: in their release, most servers vote.
+/// The default for daemons that do not report `votes`: in their release, most servers vote.
 const fn votes() -> bool {
     true
 }
@@ -311,23 +312,23 @@ pub enum MemberState {
     Unknown,
     /// It is alive.
     Up,
-    /// It is alive, and a case about it is open.
+    /// It does not answer pings, but no quorum has declared it down yet.
     Suspect,
-    /// A verdict says that it is down.
+    /// A quorum declared it down.
     Down,
-    /// It stopped in order and said goodbye.
+    /// It shut down gracefully and sent a leave message.
     Left,
 }
 
 impl MemberState {
-    /// Returns whether the server is alive, as far as anybody knows.
+    /// Returns whether the server is alive, or only suspect.
     #[must_use]
     pub const fn is_up(self) -> bool {
         matches!(self, Self::Up | Self::Suspect)
     }
 }
 
-/// An open case.
+/// An open case: the probing of a suspect member, and the votes against it.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct CaseStatus {
@@ -369,8 +370,8 @@ pub struct ItemStatus {
     /// The failure of its hooks on the answering node, until one succeeds.
     #[serde(default)]
     pub failure: Option<FailureStatus>,
-    /// The problem that keeps it from the answering node, such as a dead link, until that was over
-    /// for long enough.
+    /// The problem that keeps it from the answering node, such as a dead link, until the hold-down
+    /// after its recovery is over.
     #[serde(default)]
     pub unusable: Option<UnusableStatus>,
     /// The result of its announcements, if it is an address that the answering node holds.
@@ -379,7 +380,7 @@ pub struct ItemStatus {
     /// Number of commands of `flip run` that belong to it and run on the answering node.
     #[serde(default)]
     pub commands: usize,
-    /// The open connections that stayed with former holders when it moved.
+    /// The connections that former holders are still draining.
     #[serde(default)]
     pub older: Vec<DrainingStatus>,
     /// Ids of the servers on which placement puts it.
@@ -398,34 +399,34 @@ pub struct ItemStatus {
     pub link: Option<crate::report::link_compat::LinkCompatState>,
     /// The servers that report that they hold it, take it or release it.
     pub holders: Vec<HolderStatus>,
-    /// Ids of the servers that held it when they were last heard, and do not answer.
+    /// Ids of the servers that last reported holding it and are now unreachable.
     #[serde(default)]
     pub silent_on: Vec<String>,
     /// The host that has it outside of flip, so that flip leaves it alone: id of the server, or the
-    /// hardware address of an unknown host.
+    /// MAC address of an unknown host.
     #[serde(default)]
     pub outside: Option<String>,
     /// Ids of all servers whose hosts have it outside of flip.
     #[serde(default)]
     pub outside_on: Vec<String>,
-    /// True if flip only says what it would do with it (`trial`).
+    /// True if flip only reports what it would do with it (`trial`).
     #[serde(default)]
     pub trial: bool,
-    /// True while another tool and flip take over from each other (`"trial": "both"`).
+    /// True during the switchover between another tool and flip (`"trial": "both"`).
     #[serde(default)]
     pub both: bool,
 }
 
-/// Open connections of an item that a former holder still serves.
+/// Connections of an item that a former holder is still draining.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "schema", schema(as = OlderStatus))]
 pub struct DrainingStatus {
     /// Id of that server.
     pub server: String,
-    /// Their number.
+    /// Number of open connections.
     pub connections: u32,
-    /// Time until those that are left are ended, ms.
+    /// Time until the remaining connections are reset, ms.
     pub left_ms: u64,
 }
 
@@ -445,7 +446,7 @@ pub struct CheckStatus {
     pub error: Option<String>,
     /// Age of that error, ms.
     pub error_ms: Option<u64>,
-    /// True if its last run could not ask, so that its result is an older one.
+    /// True if its last run was inconclusive, so that an earlier result still applies.
     #[serde(default)]
     pub unanswered: bool,
 }
@@ -455,7 +456,7 @@ pub struct CheckStatus {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum CheckHealth {
-    /// Too few runs have ended since the daemon started.
+    /// Too few runs have completed since the daemon started.
     Unproven,
     /// It succeeds.
     Healthy,
@@ -495,13 +496,13 @@ pub struct AnnouncementStatus {
     /// Id of the server that confirmed that the answering node, and no other host, answers for the
     /// item.
     pub confirmed_by: Option<String>,
-    /// The hardware address of another host that answers for it.
+    /// The MAC address of another host that answers for it.
     pub other: Option<String>,
     /// Id of the server that saw that host.
     pub seen_by: Option<String>,
     /// Age of that observation, ms.
     pub since_ms: Option<u64>,
-    /// Another host that has the hardware address of the item (`mac`), in one line.
+    /// Another host that has the MAC address of the item (`mac`), in one line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub same_mac: Option<String>,
     /// The interface of the item, if it has no ARP. Then nothing is announced, and peers must learn

@@ -1,5 +1,5 @@
-//! The change between another tool and flip, as far as the status shows it: `flip trial end` and
-//! `flip trial begin`.
+//! The switchover between another tool and flip, as far as the status shows it: `flip trial end`
+//! and `flip trial begin`.
 //!
 //! ```text
 //!                     flip trial end                 the other tool is stopped
@@ -21,13 +21,13 @@ pub struct TrialSwitchover<'a> {
 }
 
 impl<'a> TrialSwitchover<'a> {
-    /// Selects the items with addresses for which `is_one` is true.
+    /// Selects the items with addresses for which `select` is true.
     #[must_use]
-    pub fn new(status: &'a Status, is_one: impl Fn(&ItemStatus) -> bool) -> Self {
+    pub fn new(status: &'a Status, select: impl Fn(&ItemStatus) -> bool) -> Self {
         let has_addresses = |item: &&ItemStatus| !item.addresses.is_empty() && !item.retired;
         Self {
             status,
-            items: status.items.iter().filter(has_addresses).filter(|item| is_one(item)).collect(),
+            items: status.items.iter().filter(has_addresses).filter(|item| select(item)).collect(),
         }
     }
 
@@ -56,7 +56,7 @@ impl<'a> TrialSwitchover<'a> {
         self.systems().into_iter().map(change).collect()
     }
 
-    /// Returns the edits by which each item stays where the other tool has it.
+    /// Returns the edits that pin each item to the server where the other tool has it.
     #[must_use]
     pub fn stays(&self) -> Vec<Edit> {
         let elsewhere = |item: &&&ItemStatus| item.outside_on.len() == 1 && item.wanted != item.outside_on;
@@ -73,16 +73,16 @@ impl<'a> TrialSwitchover<'a> {
     #[must_use]
     pub fn against_servers(&self) -> Vec<String> {
         let members = self.status.members.iter().filter(|member| !member.retired);
-        let mut against: Vec<_> = members.clone().filter_map(member_problem).collect();
+        let mut problems: Vec<_> = members.clone().filter_map(member_problem).collect();
         for member in members {
             let concerns = |(at, _): &(&String, &String)| {
                 let system = at.split('/').next().unwrap_or_default();
                 self.items.iter().any(|item| item.system == system)
             };
-            let troubles = member.troubles.iter().filter(concerns);
-            against.extend(troubles.map(|(_, text)| format!("{}: {text}", member.id)));
+            let relevant = member.troubles.iter().filter(concerns);
+            problems.extend(relevant.map(|(_, text)| format!("{}: {text}", member.id)));
         }
-        against
+        problems
     }
 
     /// Returns the items that the other tool does not have on exactly one server, and what is wrong
@@ -91,9 +91,10 @@ impl<'a> TrialSwitchover<'a> {
     pub fn against_other(&self) -> Vec<String> {
         let wrong = |item: &&ItemStatus| match &item.outside_on[..] {
             [] => Some(format!("no server has {}", item.item)),
-            [host] if item.unhealthy_on.contains(host) => {
-                Some(format!("{} is on {host}, where flip would not leave it: see `flip why {0}`", item.item))
-            }
+            [host] if item.unhealthy_on.contains(host) => Some(format!(
+                "{} is on {host}, where it is unhealthy, so flip would move it: see `flip why {0}`",
+                item.item
+            )),
             [_] => None,
             hosts => Some(format!("{} is on {} at the same time", item.item, hosts.join(" and "))),
         };
@@ -104,10 +105,14 @@ impl<'a> TrialSwitchover<'a> {
     #[must_use]
     pub fn against_flip(&self) -> Vec<String> {
         let wrong = |item: &&&ItemStatus| active_holders(item).count() != 1;
-        self.items.iter().filter(wrong).map(|item| format!("flip has {} on no server", item.item)).collect()
+        self.items
+            .iter()
+            .filter(wrong)
+            .map(|item| format!("flip does not hold {} on exactly one server", item.item))
+            .collect()
     }
 
-    /// Returns the items of which flip has no copy beside that of the other tool.
+    /// Returns the items that flip does not yet hold on the same servers as the other tool.
     #[must_use]
     pub fn without_copy(&self) -> Vec<&'a str> {
         let has_copy =

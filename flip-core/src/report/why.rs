@@ -34,7 +34,7 @@ pub struct ItemExplanation {
     pub stay: Option<StayExplanation>,
     /// Every server in listed order, with the reasons against it.
     pub servers: Vec<CandidateServer>,
-    /// True if flip only says what it would do with it (`trial`).
+    /// True if flip only reports what it would do with it (`trial`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trial: bool,
     /// Ids of the servers on which placement puts it.
@@ -55,16 +55,16 @@ pub struct ItemExplanation {
     pub failure: Option<FailureStatus>,
 }
 
-/// A server on which an item stays away from home, and the end of that.
+/// The server on which an item stays instead of its home, and when it fails back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "schema", schema(as = Stay))]
 pub struct StayExplanation {
     /// Id of the server.
     pub server: String,
-    /// `failback` as the config says it: `"never"`, `"manual"` or a time in milliseconds.
+    /// `failback` as in the config: `"never"`, `"manual"` or a time in milliseconds.
     pub failback: String,
-    /// Time until it goes home, ms. Only the server that holds it knows this, and only while the
+    /// Time until it fails back, ms. Only the server that holds it knows this, and only while the
     /// home may have it.
     pub home_in_ms: Option<u64>,
 }
@@ -83,7 +83,7 @@ pub struct HomeExplanation {
     pub kept: bool,
     /// The item's place in the list of its system, from 1.
     pub place: usize,
-    /// The servers over which items are distributed in turn: by priority, then as listed.
+    /// The servers to which items are assigned round-robin: by priority, then as listed.
     pub dealt_over: Vec<String>,
 }
 
@@ -96,7 +96,7 @@ pub struct CandidateServer {
     pub server: String,
     /// True if it may have the item now.
     pub eligible: bool,
-    /// Reasons against it. It may be eligible all the same, if no server is in better health.
+    /// Reasons against it. It may be eligible anyway, if no server is in better health.
     pub against: Vec<PlacementObstacle>,
     /// Number of items of the system that placement puts there.
     pub items: usize,
@@ -113,21 +113,21 @@ pub enum PlacementObstacle {
     NotInSystem,
     /// The config does not let it hold the item (`servers`).
     NotListed,
-    /// It has an item that is never on one server with this one (`apart`).
+    /// It holds an item that must not share a server with this one (`apart`).
     Apart {
         /// Name of that item.
         from: String,
     },
     /// A quorum agreed that it is down.
     Down {
-        /// Age of that, ms.
+        /// Time since then, ms.
         since_ms: u64,
         /// Ids of the servers that agreed on it.
         voters: Vec<String>,
     },
-    /// It was stopped in order.
+    /// It was shut down gracefully.
     Left {
-        /// Age of that, ms.
+        /// Time since then, ms.
         since_ms: u64,
     },
     /// It does not answer, and the answering node sees no quorum.
@@ -141,32 +141,32 @@ pub enum PlacementObstacle {
     },
     /// It is shutting down.
     Leaving,
-    /// It was down lately and has not been up for long enough.
+    /// It is in hold-down, because it was down recently.
     Immature {
         /// Time until it gets items again, ms.
         for_ms: u64,
     },
     /// Health checks of the item fail there, or its link is gone.
     Unhealthy {
-        /// The checks with their errors; known of the answering node only.
+        /// The checks with their errors; known only for the answering node.
         checks: Vec<FailedCheck>,
-        /// The problem of its link; known of the answering node only.
+        /// The problem of its link; known only for the answering node.
         trouble: Option<String>,
     },
-    /// Too few health checks have ended there, or its link has not been back for long enough.
+    /// Too few health checks have completed there, or its link has not been back for long enough.
     Unproven {
         /// Time until it counts as healthy, ms, if known.
         returns_in_ms: Option<u64>,
     },
-    /// The item's program under `notify` still gets that server ready, or its checks have not
-    /// ended.
+    /// The item's program under `notify` is still preparing that server, or its checks have not
+    /// completed.
     Preparing {
-        /// The longest time until the program ends, ms; known of the answering node only.
+        /// Time until the program times out, ms; known only for the answering node.
         for_ms: Option<u64>,
     },
     /// Its hooks failed too often there.
     HooksFailing {
-        /// The last error; known of the answering node only.
+        /// The last error; known only for the answering node.
         error: Option<String>,
     },
     /// The item may still be on a server that should have released it, so no other server takes it.
@@ -205,7 +205,7 @@ pub enum PlacementReason {
     Replicated,
     /// No server may have it.
     Nobody,
-    /// There is no quorum, and the item goes to a server in reach (`"isolated": "take"`).
+    /// There is no quorum, and the item goes to a reachable server (`"isolated": "take"`).
     InReach,
 }
 
@@ -232,7 +232,7 @@ pub enum WaitReason {
         /// Id of the server.
         on: String,
     },
-    /// The item may still be there; a person has to make sure that it is not.
+    /// The item may still be there; an operator has to make sure that it is not.
     Unclean {
         /// Id of the server.
         on: String,
@@ -241,11 +241,11 @@ pub enum WaitReason {
     Case {
         /// Id of the server.
         server: String,
-        /// Number of ballots that say so.
+        /// Number of votes that it is down.
         ballots: usize,
         /// Number that is needed.
         quorum: usize,
-        /// Ids of the servers that it answers: only its path to the answering node is broken.
+        /// Ids of the servers that still reach it: only its path to the answering node is broken.
         #[serde(default)]
         heard_by: Vec<String>,
     },
@@ -277,7 +277,7 @@ pub enum WaitReason {
         /// Number of hooks that may run.
         limit: usize,
     },
-    /// A planned move is about to begin: first the present holder has to answer.
+    /// A planned move is about to begin: first the current holder has to answer a ping.
     AsksHolder {
         /// Id of the holder.
         holder: String,
@@ -287,7 +287,8 @@ pub enum WaitReason {
         /// Id of the holder.
         holder: String,
     },
-    /// A live server may still hold it: its latest list of items has not arrived.
+    /// The facts of a live server are missing: it may still hold the item, and its latest item list
+    /// has not arrived.
     WordMissing {
         /// Id of that server.
         server: String,
@@ -297,13 +298,13 @@ pub enum WaitReason {
         /// The problem and its remedy.
         what: String,
     },
-    /// Another host still answers for the address (`arp_witness`).
+    /// Another host still answers ARP or NDP probes for the address (`arp_witness`).
     StillAnswered {
-        /// Id of the server; none if no known member has that hardware address.
+        /// Id of the server; none if no known member has that MAC address.
         by: Option<String>,
-        /// Its hardware address.
+        /// Its MAC address.
         mac: String,
-        /// Age of that, ms.
+        /// Time since then, ms.
         since_ms: u64,
         /// Time until the address is taken over anyway, ms.
         taken_in_ms: u64,
@@ -335,14 +336,14 @@ pub enum WaitReason {
         /// Time until it may be released, ms.
         in_ms: u64,
     },
-    /// Its successor holds it, and the former holder releases it as soon as clients know that.
+    /// Its successor holds it, and the former holder releases it once the move has been announced.
     Lingers {
         /// Id of the former holder.
         from: String,
         /// Ids of the successors.
         to: Vec<String>,
     },
-    /// Something that a later release of flip knows.
+    /// A reason that was added in a later release of flip.
     #[serde(other)]
     Other,
 }
@@ -352,7 +353,7 @@ pub enum WaitReason {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "schema", schema(as = LeaseWhy))]
 pub struct LeaseExplanation {
-    /// True if the answering node asks for it.
+    /// True if the answering node claims it.
     pub claimed: bool,
     /// Time for which the answering node may still hold the item, ms.
     pub held_for_ms: Option<u64>,
@@ -379,18 +380,18 @@ pub struct RefusedLease {
     pub for_ms: u64,
 }
 
-/// An open case.
+/// An open case: the probing of a suspect member, and the votes against it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "schema", schema(as = CaseWhy))]
 pub struct CaseExplanation {
-    /// Id of the server that is examined.
+    /// Id of the suspect server.
     pub server: String,
     /// The event that opened it.
     pub cause: String,
     /// Age, ms.
     pub since_ms: u64,
-    /// Ids of the voters that say it is down.
+    /// Ids of the voters that voted it down.
     pub ballots: Vec<String>,
     /// Number that is needed.
     pub quorum: usize,
@@ -439,11 +440,11 @@ pub struct ItemMoveSummary {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "schema", schema(as = What))]
 pub enum MoveKind {
-    /// It was active there from then on.
+    /// It became active there.
     Came,
     /// It was released there.
     Went,
-    /// The server was declared down with it.
+    /// The server was declared down while holding it.
     Died,
     /// It could not be held there.
     Failed,

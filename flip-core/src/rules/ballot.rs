@@ -1,4 +1,4 @@
-//! The ballots that count: statements of voters that a member does not answer their own pings.
+//! Ballots: each voter's vote on whether a member answers its own pings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl BallotBox {
             .map(|(voter, entry)| (voter, entry.voter_generation))
     }
 
-    /// Returns the voters that say that `subject` answers them, by ballots as recent.
+    /// Returns the voters whose unexpired ballots report that `subject` answers them.
     pub fn opposed(
         &self,
         subject: usize,
@@ -95,8 +95,7 @@ impl BallotBox {
         }
     }
 
-    /// Translates the positions to another config. Ballots of or about servers that are gone are
-    /// dropped.
+    /// Remaps the indices for a new config. Ballots of or about servers that are gone are dropped.
     pub fn reindex(&mut self, to: &IndexMap) {
         let Self { newest } = self;
         rekey(newest, |(subject, voter)| Some((to.server(subject)?, to.server(voter)?)));
@@ -108,7 +107,7 @@ impl BallotBox {
         self.newest.len()
     }
 
-    /// Forgets all ballots, because after a stall nothing counts that was heard before.
+    /// Forgets all ballots, because those received before a stall may be stale.
     pub fn clear(&mut self) {
         self.newest.clear();
     }

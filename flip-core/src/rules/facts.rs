@@ -1,5 +1,5 @@
-//! Facts: small values that each member states about itself, such as the items that it holds, and
-//! those for which it is unfit.
+//! Facts: small values that each member publishes about itself, such as the items that it holds,
+//! and those for which it is unfit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -20,13 +20,13 @@ pub struct FactStore {
     server_count: usize,
     /// Number of servers that the config names. They come first.
     configured_count: usize,
-    /// The servers that have stated something.
+    /// The servers that have published facts.
     servers: BTreeMap<usize, MemberFacts>,
     /// The digest, cached until something changes.
     digest: OnceLock<u64>,
 }
 
-/// The facts of a server that has not stated any.
+/// The facts of a server that has not published any.
 static EMPTY_FACTS: MemberFacts = MemberFacts {
     generation: 0,
     seq: 0,
@@ -39,7 +39,7 @@ static EMPTY_FACTS: MemberFacts = MemberFacts {
 /// The last facts of one server.
 #[derive(Clone, Debug, Default)]
 pub struct MemberFacts {
-    /// The generation that stated them.
+    /// The generation that published them.
     pub generation: u64,
     /// A number that grows with each change within the generation.
     pub seq: u32,
@@ -55,13 +55,13 @@ pub struct MemberFacts {
 
 /// Stands for standby on the wire. The other states are sent as positions in [`STATES`].
 const WIRE_STANDBY: u8 = 0x0f;
-/// Means that the host has the item by itself. Servers of the first release ignore it.
+/// Means that the host has the item outside of flip. Servers of the first release ignore it.
 const WIRE_HOST_OWNED: u8 = 0x1f;
-/// Added if the checks have not ended.
+/// Flag: the checks have not completed.
 const WIRE_UNPROVEN: u8 = 0x40;
-/// Added if checks fail.
+/// Flag: checks fail.
 const WIRE_UNHEALTHY: u8 = 0x80;
-/// Added if the checks have not ended but will in a moment.
+/// Flag: the checks are warming up.
 const WIRE_WARMING_UP: u8 = 0x20;
 
 /// Returns state and fitness from the wire; none for a value of a newer version.
@@ -109,11 +109,11 @@ impl FactStore {
         }
     }
 
-    /// Translates the positions to another config.
+    /// Remaps the indices for a new config.
     pub fn reindex(&mut self, to: &IndexMap) {
-        let Self { server_count: count, configured_count: named, servers, digest } = self;
+        let Self { server_count, configured_count, servers, digest } = self;
         to.by_server(servers);
-        (*count, *named) = (to.servers(), to.named_servers());
+        (*server_count, *configured_count) = (to.servers(), to.named_servers());
         *digest = OnceLock::new();
     }
 
@@ -127,12 +127,12 @@ impl FactStore {
     /// Returns whether `(generation, seq)` is newer than the known facts of the server.
     #[must_use]
     pub fn is_newer(&self, server: usize, generation: u64, seq: u32) -> bool {
-        let stated = self.of(server);
-        (generation, seq) > (stated.generation, stated.seq)
+        let facts = self.of(server);
+        (generation, seq) > (facts.generation, facts.seq)
     }
 
-    /// Takes in facts from the wire if they are newer. Returns what changed; none if they are old
-    /// or are sent by stream.
+    /// Applies received facts if they are newer. Returns what changed; none if they are old or
+    /// their item list was left out, to be fetched over TCP.
     pub fn update(
         &mut self,
         server: usize,
@@ -163,15 +163,15 @@ impl FactStore {
     }
 
     /// Replaces the facts of a server without comparing them.
-    pub fn put(&mut self, server: usize, stated: MemberFacts) {
+    pub fn put(&mut self, server: usize, facts: MemberFacts) {
         self.digest = OnceLock::new();
-        self.servers.insert(server, stated);
+        self.servers.insert(server, facts);
     }
 
     /// Replaces the facts of a server. Returns what changed.
-    pub fn replace(&mut self, server: usize, stated: MemberFacts) -> ItemStateChanges {
+    pub fn replace(&mut self, server: usize, facts: MemberFacts) -> ItemStateChanges {
         self.digest = OnceLock::new();
-        let old = self.servers.insert(server, stated).unwrap_or_default();
+        let old = self.servers.insert(server, facts).unwrap_or_default();
         let new = &self.of(server).held;
         let state = |map: &BTreeMap<ItemId, (ItemState, Time)>, item| map.get(item).map(|(state, _)| *state);
         let mut changes: ItemStateChanges = old
@@ -192,13 +192,13 @@ impl FactStore {
     /// for a datagram and `by_stream` is false.
     #[must_use]
     pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> message::FactsMessage {
-        let stated = self.of(server);
-        let standby = stated.unfit.keys().filter(|item| !stated.held.contains_key(item));
-        let count = stated.held.len() + standby.clone().count() + stated.host_has.len();
+        let facts = self.of(server);
+        let standby = facts.unfit.keys().filter(|item| !facts.held.contains_key(item));
+        let count = facts.held.len() + standby.clone().count() + facts.host_has.len();
         let held = (by_stream || message::facts_fit(count)).then(|| {
             let age = |since: Time| u32::try_from(now.since(since).as_millis()).unwrap_or(u32::MAX);
-            let fitness = |item| stated.unfit.get(item).copied().unwrap_or_default();
-            let held = stated.held.iter().filter_map(|(item, (state, since))| {
+            let fitness = |item| facts.unfit.get(item).copied().unwrap_or_default();
+            let held = facts.held.iter().filter_map(|(item, (state, since))| {
                 Some(ItemFact {
                     item: item.0,
                     state: pack(Some(*state), fitness(item))?,
@@ -208,7 +208,7 @@ impl FactStore {
             let standby = standby.filter_map(|item| {
                 Some(ItemFact { item: item.0, state: pack(None, fitness(item))?, age_ms: 0 })
             });
-            let of_host = stated.host_has.iter().map(|item| ItemFact {
+            let of_host = facts.host_has.iter().map(|item| ItemFact {
                 item: item.0,
                 state: WIRE_HOST_OWNED,
                 age_ms: 0,
@@ -216,9 +216,9 @@ impl FactStore {
             held.chain(standby).chain(of_host).collect()
         });
         message::FactsMessage {
-            generation: stated.generation,
-            seq: stated.seq,
-            departing: stated.departing,
+            generation: facts.generation,
+            seq: facts.seq,
+            departing: facts.departing,
             held,
         }
     }
@@ -229,12 +229,11 @@ impl FactStore {
         *self.digest.get_or_init(|| self.compute_digest())
     }
 
-    /// Computes the digest.
     fn compute_digest(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip facts v1");
-        for stated in (0..self.configured_count).map(|server| self.of(server)) {
-            hasher.update(&stated.generation.to_be_bytes());
-            hasher.update(&stated.seq.to_be_bytes());
+        for facts in (0..self.configured_count).map(|server| self.of(server)) {
+            hasher.update(&facts.generation.to_be_bytes());
+            hasher.update(&facts.seq.to_be_bytes());
         }
         finalize_u64(&hasher)
     }
@@ -248,7 +247,7 @@ mod tests {
     fn fitness_travels_with_the_state_and_without_one() {
         let now = Time::from_millis(100);
         let item = ItemId;
-        let stated = MemberFacts {
+        let facts = MemberFacts {
             generation: 3,
             seq: 9,
             departing: false,
@@ -262,12 +261,12 @@ mod tests {
             host_has: [item(3), item(4)].into(),
         };
         let mut here = FactStore::new(1);
-        here.replace(0, stated.clone());
+        here.replace(0, facts.clone());
         let wire = here.to_wire(0, now, false);
         let mut there = FactStore::new(1);
         assert_eq!(there.update(0, &wire, now).expect("newer").len(), 2, "what is held");
-        assert_eq!((&there.of(0).held, &there.of(0).unfit), (&stated.held, &stated.unfit));
-        assert_eq!(there.of(0).host_has, stated.host_has);
+        assert_eq!((&there.of(0).held, &there.of(0).unfit), (&facts.held, &facts.unfit));
+        assert_eq!(there.of(0).host_has, facts.host_has);
         assert_eq!(unpack(WIRE_HOST_OWNED), None, "the first release passes over it");
         for byte in 0..=u8::MAX {
             if let Some((state, fitness)) = unpack(byte) {

@@ -1,7 +1,7 @@
 //! Sites that join a federation, and how one site adds another.
 //!
 //! A site is a cluster of flip. A federation is a cluster as well, whose servers are sites: this
-//! module only says how a site gets into its config.
+//! module only defines how a site gets into its config.
 //!
 //! ```text
 //!                 invite                      config names it
@@ -12,7 +12,7 @@
 //!                                     over, or undone ── candidate-review
 //! ```
 //!
-//! Nothing here needs to be undone by hand: an invitation and a review end by themselves.
+//! Nothing here needs to be undone by hand: invitations and reviews expire.
 
 use std::net::SocketAddr;
 
@@ -20,46 +20,46 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::Edit;
 
-/// The time that the addition of a site may take, in milliseconds.
+/// Timeout for adding a site, in milliseconds.
 pub const ADDITION_TIMEOUT_MS: u64 = 60_000;
 
-/// The state of one site. Times are in milliseconds since 1970, because the state outlives the
-/// server that speaks for the site.
+/// The state of one site. Times are in milliseconds since 1970, because the state outlives the site
+/// leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "kebab-case")]
 pub enum SiteMembership {
     /// It belongs to no federation.
     #[default]
     Standalone,
-    /// A federation is about to take it in.
+    /// It is invited to a federation.
     Invited {
         /// The site that invited it.
         by: String,
         /// Sites that can tell whether it belongs to the federation.
         members: Vec<SocketAddr>,
-        /// The end of the invitation.
+        /// When the invitation expires.
         until_ms: u64,
     },
     /// It belongs to a federation.
     Member,
-    /// It belongs to a federation that is about to take in another site.
+    /// It belongs to a federation that is about to admit another site.
     CandidateReview {
         /// That site.
         candidate: String,
-        /// The end of the review.
+        /// When the review expires.
         until_ms: u64,
     },
     /// It gives its global items to other sites, and then leaves.
     Leaving,
 }
 
-/// A step of a site to another state.
+/// A state transition of a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum SiteTransition {
-    /// It declares a federation of itself.
+    /// It founds a federation with itself as the only member.
     Found,
-    /// A federation wants to take it in.
+    /// A federation invites it.
     Invite {
         /// The name that it gets there.
         name: String,
@@ -67,24 +67,24 @@ pub enum SiteTransition {
         by: String,
         /// Sites that can tell whether it belongs to the federation.
         members: Vec<SocketAddr>,
-        /// The end of the invitation.
+        /// When the invitation expires.
         until_ms: u64,
     },
-    /// Its federation is about to take in another site.
+    /// Its federation is about to admit another site.
     Review {
         /// That site.
         candidate: String,
-        /// The end of the review.
+        /// When the review expires.
         until_ms: u64,
     },
-    /// The config of a federation names it, or still does so after it was to leave.
+    /// It is in the federation's config: newly added, or still there after an attempt to leave.
     Admitted,
-    /// The addition of this site is over, or undone.
+    /// The addition of a candidate has completed or was rolled back.
     Over {
         /// The site that was to be added.
         candidate: String,
     },
-    /// It shall leave its federation.
+    /// It is asked to leave its federation.
     Leave,
     /// It has left.
     Left,
@@ -103,7 +103,7 @@ impl SiteMembership {
         }
     }
 
-    /// Returns the state at this time: an invitation or a review may have ended.
+    /// Returns the state at this time: an invitation or a review may have expired.
     #[must_use]
     pub fn at(self, now_ms: u64) -> Self {
         match self {
@@ -141,7 +141,7 @@ impl SiteMembership {
             {
                 Ok(Self::Member)
             }
-            // The end of an addition that is over already changes nothing.
+            // A late or duplicate `Over` is ignored.
             (state, SiteTransition::Over { .. }) => Ok(state),
             (Self::Member | Self::Leaving, SiteTransition::Leave) => Ok(Self::Leaving),
             (_, SiteTransition::Left) => Ok(Self::Standalone),
@@ -154,18 +154,18 @@ impl SiteMembership {
         match self {
             Self::Standalone => "belongs to no federation".to_owned(),
             Self::Invited { by, .. } => {
-                format!("is invited to a federation by {by}; that ends within a minute")
+                format!("is invited to a federation by {by}; the invitation expires within a minute")
             }
             Self::Member => "belongs to a federation already".to_owned(),
             Self::CandidateReview { candidate, .. } => {
-                format!("is about to take in {candidate}; that ends within a minute")
+                format!("is admitting site {candidate}; that takes at most a minute")
             }
             Self::Leaving => "is leaving its federation".to_owned(),
         }
     }
 
-    /// Returns why an edit has to wait; none if it may be made. `global` is true for edits of global
-    /// items, which concern all sites.
+    /// Returns why an edit has to wait; none if it may be made. `global` is true for edits of
+    /// global items, which concern all sites.
     #[must_use]
     pub fn refuses(&self, edit: &Edit, global: bool, own: &str) -> Option<String> {
         let (adds, changes) = match edit {
@@ -184,11 +184,11 @@ impl SiteMembership {
     }
 }
 
-/// The addition of a site, as the site that was asked for it carries it out. All its steps can fail,
-/// and it can end at any point: what it has done so far ends by itself.
+/// The coordinator of a site's addition, on the site that received the request. Every step can
+/// fail, and the coordinator can die at any point: the states that it leaves behind expire.
 #[derive(Debug)]
 pub struct SiteAddition {
-    /// The end of the addition.
+    /// Deadline for the addition.
     pub until_ms: u64,
     candidate: String,
     /// The sites that review the candidate, this one first.
@@ -204,19 +204,20 @@ enum AdditionPhase {
     AddToConfig,
     AwaitMember,
     Remove,
-    /// Ends the addition on this member; after the last of them, on the candidate if it failed.
+    /// Sends `Over` to the member with this index; after the last member, to the candidate if the
+    /// addition failed.
     End(usize),
     Done,
 }
 
-/// The next action of an [`SiteAddition`]. Its result goes to [`SiteAddition::done`].
+/// The next action of a [`SiteAddition`]. Its result goes to [`SiteAddition::done`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdditionAction {
-    /// Ask the candidate to take the step `Invite`.
+    /// Send the transition `Invite` to the candidate.
     Invite,
-    /// Ask a member to take this step.
+    /// Send this transition to a member.
     Tell(String, SiteTransition),
-    /// Tell the candidate that the addition is undone.
+    /// Notify the candidate that the addition was rolled back.
     Dismiss(SiteTransition),
     /// Add the candidate to the config of the federation.
     Enter,
@@ -260,7 +261,7 @@ impl SiteAddition {
         }
     }
 
-    /// Takes the result of the last action.
+    /// Records the result of the last action.
     pub fn done(&mut self, result: Result<(), String>) {
         let members = self.members.len();
         let failed = result.is_err();
@@ -377,13 +378,13 @@ mod tests {
     }
 
     /// A federation in which every message can be lost, and every coordinator can die.
-    struct World {
+    struct Federation {
         now: u64,
         config: Vec<String>,
         sites: BTreeMap<String, SiteMembership>,
     }
 
-    impl World {
+    impl Federation {
         fn step(&mut self, site: &str, step: &SiteTransition) -> Result<(), String> {
             let state = self.sites.get(site).cloned().unwrap_or_default();
             let next = state.after(step, site, self.now)?;
@@ -396,7 +397,7 @@ mod tests {
             let names: Vec<_> = self.sites.keys().cloned().collect();
             for name in names {
                 let state = self.sites[&name].clone();
-                // An invited site looks whether the config names it.
+                // An invited site checks whether the config names it.
                 if matches!(state.clone().at(self.now), SiteMembership::Invited { .. })
                     && self.config.contains(&name)
                 {
@@ -430,11 +431,11 @@ mod tests {
             let mut sites: BTreeMap<_, _> =
                 members.iter().map(|name| (name.clone(), SiteMembership::Member)).collect();
             sites.insert("d".to_owned(), SiteMembership::Standalone);
-            let mut world = World { now: NOW, config: members.clone(), sites };
-            let mut addition = SiteAddition::new("d".to_owned(), members, world.now);
+            let mut federation = Federation { now: NOW, config: members.clone(), sites };
+            let mut addition = SiteAddition::new("d".to_owned(), members, federation.now);
             let (loss, death) = (rng.random_range(0..40), rng.random_range(0..10));
             let end = loop {
-                world.now += rng.random_range(0..5_000);
+                federation.now += rng.random_range(0..5_000);
                 if rng.random_range(0..100) < death {
                     died += 1;
                     break None;
@@ -448,47 +449,52 @@ mod tests {
                         let step =
                             SiteTransition::Invite { name: "d".into(), by, members: Vec::new(), until_ms };
                         // The step may be taken and only its answer lost.
-                        let result = if rng.random() || !lost { world.step("d", &step) } else { Ok(()) };
+                        let result = if rng.random() || !lost { federation.step("d", &step) } else { Ok(()) };
                         reach(result)
                     }
                     AdditionAction::Tell(site, step) => {
-                        let result = if rng.random() || !lost { world.step(&site, &step) } else { Ok(()) };
+                        let result =
+                            if rng.random() || !lost { federation.step(&site, &step) } else { Ok(()) };
                         reach(result)
                     }
                     AdditionAction::Dismiss(_) if lost => reach(Ok(())),
-                    AdditionAction::Dismiss(step) => world.step("d", &step),
+                    AdditionAction::Dismiss(step) => federation.step("d", &step),
                     AdditionAction::Enter if lost => reach(Ok(())),
                     AdditionAction::Enter => {
-                        world.config.push("d".to_owned());
+                        federation.config.push("d".to_owned());
                         Ok(())
                     }
                     AdditionAction::Arrive => {
                         if !lost {
-                            world.turn();
+                            federation.turn();
                         }
-                        let here = world.sites["d"] == SiteMembership::Member;
+                        let here = federation.sites["d"] == SiteMembership::Member;
                         if here { Ok(()) } else { Err("it did not arrive".to_owned()) }
                     }
                     AdditionAction::Remove => {
-                        world.config.retain(|name| name != "d");
+                        federation.config.retain(|name| name != "d");
                         Ok(())
                     }
                 };
                 addition.done(result);
             };
             for _ in 0..3 {
-                world.now += ADDITION_TIMEOUT_MS;
-                world.turn();
+                federation.now += ADDITION_TIMEOUT_MS;
+                federation.turn();
             }
-            let is_member = world.sites["d"] == SiteMembership::Member;
+            let is_member = federation.sites["d"] == SiteMembership::Member;
             assert_eq!(
                 is_member,
-                world.config.iter().any(|name| name == "d"),
+                federation.config.iter().any(|name| name == "d"),
                 "seed {seed}: {:?}",
-                world.sites
+                federation.sites
             );
             for name in ["a", "b", "c"] {
-                assert_eq!(world.sites[name].clone().at(world.now), SiteMembership::Member, "seed {seed}");
+                assert_eq!(
+                    federation.sites[name].clone().at(federation.now),
+                    SiteMembership::Member,
+                    "seed {seed}"
+                );
             }
             match end {
                 Some(Ok(())) => {

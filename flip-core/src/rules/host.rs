@@ -1,8 +1,8 @@
-//! Checks of a host that is to hold items. They are pure rules on data that a program reads from
-//! the host.
+//! Checks of a host's network configuration against the items that it may hold. They are pure
+//! functions.
 //!
-//! A program reads the [`HostNetwork`] (`flip_systems::host`) and shows the [`findings`], as `flip check`,
-//! the daemon's log and `flip status` do.
+//! A program reads the [`HostNetwork`] (`flip_systems::host`) and shows the [`findings`], as
+//! `flip check`, the daemon's log and `flip status` do.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,19 +18,19 @@ pub struct Nic {
     pub name: String,
     /// Its alternative names (`altname`).
     pub altnames: Vec<String>,
-    /// True if it is up and has neighbours that ask for addresses.
+    /// True if it is up and uses ARP or NDP.
     pub has_neighbours: bool,
     /// Its addresses.
     pub addresses: Vec<NicAddress>,
     /// The effective value of `arp_ignore`. With 0, the interface answers for the addresses of all
     /// interfaces.
     pub arp_ignore: u8,
-    /// The effective value of `arp_announce`. With less than 2, the host may ask its neighbours in
-    /// the name of any of its addresses.
+    /// The effective value of `arp_announce`. With less than 2, the host may use any of its
+    /// addresses as the sender of an ARP request.
     pub arp_announce: u8,
     /// True if it answers for addresses to which this host only has a route (`proxy_arp`).
     pub proxy_arp: bool,
-    /// True if the kernel takes no IPv6 address there (`disable_ipv6`).
+    /// True if the kernel accepts no IPv6 address there (`disable_ipv6`).
     pub ipv6_off: bool,
 }
 
@@ -41,7 +41,8 @@ pub struct ReadOnlySysctls {
     pub arp_ignore: u8,
     /// As in [`Nic`].
     pub arp_announce: u8,
-    /// With 1, the kernel drops packets if it would answer them on another interface.
+    /// With 1 (strict reverse path filtering), the kernel drops packets whose replies would leave
+    /// by another interface.
     pub rp_filter: u8,
     /// As in [`Nic`].
     pub ipv6_off: bool,
@@ -52,17 +53,17 @@ pub struct ReadOnlySysctls {
 pub struct NicAddress {
     /// The address with its network.
     pub net: IpNet,
-    /// The state of the kernel's search for duplicates.
+    /// Its state in duplicate address detection.
     pub duplicate: DadState,
 }
 
-/// The state of the kernel's search for other hosts with an IPv6 address (RFC 4862 §5.4).
+/// The state of IPv6 duplicate address detection (RFC 4862 §5.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DadState {
     /// No other host has it.
     #[default]
     None,
-    /// The search continues. The address cannot be used yet.
+    /// Detection is in progress. The address cannot be used yet.
     Tentative,
     /// Another host has it. The address cannot be used.
     Failed,
@@ -97,8 +98,8 @@ pub struct HostFinding {
     pub help: String,
 }
 
-/// Number of findings that are reported at a time. If one item has a problem, mostly all items have
-/// it.
+/// Number of findings that are reported at a time. If one item has a problem, usually all items
+/// have it.
 const MAX_FINDINGS: usize = 10;
 
 /// Returns the problems of this host with the items that may come here; only the first ones if
@@ -111,7 +112,7 @@ pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
         .collect();
     let mut found = Vec::new();
     check_own_address(host, config, &mut found);
-    let (mut nics, mut says_fixed) = (BTreeSet::new(), false);
+    let (mut nics, mut reported_sysctls) = (BTreeSet::new(), false);
     for at in config.my().systems.iter().copied() {
         let Some(system) = config.systems.get(at).filter(|system| system.alive == HANDLERS[0].0) else {
             continue;
@@ -126,25 +127,25 @@ pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
                         .find(|nic| own_networks(nic, &items).any(|net| net.contains(&part.net.addr()))),
                 };
                 let Some(nic) = named else { continue };
-                let mut tell = |problem: Option<(String, String)>| {
+                let mut report = |problem: Option<(String, String)>| {
                     found.extend(problem.map(|(text, help)| HostFinding {
                         item: Some((at, place)),
                         text,
                         help,
                     }));
                 };
-                let has_way = !part.routes.is_empty() || !part.rules.is_empty();
-                tell(check_subnet(host, nic, part.net, &items, system, has_way));
-                tell(check_dad(nic, part.net.addr()));
-                tell(check_ipv6_enabled(nic, part));
-                if part.mac.is_some() && !says_fixed {
+                let is_routed = !part.routes.is_empty() || !part.rules.is_empty();
+                report(check_subnet(host, nic, part.net, &items, system, is_routed));
+                report(check_dad(nic, part.net.addr()));
+                report(check_ipv6_enabled(nic, part));
+                if part.mac.is_some() && !reported_sysctls {
                     let lacking = check_macvlan_sysctls(host, nic, part.net.addr());
-                    says_fixed = lacking.is_some();
-                    tell(lacking);
+                    reported_sysctls = lacking.is_some();
+                    report(lacking);
                 }
                 if nics.insert(nic.name.as_str()) {
-                    tell(check_arp_flux(host, nic, part.net.addr(), &items));
-                    tell(check_proxy_arp(nic));
+                    report(check_arp_flux(host, nic, part.net.addr(), &items));
+                    report(check_proxy_arp(nic));
                 }
             }
         }
@@ -153,14 +154,14 @@ pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
     found
 }
 
-/// Returns the first item that comes with a link of its own, if the firewall has rules for the
-/// interface below it and none for that link. `named` returns the interfaces in its rules, and is
-/// called only if there is such an item. A name that ends with `*` stands for all that begin so.
+/// Reports the first item with a macvlan link if the firewall has rules for the parent interface
+/// but none for that link. `firewall_interfaces` returns the interfaces in the rules, and is called
+/// only if there is such an item. A trailing `*` in a name is a wildcard.
 #[must_use]
 pub fn check_firewall(
     host: &HostNetwork,
     config: &Config,
-    named: impl FnOnce() -> BTreeSet<String>,
+    firewall_interfaces: impl FnOnce() -> BTreeSet<String>,
 ) -> Option<HostFinding> {
     let systems = config.my().systems.iter().filter_map(|at| Some((*at, config.systems.get(*at)?)));
     let items = systems.flat_map(|(at, system)| {
@@ -169,7 +170,7 @@ pub fn check_firewall(
     let mut parts =
         items.flat_map(|(at, item)| item.ip.iter().flat_map(|ip| &ip.parts).map(move |part| (at, part)));
     let (at, part) = parts.find(|(_, part)| part.mac.is_some())?;
-    let below = match &part.interface {
+    let parent = match &part.interface {
         Interface::Name(name) => host.nic(name)?,
         Interface::Auto => {
             let fits =
@@ -177,25 +178,24 @@ pub fn check_firewall(
             host.nics.iter().find(fits)?
         }
     };
-    let below = below.name.as_str();
-    let is_own = |name: &String| match name.strip_suffix('*') {
-        Some(begin) => MACVLAN_NAME_PREFIX.starts_with(begin) || begin.starts_with(MACVLAN_NAME_PREFIX),
+    let parent = parent.name.as_str();
+    let matches_macvlan = |name: &String| match name.strip_suffix('*') {
+        Some(prefix) => MACVLAN_NAME_PREFIX.starts_with(prefix) || prefix.starts_with(MACVLAN_NAME_PREFIX),
         None => name.starts_with(MACVLAN_NAME_PREFIX),
     };
-    let named = named();
-    (named.contains(below) && !named.iter().any(is_own)).then(|| HostFinding {
+    let firewall_interfaces = firewall_interfaces();
+    (firewall_interfaces.contains(parent) && !firewall_interfaces.iter().any(matches_macvlan)).then(|| HostFinding {
         item: Some(at),
         text: format!(
-            "the firewall of this host has rules for {below}, but packets for {} come in by a link of its own \
+            "the firewall of this host has rules for {parent}, but packets for {} arrive on a macvlan link \
              (\"mac\"), so it drops them",
             part.net.addr()
         ),
-        help: format!("repeat the rules of {below} for the links {MACVLAN_NAME_PREFIX}* (docs/addresses.md)"),
+        help: format!("repeat the rules of {parent} for the links {MACVLAN_NAME_PREFIX}* (docs/addresses.md)"),
     })
 }
 
-/// The links that flip makes for items with a hardware address of their own have names that begin
-/// so.
+/// Name prefix of the macvlan links that flip creates for items with a virtual MAC address.
 pub const MACVLAN_NAME_PREFIX: &str = "flip";
 
 /// Returns the networks of an interface. Only the host's own addresses count, because items come
@@ -205,7 +205,6 @@ fn own_networks<'a>(nic: &'a Nic, items: &'a BTreeSet<IpAddr>) -> impl Iterator<
     own.filter(|net| !items.contains(&net.addr()) && net.prefix_len() < net.max_prefix_len())
 }
 
-/// Checks the address of this server itself.
 fn check_own_address(host: &HostNetwork, config: &Config, found: &mut Vec<HostFinding>) {
     let own = config.my().addr.ip();
     found.extend(nat_hint(host, own).map(|help| HostFinding {
@@ -222,12 +221,12 @@ fn check_own_address(host: &HostNetwork, config: &Config, found: &mut Vec<HostFi
     }
 }
 
-/// Returns what to do if this host lacks a public address and has only private ones: most likely, a
-/// cloud translates it.
+/// Returns what to do if this host lacks a public address and has only private ones: most likely,
+/// it is behind a cloud's NAT.
 #[must_use]
 pub fn nat_hint(host: &HostNetwork, own: IpAddr) -> Option<String> {
     let is_local = |ip: &Ipv4Addr| ip.is_loopback() || ip.is_link_local() || ip.is_unspecified();
-    // 100.64.0.0/10 is for networks behind a translation, too (RFC 6598).
+    // 100.64.0.0/10 is for carrier-grade NAT (RFC 6598).
     let is_private =
         |ip: &Ipv4Addr| ip.is_private() || (ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64);
     let v4 = |ip| if let IpAddr::V4(ip) = ip { Some(ip) } else { None };
@@ -237,7 +236,7 @@ pub fn nat_hint(host: &HostNetwork, own: IpAddr) -> Option<String> {
     let private = here.first().filter(|_| here.iter().all(is_private))?;
     Some(format!(
         "if a cloud translates {own} to {private}, flip cannot use it: give the servers addresses that need no \
-         translation, by a VPN or peering (\"NAT\" in docs/network.md)"
+         NAT, by a VPN or peering (\"NAT\" in docs/network.md)"
     ))
 }
 
@@ -248,22 +247,22 @@ fn check_dad(nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
     match duplicate {
         DadState::None => None,
         DadState::Tentative => Some((
-            format!("{ip} on {name} is tentative: the kernel still looks for another host that has it"),
+            format!("{ip} on {name} is tentative: duplicate address detection has not finished"),
             format!(
-                "wait a second; if it stays so, look whether {name} has a carrier: ip -6 addr show dev {name}"
+                "wait a second; if it stays tentative, check whether {name} has a carrier: ip -6 addr show dev {name}"
             ),
         )),
         DadState::Failed => Some((
-            format!("{ip} on {name} failed its duplicate check: another host has this address"),
+            format!("{ip} on {name} failed duplicate address detection: another host has this address"),
             format!(
-                "take it off the other host, then run: ip addr del {net} dev {name}; ip addr add {net} dev {name}"
+                "remove it from the other host, then run: ip addr del {net} dev {name}; ip addr add {net} dev {name}"
             ),
         )),
     }
 }
 
-/// Reports an IPv6 address for an interface that takes none. An item's own link is switched on by
-/// flip.
+/// Reports an IPv6 address on an interface with IPv6 disabled. On an item's macvlan link, flip
+/// enables IPv6 itself.
 fn check_ipv6_enabled(nic: &Nic, part: &IpItemAddress) -> Option<(String, String)> {
     let (ip, name) = (part.net.addr(), &nic.name);
     (nic.ipv6_off && ip.is_ipv6() && part.mac.is_none()).then(|| {
@@ -274,24 +273,23 @@ fn check_ipv6_enabled(nic: &Nic, part: &IpItemAddress) -> Option<(String, String
     })
 }
 
-/// Reports the settings that an item with a hardware address of its own lacks, if flip cannot make
-/// them.
+/// Reports the sysctls that an item with a virtual MAC address needs, if flip cannot set them.
 fn check_macvlan_sysctls(host: &HostNetwork, nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
-    let new = host.fixed?;
+    let defaults = host.fixed?;
     let ipv4 = [
-        ("ipv4.conf.all.arp_ignore=1", new.arp_ignore.min(nic.arp_ignore) < 1),
-        ("ipv4.conf.all.arp_announce=2", new.arp_announce.min(nic.arp_announce) < 2),
-        ("ipv4.conf.all.rp_filter=2", new.rp_filter == 1),
+        ("ipv4.conf.all.arp_ignore=1", defaults.arp_ignore.min(nic.arp_ignore) < 1),
+        ("ipv4.conf.all.arp_announce=2", defaults.arp_announce.min(nic.arp_announce) < 2),
+        ("ipv4.conf.all.rp_filter=2", defaults.rp_filter == 1),
     ];
-    let ipv6 = [("ipv6.conf.default.disable_ipv6=0", new.ipv6_off)];
+    let ipv6 = [("ipv6.conf.default.disable_ipv6=0", defaults.ipv6_off)];
     let needed = if ip.is_ipv4() { &ipv4[..] } else { &ipv6[..] };
     let lacking = needed.iter().filter(|(_, lacks)| *lacks).map(|(setting, _)| format!(" net.{setting}"));
     let lacking: String = lacking.collect();
     (!lacking.is_empty()).then(|| {
         (
             format!(
-                "flip may not change the settings that {ip} needs for its own hardware address (/proc/sys is \
-                 read-only): clients may use the one of this host, or not reach it"
+                "flip may not change the settings that {ip} needs for its own MAC address (/proc/sys is \
+                 read-only): clients may learn this host's MAC address instead, or not reach it"
             ),
             format!("run on the host, outside of the container: sysctl -w{lacking}"),
         )
@@ -305,7 +303,7 @@ fn check_subnet(
     item: IpNet,
     items: &BTreeSet<IpAddr>,
     system: &System,
-    has_way: bool,
+    is_routed: bool,
 ) -> Option<(String, String)> {
     let (ip, name) = (item.addr(), &nic.name);
     let same_family = |net: &IpNet| net.addr().is_ipv4() == ip.is_ipv4();
@@ -319,29 +317,29 @@ fn check_subnet(
         });
     }
     let other = host.nics.iter().find(|other| own_networks(other, items).any(|net| net.contains(&ip)));
-    if let Some(other) = other.filter(|other| other.has_neighbours && !nic.has_neighbours && !has_way) {
+    if let Some(other) = other.filter(|other| other.has_neighbours && !nic.has_neighbours && !is_routed) {
         let text = format!(
             "{ip} is on {name}, and its clients are on {}: they learn of a move only after half a minute",
             other.name
         );
         return Some((text, format!("set \"interface\": \"{}\"", other.name)));
     }
-    let there: Vec<_> =
+    let networks: Vec<_> =
         own_networks(nic, items).filter(same_family).map(|net| net.trunc().to_string()).collect();
     let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-    let alone = item.prefix_len() == item.max_prefix_len();
-    if there.is_empty()
+    let is_host_prefix = item.prefix_len() == item.max_prefix_len();
+    if networks.is_empty()
         || !nic.has_neighbours
-        || has_way
-        || !alone
+        || is_routed
+        || !is_host_prefix
         || link_local
         || system.kind != SystemKind::Shard
     {
         return None;
     }
     let text = format!(
-        "{ip} is in no network of {name} ({}): hosts there find it only by a route",
-        there.join(", ")
+        "{ip} is in no network of {name} ({}): hosts there reach it only through a route",
+        networks.join(", ")
     );
     let help = match other {
         Some(other) => {
@@ -354,7 +352,8 @@ fn check_subnet(
     Some((text, help))
 }
 
-/// Reports another interface in the same network that also answers for the items of the first one.
+/// Reports ARP flux: another interface in the same subnet also answers for the items of the first
+/// one.
 fn check_arp_flux(
     host: &HostNetwork,
     nic: &Nic,
@@ -368,7 +367,7 @@ fn check_arp_flux(
     let other =
         host.nics.iter().find(|other| other.name != nic.name && other.arp_ignore == 0 && holds(other))?;
     let text = format!(
-        "{} and {} are in one network, and {} also answers for the addresses of {}: clients may send to either",
+        "{} and {} are in the same network, and {} also answers for the addresses of {}: clients may send to either",
         nic.name, other.name, other.name, nic.name
     );
     let help = "run: sysctl -w net.ipv4.conf.all.arp_ignore=1 net.ipv4.conf.all.arp_announce=2";
@@ -380,7 +379,7 @@ fn check_proxy_arp(nic: &Nic) -> Option<(String, String)> {
     let name = &nic.name;
     nic.proxy_arp.then(|| {
         (
-            format!("{name} has proxy_arp: this host may answer for items that another server holds, and take their clients"),
+            format!("{name} has proxy_arp: this host may answer for items that another server holds, and attract their traffic"),
             format!("run: sysctl -w net.ipv4.conf.all.proxy_arp=0 net.ipv4.conf.{}.proxy_arp=0", name.replace('.', "/")),
         )
     })

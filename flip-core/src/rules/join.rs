@@ -1,11 +1,11 @@
-//! The client side of joining: a server that is not in the cluster asks any member to let it in,
-//! and gets the catalog. After that it starts like every other server.
+//! The client side of joining: a server that is not in the cluster asks any member to admit it, and
+//! gets the catalog. After that it starts like every other server.
 //!
 //! ```text
-//!  ask to enter ──► challenge ──► ask with it ──► wait ─┐
+//!  request ──► challenge ──► request with it ──► wait ─┐
 //!                                     ▲  ▲──────────────┤
 //!                    another attempt ─┘                 ├─► refused
-//!                                                       └─► entered ──► page ──► page ──► joined
+//!                                                       └─► admitted ──► page ──► page ──► joined
 //! ```
 //!
 //! It does no I/O. The caller sends [`Joiner::question`] to a member and passes the response to
@@ -37,12 +37,12 @@ pub struct Joiner {
     complete: Option<bool>,
 }
 
-/// The next step after an answer.
+/// The next step after a response.
 #[derive(Debug)]
 pub enum JoinStep {
-    /// Send the next question at once.
+    /// Send the next request at once.
     Ask,
-    /// Send the same question again in a moment.
+    /// Repeat the request after a short delay.
     Wait,
     /// The request was refused.
     Refused {
@@ -55,14 +55,13 @@ pub enum JoinStep {
     Joined(Box<Catalog>),
 }
 
-/// The frame is not an answer: it was not sealed with the cluster's key, or answers another
-/// question.
+/// The frame was not encrypted with the cluster's key, or responds to another request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidResponse;
 
 impl Joiner {
-    /// Starts an attempt of a server to join. [`config::JoinConfig`](crate::config::JoinConfig) has the
-    /// config and the entry. `attempt` must be random.
+    /// Starts an attempt of a server to join. [`config::JoinConfig`](crate::config::JoinConfig) has
+    /// the config and the entry. `attempt` must be random.
     #[must_use]
     pub fn new(config: &Config, entry: &Map<String, Value>, attempt: [u8; 16]) -> Self {
         Self {
@@ -80,13 +79,13 @@ impl Joiner {
         }
     }
 
-    /// Starts an attempt of a member to get the present catalog. `attempt` must be random.
+    /// Starts an attempt of a member to fetch the current catalog. `attempt` must be random.
     #[must_use]
     pub fn of_member(config: &Config, attempt: [u8; 16]) -> Self {
         Self { is_member: true, admitted: true, ..Self::new(config, &Map::new(), attempt) }
     }
 
-    /// Starts again after a refusal or a lost answer. `attempt` must be random.
+    /// Starts again after a refusal or a lost response. `attempt` must be random.
     pub fn again(&mut self, attempt: [u8; 16]) {
         (self.attempt, self.challenge, self.admitted) = (attempt, [0; 16], self.is_member);
         (self.cursor, self.catalog, self.complete) = (None, Catalog::default(), None);
@@ -106,7 +105,7 @@ impl Joiner {
     /// Processes the frame that a member sent back.
     ///
     /// # Errors
-    /// If the frame is not an answer to the question. Then nothing has changed.
+    /// If the frame is not a response to the request. Then nothing has changed.
     pub fn answer(&mut self, frame: &[u8]) -> Result<JoinStep, InvalidResponse> {
         let opened = open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame);
         let answer = opened.map(|(_, answer)| answer).filter(|answer| answer.attempt == self.attempt);
@@ -151,7 +150,7 @@ impl Joiner {
     }
 }
 
-/// A question to the program that runs a node, from a holder of the cluster's key. Its sender need
+/// A query to the program that embeds a node, from a holder of the cluster's key. Its sender need
 /// not be in the cluster.
 #[derive(Debug)]
 pub struct ProgramQuery {
@@ -162,21 +161,21 @@ pub struct ProgramQuery {
     text: String,
 }
 
-/// The next step after the answer to an [`ProgramQuery`].
+/// The next step after a response to a [`ProgramQuery`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum ProgramQueryStep {
-    /// Send the question again at once.
+    /// Send the query again at once.
     Ask,
     /// Send it again in a moment.
     Wait,
-    /// The answer of the program.
+    /// The program's response.
     Answer(String),
-    /// The node does not pass the question on.
+    /// The node does not pass the query on.
     Refused(String),
 }
 
 impl ProgramQuery {
-    /// Prepares a question. `attempt` must be random.
+    /// Prepares a query. `attempt` must be random.
     #[must_use]
     pub fn new(key: &ClusterKey, cluster_id: &str, text: &str, attempt: [u8; 16]) -> Self {
         let (key, cluster_id, text) = (key.clone(), cluster_id.to_owned(), text.to_owned());
@@ -194,7 +193,7 @@ impl ProgramQuery {
     /// Processes the frame that came back.
     ///
     /// # Errors
-    /// If the frame is not an answer to this question.
+    /// If the frame is not a response to this query.
     pub fn answer(&mut self, frame: &[u8]) -> Result<ProgramQueryStep, InvalidResponse> {
         let opened = open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame);
         let answer = opened.map(|(_, answer)| answer).filter(|answer| answer.attempt == self.attempt);

@@ -1,9 +1,10 @@
-//! Watches the network on which clients are: do its hosts answer this server?
+//! Monitors the client network with ARP and NDP probes, to detect that this server is cut off from
+//! it.
 //!
 //! A carrier only shows that the next switch is on. Behind it the VLAN may be missing, or a cloud
-//! may drop the packets of an address that it does not know. So this server asks a neighbour for
-//! its hardware address now and then, as the kernel does before it sends a packet. It asks in the
-//! name of the items that it holds, one after the other, because clients use their addresses.
+//! may drop the packets of an address that it does not know. So this server periodically probes a
+//! neighbour for its MAC address, as the kernel does before it sends a packet. The items that it
+//! holds take turns as the source address, because clients use those addresses.
 //!
 //! ```text
 //!               no answer             three times in a row     another server gets answers there
@@ -12,15 +13,16 @@
 //!     └────────────────────────┴──────── any answer ──────┴─────────────────────────────┘
 //!
 //!               neighbours answer, but not an item           for 15 s, and no server sees it
-//!  Answered ─────────────────────────────────────▶ Unheard ─────────────────────────────▶ Dropped
+//!  Answered ─────────────────────────────────────▶ Unanswered ──────────────────────────▶ Dropped
 //! ```
 //!
 //! Silence alone proves nothing: all hosts may be off, or never answer, or the whole network may be
-//! down. So it counts only if another server gets an answer from a host that does not answer here.
+//! down. So it counts only if an indirect probe succeeds: another server gets an answer from a host
+//! that does not answer this one.
 //!
-//! A switch may pass nothing for half a minute after a carrier has come (spanning tree). So after
-//! each start and each loss of the carrier, items that are elsewhere wait for a first answer. If
-//! nobody answers any server, they wait no longer than it takes to find that out.
+//! A switch may block a port for half a minute after link-up (spanning tree). So after each start
+//! and each loss of the carrier, items that are elsewhere wait for a first answer. If nobody
+//! answers any server, they wait no longer than it takes to find that out.
 
 #[cfg(test)]
 mod tests;
@@ -31,39 +33,40 @@ use std::time::Duration;
 
 use crate::base::time::Time;
 
-/// The pause between two questions while all is well and items are here.
+/// Probe interval while the network is healthy and items are held here.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The same without items. Only a takeover would need the network then.
+/// Probe interval without items. Only a takeover would need the network then.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a neighbour may take to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The pause between two rounds while an item gets no answers.
+/// Interval between rounds while an item gets no answers.
 const UNANSWERED_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause between two rounds after a long silence, and between two questions to other servers.
+/// Interval between rounds after a long silence, and between indirect probes.
 const SILENT_PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// How many rounds in a row get no answer before that counts as silence.
+/// Number of unanswered rounds in a row after which indirect probes start.
 const SILENT_ROUNDS: u32 = 3;
-/// How many more rounds the host that answers another server has to answer this one.
+/// Number of further unanswered rounds, after a successful indirect probe, until this server counts
+/// as cut off.
 const CUT_OFF_ROUNDS: u32 = 2;
-/// How many neighbours are asked in a round, unless all is well.
+/// Number of neighbours per round while none is known to answer.
 const NEIGHBOURS_PER_ROUND: usize = 2;
-/// How many neighbours the other servers are asked for.
+/// Number of neighbours in one indirect probe.
 const MAX_INDIRECT_TARGETS: usize = 8;
 /// How long an item gets no answers before it counts as dropped. Some clouds take a while to move
 /// an address.
 const UNANSWERED_ITEM_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often it is asked for meanwhile, at least.
+/// Minimum number of unanswered rounds in that time.
 const MIN_UNANSWERED_ROUNDS: u32 = 4;
-/// How long nobody has to answer for an item that was dropped here before it may come back: no
-/// other server has it, or its clients cannot reach it there either. Doubles each time.
+/// Backoff before an item that was dropped here may return. It runs only while no host answers for
+/// the item, because then no other server serves it either. It doubles each time.
 const INITIAL_DROPPED_BACKOFF: Duration = Duration::from_secs(60);
-/// The longest such time.
+/// Upper limit of that backoff.
 const MAX_DROPPED_BACKOFF: Duration = Duration::from_secs(3600);
 
-/// The answers of the hosts on one network.
+/// The probe state of one client network.
 #[derive(Debug, Default)]
 pub struct LanWatch {
-    /// When the present round ends, and the next one begins.
+    /// When the current round ends, and the next one begins.
     due: Time,
     /// When the first round began, or would have.
     started_at: Option<Time>,
@@ -72,28 +75,27 @@ pub struct LanWatch {
     /// A neighbour has answered since the link got its carrier.
     answered_since_link_up: bool,
     round: Option<LanProbeRound>,
-    /// The neighbour that answered last, and its hardware address.
+    /// The neighbour that answered last, and its MAC address.
     last_responder: Option<(IpAddr, [u8; 6])>,
     /// The number of rounds in a row without an answer.
     silent_rounds: u32,
-    /// The neighbours that were asked in these rounds.
+    /// The neighbours that were probed in these rounds.
     silent_neighbours: Vec<IpAddr>,
-    /// The position of the next neighbour to ask.
+    /// The position of the next neighbour to probe.
     neighbour_cursor: usize,
-    /// When the other servers were last asked.
     last_indirect_probe: Option<Time>,
     indirect_neighbour: Option<IndirectNeighbour>,
-    /// The items that had their turn.
+    /// The items that were the source address in this cycle.
     probed_items: BTreeSet<IpAddr>,
     /// The items that get no answers although this server does.
     unanswered_items: BTreeMap<IpAddr, UnansweredItem>,
 }
 
-/// The questions that were sent together.
+/// The probes that were sent together.
 #[derive(Debug)]
 struct LanProbeRound {
     started_at: Time,
-    /// Addresses of this server, and whether a neighbour answered them.
+    /// The source addresses, and whether a neighbour answered them.
     sources: Vec<(IpAddr, bool)>,
     neighbours: Vec<IpAddr>,
 }
@@ -129,36 +131,36 @@ pub struct LanAddresses<'a> {
     pub items: &'a [IpAddr],
 }
 
-/// A question for the hardware address of `neighbour`, in the name of `asker`.
+/// An ARP request or neighbour solicitation for `neighbour`, with the source address `asker`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LanProbe {
     /// The address of this server to which the answer goes.
     pub asker: IpAddr,
     /// The host that has to answer.
     pub neighbour: IpAddr,
-    /// Its hardware address, if nobody else has to hear the question.
+    /// Its MAC address for a unicast probe; none to broadcast.
     pub at: Option<[u8; 6]>,
 }
 
-/// The work of the driver now.
+/// What the driver has to do now.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LanActions {
-    /// The questions to send.
+    /// The probes to send.
     pub questions: Vec<LanProbe>,
-    /// Hosts for which the other servers have to look ([`LanWatch::seen_elsewhere`]).
+    /// Hosts that the other servers have to probe ([`LanWatch::seen_elsewhere`]).
     pub look_for: Vec<IpAddr>,
-    /// An item that another server has to look for ([`LanWatch::seen`]).
+    /// An item that another server has to probe ([`LanWatch::seen`]).
     pub confirm: Option<IpAddr>,
 }
 
-/// The troubles that keep clients from the items on this server.
+/// The problems that keep clients from the items on this server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LanProblems {
     /// No host answers this server, but one answers another server.
     pub cut_off: bool,
     /// Items that get no answers, although this server does.
     pub dropped: BTreeSet<IpAddr>,
-    /// The link has got its carrier, and no host has answered yet. Items that are elsewhere wait.
+    /// The link has just come up, and no host has answered yet. Items that are elsewhere wait.
     pub new: bool,
     /// Nobody answers, neither here nor on other servers. That moves nothing.
     pub silent: bool,
@@ -171,18 +173,17 @@ impl LanWatch {
         self.due
     }
 
-    /// The link has its carrier again: what was heard before proves nothing.
+    /// Resets the state after link-up, because earlier answers prove nothing.
     pub fn begin_anew(&mut self) {
-        let unheard = std::mem::take(&mut self.unanswered_items);
         *self = Self {
             last_responder: self.last_responder,
             neighbour_cursor: self.neighbour_cursor,
-            unanswered_items: unheard,
+            unanswered_items: std::mem::take(&mut self.unanswered_items),
             ..Self::default()
         };
     }
 
-    /// An item has come to this server, so its turn is soon.
+    /// Brings the next round forward, because this server has acquired an item.
     pub fn hurry(&mut self, now: Time) {
         self.due = self.due.min(now + PROBE_INTERVAL);
     }
@@ -190,11 +191,9 @@ impl LanWatch {
     /// Returns what keeps clients from the items here; nothing without proof.
     #[must_use]
     pub fn problems(&self) -> LanProblems {
-        let dropped = self.unanswered_items.iter().filter(|(_, unheard)| unheard.dropped);
-        let cut_off = self
-            .indirect_neighbour
-            .as_ref()
-            .is_some_and(|elsewhere| elsewhere.silent_rounds >= CUT_OFF_ROUNDS);
+        let dropped = self.unanswered_items.iter().filter(|(_, state)| state.dropped);
+        let cut_off =
+            self.indirect_neighbour.as_ref().is_some_and(|indirect| indirect.silent_rounds >= CUT_OFF_ROUNDS);
         let silent = self.silent_rounds > 3 * SILENT_ROUNDS && self.indirect_neighbour.is_none();
         LanProblems {
             cut_off,
@@ -208,88 +207,85 @@ impl LanWatch {
         }
     }
 
-    /// Ends the round that is over, and begins the next one when it is time. `neighbours` returns
-    /// the hosts that may be on the network.
+    /// Finishes the round that timed out, and begins the next one when it is time. `neighbours`
+    /// returns the hosts that may be on the network.
     pub fn work(
         &mut self,
         here: LanAddresses<'_>,
         neighbours: impl FnOnce() -> Vec<IpAddr>,
         now: Time,
     ) -> LanActions {
-        let mut work = LanActions::default();
+        let mut actions = LanActions::default();
         if now < self.due {
-            return work;
+            return actions;
         }
         self.holds_items = !here.items.is_empty();
         self.update_held_items(here.items, now);
         // If this server is late itself, answers may still wait in its socket.
         let is_late = now.since(self.due) > PROBE_TIMEOUT;
         if let Some(round) = self.round.take().filter(|_| !is_late) {
-            work.confirm = self.finish_round(&round, now);
+            actions.confirm = self.finish_round(&round, now);
             if now < self.due {
-                return work;
+                return actions;
             }
         }
-        // After a start, the other servers soon say which hosts are there.
-        let young = now.since(*self.started_at.get_or_insert(now)) < IDLE_PROBE_INTERVAL;
-        self.due = now + if young { PROBE_TIMEOUT } else { IDLE_PROBE_INTERVAL };
+        // After a start, the other servers soon report which hosts are there.
+        let is_starting = now.since(*self.started_at.get_or_insert(now)) < IDLE_PROBE_INTERVAL;
+        self.due = now + if is_starting { PROBE_TIMEOUT } else { IDLE_PROBE_INTERVAL };
         let item = self.next_item(here.items);
-        let Some(asker) = item.or(here.own) else { return work };
-        let calm = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&asker);
-        let (asked, at) = match self.last_responder.filter(|_| self.silent_rounds == 0) {
+        let Some(asker) = item.or(here.own) else { return actions };
+        let is_healthy = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&asker);
+        let (targets, at) = match self.last_responder.filter(|_| self.silent_rounds == 0) {
             Some((known, mac)) => (vec![known], Some(mac)),
             None => (self.next_neighbours(&neighbours()), None),
         };
-        if asked.is_empty() {
-            return work;
+        if targets.is_empty() {
+            return actions;
         }
         // If the item gets no answer, another address shows whether anybody would answer at all.
         let other = || here.items.iter().copied().find(|other| *other != asker);
-        let second = here.own.filter(|own| *own != asker).or_else(other).filter(|_| !calm);
-        let askers: Vec<_> =
+        let second = here.own.filter(|own| *own != asker).or_else(other).filter(|_| !is_healthy);
+        let sources: Vec<_> =
             [Some(asker), second].into_iter().flatten().map(|asker| (asker, false)).collect();
-        // Two questions at most: each packet delays the announcements that can wait. The first
-        // neighbour hears the addresses in turn.
-        let turns = askers.iter().cycle().skip(self.silent_rounds as usize % 2);
-        let pairs = turns.zip(asked.iter().cycle()).take(askers.len().max(asked.len()));
+        // Send two probes at most, because each packet delays low-priority announcements. The
+        // source addresses alternate towards the first neighbour.
+        let turns = sources.iter().cycle().skip(self.silent_rounds as usize % 2);
+        let pairs = turns.zip(targets.iter().cycle()).take(sources.len().max(targets.len()));
         let question = |(asker, neighbour): (&(IpAddr, bool), &IpAddr)| LanProbe {
             asker: asker.0,
             neighbour: *neighbour,
             at,
         };
-        work.questions.extend(pairs.map(question));
+        actions.questions.extend(pairs.map(question));
         let dropped =
-            self.unanswered_items.iter().filter(|(_, unheard)| unheard.dropped && unheard.left_at.is_some());
-        if let Some((item, _)) = dropped.min_by_key(|(_, unheard)| unheard.left_at) {
-            work.questions.push(LanProbe { asker: here.own.unwrap_or(asker), neighbour: *item, at: None });
+            self.unanswered_items.iter().filter(|(_, state)| state.dropped && state.left_at.is_some());
+        if let Some((item, _)) = dropped.min_by_key(|(_, state)| state.left_at) {
+            actions.questions.push(LanProbe { asker: here.own.unwrap_or(asker), neighbour: *item, at: None });
         }
         if self.needs_indirect_probe()
             && self.last_indirect_probe.is_none_or(|at| now.since(at) >= SILENT_PROBE_INTERVAL)
         {
             self.last_indirect_probe = Some(now);
-            work.look_for.clone_from(&self.silent_neighbours);
+            actions.look_for.clone_from(&self.silent_neighbours);
         }
-        self.round = Some(LanProbeRound { started_at: now, sources: askers, neighbours: asked });
-        let is_open = self
-            .indirect_neighbour
-            .as_ref()
-            .is_some_and(|elsewhere| elsewhere.silent_rounds < CUT_OFF_ROUNDS);
+        self.round = Some(LanProbeRound { started_at: now, sources, neighbours: targets });
+        let is_open =
+            self.indirect_neighbour.as_ref().is_some_and(|indirect| indirect.silent_rounds < CUT_OFF_ROUNDS);
         let long = self.silent_rounds > 3 * SILENT_ROUNDS && !is_open;
         self.due = now + if long { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT };
-        work
+        actions
     }
 
-    /// Takes the answer of a neighbour to an address of this server.
-    pub fn answered(&mut self, asker: IpAddr, neighbour: IpAddr, mac: [u8; 6], now: Time) {
-        if let Some(left) =
-            self.unanswered_items.get_mut(&neighbour).and_then(|unheard| unheard.left_at.as_mut())
+    /// Records a neighbour's reply to a probe from the source address `source`.
+    pub fn answered(&mut self, source: IpAddr, neighbour: IpAddr, mac: [u8; 6], now: Time) {
+        if let Some(left) = self.unanswered_items.get_mut(&neighbour).and_then(|state| state.left_at.as_mut())
         {
             *left = now;
         }
         let Some(round) = self.round.as_mut().filter(|round| round.neighbours.contains(&neighbour)) else {
             return;
         };
-        let Some((_, answered)) = round.sources.iter_mut().find(|(ip, _)| *ip == asker) else { return };
+        let Some((_, answered)) = round.sources.iter_mut().find(|(ip, _)| *ip == source) else { return };
         *answered = true;
         self.last_responder = Some((neighbour, mac));
         if round.sources.iter().all(|(_, answered)| *answered)
@@ -299,22 +295,22 @@ impl LanWatch {
         }
     }
 
-    /// Another server gets an answer from a host for which it was asked to look.
+    /// Records that an indirect probe succeeded: another server reaches this neighbour.
     pub fn seen_elsewhere(&mut self, neighbour: IpAddr) {
         if self.needs_indirect_probe() && self.silent_neighbours.contains(&neighbour) {
             self.indirect_neighbour = Some(IndirectNeighbour { neighbour, silent_rounds: 0 });
         }
     }
 
-    /// Another server sees an item that is here. Then the network does not drop it.
+    /// Records that another server reaches an item held here, so the network does not drop it.
     pub fn seen(&mut self, item: IpAddr) {
-        if let Some(unheard) = self.unanswered_items.get_mut(&item) {
-            (unheard.seen_by_peer, unheard.dropped) = (true, false);
+        if let Some(state) = self.unanswered_items.get_mut(&item) {
+            (state.seen_by_peer, state.dropped) = (true, false);
         }
     }
 
-    /// Draws the conclusions from a round, and sets the time of the next one. Returns an item for
-    /// which another server has to look.
+    /// Evaluates a round, and sets the time of the next one. Returns an item that another server
+    /// has to probe.
     fn finish_round(&mut self, round: &LanProbeRound, now: Time) -> Option<IpAddr> {
         if !round.sources.iter().any(|(_, answered)| *answered) {
             self.silent_rounds = self.silent_rounds.saturating_add(1);
@@ -325,10 +321,10 @@ impl LanWatch {
                     self.silent_neighbours.push(*neighbour);
                 }
             }
-            if let Some(elsewhere) = &mut self.indirect_neighbour
-                && round.neighbours.contains(&elsewhere.neighbour)
+            if let Some(indirect) = &mut self.indirect_neighbour
+                && round.neighbours.contains(&indirect.neighbour)
             {
-                elsewhere.silent_rounds = elsewhere.silent_rounds.saturating_add(1);
+                indirect.silent_rounds = indirect.silent_rounds.saturating_add(1);
             }
             return None;
         }
@@ -340,7 +336,7 @@ impl LanWatch {
         ) = (true, 0, None, None);
         self.silent_neighbours.clear();
         self.due = round.started_at + if self.holds_items { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
-        // The first address is the one whose turn it is; the second only helps to judge.
+        // The first address is the one whose turn it is; the second is only a control.
         let (item, answered) = *round.sources.first()?;
         if answered {
             self.probed_items.insert(item);
@@ -355,51 +351,50 @@ impl LanWatch {
             drop_count: 0,
             left_at: None,
         };
-        let unheard = self.unanswered_items.entry(item).or_insert(new);
-        unheard.rounds = unheard.rounds.saturating_add(1);
-        let was_dropped = unheard.dropped;
-        unheard.dropped = !unheard.seen_by_peer
-            && unheard.rounds >= MIN_UNANSWERED_ROUNDS
-            && now.since(unheard.since) >= UNANSWERED_ITEM_TIMEOUT;
-        unheard.drop_count += u32::from(unheard.dropped && !was_dropped);
-        if unheard.dropped || unheard.seen_by_peer {
+        let state = self.unanswered_items.entry(item).or_insert(new);
+        state.rounds = state.rounds.saturating_add(1);
+        let was_dropped = state.dropped;
+        state.dropped = !state.seen_by_peer
+            && state.rounds >= MIN_UNANSWERED_ROUNDS
+            && now.since(state.since) >= UNANSWERED_ITEM_TIMEOUT;
+        state.drop_count += u32::from(state.dropped && !was_dropped);
+        if state.dropped || state.seen_by_peer {
             self.probed_items.insert(item);
         } else {
             self.due = round.started_at + UNANSWERED_PROBE_INTERVAL;
         }
-        (unheard.rounds == 1).then_some(item)
+        (state.rounds == 1).then_some(item)
     }
 
-    /// Returns whether the answers of other servers would say more.
     const fn needs_indirect_probe(&self) -> bool {
         self.silent_rounds >= SILENT_ROUNDS && self.indirect_neighbour.is_none()
     }
 
-    /// Takes in which items are here now.
+    /// Updates the per-item state for the items that are held now.
     fn update_held_items(&mut self, items: &[IpAddr], now: Time) {
         let is_here = |item: &IpAddr| items.binary_search(item).is_ok();
         self.probed_items.retain(is_here);
-        self.unanswered_items.retain(|item, unheard| {
-            let left = unheard.left_at;
+        self.unanswered_items.retain(|item, state| {
+            let left = state.left_at;
             if is_here(item) {
                 if left.is_some() {
                     // It is back, and gets as much time as before.
-                    *unheard = UnansweredItem {
+                    *state = UnansweredItem {
                         since: now,
                         rounds: 0,
                         seen_by_peer: false,
                         dropped: false,
                         left_at: None,
-                        ..*unheard
+                        ..*state
                     };
                 }
                 return true;
             }
-            let away = now.since(*unheard.left_at.get_or_insert(now));
+            let away = now.since(*state.left_at.get_or_insert(now));
             let pause =
-                INITIAL_DROPPED_BACKOFF * 2u32.saturating_pow(unheard.drop_count.saturating_sub(1).min(6));
-            unheard.dropped &= away < pause.min(MAX_DROPPED_BACKOFF);
-            unheard.dropped || away < 2 * MAX_DROPPED_BACKOFF && unheard.drop_count > 0
+                INITIAL_DROPPED_BACKOFF * 2u32.saturating_pow(state.drop_count.saturating_sub(1).min(6));
+            state.dropped &= away < pause.min(MAX_DROPPED_BACKOFF);
+            state.dropped || away < 2 * MAX_DROPPED_BACKOFF && state.drop_count > 0
         });
     }
 
@@ -408,14 +403,14 @@ impl LanWatch {
         if self.probed_items.len() >= items.len() {
             self.probed_items.clear();
         }
-        let rounds = |item: &IpAddr| self.unanswered_items.get(item).map_or(0, |unheard| unheard.rounds);
+        let rounds = |item: &IpAddr| self.unanswered_items.get(item).map_or(0, |state| state.rounds);
         items.iter().copied().filter(|item| !self.probed_items.contains(item)).min_by_key(rounds)
     }
 
-    /// Returns the neighbours to ask if nobody has answered: the one that did before, and others in
-    /// turn.
+    /// Returns the neighbours to probe if nobody has answered: the one that did before, and others
+    /// in turn.
     fn next_neighbours(&mut self, all: &[IpAddr]) -> Vec<IpAddr> {
-        let seen = self.indirect_neighbour.as_ref().map(|elsewhere| elsewhere.neighbour);
+        let seen = self.indirect_neighbour.as_ref().map(|indirect| indirect.neighbour);
         let first = seen.or(self.last_responder.map(|(known, _)| known));
         let mut chosen: Vec<_> = first.into_iter().collect();
         for _ in 0..all.len() {

@@ -1,9 +1,9 @@
 //! Pings in flight, and the loss that they reveal.
 //!
-//! The window of a case must be so long that silence means death and not bad luck. With a
-//! round-trip loss of `p`, `m` pings in a row are lost with probability `p^m`. So a node estimates
-//! the loss to each peer from its own pings, and a case sends as many as bring that probability
-//! below one in a million.
+//! A case (the probing of a suspect member) must last long enough to tell a failure from random
+//! packet loss. With a round-trip loss of `p`, `m` pings in a row are lost with probability `p^m`.
+//! So a node estimates the loss to each peer from its own pings, and a case sends as many as bring
+//! that probability below one in a million.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,9 +15,9 @@ use crate::config::index_map::IndexMap;
 
 /// Weight of one sample in the running estimate of the loss.
 pub(crate) const LOSS_EWMA_WEIGHT: f64 = 1.0 / 24.0;
-/// One part in this many is the weight of a sample of the round trip (RFC 6298 §2.3).
+/// Inverse weight of one sample in the smoothed round-trip time (RFC 6298 §2.3).
 const RTT_EWMA_DIVISOR: u32 = 8;
-/// Accepted probability that the silence of a whole window is bad luck, per voter.
+/// Accepted probability that random loss hits all pings of a case, per voter.
 const MAX_FALSE_POSITIVE_RATE: f64 = 1e-6;
 
 /// Loss below which a case needs no additional pings.
@@ -30,7 +30,7 @@ pub const MAX_CONSECUTIVE_LOSSES: u32 = 24;
 pub enum PingPurpose {
     /// To find a server that is not up, or to probe one that is.
     Probe,
-    /// To examine the subject of a case.
+    /// To probe the suspect member of a case.
     Case,
     /// To find out during a case about this server whether others still answer.
     Contact(usize),
@@ -55,7 +55,7 @@ pub struct PingTracker {
     order: std::collections::VecDeque<(Time, u32)>,
     /// The paths to all servers that were pinged. In a large cluster, those are few.
     paths: BTreeMap<usize, PeerPingStats>,
-    /// Paths with a loss that counts. A large cluster has few of them.
+    /// Paths whose loss is not negligible. A large cluster has few of them.
     lossy: BTreeSet<usize>,
 }
 
@@ -63,8 +63,8 @@ pub struct PingTracker {
 struct PeerPingStats {
     /// Running estimate of the round-trip loss, from 0 to 1.
     loss: f64,
-    /// Pings that were given up since the last pong. They count as lost only if a pong follows,
-    /// because a dead peer is not a bad path.
+    /// Pings that timed out since the last pong. They count as lost only if a pong follows, because
+    /// a dead peer is not a bad path.
     timed_out: u32,
     /// When the last pong came.
     last_pong: Option<Time>,
@@ -79,7 +79,7 @@ impl PingTracker {
         self.order.push_back((ping.sent, nonce));
     }
 
-    /// Takes in a pong. Returns the ping that it answers, if this node sent that one to the same
+    /// Processes a pong. Returns the ping that it answers, if this node sent that one to the same
     /// server.
     pub fn answered(&mut self, nonce: u32, from: usize, now: Time) -> Option<PendingPing> {
         if self.in_flight.get(&nonce)?.to != from {
@@ -108,10 +108,10 @@ impl PingTracker {
         Some(ping)
     }
 
-    /// Gives up pings older than `patience`.
-    pub fn give_up(&mut self, patience: Duration, now: Time) {
+    /// Expires pings older than `timeout`.
+    pub fn give_up(&mut self, timeout: Duration, now: Time) {
         while let Some((sent, nonce)) = self.order.front().copied() {
-            if now.since(sent) <= patience {
+            if now.since(sent) <= timeout {
                 break;
             }
             self.order.pop_front();
@@ -136,8 +136,8 @@ impl PingTracker {
         }
     }
 
-    /// Translates the positions to another config. Pings to servers that are gone, or because of
-    /// them, are forgotten.
+    /// Remaps the indices for a new config. Pings to servers that are gone, or because of them, are
+    /// forgotten.
     pub fn reindex(&mut self, to: &IndexMap) {
         let known = |ping: PendingPing| {
             let purpose = match ping.purpose {
@@ -171,7 +171,7 @@ impl PingTracker {
         self.paths.get(&server).map_or(0.0, |path| path.loss)
     }
 
-    /// Returns the servers to which the loss counts, with the estimate.
+    /// Returns the servers to which the loss is not negligible, with the estimate.
     pub fn losses(&self) -> impl Iterator<Item = (usize, f64)> {
         self.lossy.iter().map(|server| (*server, self.loss(*server)))
     }
@@ -187,8 +187,7 @@ impl PingTracker {
     }
 }
 
-/// Returns how many pings in a row must be lost before silence is not just bad luck, at this
-/// round-trip loss.
+/// Returns how many pings in a row must be lost to rule out random loss, at this round-trip loss.
 #[must_use]
 pub fn pings_needed(loss: f64, at_least: u32) -> u32 {
     if loss < NEGLIGIBLE_LOSS {

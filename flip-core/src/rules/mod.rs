@@ -1,4 +1,4 @@
-//! Protocols as state machines. They know no node, and get all they need as arguments.
+//! Protocols as state machines. They do not depend on the node, and get all they need as arguments.
 
 pub mod ballot;
 pub mod facts;

@@ -1,8 +1,8 @@
-//! Notices to a service manager about a node. This is a pure state machine beside the node, which
-//! runs once in each turn of the loop.
+//! Decides which sd_notify(3) messages to send to the service manager. This is a pure state machine
+//! beside the node, which runs once in each turn of the loop.
 //!
 //! ```text
-//!            looked around             asked to leave
+//!            node is ready             asked to leave
 //!  Starting ───────────────▶ Running ─────────────────▶ Stopping
 //!     │      READY, STATUS      │ STATUS when it changes    ▲ EXTEND_TIMEOUT while turns go on
 //!     │                         │ WATCHDOG while in time    │
@@ -11,15 +11,15 @@
 //!
 //! **Only progress feeds the watchdog.** A turn feeds it only if the turn came in time: the node's
 //! next deadline after the last turn was not overdue by more than a third of the watchdog's period.
-//! So a loop that hangs feeds nothing, and neither does one that turns but is always late. After a
-//! single late turn, as after a sleep of the machine, the next one feeds again.
+//! So neither a hung event loop nor one that is always late feeds it. After a single late turn, as
+//! after a suspend, the next one feeds again.
 
 use std::fmt::Write;
 use std::time::Duration;
 
 use crate::base::time::Time;
 
-/// Time between two updates of the status line: while the node starts, and afterwards.
+/// Interval between updates of the status line.
 const STATUS_UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The additional time that each request during a stop asks for.
 const STOP_EXTENSION_PERIOD: Duration = Duration::from_secs(15);
@@ -27,7 +27,7 @@ const STOP_EXTENSION_PERIOD: Duration = Duration::from_secs(15);
 /// The state of a node in a few numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeSummary {
-    /// True if it has looked around and has taken the items that it gets at once.
+    /// True if it has discovered its peers and acquired its initial items.
     pub ready: bool,
     /// True if it was asked to leave.
     pub leaving: bool,
@@ -53,7 +53,7 @@ impl NodeSummary {
         let items = if self.held == 1 { "item" } else { "items" };
         // Writing to a string cannot fail.
         let _ = match self.leaving {
-            true => write!(line, "leaving: {} {items} to hand over or let go", self.held),
+            true => write!(line, "leaving: {} {items} to hand over or release", self.held),
             false => write!(line, "holds {} {items}", self.held),
         };
         if self.failing > 0 {
@@ -92,23 +92,21 @@ enum SupervisorPhase {
 /// Decides when to send which notice about one node.
 #[derive(Debug)]
 pub struct Supervisor {
-    /// Time without a notice after which the service manager ends the process.
+    /// Time without a notice after which the service manager kills the process.
     watchdog: Option<Duration>,
     phase: SupervisorPhase,
     /// The node's next deadline, as of the last turn.
     node_deadline: Option<Time>,
-    /// Time of the next watchdog notice.
     next_watchdog: Time,
-    /// Time of the next look at the node.
     next_status_update: Time,
-    /// Time of the next request for more time.
+    /// When to extend the stop timeout next.
     next_extension: Time,
     status_line: String,
 }
 
 impl Supervisor {
-    /// Creates the supervisor for a node that starts. `watchdog` is the time for which it may be
-    /// silent.
+    /// Creates the supervisor for a node that starts. `watchdog` is the service manager's watchdog
+    /// timeout.
     #[must_use]
     pub const fn new(watchdog: Option<Duration>) -> Self {
         let now = Time::ZERO;
@@ -125,28 +123,29 @@ impl Supervisor {
     }
 
     /// Returns the notices after a turn of the loop. All due work is done, and `due` is the node's
-    /// next deadline. `seen` is called only if its result matters. `leaving` is as in [`NodeSummary`].
+    /// next deadline. `summary` is called only if its result matters. `leaving` is as in
+    /// [`NodeSummary`].
     pub fn turn(
         &mut self,
         now: Time,
         due: Option<Time>,
         leaving: bool,
-        seen: impl FnOnce() -> NodeSummary,
+        summary: impl FnOnce() -> NodeSummary,
     ) -> Vec<SupervisorNotice> {
         let mut notices = Vec::new();
-        let promised = std::mem::replace(&mut self.node_deadline, due);
+        let previous_deadline = std::mem::replace(&mut self.node_deadline, due);
         if let Some(watchdog) = self.watchdog
             && now >= self.next_watchdog
-            && promised.is_none_or(|promised| now.since(promised) <= watchdog / 3)
+            && previous_deadline.is_none_or(|previous_deadline| now.since(previous_deadline) <= watchdog / 3)
             // Work that is still due after the turn was not done.
             && due.is_none_or(|due| now.since(due) <= watchdog / 3)
         {
             notices.push(SupervisorNotice::Watchdog);
             self.next_watchdog = now + watchdog / 3;
         }
-        // The node may be gone before the next look.
+        // Report a shutdown at once: the node may exit before the next regular update.
         if now >= self.next_status_update || (leaving && self.phase != SupervisorPhase::Stopping) {
-            self.update_status(now, &seen(), &mut notices);
+            self.update_status(now, &summary(), &mut notices);
         }
         if self.phase == SupervisorPhase::Stopping && now >= self.next_extension {
             notices.push(SupervisorNotice::Extend(STOP_EXTENSION_PERIOD));
@@ -163,13 +162,13 @@ impl Supervisor {
         [feed, extend].into_iter().flatten().fold(self.next_status_update, Time::min)
     }
 
-    fn update_status(&mut self, now: Time, seen: &NodeSummary, notices: &mut Vec<SupervisorNotice>) {
-        let line = seen.line();
-        if self.phase != SupervisorPhase::Stopping && seen.leaving {
+    fn update_status(&mut self, now: Time, summary: &NodeSummary, notices: &mut Vec<SupervisorNotice>) {
+        let line = summary.line();
+        if self.phase != SupervisorPhase::Stopping && summary.leaving {
             self.phase = SupervisorPhase::Stopping;
             notices.push(SupervisorNotice::Stopping);
         }
-        if self.phase == SupervisorPhase::Starting && seen.ready {
+        if self.phase == SupervisorPhase::Starting && summary.ready {
             self.phase = SupervisorPhase::Running;
             notices.push(SupervisorNotice::Ready);
         }
@@ -205,7 +204,7 @@ mod tests {
     const WATCHDOG: Duration = Duration::from_secs(3);
 
     #[test]
-    fn each_phase_says_what_it_has_to_say_once() {
+    fn each_phase_sends_its_notices_once() {
         let mut supervisor = Supervisor::new(None);
         let starting = NodeSummary { ready: false, isolated: true, up: 1, held: 0, ..up(0) };
         let line = "holds 0 items; 1 of 3 servers up, NO QUORUM (needs 2)".to_owned();
@@ -228,7 +227,7 @@ mod tests {
         let notices = supervisor.turn(at(3060), None, false, || NodeSummary { failing: 2, ..up(1) });
         assert_eq!(notices, [SupervisorNotice::Status(line)]);
         let leaving = NodeSummary { leaving: true, ..up(1) };
-        let line = "leaving: 1 item to hand over or let go; 2 of 3 servers up".to_owned();
+        let line = "leaving: 1 item to hand over or release; 2 of 3 servers up".to_owned();
         assert_eq!(
             supervisor.turn(at(3100), None, true, || leaving.clone()),
             [
@@ -247,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_before_it_was_ready_never_says_that_it_is() {
+    fn a_node_that_leaves_while_starting_never_reports_ready() {
         let mut supervisor = Supervisor::new(None);
         let notices = supervisor.turn(at(0), None, true, || NodeSummary { leaving: true, ..up(0) });
         assert_eq!(notices.first(), Some(&SupervisorNotice::Stopping));
@@ -270,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_nothing_due_is_woken_to_feed() {
+    fn an_idle_node_is_woken_to_feed_the_watchdog() {
         let mut supervisor = Supervisor::new(Some(WATCHDOG));
         for n in 0..5 {
             let now = supervisor.due();

@@ -1,7 +1,7 @@
 //! The SWIM layer: foca behind a gate.
 //!
-//! foca spreads news and probes members, but never decides. For foca, one accuser is enough. In
-//! flip, it takes a quorum. Three things ensure that:
+//! foca disseminates updates and probes members, but never decides. For foca, one accuser is
+//! enough. In flip, it takes a quorum. Three things ensure that:
 //! - `Timer::ChangeSuspectToDown` never reaches foca. Instead, the failed probe behind it opens a
 //!   case. (foca 2.0.0 also fires this timer for a suspicion that was refuted in time. With
 //!   `notify_down_members`, it then tells a healthy node that it is dead.)
@@ -46,7 +46,7 @@ impl foca::Identity for Peer {
 pub enum SwimOutput {
     /// Send these bytes as `Message::Swim`.
     Send(Peer, Vec<u8>),
-    /// Gossip says that this member is alive.
+    /// Gossip reports that this member is alive.
     Up(Peer),
     /// This member did not answer its direct probe in time. The probe was sent at the given time.
     ProbeFailed(Peer, Time),
@@ -67,8 +67,8 @@ struct GatedRuntime {
     /// Sorted by time, then by order of submission.
     timers: BTreeMap<(Time, u64), (Timer<Peer>, Time)>,
     submitted: u64,
-    /// The timer of the periodic gossip, with its time and period. It waits here while there is no
-    /// news to spread, so that it wakes nobody.
+    /// The timer of the periodic gossip, with its time and period. It waits here while there are no
+    /// updates to spread, so that it causes no wake-ups.
     gossip: Option<(Timer<Peer>, Time, Duration)>,
     outputs: Vec<SwimOutput>,
 }
@@ -157,9 +157,9 @@ impl Swim {
     /// changed.
     pub fn handle_data(&mut self, data: &[u8], now: Time) -> bool {
         self.runtime.now = now;
-        let understood = self.foca.handle_data(data, &mut self.runtime).is_ok();
+        let is_valid = self.foca.handle_data(data, &mut self.runtime).is_ok();
         self.collect_outputs();
-        understood
+        is_valid
     }
 
     /// Adds members that all others know already.
@@ -171,13 +171,13 @@ impl Swim {
         self.runtime.outputs.clear();
     }
 
-    /// Begins again with other members. Those in `up` are alive, and those in `over` are down.
+    /// Restarts foca with a new member list: those in `up` are alive, and those in `down` are down.
     /// Nothing is sent about them, because all servers begin with the same ones.
     pub fn restart(
         &mut self,
         (timing, everybody_probed): (&Timing, bool),
         up: impl Iterator<Item = Peer>,
-        over: impl Iterator<Item = Peer>,
+        down: impl Iterator<Item = Peer>,
         rng: StdRng,
         now: Time,
     ) {
@@ -188,10 +188,10 @@ impl Swim {
             gate: self.gate.clone(),
             runtime: GatedRuntime { now, ..GatedRuntime::default() },
         };
-        let over: Vec<_> = over.collect();
-        over.iter().for_each(|peer| self.gate.agree(*peer));
+        let down: Vec<_> = down.collect();
+        down.iter().for_each(|peer| self.gate.agree(*peer));
         let up = up.map(|peer| Member::new(peer, 0, State::Alive));
-        let members = up.chain(over.into_iter().map(|peer| Member::new(peer, 0, State::Down)));
+        let members = up.chain(down.into_iter().map(|peer| Member::new(peer, 0, State::Down)));
         let _ = self.foca.apply_many(members, false, &mut self.runtime);
         // The node knows these members, so it needs no outputs about them.
         self.runtime.outputs = outputs;
@@ -248,8 +248,8 @@ impl Swim {
 /// Returns foca's settings for these timings.
 fn foca_config(timing: &Timing, everybody_probed: bool) -> foca::Config {
     let each = u32::try_from(timing.pings_per_interval).unwrap_or(u32::MAX).max(1);
-    // If the node itself probes all servers, foca only has to spread news, which does not need its
-    // probes.
+    // If the node itself probes all servers, foca only has to spread updates, which does not need
+    // its probes.
     let period = if everybody_probed {
         timing.probe_interval.max(Duration::from_secs(10))
     } else {
@@ -382,7 +382,7 @@ mod tests {
         );
     }
 
-    /// Behind the gate, no member goes down or hears that it is dead, whatever foca believes.
+    /// Behind the gate, no member goes down or is told that it is dead, whatever foca believes.
     #[test]
     fn the_gate_never_lets_one_accuser_decide() {
         let timing = Profile::Fast.timing(3);
@@ -403,7 +403,7 @@ mod tests {
 
     /// A gossiped `Down` counts as a suspicion until a quorum has agreed on it.
     #[test]
-    fn hearsay_is_a_suspicion() {
+    fn a_gossiped_down_is_a_suspicion() {
         let timing = Profile::Fast.timing(3);
         let mut liar = Swim::new(peer(2), &timing, false, StdRng::seed_from_u64(1));
         liar.declare_up(peer(1), Time::ZERO);
@@ -413,16 +413,16 @@ mod tests {
         liar.handle_timeout(at + Duration::from_secs(1));
         let mut swim = Swim::new(peer(1), &timing, false, StdRng::seed_from_u64(2));
         swim.declare_up(peer(3), Time::ZERO);
-        let mut heard = 0;
+        let mut received = 0;
         for output in liar.take_outputs() {
             if let SwimOutput::Send(to, data) = output
                 && to == peer(1)
             {
                 assert!(swim.handle_data(&data, at));
-                heard += 1;
+                received += 1;
             }
         }
-        assert!(heard > 0);
+        assert!(received > 0);
         assert!(swim.take_outputs().contains(&SwimOutput::Suspected(peer(3))));
         assert!(swim.foca.iter_members().any(|m| *m.id() == peer(3)), "still active");
     }

@@ -23,13 +23,13 @@ impl<K: Ord> Default for Timers<K> {
 }
 
 impl<K: Ord + Copy> Timers<K> {
-    /// Sets the time from which deadlines are counted.
+    /// Sets the current time, which is the lower bound for new deadlines.
     pub const fn begin(&mut self, now: Time) {
         self.now = now;
     }
 
-    /// Sets or moves the deadline of `key`. A time that is over means now: otherwise the node would
-    /// look late, and take that for a stall of its own.
+    /// Sets or moves the deadline of `key`. A time in the past is clamped to now: otherwise the
+    /// node would look late, and mistake that for a stall of its own.
     pub fn set(&mut self, key: K, at: Time) {
         let at = at.max(self.now);
         let old = self.by_key.insert(key, at);
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_that_is_over_means_now() {
+    fn a_past_deadline_is_clamped_to_now() {
         let mut timers = Timers::default();
         let now = Time::from_millis(50);
         timers.begin(now);

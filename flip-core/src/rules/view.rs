@@ -1,16 +1,16 @@
 //! The state of each server, as this node sees it.
 //!
 //! ```text
-//!            first sign of life            verdict (quorum)
+//!            first message                 verdict (quorum)
 //!  Unknown ───────────────────────▶ Up ───────────────────────▶ Down
-//!     │                            ▲  │ goodbye                   │
+//!     │                            ▲  │ leave message             │
 //!     │ verdict on "never seen"    │  └──────────▶ Left           │
 //!     └──────────────▶ Down        └──── a newer generation ──────┘
 //! ```
 //!
-//! A verdict and a goodbye are irrevocable for their generation, so both only grow, and all views
-//! converge by exchanging them. A server of which nothing is known yet counts as live: no other
-//! server takes its items before a quorum has agreed that it is not there.
+//! A verdict and a leave message are irrevocable for their generation, so both only grow, and all
+//! views converge by exchanging them. A server of which nothing is known yet counts as live: no
+//! other server takes its items before a quorum has agreed that it is not there.
 
 use std::sync::OnceLock;
 
@@ -29,7 +29,7 @@ pub enum Liveness {
     Up,
     /// A verdict declared it down.
     Down,
-    /// It said goodbye.
+    /// It sent a leave message.
     Left,
 }
 
@@ -42,10 +42,10 @@ pub struct ViewEntry {
     pub generation: u64,
     /// When it got into this state.
     pub since: Time,
-    /// The newest verdict. It has its own memory, because a node may know thousands of servers, and
-    /// few of them have a verdict.
+    /// The newest verdict. It is boxed, because a node may know thousands of servers, and few of
+    /// them have a verdict.
     pub verdict: Option<Box<Verdict>>,
-    /// The newest generation that said goodbye; zero if there is none.
+    /// The newest generation that sent a leave message; zero if there is none.
     pub left: u64,
 }
 
@@ -56,16 +56,16 @@ impl ViewEntry {
     }
 }
 
-/// The meaning of a sign of life.
+/// The result of [`MembershipView::alive`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AliveOutcome {
     /// It is nothing new.
     Known,
     /// The server was not up in this generation before.
     NewlyUp,
-    /// This generation is over, and the server has to learn that.
+    /// This generation was declared down or has left, and the server must be notified.
     Over,
-    /// A newer generation is known, so this is a message from the past.
+    /// A newer generation is known, so the message is stale.
     Old,
 }
 
@@ -95,13 +95,13 @@ impl MembershipView {
         }
     }
 
-    /// Translates the positions to another config. New servers are unknown.
+    /// Remaps the indices for a new config. New servers are unknown.
     pub fn reindex(&mut self, to: &IndexMap, now: Time) {
-        let Self { records, up_count: up, configured_count: named, digest } = self;
+        let Self { records, up_count, configured_count, digest } = self;
         let fresh = ViewEntry { life: Liveness::Unknown, generation: 0, since: now, verdict: None, left: 0 };
         to.row_of_servers(records, || fresh.clone());
-        *up = records.iter().filter(|record| record.life == Liveness::Up).count();
-        *named = to.named_servers();
+        *up_count = records.iter().filter(|record| record.life == Liveness::Up).count();
+        *configured_count = to.named_servers();
         *digest = OnceLock::new();
     }
 
@@ -142,16 +142,15 @@ impl MembershipView {
         self.up_count == self.records.len()
     }
 
-    /// Changes the state of a server.
-    fn set_liveness(&mut self, server: usize, life: Liveness, generation: u64, now: Time) {
+    fn set_liveness(&mut self, server: usize, liveness: Liveness, generation: u64, now: Time) {
         let record = &mut self.records[server];
         self.up_count -= usize::from(record.life == Liveness::Up);
-        self.up_count += usize::from(life == Liveness::Up);
-        (record.life, record.generation, record.since) = (life, generation, now);
+        self.up_count += usize::from(liveness == Liveness::Up);
+        (record.life, record.generation, record.since) = (liveness, generation, now);
         self.digest = OnceLock::new();
     }
 
-    /// Takes in a sign of life from `generation`, and returns what it means.
+    /// Records that a server is alive in `generation`.
     pub fn alive(&mut self, server: usize, generation: u64, now: Time) -> AliveOutcome {
         let record = &self.records[server];
         if generation == 0 || generation < record.generation && generation > record.last_ended_generation() {
@@ -171,11 +170,11 @@ impl MembershipView {
     /// true if that is new.
     pub fn seen_before(&mut self, server: usize, generation: u64, at: Time) -> bool {
         let record = &mut self.records[server];
-        let news = record.life == Liveness::Up && record.generation == generation && at < record.since;
-        if news {
+        let is_earlier = record.life == Liveness::Up && record.generation == generation && at < record.since;
+        if is_earlier {
             record.since = at;
         }
-        news
+        is_earlier
     }
 
     /// Notes a generation that another server mentioned, which is no proof that it is alive.
@@ -187,7 +186,7 @@ impl MembershipView {
         }
     }
 
-    /// Takes in a verdict. Returns false if it is outdated.
+    /// Applies a verdict. Returns false if it is outdated.
     pub fn verdict(&mut self, server: usize, verdict: Verdict, now: Time) -> bool {
         let record = &mut self.records[server];
         let generation = verdict.about.generation;
@@ -202,7 +201,7 @@ impl MembershipView {
         true
     }
 
-    /// Takes in a goodbye. Returns true if the server had not left before.
+    /// Applies a leave message. Returns true if the server had not left before.
     pub fn left(&mut self, server: usize, generation: u64, now: Time) -> bool {
         let record = &mut self.records[server];
         if generation <= record.left {
@@ -224,7 +223,6 @@ impl MembershipView {
         *self.digest.get_or_init(|| self.compute_digest())
     }
 
-    /// Computes the digest.
     fn compute_digest(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip members v1");
         for record in &self.records[..self.configured_count] {
@@ -265,7 +263,7 @@ mod tests {
     /// Every transition: a state, an input, and the resulting state.
     #[test]
     fn transition_table() {
-        // start: life and generation; input; expected life, generation
+        // Columns: initial state, input, expected state; each with its generation.
         let table = "
             unknown:0 alive:5     up:5
             unknown:0 verdict:0   down:0

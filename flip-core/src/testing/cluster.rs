@@ -12,14 +12,14 @@ use crate::io::{CheckFault, Input, Neighbour, Output};
 use crate::node::{Node, Start};
 use crate::testing;
 
-/// The way in which the checks of a node end.
+/// The result of a node's health checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckAnswer {
     Well,
     Sick,
-    /// It says that it has another role.
+    /// The service reports a different role.
     Other,
-    /// It could not ask.
+    /// Inconclusive: no connection is left.
     Full,
     /// With success, after that many milliseconds.
     Slow(u64),

@@ -11,7 +11,7 @@ use crate::node::membership::cases::Case;
 use crate::report::status::{ExposureCause, MemberState};
 use crate::rules::view::Liveness;
 
-/// The number of everything, in the view of one node.
+/// Current counts of members, items and leases, as one node sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gauges {
     /// The state of each server, in listed order.
@@ -21,14 +21,14 @@ pub struct Gauges {
     pub items: Vec<BTreeMap<ItemState, usize>>,
     /// Number of items in the config.
     pub all_items: usize,
-    /// Number of items that no host has, as far as servers that are up state it. Those that a host
-    /// has outside of flip do not count, nor do items of a trial here and below.
+    /// Number of items without a holder, according to the servers that are up. Items that a host
+    /// has outside of flip do not count. Trial items count neither here nor in the next two fields.
     pub unheld: usize,
     /// Number of items that more than one server holds, though only one should.
     pub held_twice: usize,
     /// Number of items that are unclean on a server.
     pub unclean: usize,
-    /// Number of items that no server could take if their holder died, by the kind of the reasons.
+    /// Number of items that no server could take if their holder died, by cause.
     pub exposed: BTreeMap<ExposureCause, usize>,
     /// Number of open cases.
     pub cases: usize,
@@ -40,7 +40,7 @@ pub struct Gauges {
     pub config_differs: usize,
     /// Number of leases that this node holds.
     pub leases: usize,
-    /// Number of open connections that this node still serves for items that have moved.
+    /// Number of connections that this node is still draining for items that have moved.
     pub older_connections: u32,
 }
 
@@ -70,7 +70,6 @@ impl Observer<'_> {
         }
     }
 
-    /// Returns how many of everything there are.
     pub(crate) fn gauges(&self, now: Time) -> Gauges {
         let servers = 0..self.base.cx.config.servers.len();
         // The items of each server are in order, so it is fast to sort them all.
@@ -87,9 +86,9 @@ impl Observer<'_> {
             if server == self.base.cx.config.me {
                 self.items.table.held_states(&self.base.cx.config).for_each(|(item, state)| add(item, state));
             } else if self.base.members.view.is_up(server) {
-                let stated = self.base.gossip.facts.of(server);
-                if stated.generation == self.base.members.view.get(server).generation {
-                    stated.held.iter().for_each(|(item, (state, _))| add(*item, *state));
+                let facts = self.base.gossip.facts.of(server);
+                if facts.generation == self.base.members.view.get(server).generation {
+                    facts.held.iter().for_each(|(item, (state, _))| add(*item, *state));
                 }
             }
             items.push(states);
@@ -98,7 +97,7 @@ impl Observer<'_> {
         let twice: Vec<ItemId> =
             active.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
         let is_in = |item: ItemId, list: &[ItemId]| list.binary_search(&item).is_ok();
-        let mut census = Gauges {
+        let mut gauges = Gauges {
             members: servers.clone().map(|server| self.member_state(server)).collect(),
             items,
             cases: self.base.members.cases.len(),
@@ -115,7 +114,7 @@ impl Observer<'_> {
             older_connections: {
                 let all = self.base.gossip.draining_connections.values().flatten();
                 all.filter(|(server, ..)| *server == self.base.cx.config.my().short)
-                    .map(|(_, many, _)| many)
+                    .map(|(_, connections, _)| connections)
                     .sum()
             },
             exposed: self.exposed_items(now).into_iter().flatten().fold(
@@ -129,17 +128,17 @@ impl Observer<'_> {
         };
         for at in self.base.cx.item_refs() {
             let item = self.base.cx.item_id(at);
-            let everywhere =
+            let replicated =
                 self.base.cx.config.systems[at.system].kind == crate::config::SystemKind::Replicate;
-            census.all_items += 1;
+            gauges.all_items += 1;
             if self.base.cx.config.systems[at.system].trial {
                 continue;
             }
-            census.unheld +=
+            gauges.unheld +=
                 usize::from(!is_in(item, &active) && self.items.external_owner(self.base, at).is_none());
-            census.held_twice += usize::from(!everywhere && is_in(item, &twice));
-            census.unclean += usize::from(self.base.gossip.unclean_on(&self.base.cx, item).is_some());
+            gauges.held_twice += usize::from(!replicated && is_in(item, &twice));
+            gauges.unclean += usize::from(self.base.gossip.unclean_on(&self.base.cx, item).is_some());
         }
-        census
+        gauges
     }
 }

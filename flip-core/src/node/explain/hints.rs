@@ -1,4 +1,4 @@
-//! Hints: problems that an operator has to look at, and the way out.
+//! Hints: problems that need an operator, with their remedies.
 
 #[cfg(test)]
 mod tests;
@@ -24,10 +24,10 @@ use crate::report::hint::{
 use crate::rules::view::Liveness;
 use crate::wire::ring::key_id;
 
-/// How long a server may be away before there is a hint: a restart is no trouble.
+/// How long a server may be missing before there is a hint, so that a restart causes none.
 const MISSING_SERVER_HINT_DELAY: Duration = Duration::from_secs(10);
 
-/// Number of hints about items that are nowhere. More would hide the others.
+/// Maximum number of hints about items without a holder. More would hide the others.
 const MAX_UNHELD_HINTS: usize = 3;
 
 impl Observer<'_> {
@@ -48,22 +48,17 @@ impl Observer<'_> {
         hints.extend(self.manual_failback_hints());
         hints.extend(self.role_hints());
         hints.extend(self.key_hint());
-        for (server, unopened) in &self.base.cx.channel.refused.undecryptable {
-            let heard = self
-                .base
-                .cx
-                .channel
-                .sessions
-                .last_heard(*server)
-                .is_some_and(|heard| heard >= unopened.first_at);
-            if !recent(unopened.last_at)
-                || unopened.count < crate::node::channel::admission::UNDECRYPTABLE_HINT_THRESHOLD
-                || heard
+        for (server, failures) in &self.base.cx.channel.refused.undecryptable {
+            let recovered =
+                self.base.cx.channel.sessions.last_heard(*server).is_some_and(|at| at >= failures.first_at);
+            if !recent(failures.last_at)
+                || failures.count < crate::node::channel::admission::UNDECRYPTABLE_HINT_THRESHOLD
+                || recovered
             {
                 continue;
             }
             let spec = &self.base.cx.config.servers[*server];
-            let what = if unopened.reason == Refusal::Version {
+            let what = if failures.reason == Refusal::Version {
                 "have a protocol version that this server does not know: update the older of the two"
                     .to_owned()
             } else {
@@ -73,8 +68,8 @@ impl Observer<'_> {
                 OperatorHint::new(format!("datagrams from {} (server {}) {what}", spec.addr.ip(), spec.id));
             hints.push(match self.base.cx.channel.nat.seal_mismatch(*server) {
                 Some(SealMismatch::FileKey) => {
-                    let wish = StepPrecondition::Wish(format!("to let {} in", spec.id));
-                    hint.run(wish, Command::KeyAddOwn)
+                    let intent = StepPrecondition::Wish(format!("to let {} in", spec.id));
+                    hint.run(intent, Command::KeyAddOwn)
                 }
                 Some(SealMismatch::OtherKey) if !self.base.members.has_quorum => {
                     let changed = "or, if the key was changed while this server was off".to_owned();
@@ -83,20 +78,19 @@ impl Observer<'_> {
                 _ => hint,
             });
         }
-        for (server, (at, since, beside)) in &self.base.cx.channel.refused.seen_at_other_address {
-            let heard =
-                self.base.cx.channel.sessions.last_heard(*server).is_some_and(|heard| heard >= *since);
-            if !recent(*since) || heard && !beside {
+        for (server, (at, since, is_duplicate)) in &self.base.cx.channel.refused.seen_at_other_address {
+            let recovered = self.base.cx.channel.sessions.last_heard(*server).is_some_and(|at| at >= *since);
+            if !recent(*since) || recovered && !is_duplicate {
                 continue;
             }
             let spec = &self.base.cx.config.servers[*server];
             let (id, addr) = (&spec.id, self.base.cx.addr_of(*server));
-            hints.push(if *beside {
-                let trouble = format!("a second daemon runs as server {id} at {at}, beside the one at {addr}");
-                OperatorHint::new(trouble).act("stop one of them")
+            hints.push(if *is_duplicate {
+                let problem = format!("a second daemon runs as server {id} at {at}, in addition to the one at {addr}");
+                OperatorHint::new(problem).act("stop one of them")
             } else if let Some(host) = &spec.host {
                 OperatorHint::new(format!(
-                    "messages of server {id} come from {at} and are refused, because {} leads to {addr}",
+                    "messages of server {id} come from {at} and are refused, because {} resolves to {addr}",
                     host.name
                 ))
                 .act(format!("correct {} in DNS or in /etc/hosts", host.name))
@@ -105,11 +99,11 @@ impl Observer<'_> {
                 if at.port() != addr.port() {
                     change.insert("port".to_owned(), at.port().into());
                 }
-                let trouble = format!(
+                let problem = format!(
                     "messages of server {id} come from {at} and are refused, because the config has {addr} for it"
                 );
                 let edit = Edit::ChangeServer { id: id.clone(), change };
-                OperatorHint::new(trouble)
+                OperatorHint::new(problem)
                     .run(StepPrecondition::Moved(id.clone(), *at), Command::from_edits(vec![edit], false))
                     .act(format!("if {addr} is right, restart the daemon of {id}"))
             });
@@ -118,8 +112,8 @@ impl Observer<'_> {
         hints
     }
 
-    /// Returns hints about the paths to other servers; or one about this server, if it was so late
-    /// itself that it cannot judge them.
+    /// Returns hints about the paths to other servers; or one about this server, if it stalled so
+    /// recently that it cannot judge them.
     fn network_hints(&self, now: Time) -> Vec<OperatorHint> {
         let (cx, members) = (&self.base.cx, &self.base.members);
         let mut hints: Vec<_> = self.no_quorum_hint().into_iter().collect();
@@ -130,28 +124,29 @@ impl Observer<'_> {
         if hints.is_empty() || !members.has_recent_stall(now) {
             return hints;
         }
-        let trouble = "this server was stopped or too busy a moment ago, and has missed answers of others";
+        let problem =
+            "this server was stopped or too busy a moment ago, and missed responses from other servers";
         vec![
-            OperatorHint::new(trouble)
-                .act("if that returns, give flip more of the processor, or move load away"),
+            OperatorHint::new(problem)
+                .act("if this recurs, give flip more CPU time, or reduce the load on this host"),
         ]
     }
 
-    /// Returns a hint if the config has a key, and the cluster goes on without one.
+    /// Returns a hint if the config has a key, but the cluster still uses the default key.
     fn key_hint(&self) -> Option<OperatorHint> {
         let cx = &self.base.cx;
-        let (ring, none) = (cx.channel.seals.ring(), default_key(&cx.config.cluster_id));
-        let (own, open) = (key_id(&cx.config.key), ring.active());
-        (*ring.active_key() == none && cx.config.key != none).then(|| {
+        let (ring, keyless) = (cx.channel.seals.ring(), default_key(&cx.config.cluster_id));
+        let (own_id, active_id) = (key_id(&cx.config.key), ring.active());
+        (*ring.active_key() == keyless && cx.config.key != keyless).then(|| {
             OperatorHint::new(
                 "the config has a key, but the cluster still works without one, so anybody may join",
             )
-            .run(StepPrecondition::Always, Command::KeyUse { id: own })
-            .run(StepPrecondition::Always, Command::KeyRemove { id: open })
+            .run(StepPrecondition::Always, Command::KeyUse { id: own_id })
+            .run(StepPrecondition::Always, Command::KeyRemove { id: active_id })
         })
     }
 
-    /// Returns a hint if the others go on without this server.
+    /// Returns a hint if this server was removed from the cluster.
     fn removed_hint(&self) -> Option<OperatorHint> {
         let cx = &self.base.cx;
         self.base.members.is_removed().then(|| {
@@ -187,7 +182,7 @@ impl Observer<'_> {
                 Liveness::Down => record.since,
                 Liveness::Up | Liveness::Left => return false,
             };
-            // A server that is heard has a hint of its own.
+            // A server whose datagrams are refused has a hint of its own.
             !cx.config.servers[*server].retired
                 && now.since(since) >= MISSING_SERVER_HINT_DELAY
                 && !cx.channel.refused.has_recent_from(*server, now)
@@ -200,7 +195,7 @@ impl Observer<'_> {
         Some(OperatorHint::unreachable_servers("", &ids).with_removal_step(&ids, false))
     }
 
-    /// Returns a hint about the likely cause, if this node sees no quorum, and the way to go on.
+    /// Returns a hint with the likely cause and the remedy if this node has no quorum.
     fn no_quorum_hint(&self) -> Option<OperatorHint> {
         let (cx, members) = (&self.base.cx, &self.base.members);
         // A server that does not vote needs a voter.
@@ -209,11 +204,11 @@ impl Observer<'_> {
             return None;
         }
         if let Some(witness) = cx.config.witness.filter(|_| members.needs_witness(cx)) {
-            let trouble = format!(
+            let problem = format!(
                 "neither another voter nor the witness {witness} answers, so this server takes nothing: its own \
                  network may be down"
             );
-            return Some(OperatorHint::new(trouble).act(format!("check its link, and ping {witness}")));
+            return Some(OperatorHint::new(problem).act(format!("check its link, and ping {witness}")));
         }
         let mut hint = members.no_quorum_hint(cx)?;
         let lost = cx.item_refs().filter(|at| !self.silent_holders(*at).is_empty());
@@ -221,12 +216,12 @@ impl Observer<'_> {
         if !lost.is_empty() {
             let verb = pluralize(lost.len(), "was", "were");
             hint.trouble +=
-                &format!(". {} {verb} there, and {verb} probably lost with them", join_first_names(&lost));
+                &format!(". {} {verb} held there, and probably went down with them", join_first_names(&lost));
         }
         Some(hint)
     }
 
-    /// Returns the servers that had an item when they were last heard, and do not answer.
+    /// Returns the servers that last reported holding an item and are now unreachable.
     pub(crate) fn silent_holders(&self, at: ItemRef) -> Vec<usize> {
         let (cx, members) = (&self.base.cx, &self.base.members);
         let id = cx.item_id(at);
@@ -245,7 +240,7 @@ impl Observer<'_> {
             return Vec::new();
         }
         // Items that the same servers may hold have one hint.
-        let mut nowhere: BTreeMap<(usize, Vec<usize>), Vec<usize>> = BTreeMap::new();
+        let mut unheld: BTreeMap<(usize, Vec<usize>), Vec<usize>> = BTreeMap::new();
         for at in cx.item_refs() {
             let item = &cx.config.systems[at.system].items[at.item];
             // A holder may keep an item that belongs to a server that is down.
@@ -253,18 +248,18 @@ impl Observer<'_> {
             if item.retired || placed || self.items.external_owner(self.base, at).is_some() {
                 continue;
             }
-            let may = |server: &usize| {
+            let may_hold = |server: &usize| {
                 cx.config.takes_part(*server, at.system)
                     && item.may_be_on(*server)
                     && !cx.config.servers[*server].retired
             };
-            let may: Vec<_> = (0..cx.config.servers.len()).filter(may).collect();
-            nowhere.entry((at.system, may)).or_default().push(at.item);
+            let candidates: Vec<_> = (0..cx.config.servers.len()).filter(may_hold).collect();
+            unheld.entry((at.system, candidates)).or_default().push(at.item);
         }
-        let hint = |((system, may), items): (&(usize, Vec<usize>), &Vec<usize>)| {
-            self.unheld_hint(*system, may, items)
+        let hint = |((system, candidates), items): (&(usize, Vec<usize>), &Vec<usize>)| {
+            self.unheld_hint(*system, candidates, items)
         };
-        nowhere.iter().filter_map(hint).take(MAX_UNHELD_HINTS).collect()
+        unheld.iter().filter_map(hint).take(MAX_UNHELD_HINTS).collect()
     }
 
     /// Returns whether a server that answers has an item.
@@ -278,45 +273,46 @@ impl Observer<'_> {
         self.items.item_state(at).0 == ItemState::Active || self.base.cx.others().any(has)
     }
 
-    /// Returns that hint for items that these servers may hold; none if one of them could.
-    fn unheld_hint(&self, system: usize, may: &[usize], items: &[usize]) -> Option<OperatorHint> {
+    /// Returns the hint for unheld items that only `candidates` may hold; none if one of them is
+    /// available.
+    fn unheld_hint(&self, system: usize, candidates: &[usize], items: &[usize]) -> Option<OperatorHint> {
         let (cx, members) = (&self.base.cx, &self.base.members);
         let spec = &cx.config.systems[system];
         let names: Vec<_> = items.iter().map(|item| spec.items[*item].name.as_str()).collect();
         let (names, is) = (join_first_names(&names), pluralize(names.len(), "is", "are"));
-        let up: Vec<_> = may.iter().copied().filter(|server| members.view.is_up(*server)).collect();
+        let up: Vec<_> = candidates.iter().copied().filter(|server| members.view.is_up(*server)).collect();
         if let [_, ..] = &up[..] {
             let is_drained = |server: &usize| self.base.gossip.is_drained(cx, *server);
             let drained = cx.ids(&up);
             return up.iter().all(is_drained).then(|| {
                 let undrain = |id: &&str| HintStep::Type {
                     command: Command::Undrain { server: (*id).to_owned() },
-                    premise: StepPrecondition::Wish("when the work there is done".into()),
+                    premise: StepPrecondition::Wish("when its maintenance is done".into()),
                     on: Vec::new(),
                 };
-                let trouble = format!(
-                    "{names} {is} nowhere: {} {} drained, and no other server may have {}",
+                let problem = format!(
+                    "{names} {is} active nowhere: {} {} drained, and no other server may hold {}",
                     join_names(&drained),
                     pluralize(drained.len(), "is", "are"),
                     pluralize(items.len(), "it", "them"),
                 );
-                drained.iter().map(undrain).fold(OperatorHint::new(trouble), OperatorHint::step)
+                drained.iter().map(undrain).fold(OperatorHint::new(problem), OperatorHint::step)
             });
         }
-        let down = cx.ids(may);
+        let down = cx.ids(candidates);
         if down.is_empty() {
             // The hints of the catalog name items that no server may have.
             return None;
         }
-        let trouble = format!(
-            "{names} {is} nowhere: the config gives {} to {} only, and {} down",
+        let problem = format!(
+            "{names} {is} active nowhere: the config allows {} only on {}, and {} down",
             pluralize(items.len(), "it", "them"),
             join_names(&down),
             pluralize(down.len(), "that server is", "those servers are"),
         );
-        let hint = OperatorHint::new(trouble).act(pluralize(down.len(), "start it", "start one of them"));
-        // Voters leave one at a time. Without the last of these servers, the config has to say who may
-        // have the items.
+        let hint = OperatorHint::new(problem).act(pluralize(down.len(), "start it", "start one of them"));
+        // Voters are removed one at a time. Before the last of these servers goes, the config must
+        // name another one for the items.
         let remove = |hint: OperatorHint, id: &&str| {
             let edit = Edit::RemoveServer { id: (*id).to_owned() };
             hint.run(StepPrecondition::Gone(vec![(*id).to_owned()]), Command::from_edits(vec![edit], false))
@@ -324,8 +320,8 @@ impl Observer<'_> {
         Some(down.iter().fold(hint, remove))
     }
 
-    /// Returns hints about items that follow the primary of a database, while several servers say
-    /// that they are it.
+    /// Returns hints about items that follow the primary of a database, while several servers claim
+    /// that role.
     fn role_hints(&self) -> Vec<OperatorHint> {
         let follows = |at: &ItemRef| {
             let system = &self.base.cx.config.systems[at.system];
@@ -335,19 +331,19 @@ impl Observer<'_> {
         self.base.cx.item_refs().filter(follows).filter_map(|at| self.role_hint(at)).collect()
     }
 
-    /// Returns that hint for one item; none if at most one server is fit for it.
+    /// Returns the split-brain hint for one item; none if at most one server is fit for it.
     fn role_hint(&self, at: ItemRef) -> Option<OperatorHint> {
-        let may = |server: &usize| {
+        let is_fit = |server: &usize| {
             self.base.cx.config.takes_part(*server, at.system)
                 && self.base.members.view.is_up(*server)
                 && self.items.fitness_on(self.base, *server, at) == Fitness::Fit
         };
-        let servers: Vec<_> = (0..self.base.cx.config.servers.len()).filter(may).collect();
+        let servers: Vec<_> = (0..self.base.cx.config.servers.len()).filter(is_fit).collect();
         if servers.len() < 2 {
             return None;
         }
         let id = self.base.cx.item_id(at);
-        let has = |server: &&usize| match **server == self.base.cx.config.me {
+        let holds = |server: &&usize| match **server == self.base.cx.config.me {
             true => self.items.item_state(at).0 == ItemState::Active,
             false => {
                 self.base.gossip.has_published_state(&self.base.members, **server, id, ItemState::Active)
@@ -355,19 +351,19 @@ impl Observer<'_> {
         };
         let name = |server: &usize| self.base.cx.config.servers[*server].id.as_str();
         let item = &self.base.cx.config.systems[at.system].items[at.item];
-        let stays = match servers.iter().find(has) {
+        let stays = match servers.iter().find(holds) {
             Some(holder) if item.policy.failback != Failback::Auto => {
                 format!("{} stays on {}", item.name, name(holder))
             }
             Some(holder) => format!("{} is on {}", item.name, name(holder)),
-            None => format!("nobody has {}", item.name),
+            None => format!("no server holds {}", item.name),
         };
         let names: Vec<_> = servers.iter().map(name).collect();
         let both = if names.len() == 2 { "both" } else { "all" };
-        let trouble =
-            format!("{} {both} say that they are the primary of the database; {stays}", join_names(&names));
+        let problem =
+            format!("{} {both} claim to be the primary of the database; {stays}", join_names(&names));
         let act = "find out which of them has the newest data, and stop the others or make them standbys";
-        Some(OperatorHint::new(trouble).act(act))
+        Some(OperatorHint::new(problem).act(act))
     }
 
     /// Returns hints about items that stay away from home until an operator moves them back.
@@ -385,9 +381,9 @@ impl Observer<'_> {
                 Edit::MoveItem { system: system.name.clone(), item: item.name.clone(), to: HOME.to_owned() };
             (stay != home).then(|| {
                 let name = &item.name;
-                let trouble =
+                let problem =
                     format!("item {name} stays on {stay}, and its home is {home} (\"failback\": \"manual\")");
-                OperatorHint::new(trouble).run(
+                OperatorHint::new(problem).run(
                     StepPrecondition::Wish("to send it home".into()),
                     Command::from_edits(vec![edit], false),
                 )
@@ -396,7 +392,7 @@ impl Observer<'_> {
         let mut hints: Vec<_> = self.items.sticky_items(self.base).filter_map(away).collect();
         if self.cluster.replica.is_none() && self.items.sticky_items(self.base).next().is_some() {
             hints.push(OperatorHint::new(
-                "`failback` has no effect: this program keeps no catalog, so nobody remembers where an item stays",
+                "`failback` has no effect: this program keeps no catalog, so it cannot store where an item stays",
             ));
         }
         hints

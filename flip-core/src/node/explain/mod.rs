@@ -1,4 +1,4 @@
-//! Answers to the questions of operators and tools.
+//! Builds the status, hints, explanations and metrics from a node's state.
 
 pub(crate) mod gauges;
 pub(crate) mod hints;
@@ -11,7 +11,7 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 
-/// Reads everything that a node knows, and changes nothing. No rule depends on it.
+/// A read-only view of a node. No rule depends on it.
 pub(crate) struct Observer<'n> {
     pub(crate) base: &'n LowerLayers,
     pub(crate) items: &'n Items,

@@ -1,4 +1,4 @@
-//! The condition of a node, for programs that start and watch it.
+//! Readiness and a summary of a node, for service managers.
 
 use std::time::Duration;
 
@@ -9,14 +9,12 @@ use crate::node::explain::Observer;
 use crate::rules::supervise::NodeSummary;
 use crate::rules::view::Liveness;
 
-/// Longest time for which the first hooks may keep a node from being ready, after it has looked for
-/// the other servers.
+/// Longest time for which the first hooks may keep a node from being ready, after peer discovery.
 const STARTUP_HOOKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Observer<'_> {
-    /// Returns this node's condition in a few numbers.
     pub(crate) fn summary(&self, now: Time) -> NodeSummary {
-        let mut seen = NodeSummary {
+        let mut summary = NodeSummary {
             ready: self.is_ready(now),
             leaving: self.base.members.leaving.is_some(),
             isolated: !self.base.members.has_quorum,
@@ -30,17 +28,18 @@ impl Observer<'_> {
         };
         for item in self.items.table.states() {
             match item {
-                ItemState::Active => seen.held += 1,
-                ItemState::Failing | ItemState::Unclean => seen.failing += 1,
+                ItemState::Active => summary.held += 1,
+                ItemState::Failing | ItemState::Unclean => summary.failing += 1,
                 ItemState::Standby | ItemState::Acquiring | ItemState::Releasing => {}
             }
         }
-        seen
+        summary
     }
 
-    /// Returns whether the node has finished its start. It must know of every server whether it is
-    /// up, and the addresses that it gets at once must be here or have been tried. What scripts,
-    /// programs and `first` bring up is not awaited: it may be a service that waits for this start.
+    /// Returns whether the node has finished starting: it knows the state of every server, and has
+    /// acquired or tried the addresses that are initially assigned to it. It does not wait for
+    /// items that scripts, programs or `first` bring up, because those may be services that wait
+    /// for this start.
     ///
     /// Both conditions have a time limit: a cluster in which no other server runs must not keep a
     /// machine from booting.
@@ -48,15 +47,15 @@ impl Observer<'_> {
         let timing = &self.base.cx.config.timing;
         // A server that never appears gets the grace period, then a case of about one window, and
         // then its verdict spreads.
-        let look =
+        let discovery_deadline =
             self.base.cx.started + self.base.cx.startup_grace() + timing.ping_timeout * 2 + timing.settle;
         let known =
             self.base.cx.others().all(|server| self.base.members.view.get(server).life != Liveness::Unknown);
-        let looked = known && self.base.members.has_quorum || now >= look;
-        looked
+        let discovered = known && self.base.members.has_quorum || now >= discovery_deadline;
+        discovered
             && (!self.base.members.has_quorum
                 || self.addresses_settled()
-                || now >= look + STARTUP_HOOKS_TIMEOUT)
+                || now >= discovery_deadline + STARTUP_HOOKS_TIMEOUT)
     }
 
     fn addresses_settled(&self) -> bool {

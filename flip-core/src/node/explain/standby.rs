@@ -1,5 +1,5 @@
-//! Items that no server could take if their holder died or stopped, and the reasons: the trouble that
-//! an operator can still mend before anybody notices.
+//! Items without a standby: no server could take them if their holder died or stopped. Reporting
+//! them with the reasons lets an operator fix the problem before it causes an outage.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +14,15 @@ use crate::report::hint::join_first_names;
 use crate::report::status::{ExposureCause, ExposureStatus, PROBLEMS_FACT};
 use crate::rules::view::Liveness;
 
-/// The reason that keeps an item from a server, and whether an operator wants that for a while.
+/// Why a server cannot take over an item.
 type StandbyObstacle = (String, bool);
 
-/// Why some items have no standby: the kind, and the reason against each server.
+/// Why some items have no standby: the cause, and the reason for each server.
 type ExposureReasons = (ExposureCause, Vec<(usize, String)>);
 
 impl Observer<'_> {
     /// Returns the items that no server could take if their holder died, grouped by the reasons.
-    /// None without a quorum, because that is the trouble then.
+    /// None without a quorum, because that is the bigger problem.
     pub(crate) fn exposed_items(&self, now: Time) -> Option<Vec<ExposureStatus>> {
         let cx = &self.base.cx;
         if !self.base.members.has_quorum || self.base.members.is_removed() {
@@ -67,13 +67,14 @@ impl Observer<'_> {
         Some(groups.iter().map(|((by, why), items)| self.exposed_status(*by, why, items)).collect())
     }
 
-    /// Returns the servers that run and wait for their vote, while too few vote to lose one.
+    /// Returns the running servers that await promotion to voter, while the voter set is too small
+    /// to tolerate a failure.
     fn pending_voters(&self) -> Vec<(usize, StandbyObstacle)> {
         let cx = &self.base.cx;
         let is_missed = |server: &&usize| {
             cx.config.voters.len() < AUTO_VOTER_TARGET && self.base.members.view.is_up(**server)
         };
-        let why = |server: &usize| (*server, ("gets its vote in some seconds".to_owned(), false));
+        let why = |server: &usize| (*server, ("becomes a voter in a few seconds".to_owned(), false));
         cx.pending_voters.iter().filter(is_missed).map(why).collect()
     }
 
@@ -116,8 +117,8 @@ impl Observer<'_> {
         };
         let why: Vec<_> = others.map(why).collect();
         let next = match &why.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            [] if lost.has_quorum => "The config gives this to no other server".to_owned(),
-            [] => "By the config, there is no quorum without it".to_owned(),
+            [] if lost.has_quorum => "The config allows no other holder".to_owned(),
+            [] => "With this config, there is no quorum without it".to_owned(),
             others => format!("Wait for {}", join_first_names(others)),
         };
         let names = lost.lost_items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
@@ -126,15 +127,16 @@ impl Observer<'_> {
         Some(format!("{id} may not stop now: no server would have {names}. {next}"))
     }
 
-    /// Returns why a server is not there; none if nothing speaks against it.
+    /// Returns why a server is absent; none unless it is down or has left.
     fn absence_reason(&self, server: usize) -> Option<StandbyObstacle> {
         let record = self.base.members.view.get(server);
         match record.life {
             Liveness::Down => Some(("down".to_owned(), false)),
             // Somebody may have forgotten it, or its service does not start at boot.
-            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => {
-                Some(("stopped over 15 minutes ago; there: systemctl enable --now flip".to_owned(), false))
-            }
+            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => Some((
+                "stopped over 15 minutes ago; run there: systemctl enable --now flip".to_owned(),
+                false,
+            )),
             Liveness::Left => Some(("stopped".to_owned(), true)),
             Liveness::Up | Liveness::Unknown => None,
         }
@@ -157,36 +159,36 @@ impl Observer<'_> {
         if gossip.is_inactive(members, server) {
             return trouble(&gossip.inactive_reasons(members, server).join(", "));
         }
-        let told = self.reported_problem(at, server);
+        let reported = self.reported_problem(at, server);
         if items.may_be_standby(base, server, at) {
-            return (told.unwrap_or_else(|| "unhealthy".to_owned()), true);
+            return (reported.unwrap_or_else(|| "unhealthy".to_owned()), true);
         }
         if items.has_only_hook_failure(base, server, at) {
-            return (told.unwrap_or_else(|| "its hooks fail there".to_owned()), false);
+            return (reported.unwrap_or_else(|| "its hooks fail there".to_owned()), false);
         }
         match items.fitness_on(base, server, at) {
-            Fitness::Unhealthy => (told.unwrap_or_else(|| "unhealthy".to_owned()), false),
+            Fitness::Unhealthy => (reported.unwrap_or_else(|| "unhealthy".to_owned()), false),
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
-                ("its checks or its program under `notify` have not ended yet".to_owned(), true)
+                ("its checks or its program under `notify` have not finished yet".to_owned(), true)
             }
-            Fitness::Young | Fitness::Unproven => ("its checks have not ended yet".to_owned(), true),
-            Fitness::Fit => trouble("may not have it"),
+            Fitness::Young | Fitness::Unproven => ("its checks have not finished yet".to_owned(), true),
+            Fitness::Fit => trouble("not eligible"),
         }
     }
 
-    /// Returns the trouble that a server told about an item or its system.
+    /// Returns the problem that a server reported for an item or its system.
     pub(crate) fn reported_problem(&self, at: ItemRef, server: usize) -> Option<String> {
         let system = &self.base.cx.config.systems[at.system];
-        let mut told = self.reported_problems(server);
+        let mut reported = self.reported_problems(server);
         let own = format!("{}/{}", system.name, system.items[at.item].name);
-        told.remove(&own).or_else(|| told.remove(&system.name))
+        reported.remove(&own).or_else(|| reported.remove(&system.name))
     }
 
-    /// Returns the troubles that a server told about itself, by system or `system/item`.
+    /// Returns the problems that a server reported about itself, by system or `system/item`.
     pub(crate) fn reported_problems(&self, server: usize) -> BTreeMap<String, String> {
         let facts = self.base.gossip.current_script_facts(&self.base.members, server);
         let text = facts.and_then(|facts| facts.get(PROBLEMS_FACT));
-        // A program that embeds a node may say something else under this name.
+        // A program that embeds a node may publish something else under this name.
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 }

@@ -34,7 +34,6 @@ impl Observer<'_> {
         })
     }
 
-    /// Returns the whole status.
     pub(crate) fn status(&self, now: Time) -> Status {
         let named = &self.base.cx.config.servers[..self.base.cx.config.named_servers()];
         let ids: Vec<ShortId> = named.iter().map(|server| server.short).collect();
@@ -68,15 +67,15 @@ impl Observer<'_> {
         status
     }
 
-    /// Returns the time until this voter grants leases; none if it does, or if nobody else asks.
+    /// Returns the time until this voter grants leases; none if it does, or if no other server
+    /// needs them.
     fn time_until_grants_ms(&self, now: Time) -> Option<u64> {
         let LowerLayers { cx, leases, .. } = self.base;
-        let asked = cx.is_voter() && cx.config.voters.len() > 1;
-        let needed = asked && cx.config.systems.iter().any(System::has_leases);
+        let has_claimants = cx.is_voter() && cx.config.voters.len() > 1;
+        let needed = has_claimants && cx.config.systems.iter().any(System::has_leases);
         Some(millis(leases.quarantine_remaining(now))).filter(|left| needed && *left > 0)
     }
 
-    /// Returns the status of one server.
     pub(crate) fn member_status(&self, server: usize, now: Time) -> MemberStatus {
         let spec = &self.base.cx.config.servers[server];
         let record = self.base.members.view.get(server);
@@ -131,7 +130,6 @@ impl Observer<'_> {
         }
     }
 
-    /// Returns the status of one item.
     pub(crate) fn item_status(&self, at: ItemRef, now: Time) -> ItemStatus {
         let system = &self.base.cx.config.systems[at.system];
         let id = system.items[at.item].id;
@@ -139,7 +137,7 @@ impl Observer<'_> {
         let silent = self.silent_holders(at);
         let mut holders = Vec::new();
         for server in 0..self.base.cx.config.servers.len() {
-            let stated = if server == self.base.cx.config.me {
+            let published = if server == self.base.cx.config.me {
                 Some(self.items.item_state(at))
             } else {
                 self.base
@@ -147,7 +145,7 @@ impl Observer<'_> {
                     .published_state(&self.base.members, server, id)
                     .filter(|_| self.base.members.view.is_up(server) && !silent.contains(&server))
             };
-            let Some((state, since)) = stated else { continue };
+            let Some((state, since)) = published else { continue };
             if state != ItemState::Standby {
                 holders.push(HolderStatus {
                     server: name(server),
@@ -157,14 +155,16 @@ impl Observer<'_> {
             }
         }
         let policy = self.base.cx.isolation_policy(at);
-        let word =
-            IsolationPolicy::NAMES.iter().find(|(_, known)| *known == policy).map_or("", |(word, _)| word);
+        let keyword = IsolationPolicy::NAMES
+            .iter()
+            .find(|(_, known)| *known == policy)
+            .map_or("", |(keyword, _)| keyword);
         ItemStatus {
             system: system.name.clone(),
             item: system.items[at.item].name.clone(),
             addresses: system.items[at.item].addresses(),
             prefer: system.items[at.item].prefer.map(name),
-            isolated: word.to_owned(),
+            isolated: keyword.to_owned(),
             lease_ms: self
                 .base
                 .leases
@@ -191,7 +191,7 @@ impl Observer<'_> {
         }
     }
 
-    /// Returns the older connections of an item, by server.
+    /// Returns the draining connections of an item, by server.
     fn draining_status(&self, item: ItemId, now: Time) -> Vec<DrainingStatus> {
         let all = self.base.gossip.draining_connections.get(&item).into_iter().flatten();
         let status = |(server, connections, until): &(ShortId, u32, Time)| {

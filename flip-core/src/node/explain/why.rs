@@ -30,14 +30,14 @@ use crate::report::why::{
 };
 use crate::rules::view::Liveness;
 
-/// Refuses a plan that would keep the node from its work. A single event is always allowed.
+/// Refuses a plan that would block the event loop for too long. A single event is always allowed.
 fn check_cost(config: &Config, what_if: &[WhatIf]) -> Result<(), String> {
     let events = what_if.len();
     if events > MAX_PLAN_EVENTS {
         return Err(format!("found {events} events in one plan, expected at most {MAX_PLAN_EVENTS}"));
     }
     let visits = |event: &WhatIf| match event {
-        // It places all items several times.
+        // A stop runs the placement of all items several times.
         WhatIf::Stop(_) => 100 * config.servers.len(),
         WhatIf::AddItem { .. } => 5,
         WhatIf::Down(_) | WhatIf::Up(_) | WhatIf::Drain(_) | WhatIf::Undrain(_) => 1,
@@ -46,8 +46,8 @@ fn check_cost(config: &Config, what_if: &[WhatIf]) -> Result<(), String> {
     let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
     if events > 1 && what_if.iter().map(visits).sum::<usize>().saturating_mul(items + added) > MAX_PLAN_COST {
         return Err(format!(
-            "a plan with these {events} events would hold up this server, which has {items} items; ask for \
-             fewer at a time, above all fewer of `stop`"
+            "a plan with these {events} events would block this server, which has {items} items; use \
+             fewer events per plan, especially fewer `stop` events"
         ));
     }
     Ok(())
@@ -79,7 +79,7 @@ impl Observer<'_> {
             outside.map(|at| self.base.cx.config.systems[at.system].items[at.item].name.as_str()).collect();
         if !names.is_empty() {
             plan.notes.push(format!(
-                "set up outside of flip at present: {}. This is what flip would do with them",
+                "set up outside of flip at present: {}. The plan shows what flip would do with them",
                 abbreviated_list(&names)
             ));
         }
@@ -96,24 +96,24 @@ impl Observer<'_> {
         let system = &self.base.cx.config.systems[at.system];
         let spec = &system.items[at.item];
         let status = self.item_status(at, now);
-        let alone =
+        let isolated =
             !self.base.members.has_quorum && self.base.cx.isolation_policy(at) == IsolationPolicy::Take;
         let wanted = self.items.assigned_holders(self.base, at).to_vec();
         let home = self.items.table.home(at);
         let because = match &wanted[..] {
             [] => PlacementReason::Nobody,
             _ if system.kind == SystemKind::Replicate => PlacementReason::Replicated,
-            _ if alone => PlacementReason::InReach,
+            _ if isolated => PlacementReason::InReach,
             [one] if home == Some(*one) => PlacementReason::Home,
             _ => PlacementReason::Fewest,
         };
-        let usable = self.base.members.usable_servers(&self.base.cx, !alone);
+        let usable = self.base.members.usable_servers(&self.base.cx, !isolated);
         let eligible = self.items.rules_over(self.base, at.system, &usable, now).eligible(at.item);
         let loads = self.items_per_server(at.system);
         let candidate = |server: usize| CandidateServer {
             server: self.base.cx.server_name(server),
             eligible: eligible[server],
-            against: self.obstacles(at, server, alone, now),
+            against: self.obstacles(at, server, isolated, now),
             items: loads[server],
         };
         Ok(ItemExplanation {
@@ -160,7 +160,7 @@ impl Observer<'_> {
         (self.base.members.view.is_up(home) && unfit).then_some(reason)
     }
 
-    /// Returns the server with which an item was lost, unless another one has had it since.
+    /// Returns the server that died holding an item, unless another one has had it since.
     pub(crate) fn last_dead_holder(&self, at: ItemRef) -> Option<usize> {
         let (cx, id) = (&self.base.cx, self.base.cx.item_id(at));
         let me = cx.config.my().short;
@@ -202,13 +202,13 @@ impl Observer<'_> {
         loads
     }
 
-    /// Returns the reasons against a server as a place for an item. `alone` is true if this node
-    /// sees no quorum and the item goes to a server in reach.
+    /// Returns the reasons against a server as a place for an item. `isolated` is true if this node
+    /// has no quorum and the item goes to a reachable server.
     pub(crate) fn obstacles(
         &self,
         at: ItemRef,
         server: usize,
-        alone: bool,
+        isolated: bool,
         now: Time,
     ) -> Vec<PlacementObstacle> {
         let mut against = Vec::new();
@@ -239,7 +239,9 @@ impl Observer<'_> {
             }
             Liveness::Left => against.push(PlacementObstacle::Left { since_ms }),
             Liveness::Up | Liveness::Unknown
-                if alone && server != self.base.cx.config.me && self.base.members.is_unreachable(server) =>
+                if isolated
+                    && server != self.base.cx.config.me
+                    && self.base.members.is_unreachable(server) =>
             {
                 against.push(PlacementObstacle::OutOfReach);
             }
@@ -256,12 +258,12 @@ impl Observer<'_> {
         if self.base.gossip.is_departing(&self.base.cx, &self.base.members, server) {
             against.push(PlacementObstacle::Leaving);
         }
-        let mature = self.base.members.hold_down_end(&self.base.cx, server, now);
-        if mature > now
+        let hold_down_end = self.base.members.hold_down_end(&self.base.cx, server, now);
+        if hold_down_end > now
             && record.life == Liveness::Up
             && self.base.cx.config.systems[at.system].kind == SystemKind::Shard
         {
-            against.push(PlacementObstacle::Immature { for_ms: millis(mature.since(now)) });
+            against.push(PlacementObstacle::Immature { for_ms: millis(hold_down_end.since(now)) });
         }
         self.add_fitness_obstacles(at, server, now, &mut against);
         if let Some(on) = self.base.gossip.unclean_on(&self.base.cx, self.base.cx.item_id(at)) {
@@ -274,7 +276,7 @@ impl Observer<'_> {
     }
 
     /// Returns whether a server that is not ready for an item may wait for the item's program under
-    /// `notify`. Others do not say what they wait for.
+    /// `notify`. Other servers do not report what they wait for.
     pub(crate) fn may_be_preparing(&self, at: ItemRef, server: usize) -> bool {
         let cx = &self.base.cx;
         match server == cx.config.me {
@@ -291,31 +293,33 @@ impl Observer<'_> {
         now: Time,
         against: &mut Vec<PlacementObstacle>,
     ) {
-        let mine = server == self.base.cx.config.me;
-        let ground = self.items.unusable_status(self.base, at, now).filter(|_| mine);
+        let is_local = server == self.base.cx.config.me;
+        let unusable = self.items.unusable_status(self.base, at, now).filter(|_| is_local);
         match self.items.fitness_on(self.base, server, at) {
             Fitness::Fit => {}
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
-                against.push(PlacementObstacle::Preparing { for_ms: ground.and_then(|g| g.returns_in_ms) });
+                against.push(PlacementObstacle::Preparing { for_ms: unusable.and_then(|g| g.returns_in_ms) });
             }
             Fitness::Young | Fitness::Unproven => {
                 against.push(PlacementObstacle::Unproven {
-                    returns_in_ms: ground.and_then(|g| g.returns_in_ms),
+                    returns_in_ms: unusable.and_then(|g| g.returns_in_ms),
                 });
             }
             Fitness::Unhealthy => {
-                let checks = self.check_status(at, now).into_iter().filter(|_| mine);
+                let checks = self.check_status(at, now).into_iter().filter(|_| is_local);
                 let failed = checks.filter(|check| check.health == CheckHealth::Unhealthy);
                 let failed = failed.map(|check| FailedCheck { check: check.check, error: check.error });
-                let trouble = match mine {
-                    true => ground.filter(|ground| ground.returns_in_ms.is_none()).map(|ground| ground.why),
+                let trouble = match is_local {
+                    true => unusable
+                        .filter(|unusable| unusable.returns_in_ms.is_none())
+                        .map(|unusable| unusable.why),
                     false => self.reported_problem(at, server),
                 };
                 against.push(PlacementObstacle::Unhealthy { checks: failed.collect(), trouble });
             }
         }
         if self.items.has_only_hook_failure(self.base, server, at) {
-            let error = match mine {
+            let error = match is_local {
                 true => self.items.table.failure(at, now).map(|failure| failure.error),
                 false => self.reported_problem(at, server),
             };
@@ -468,44 +472,45 @@ impl Observer<'_> {
         }
     }
 
-    /// Returns which other host answers for an item; none if nobody has answered yet.
+    /// Returns the wait for another host that answers ARP or NDP probes for an item; none if nobody
+    /// has answered yet.
     fn arp_witness_wait(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
-        let on_wire = self.items.table.progress(at).responder?;
+        let responder = self.items.table.progress(at).responder?;
         if let Some(on) = self.items.external_owner(self.base, at) {
             return Some(WaitReason::HostHas { on });
         }
-        let patience = self.items.takeover_delay_limit(self.base, at)?;
-        let by = on_wire.server.and_then(|server| self.base.cx.config.server_index(server));
+        let timeout = self.items.takeover_delay_limit(self.base, at)?;
+        let by = responder.server.and_then(|server| self.base.cx.config.server_index(server));
         Some(WaitReason::StillAnswered {
             by: by.map(|by| self.base.cx.server_name(by)),
-            mac: format_mac(on_wire.mac),
-            since_ms: millis(now.since(on_wire.since)),
-            taken_in_ms: millis((on_wire.since + patience).since(now)),
+            mac: format_mac(responder.mac),
+            since_ms: millis(now.since(responder.since)),
+            taken_in_ms: millis((responder.since + timeout).since(now)),
         })
     }
 
     /// Returns the state of an item's lease, with the voters that granted or refused it.
     pub(crate) fn explain_lease(&self, at: ItemRef, now: Time) -> LeaseExplanation {
         let id = self.base.cx.item_id(at);
-        let look = self.base.leases.snapshot(self.base.cx.item_index.at(at), now);
-        let granted = self.base.cx.config.voters.iter().filter(|voter| look.granted.contains(voter));
+        let lease = self.base.leases.snapshot(self.base.cx.item_index.at(at), now);
+        let granted = self.base.cx.config.voters.iter().filter(|voter| lease.granted.contains(voter));
         let refused = self.base.cx.config.voters.iter().filter_map(|voter| {
             let wait =
                 self.base.cx.history.refused_for(id, self.base.cx.config.servers[*voter].short, now)?;
             Some(RefusedLease { voter: self.base.cx.server_name(*voter), for_ms: millis(wait) })
         });
         LeaseExplanation {
-            claimed: look.claimed,
-            held_for_ms: look.deadline.filter(|until| *until > now).map(|until| millis(until.since(now))),
-            needed: look.needed,
+            claimed: lease.claimed,
+            held_for_ms: lease.deadline.filter(|until| *until > now).map(|until| millis(until.since(now))),
+            needed: lease.needed,
             granted: granted.map(|voter| self.base.cx.server_name(*voter)).collect(),
             refused: refused.collect(),
-            promised_to: look
+            promised_to: lease
                 .promised_to
                 .filter(|_| self.base.cx.is_voter())
                 .map(|to| self.base.cx.server_name(to)),
-            silent_for_ms: (self.base.cx.is_voter() && look.quarantine_remaining > Duration::ZERO)
-                .then(|| millis(look.quarantine_remaining)),
+            silent_for_ms: (self.base.cx.is_voter() && lease.quarantine_remaining > Duration::ZERO)
+                .then(|| millis(lease.quarantine_remaining)),
         }
     }
 
@@ -552,7 +557,7 @@ impl Observer<'_> {
         self.base.cx.history.all_moves().filter_map(named).collect()
     }
 
-    /// Returns a move in words; none if its server has left the config.
+    /// Returns a move with names instead of ids; none if its server has left the config.
     pub(crate) fn summarize_move(&self, moved: &PastMove, now: Time) -> Option<MoveSummary> {
         let server = self.base.cx.config.server_index(moved.server)?;
         Some(MoveSummary {

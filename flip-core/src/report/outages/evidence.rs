@@ -1,5 +1,5 @@
-//! Turns the records of servers into facts: what they recorded, and what follows for the times in
-//! which a daemon could not record.
+//! Turns the records of servers into evidence: what they recorded, and what follows for the times
+//! in which a daemon could not record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use super::{
     SpanKind,
 };
 
-/// What holds for a server during a [`EvidenceSpan`].
+/// What holds for a server during an [`EvidenceSpan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EvidenceKind {
     /// It was recording.
@@ -17,15 +17,15 @@ pub(super) enum EvidenceKind {
     NoDaemon,
     /// Its record shows that the host was down in between.
     Rebooted,
-    /// It saw no quorum, or stood still.
+    /// It had no quorum, or was stalled.
     NoQuorumOrStalled,
-    /// It was blind, and the others lost it.
+    /// It had no quorum or was stalled, and the others declared it down.
     CutOff,
     /// It was declared down.
     DeclaredDown,
     /// Its daemon was known not to run. Its host may have been up.
     Left,
-    /// It was not heard since the recording daemon started.
+    /// It was not seen since the recording daemon started.
     NeverSeen,
     /// The config allowed it to have addresses.
     Member,
@@ -39,7 +39,7 @@ pub(super) enum EvidenceKind {
     HeldByFlip,
 }
 
-/// A time in which something held for a server.
+/// An interval during which something held for a server.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EvidenceSpan<'a> {
     pub(super) kind: EvidenceKind,
@@ -51,7 +51,8 @@ pub(super) struct EvidenceSpan<'a> {
 }
 
 impl<'a> EvidenceSpan<'a> {
-    /// Returns the fact of a span, and its item if it has one. None if a later release wrote it.
+    /// Converts a recorded span, and returns its item if it has one. None if a later release wrote
+    /// it.
     fn from_span(span: &'a ObservedSpan, by: &'a str) -> Option<(Self, Option<&'a str>)> {
         let about = span.item.as_str();
         let (kind, server, item) = match (span.what, about) {
@@ -84,7 +85,7 @@ impl<'a> EvidenceSpan<'a> {
     }
 }
 
-/// All facts of a report.
+/// All evidence for a report.
 #[derive(Default)]
 pub(super) struct OutageEvidence<'a> {
     pub(super) server_spans: Vec<EvidenceSpan<'a>>,
@@ -93,26 +94,26 @@ pub(super) struct OutageEvidence<'a> {
 
 impl<'a> OutageEvidence<'a> {
     pub(super) fn new(records: &'a [ServerSpans]) -> Self {
-        let mut facts = Self::default();
+        let mut evidence = Self::default();
         for ServerSpans { server, spans } in records {
-            for (fact, item) in spans.iter().filter_map(|span| EvidenceSpan::from_span(span, server)) {
+            for (span, item) in spans.iter().filter_map(|raw| EvidenceSpan::from_span(raw, server)) {
                 match item {
-                    Some(item) => facts.item_spans.entry(item).or_default().push(fact),
-                    None => facts.server_spans.push(fact),
+                    Some(item) => evidence.item_spans.entry(item).or_default().push(span),
+                    None => evidence.server_spans.push(span),
                 }
             }
         }
-        facts.add_members(records);
-        facts.downgrade_daemon_only_losses(records);
-        facts.extend_past_daemon_exit();
-        facts.add_cut_off();
-        facts.server_spans.retain(|fact| fact.from < fact.to);
-        facts.item_spans.values_mut().for_each(|facts| facts.retain(|fact| fact.from < fact.to));
-        facts
+        evidence.add_members(records);
+        evidence.downgrade_daemon_only_losses(records);
+        evidence.extend_past_daemon_exit();
+        evidence.add_cut_off();
+        evidence.server_spans.retain(|span| span.from < span.to);
+        evidence.item_spans.values_mut().for_each(|spans| spans.retain(|span| span.from < span.to));
+        evidence
     }
 
     pub(super) fn of_kind(&self, kind: EvidenceKind) -> impl Iterator<Item = EvidenceSpan<'a>> {
-        self.server_spans.iter().copied().filter(move |fact| fact.kind == kind)
+        self.server_spans.iter().copied().filter(move |span| span.kind == kind)
     }
 
     pub(super) fn of_kind_for_server(
@@ -120,28 +121,28 @@ impl<'a> OutageEvidence<'a> {
         kind: EvidenceKind,
         server: &str,
     ) -> impl Iterator<Item = EvidenceSpan<'a>> {
-        self.of_kind(kind).filter(move |fact| fact.server == server)
+        self.of_kind(kind).filter(move |span| span.server == server)
     }
 
     /// Release 0.1.0 recorded no members. For its time, every server that is known counts as one.
     fn add_members(&mut self, records: &'a [ServerSpans]) {
-        for life in self.of_kind(EvidenceKind::Recording).collect::<Vec<_>>() {
+        for run in self.of_kind(EvidenceKind::Recording).collect::<Vec<_>>() {
             if self
-                .of_kind_for_server(EvidenceKind::Member, life.recorded_by)
-                .any(|own| own.recorded_by == life.recorded_by && own.overlaps(life.from, life.to))
+                .of_kind_for_server(EvidenceKind::Member, run.recorded_by)
+                .any(|own| own.recorded_by == run.recorded_by && own.overlaps(run.from, run.to))
             {
                 continue;
             }
             let lost = self
                 .of_kind(EvidenceKind::DeclaredDown)
-                .filter(|lost| lost.to > life.from)
+                .filter(|lost| lost.to > run.from)
                 .map(|lost| lost.server);
             let known: BTreeSet<_> =
                 records.iter().map(|record| record.server.as_str()).chain(lost).collect();
             self.server_spans.extend(known.into_iter().map(|server| EvidenceSpan {
                 kind: EvidenceKind::Member,
                 server,
-                ..life
+                ..run
             }));
         }
     }
@@ -149,30 +150,30 @@ impl<'a> OutageEvidence<'a> {
     /// A host that answered after the verdict has only lost its daemon, and keeps its addresses for
     /// a while.
     fn downgrade_daemon_only_losses(&mut self, records: &[ServerSpans]) {
-        for span in records.iter().flat_map(|record| &record.spans) {
-            let Some((PeerObservation::HostAnswers, server)) = PeerObservation::parse(&span.item) else {
+        for answered in records.iter().flat_map(|record| &record.spans) {
+            let Some((PeerObservation::HostAnswers, server)) = PeerObservation::parse(&answered.item) else {
                 continue;
             };
-            for fact in &mut self.server_spans {
-                if fact.kind == EvidenceKind::DeclaredDown
-                    && fact.server == server
-                    && fact.from.abs_diff(span.from) < CORRELATION_WINDOW_MS
+            for span in &mut self.server_spans {
+                if span.kind == EvidenceKind::DeclaredDown
+                    && span.server == server
+                    && span.from.abs_diff(answered.from) < CORRELATION_WINDOW_MS
                 {
-                    (fact.kind, fact.from) = (EvidenceKind::Left, fact.from + ORPHAN_TTL_MS);
+                    (span.kind, span.from) = (EvidenceKind::Left, span.from + ORPHAN_TTL_MS);
                 }
             }
         }
     }
 
-    /// Adds what a daemon that ended could no longer record:
+    /// Infers what a daemon could not record after it exited:
     ///
-    /// - Its host went on with an address, if it was up all the time, and still had the address
-    ///   when the next daemon looked.
-    /// - Otherwise the host died when the others lost it. Its own record may end earlier, because a
-    ///   disk without power lacks the last seconds.
+    /// - Its host kept an address if it stayed up and still had the address when the next daemon
+    ///   started.
+    /// - Otherwise the host died when the others declared it down. Its own record may end earlier,
+    ///   because a power loss drops the last seconds of writes.
     fn extend_past_daemon_exit(&mut self) {
-        for life in self.of_kind(EvidenceKind::Recording).collect::<Vec<_>>() {
-            let (server, end) = (life.server, life.to);
+        for run in self.of_kind(EvidenceKind::Recording).collect::<Vec<_>>() {
+            let (server, end) = (run.server, run.to);
             let next = self
                 .of_kind_for_server(EvidenceKind::Recording, server)
                 .map(|next| next.from)
@@ -188,76 +189,78 @@ impl<'a> OutageEvidence<'a> {
                     kind: EvidenceKind::Rebooted,
                     from: end,
                     to: next,
-                    ..life
+                    ..run
                 });
             }
             let lost = self.of_kind_for_server(EvidenceKind::DeclaredDown, server).map(|lost| lost.from);
             let lost = lost.filter(|from| (end..latest).contains(from)).min();
             let Some(until) = restarted.map(|_| latest).or(lost) else { continue };
             let ends_here =
-                |fact: &EvidenceSpan, kind| fact.kind == kind && fact.server == server && fact.to == end;
-            for facts in self.item_spans.values_mut() {
+                |span: &EvidenceSpan, kind| span.kind == kind && span.server == server && span.to == end;
+            for spans in self.item_spans.values_mut() {
                 let stays = restarted.is_none_or(|next| {
-                    let is_back = |fact: &EvidenceSpan| {
-                        fact.kind == EvidenceKind::HasAddress
-                            && (next..next + CORRELATION_WINDOW_MS).contains(&fact.from)
+                    let is_back = |span: &EvidenceSpan| {
+                        span.kind == EvidenceKind::HasAddress
+                            && (next..next + CORRELATION_WINDOW_MS).contains(&span.from)
                     };
-                    facts.iter().any(|fact| fact.server == server && is_back(fact))
+                    spans.iter().any(|span| span.server == server && is_back(span))
                 });
-                let goes_on = |fact: &EvidenceSpan| {
-                    ends_here(fact, EvidenceKind::HeldByFlip)
-                        || stays && ends_here(fact, EvidenceKind::HasAddress)
+                let continues = |span: &EvidenceSpan| {
+                    ends_here(span, EvidenceKind::HeldByFlip)
+                        || stays && ends_here(span, EvidenceKind::HasAddress)
                 };
-                facts.iter_mut().filter(|fact| goes_on(fact)).for_each(|fact| fact.to = until);
+                spans.iter_mut().filter(|span| continues(span)).for_each(|span| span.to = until);
             }
             if restarted.is_none() {
-                let lives =
-                    self.server_spans.iter_mut().filter(|fact| ends_here(fact, EvidenceKind::Recording));
-                lives.for_each(|life| life.to = until);
+                let runs =
+                    self.server_spans.iter_mut().filter(|span| ends_here(span, EvidenceKind::Recording));
+                runs.for_each(|run| run.to = until);
             }
         }
     }
 
-    /// A server that lost sight of the others, and that they did not lose, may only have been busy.
+    /// A server without a quorum counts as cut off only if the others declared it down. Otherwise
+    /// it may just have been busy.
     fn add_cut_off(&mut self) {
-        let is_missed = |blind: &EvidenceSpan| {
-            self.of_kind_for_server(EvidenceKind::DeclaredDown, blind.server)
-                .any(|lost| lost.overlaps(blind.from, blind.to))
+        let was_declared_down = |isolated: &EvidenceSpan| {
+            self.of_kind_for_server(EvidenceKind::DeclaredDown, isolated.server)
+                .any(|lost| lost.overlaps(isolated.from, isolated.to))
         };
-        let missed: Vec<_> = self.of_kind(EvidenceKind::NoQuorumOrStalled).filter(is_missed).collect();
-        self.server_spans
-            .extend(missed.into_iter().map(|blind| EvidenceSpan { kind: EvidenceKind::CutOff, ..blind }));
+        let cut_off: Vec<_> =
+            self.of_kind(EvidenceKind::NoQuorumOrStalled).filter(was_declared_down).collect();
+        self.server_spans.extend(
+            cut_off.into_iter().map(|isolated| EvidenceSpan { kind: EvidenceKind::CutOff, ..isolated }),
+        );
     }
 
-    /// Returns what happened to servers near an outage, in a report that ends at `end`.
-    pub(super) fn causes(&self, (from, to): (u64, u64), end: u64) -> Vec<String> {
+    /// Returns what happened to servers near an outage, in a report that ends at `report_end`.
+    pub(super) fn causes(&self, (from, to): (u64, u64), report_end: u64) -> Vec<String> {
         let near = |at: u64| at + CORRELATION_WINDOW_MS >= from && at <= to + CORRELATION_WINDOW_MS;
         let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1000.0);
         let mut causes = BTreeSet::new();
-        for fact in &self.server_spans {
-            let (server, length) = (fact.server, seconds(fact.to - fact.from));
+        for span in &self.server_spans {
+            let (server, length) = (span.server, seconds(span.to - span.from));
             let is_also = |kind, at| self.of_kind_for_server(kind, server).any(|other| other.from == at);
-            let concerns = near(fact.from) || fact.overlaps(from, to);
-            let text = match fact.kind {
+            let concerns = near(span.from) || span.overlaps(from, to);
+            let text = match span.kind {
                 EvidenceKind::NoDaemon if concerns => {
                     format!("the daemon of {server} did not run for {length}")
                 }
                 EvidenceKind::CutOff if concerns => {
-                    format!("{server} was cut off or stood still for {length}")
+                    format!("{server} was cut off or stalled for {length}")
                 }
-                EvidenceKind::NoQuorumOrStalled if concerns && !is_also(EvidenceKind::CutOff, fact.from) => {
-                    format!("{server} saw no quorum or stood still for {length}")
+                EvidenceKind::NoQuorumOrStalled if concerns && !is_also(EvidenceKind::CutOff, span.from) => {
+                    format!("{server} saw no quorum or was stalled for {length}")
                 }
                 EvidenceKind::Recording
-                    if near(fact.to)
-                        && fact.to + CORRELATION_WINDOW_MS < end
-                        && !is_also(EvidenceKind::NoDaemon, fact.to) =>
+                    if near(span.to)
+                        && span.to + CORRELATION_WINDOW_MS < report_end
+                        && !is_also(EvidenceKind::NoDaemon, span.to) =>
                 {
-                    let lives =
-                        self.of_kind_for_server(EvidenceKind::Recording, server).map(|next| next.from);
-                    match lives.filter(|next| *next >= fact.to).min() {
-                        Some(back) if back == fact.to => continue,
-                        Some(back) => format!("{server} recorded nothing for {}", seconds(back - fact.to)),
+                    let runs = self.of_kind_for_server(EvidenceKind::Recording, server).map(|next| next.from);
+                    match runs.filter(|next| *next >= span.to).min() {
+                        Some(back) if back == span.to => continue,
+                        Some(back) => format!("{server} recorded nothing for {}", seconds(back - span.to)),
                         None => format!("{server} has recorded nothing since"),
                     }
                 }
@@ -269,14 +272,14 @@ impl<'a> OutageEvidence<'a> {
         let seen = [
             (EvidenceKind::DeclaredDown, "was declared down"),
             (EvidenceKind::Left, "was stopped"),
-            (EvidenceKind::NeverSeen, "was not heard"),
+            (EvidenceKind::NeverSeen, "was not seen"),
             (EvidenceKind::Member, "has no record of that time"),
         ];
         for (kind, text) in seen {
-            for EvidenceSpan { server, .. } in self.of_kind(kind).filter(|fact| fact.overlaps(from, to)) {
+            for EvidenceSpan { server, .. } in self.of_kind(kind).filter(|span| span.overlaps(from, to)) {
                 let recorded = self
                     .of_kind_for_server(EvidenceKind::Recording, server)
-                    .any(|life| life.from <= from && life.to >= to);
+                    .any(|run| run.from <= from && run.to >= to);
                 if !(kind == EvidenceKind::Member && recorded)
                     && causes.iter().all(|(known, _)| *known != server)
                 {

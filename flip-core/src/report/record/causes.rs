@@ -1,4 +1,4 @@
-//! The causes of moves: an item that is active or released says why its hook ran.
+//! Adds the cause of a move to the record that reports its completion.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

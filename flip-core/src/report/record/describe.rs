@@ -16,12 +16,12 @@ pub(super) fn site_record(name: &str, up: bool) -> Record {
     Record { server: Some(name.to_owned()), on: Some(up), ..record }
 }
 
-pub(super) fn standby_record(text: String, trouble: bool) -> Record {
+pub(super) fn standby_record(text: String, is_fault: bool) -> Record {
     if text.is_empty() {
         let text = "if a server dies, others can take its items again";
         return Record { on: Some(false), ..Record::with_text("standby", Info, text) };
     }
-    let record = Record::with_text("standby", if trouble { Warning } else { Info }, "");
+    let record = Record::with_text("standby", if is_fault { Warning } else { Info }, "");
     Record { text: Cow::Owned(text), on: Some(true), ..record }
 }
 
@@ -106,7 +106,7 @@ fn member_record(event: &Event, config: &Config) -> Record {
             Record { generation: Some(*generation), ..record }
         }
         Event::DeclaredDown { old, new } => {
-            let text = "the others declared this node down; going on as a new generation";
+            let text = "the others declared this node down; rejoining with a new generation";
             let record = plain("declared_down", Warning, text).with_server(config, config.me);
             Record { generation: Some(*new), old_generation: Some(*old), ..record }
         }
@@ -178,7 +178,7 @@ fn member_record(event: &Event, config: &Config) -> Record {
             let record = if *inactive {
                 plain("inactive", Warning, "reports that it is not fit for items: it gets none")
             } else {
-                plain("inactive", Info, "reports that this reason is over")
+                plain("inactive", Info, "cleared this reason for being inactive")
             };
             let reason = Some(Cow::Owned(reason.clone()));
             Record { on: Some(*inactive), reason, ..record.with_server(config, *server) }
@@ -187,7 +187,7 @@ fn member_record(event: &Event, config: &Config) -> Record {
     }
 }
 
-/// Returns the record of an event on the way to a verdict.
+/// Returns the record of an event of failure detection.
 fn case_record(event: &Event, config: &Config) -> Record {
     let plain = Record::with_text;
     match event {
@@ -256,26 +256,30 @@ fn item_record(event: &Event, config: &Config) -> Record {
             let text = if *present {
                 "item is here although it should not be: removing it"
             } else {
-                "another program removed it: putting it back"
+                "another program removed it: restoring it"
             };
             let record = plain("drift", Warning, text).with_item(config, *item);
             Record { on: Some(*present), times: Some(u64::from(*times)), ..record }
         }
-        Event::Usable { item, trouble: Some(trouble) } => {
+        Event::Usable { item, trouble: Some(problem) } => {
             let record = plain("usable", Debug, "cannot be held here").with_item(config, *item);
-            Record { on: Some(false), error: Some(trouble.clone()), ..record }
+            Record { on: Some(false), error: Some(problem.clone()), ..record }
         }
         Event::Usable { item, trouble: None } => Record {
             on: Some(true),
             ..plain("usable", Info, "can be held here again").with_item(config, *item)
         },
         Event::Returning { item, after } => {
-            let record =
-                plain("returning", Debug, "can be held here again if this lasts").with_item(config, *item);
+            let record = plain("returning", Debug, "recovered: can be held here again after the hold-down")
+                .with_item(config, *item);
             Record { after_ms: Some(fractional_millis(*after)), ..record }
         }
         Event::Lease { item, held } => {
-            let text = if *held { "lease: it may be held here" } else { "lease: it may not be held here" };
+            let text = if *held {
+                "lease acquired: the item may be held here"
+            } else {
+                "lease ended: the item may not be held here"
+            };
             Record { on: Some(*held), ..plain("lease", Debug, text).with_item(config, *item) }
         }
         Event::Unclean { server, item, unclean } => {
@@ -292,10 +296,10 @@ fn item_record(event: &Event, config: &Config) -> Record {
             Record { on: Some(*unclean), ..record.with_item(config, *item).with_server(config, *server) }
         }
         Event::CheckFailed { check, error, failures, fall } => {
-            // Further failures of an unhealthy check are no news.
+            // Further failures of an unhealthy check are logged at debug level only.
             let level = if failures <= fall { Warning } else { Debug };
             let what = if *failures == 0 {
-                "health check could not ask: its last result still counts"
+                "health check was inconclusive: its last result still counts"
             } else {
                 "health check failed"
             };
@@ -323,7 +327,7 @@ fn catalog_record(event: &Event, config: &Config) -> Record {
             Record { version: Some(*version), by, ended: ended.clone(), ..record }
         }
         Event::CatalogConflict { server, version } => {
-            let text = "has a config file with the same `version` and other content; raise `version` in the \
+            let text = "has a config file with the same `version` but different content; raise `version` in the \
                         right one and run `flip reload` there";
             let record = plain("catalog_conflict", Error, text).with_server(config, *server);
             Record { version: Some(*version), ..record }
@@ -346,7 +350,8 @@ fn network_record(event: &Event, config: &Config) -> Record {
     match event {
         Event::Reannounced { item } => plain("reannounced", Info, "announced again").with_item(config, *item),
         Event::Kept { item } => {
-            plain("kept", Info, "stays here; another server had it too for a while").with_item(config, *item)
+            plain("kept", Info, "item stays here; another server also held it for a while")
+                .with_item(config, *item)
         }
         Event::Confirmed { item, by } => {
             let record = plain("confirmed", Info, "announced, and confirmed").with_item(config, *item);
@@ -359,15 +364,15 @@ fn network_record(event: &Event, config: &Config) -> Record {
         }
         Event::SameMac { item, with } => {
             let (level, text) = match with {
-                Some(_) => (Warning, "another host has the hardware address of this item"),
-                None => (Info, "no other host has the hardware address of this item any more"),
+                Some(_) => (Warning, "another host has the MAC address of this item"),
+                None => (Info, "no other host has the MAC address of this item any more"),
             };
             let record = plain("same_mac", level, text).with_item(config, *item);
             Record { on: Some(with.is_some()), error: with.clone(), ..record }
         }
         Event::StillAnswered { item, by, mac, taken } => {
             let text = if *taken {
-                "another host still answers for this address, but the time of arp_witness is over: taking it"
+                "another host still answers for this address, but the arp_witness timeout expired: taking it over"
             } else {
                 "another host still answers for this address: waiting before taking it over"
             };
@@ -403,7 +408,7 @@ fn process_record(event: &Event) -> Record {
         Event::Asked { by, from, what, result } => {
             let (level, text) = match result {
                 Ok(done) => (Info, format!("request done: {done}")),
-                Err(why) => (Warning, format!("request not done: {why}")),
+                Err(why) => (Warning, format!("request failed: {why}")),
             };
             let record =
                 Record { text: Cow::Owned(text), on: Some(result.is_ok()), ..plain("asked", level, "") };
@@ -442,7 +447,7 @@ fn describe_isolation_policy(config: &Config) -> &'static str {
         (false, false) => "keeps what it holds, takes nothing",
         (true, false) => "releases items with \"isolated\": \"drop\", keeps others, takes nothing",
         (false, true) => {
-            "keeps what it holds, takes items with \"isolated\": \"take\" that no server in reach holds"
+            "keeps what it holds, takes items with \"isolated\": \"take\" that no reachable server holds"
         }
         (true, true) => "each item follows its \"isolated\": keep, take or drop",
     }

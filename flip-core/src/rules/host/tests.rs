@@ -1,4 +1,4 @@
-//! A host, an item, and what is said about it.
+//! The findings for given hosts and items.
 
 use super::*;
 use crate::config::{IpItem, Item};
@@ -17,8 +17,8 @@ fn nic(name: &str, addresses: &[&str]) -> Nic {
     }
 }
 
-/// All that is said of one item, with the interface that the config names.
-fn said(nics: &[Nic], item: &str, interface: &str) -> Vec<String> {
+/// Returns all findings for one item, with the interface that the config names.
+fn reported(nics: &[Nic], item: &str, interface: &str) -> Vec<String> {
     let mut config = testing::config("ab", "a");
     config.systems[0].alive = HANDLERS[0].0.into();
     let ip = IpItem::parse(item, &Interface::of(interface)).expect("an address");
@@ -34,55 +34,55 @@ fn a_firewall_that_names_interfaces_has_to_name_those_of_flip() {
     ip.parts[0].mac = Some([0, 0, 0x5e, 0, 1, 7]);
     config.systems[0].items = vec![Item { ip: Some(ip), ..Item::plain("ip", "10.0.0.9") }];
     let host = HostNetwork { nics: vec![nic("eth0", &["10.0.0.1/24"])], fixed: None };
-    let said = |config: &Config, names: &[&str]| {
+    let reported = |config: &Config, names: &[&str]| {
         let named = names.iter().map(|name| (*name).to_owned()).collect();
         check_firewall(&host, config, || named).map(|found| found.text)
     };
     for fine in [&["lo"][..], &[], &["eth0", "flip*"], &["eth0", "*"], &["eth0", "flip0a0b0c0d-0"]] {
-        assert_eq!(said(&config, fine), None, "{fine:?}");
+        assert_eq!(reported(&config, fine), None, "{fine:?}");
     }
-    let text = said(&config, &["lo", "eth0"]).expect("packets are dropped");
+    let text = reported(&config, &["lo", "eth0"]).expect("packets are dropped");
     assert!(text.contains("rules for eth0, but packets for 10.0.0.9"), "{text}");
     config.systems[0].items[0].ip.as_mut().unwrap().parts[0].mac = None;
-    assert_eq!(said(&config, &["lo", "eth0"]), None, "it comes in by eth0 itself");
+    assert_eq!(reported(&config, &["lo", "eth0"]), None, "it comes in by eth0 itself");
 }
 
-/// In a container, flip cannot make the settings for an item with its own hardware address.
+/// In a container, flip cannot make the settings for an item with its own MAC address.
 #[test]
-fn what_flip_cannot_set_is_said_with_the_command_for_the_host() {
+fn read_only_sysctls_are_reported_with_the_command_for_the_host() {
     let mut config = testing::config("ab", "a");
     config.systems[0].alive = HANDLERS[0].0.into();
-    let said = |config: &Config, fixed, arp_ignore| {
+    let reported = |config: &Config, fixed, arp_ignore| {
         let nic = Nic { arp_ignore, ..nic("eth0", &["10.0.0.1/24", "fd00::1/64"]) };
         let found = findings(&HostNetwork { nics: vec![nic], fixed }, config);
         found.into_iter().map(|found| found.help.split_once(" -w ").unwrap().1.to_owned()).collect::<Vec<_>>()
     };
-    let poor = ReadOnlySysctls { ipv6_off: true, rp_filter: 1, ..ReadOnlySysctls::default() };
-    let rich = ReadOnlySysctls { arp_ignore: 1, arp_announce: 2, ..ReadOnlySysctls::default() };
+    let wrong = ReadOnlySysctls { ipv6_off: true, rp_filter: 1, ..ReadOnlySysctls::default() };
+    let right = ReadOnlySysctls { arp_ignore: 1, arp_announce: 2, ..ReadOnlySysctls::default() };
     let (ignore, filter) = ("net.ipv4.conf.all.arp_ignore=1", "net.ipv4.conf.all.rp_filter=2");
     let all = format!("{ignore} net.ipv4.conf.all.arp_announce=2 {filter}");
     let ipv6 = "net.ipv6.conf.default.disable_ipv6=0";
     for (item, fixed, arp_ignore, expected) in [
         ("10.0.0.9", None, 0, None),
-        ("10.0.0.9", Some(poor), 1, Some(all.as_str())),
-        ("10.0.0.9", Some(rich), 0, Some(ignore)),
-        ("10.0.0.9", Some(rich), 1, None),
-        ("fd00::9", Some(poor), 0, Some(ipv6)),
-        ("fd00::9", Some(rich), 0, None),
+        ("10.0.0.9", Some(wrong), 1, Some(all.as_str())),
+        ("10.0.0.9", Some(right), 0, Some(ignore)),
+        ("10.0.0.9", Some(right), 1, None),
+        ("fd00::9", Some(wrong), 0, Some(ipv6)),
+        ("fd00::9", Some(right), 0, None),
     ] {
         let mut ip = IpItem::parse(item, &Interface::of("eth0")).expect("an address");
         ip.parts[0].mac = Some([0, 0, 0x5e, 0, 1, 7]);
         let items = [Item { ip: Some(ip), ..Item::plain("ip", item) }, Item::plain("ip", "x")];
         config.systems[0].items = items.to_vec();
         let expected: Vec<_> = expected.into_iter().map(str::to_owned).collect();
-        assert_eq!(said(&config, fixed, arp_ignore), expected, "{item} {fixed:?}");
+        assert_eq!(reported(&config, fixed, arp_ignore), expected, "{item} {fixed:?}");
         config.systems[0].items[0].ip.as_mut().unwrap().parts[0].mac = None;
-        assert_eq!(said(&config, fixed, arp_ignore), [] as [&str; 0], "flip has nothing to set");
+        assert_eq!(reported(&config, fixed, arp_ignore), [] as [&str; 0], "flip has nothing to set");
     }
 }
 
 #[test]
-fn what_is_wrong_is_said_with_what_mends_it() {
+fn each_problem_is_reported_with_its_remedy() {
     let eth0 = || nic("eth0", &["10.0.0.1/24", "fd00::1/64"]);
     let eth1 = || nic("eth1", &["10.1.0.1/24"]);
     let twin = |arp_ignore| Nic { arp_ignore, ..nic("eth1", &["10.0.0.2/24"]) };
@@ -93,7 +93,7 @@ fn what_is_wrong_is_said_with_what_mends_it() {
         nic.addresses.push(NicAddress { net: "fd00::9/64".parse().unwrap(), duplicate });
         nic
     };
-    // The host, the item, its interface; a part of each thing that is said.
+    // The host, the item, its interface; a part of each expected finding.
     let lo = || Nic { has_neighbours: false, ..nic("lo", &["127.0.0.1/8"]) };
     let off = || Nic { ipv6_off: true, ..eth0() };
     let table: [(&[Nic], &str, &str, &[&str]); 23] = [
@@ -118,11 +118,16 @@ fn what_is_wrong_is_said_with_what_mends_it() {
         (&[proxy], "10.0.0.9", "eth0", &["net.ipv4.conf.eth0.proxy_arp=0"]),
         (&[with(DadState::None)], "fd00::9", "eth0", &[]),
         (&[with(DadState::Tentative)], "fd00::9", "eth0", &["fd00::9 on eth0 is tentative"]),
-        (&[with(DadState::Failed)], "fd00::9", "eth0", &["fd00::9 on eth0 failed its duplicate check"]),
+        (
+            &[with(DadState::Failed)],
+            "fd00::9",
+            "eth0",
+            &["fd00::9 on eth0 failed duplicate address detection"],
+        ),
         (&[eth0()], "10.0.0.9", "eth7", &[]),
     ];
     for (nics, item, interface, expected) in table {
-        let found = said(nics, item, interface);
+        let found = reported(nics, item, interface);
         let as_expected = |(found, part): (&String, &&str)| found.contains(part);
         let right = found.len() == expected.len() && found.iter().zip(expected).all(as_expected);
         assert!(right, "{item} on {interface}: {found:?}");
@@ -147,7 +152,7 @@ fn a_public_address_that_the_host_lacks_may_be_translated() {
         config.servers[me].addr.set_ip(own.parse().unwrap());
         let host = HostNetwork { nics: vec![lo(), nic("eth0", here)], fixed: None };
         let found = findings(&host, &config);
-        let is_said = found.iter().any(|found| found.item.is_none() && found.help.contains("NAT"));
-        assert_eq!(is_said, expected, "{own} {here:?}: {found:?}");
+        let is_reported = found.iter().any(|found| found.item.is_none() && found.help.contains("NAT"));
+        assert_eq!(is_reported, expected, "{own} {here:?}: {found:?}");
     }
 }

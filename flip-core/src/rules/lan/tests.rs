@@ -1,6 +1,6 @@
 use super::*;
 
-/// A network with hosts that answer, and other servers that look.
+/// A network with hosts that answer, and other servers that probe.
 struct Lan {
     watch: LanWatch,
     now: Time,
@@ -10,7 +10,7 @@ struct Lan {
     known: Vec<IpAddr>,
     /// Whether a host answers an address of this server.
     answers: Answers,
-    /// The host that answers another server, when it looks for these.
+    /// The host that answers another server, when it probes these.
     elsewhere: fn(&[IpAddr]) -> Option<IpAddr>,
     /// Another server sees the items.
     seen: bool,
@@ -19,17 +19,17 @@ struct Lan {
 
 /// What keeps clients from item 9.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Trouble {
+enum Problem {
     CutOff,
     Dropped,
     New,
 }
 
-/// The last bytes of the asking address and of the neighbour, and the milliseconds since the start.
-type Question = (u8, u8, u64);
+/// The last bytes of the source address and of the neighbour, and the milliseconds since the start.
+type Probe = (u8, u8, u64);
 
-/// Returns whether a question is answered.
-type Answers = fn(Question) -> bool;
+/// Returns whether a probe is answered.
+type Answers = fn(Probe) -> bool;
 
 fn ip(last: u8) -> IpAddr {
     [192, 0, 2, last].into()
@@ -60,35 +60,35 @@ impl Lan {
         }
     }
 
-    fn trouble(&self) -> Option<Trouble> {
+    fn problem(&self) -> Option<Problem> {
         let LanProblems { cut_off, dropped, new, .. } = self.watch.problems();
         let all =
-            [(cut_off, Trouble::CutOff), (new, Trouble::New), (dropped.contains(&ip(9)), Trouble::Dropped)];
-        all.into_iter().find(|(is_so, _)| *is_so).map(|(_, trouble)| trouble)
+            [(cut_off, Problem::CutOff), (new, Problem::New), (dropped.contains(&ip(9)), Problem::Dropped)];
+        all.into_iter().find(|(is_so, _)| *is_so).map(|(_, problem)| problem)
     }
 
-    /// Lets time pass until something is wrong, for at most `seconds`. Returns the trouble of the
+    /// Lets time pass until something is wrong, for at most `seconds`. Returns the problem of the
     /// first item, and after how many seconds it was found.
-    fn run(&mut self, seconds: u64) -> Option<(Trouble, f32)> {
+    fn run(&mut self, seconds: u64) -> Option<(Problem, f32)> {
         let end = START + Duration::from_secs(seconds);
         while self.now <= end {
             self.step();
-            if let Some(trouble) = self.trouble() {
-                return Some((trouble, self.now.since(START).as_secs_f32()));
+            if let Some(problem) = self.problem() {
+                return Some((problem, self.now.since(START).as_secs_f32()));
             }
         }
         None
     }
 
-    /// Does what is due, and goes on to the next time.
+    /// Does what is due, and continues to the next time.
     fn step(&mut self) {
         let here = LanAddresses { own: self.own, items: &self.items };
         let work = self.watch.work(here, || self.known.clone(), self.now);
-        for question in work.questions {
-            self.asked.push((self.now, question));
+        for probe in work.questions {
+            self.asked.push((self.now, probe));
             let at = u64::try_from(self.now.since(START).as_millis()).unwrap();
-            if (self.answers)((last(question.asker), last(question.neighbour), at)) {
-                self.watch.answered(question.asker, question.neighbour, [2; 6], self.now);
+            if (self.answers)((last(probe.asker), last(probe.neighbour), at)) {
+                self.watch.answered(probe.asker, probe.neighbour, [2; 6], self.now);
             }
         }
         if let Some(host) = (self.elsewhere)(&work.look_for) {
@@ -101,7 +101,7 @@ impl Lan {
         self.now = self.watch.due();
     }
 
-    /// Returns the largest number of questions in any second.
+    /// Returns the largest number of probes in any second.
     fn most(&self) -> usize {
         let within = |(from, _): &(Time, LanProbe)| {
             let second = *from..*from + Duration::from_secs(1);
@@ -112,12 +112,12 @@ impl Lan {
 }
 
 #[test]
-fn a_dead_vlan_is_found_by_what_another_server_hears() {
+fn a_dead_vlan_is_found_by_an_indirect_probe() {
     let mut lan = Lan::new(|(_, _, at)| at < 60_000);
-    let (trouble, found) = lan.run(100).expect("nobody answers any more");
-    assert_eq!(trouble, Trouble::CutOff);
+    let (problem, found) = lan.run(100).expect("nobody answers any more");
+    assert_eq!(problem, Problem::CutOff);
     assert!(found < 60.0 + 6.0, "only after {found} s");
-    assert!(lan.most() <= 4, "{} questions in a second", lan.most());
+    assert!(lan.most() <= 4, "{} probes in a second", lan.most());
 }
 
 /// Each line is a network without a fault of this server.
@@ -146,30 +146,30 @@ fn nothing_moves_without_proof() {
 }
 
 #[test]
-fn questions_are_few_while_all_is_well() {
+fn probes_are_few_while_all_is_well() {
     let mut lan = Lan::new(|_| true);
     lan.items = (9..=29).map(ip).collect();
     lan.run(120);
     let asked = lan.asked.len();
-    assert!((55..=65).contains(&asked), "{asked} questions in two minutes");
-    assert!(lan.most() <= 2, "{} questions in a second", lan.most());
-    // The first one finds a neighbour, and only that one hears the others.
-    assert!(lan.asked[1..].iter().skip(3).all(|(_, question)| question.at == Some([2; 6])));
-    let names: BTreeSet<_> = lan.asked.iter().map(|(_, question)| question.asker).collect();
+    assert!((55..=65).contains(&asked), "{asked} probes in two minutes");
+    assert!(lan.most() <= 2, "{} probes in a second", lan.most());
+    // The first one finds a neighbour, and the later ones are unicast to it.
+    assert!(lan.asked[1..].iter().skip(3).all(|(_, probe)| probe.at == Some([2; 6])));
+    let names: BTreeSet<_> = lan.asked.iter().map(|(_, probe)| probe.asker).collect();
     assert_eq!(names.len(), 21, "each item has its turn");
 
     let mut standby = Lan { items: Vec::new(), ..Lan::new(|_| true) };
     standby.run(120);
-    assert!(standby.asked.len() <= 14, "{} questions", standby.asked.len());
+    assert!(standby.asked.len() <= 14, "{} probes", standby.asked.len());
 }
 
 #[test]
 fn an_address_that_the_network_drops_is_told_from_a_dead_network() {
     let mut lan = Lan::new(|(from, ..)| from == 1);
-    let (trouble, found) = lan.run(100).expect("only the server's own address is answered");
-    assert_eq!(trouble, Trouble::Dropped);
+    let (problem, found) = lan.run(100).expect("only the server's own address is answered");
+    assert_eq!(problem, Problem::Dropped);
     assert!((15.0..20.0).contains(&found), "after {found} s");
-    assert!(lan.most() <= 4, "{} questions in a second", lan.most());
+    assert!(lan.most() <= 4, "{} probes in a second", lan.most());
     assert_eq!(lan.watch.problems().dropped, [ip(9)].into(), "of other items nothing is known");
 
     // A cloud needs some seconds to move the address.
@@ -179,18 +179,18 @@ fn an_address_that_the_network_drops_is_told_from_a_dead_network() {
     // The other neighbour that it knows is off.
     let mut lan =
         Lan { known: [254, 2].map(ip).to_vec(), ..Lan::new(|(from, to, _)| from == 1 && to == 254) };
-    assert_eq!(lan.run(100).map(|(trouble, _)| trouble), Some(Trouble::Dropped));
+    assert_eq!(lan.run(100).map(|(problem, _)| problem), Some(Problem::Dropped));
     // Without an address of its own, the server learns it from another item.
     let mut bare = Lan { own: None, items: vec![ip(8), ip(9)], ..Lan::new(|(from, ..)| from == 8) };
-    assert_eq!(bare.run(100).map(|(trouble, _)| trouble), Some(Trouble::Dropped));
+    assert_eq!(bare.run(100).map(|(problem, _)| problem), Some(Problem::Dropped));
 }
 
 #[test]
-fn trouble_ends_with_an_answer_or_after_a_while() {
+fn problem_ends_with_an_answer_or_after_a_while() {
     let mut lan = Lan::new(|(_, _, at)| !(60_000..90_000).contains(&at));
-    assert_eq!(lan.run(100).map(|(trouble, _)| trouble), Some(Trouble::CutOff));
+    assert_eq!(lan.run(100).map(|(problem, _)| problem), Some(Problem::CutOff));
     lan.items.clear();
-    while lan.trouble().is_some() {
+    while lan.problem().is_some() {
         assert!(lan.now < START + Duration::from_secs(94), "it answers again since second 90");
         lan.step();
     }
@@ -202,12 +202,12 @@ fn an_item_may_come_back_when_nobody_answers_for_it() {
     let mut lan = Lan::new(|(from, to, at)| from == 1 && (to != 9 || at < 5_000_000));
     for pause in [60, 120, 240] {
         lan.items = vec![ip(9)];
-        while lan.trouble().is_none() {
+        while lan.problem().is_none() {
             lan.step();
         }
         lan.items.clear();
         let left = lan.now.max(START + Duration::from_secs(5_000));
-        while lan.trouble().is_some() {
+        while lan.problem().is_some() {
             lan.step();
         }
         let away = lan.now.since(left).as_secs();
@@ -217,7 +217,7 @@ fn an_item_may_come_back_when_nobody_answers_for_it() {
 
 /// A switch with spanning tree passes nothing for half a minute after the carrier has come.
 #[test]
-fn a_link_is_well_when_somebody_has_answered_by_it() {
+fn a_link_is_usable_after_the_first_answer() {
     let mut lan = Lan { items: Vec::new(), ..Lan::new(|(_, _, at)| !(60_000..90_000).contains(&at)) };
     assert_eq!(lan.run(58), None);
     lan.now = START + Duration::from_secs(60);
@@ -225,16 +225,16 @@ fn a_link_is_well_when_somebody_has_answered_by_it() {
     lan.step();
     while lan.now < START + Duration::from_secs(90) {
         lan.step();
-        assert!(lan.trouble().is_some(), "{:?}", lan.now.since(START));
+        assert!(lan.problem().is_some(), "{:?}", lan.now.since(START));
     }
-    while lan.trouble().is_some() {
+    while lan.problem().is_some() {
         assert!(lan.now < START + Duration::from_secs(94), "it answers again since second 90");
         lan.step();
     }
-    // Nobody answers any server: after a while, items may come all the same.
+    // Nobody answers any server: after a while, items may come anyway.
     let mut silent = Lan { items: Vec::new(), elsewhere: |_| None, ..Lan::new(|_| false) };
-    assert_eq!(silent.run(60).map(|(trouble, _)| trouble), Some(Trouble::New));
-    while silent.trouble().is_some() {
+    assert_eq!(silent.run(60).map(|(problem, _)| problem), Some(Problem::New));
+    while silent.problem().is_some() {
         assert!(silent.now < START + Duration::from_secs(8));
         silent.step();
     }
@@ -242,13 +242,13 @@ fn a_link_is_well_when_somebody_has_answered_by_it() {
 
 /// A server that starts behind a dead port knows the hosts that the others named.
 #[test]
-fn a_server_that_never_heard_anybody_is_cut_off_as_well() {
+fn a_server_that_never_got_an_answer_is_cut_off_as_well() {
     let mut lan = Lan { items: Vec::new(), ..Lan::new(|_| false) };
-    assert_eq!(lan.run(60).map(|(trouble, _)| trouble), Some(Trouble::New));
-    while lan.trouble() == Some(Trouble::New) {
+    assert_eq!(lan.run(60).map(|(problem, _)| problem), Some(Problem::New));
+    while lan.problem() == Some(Problem::New) {
         lan.step();
     }
-    assert_eq!(lan.trouble(), Some(Trouble::CutOff));
+    assert_eq!(lan.problem(), Some(Problem::CutOff));
     let mut alone = Lan { known: Vec::new(), ..Lan::new(|_| false) };
     assert_eq!(alone.run(60), None);
     assert_eq!(alone.asked, [], "there is nobody to ask");
@@ -260,11 +260,11 @@ fn a_server_that_is_late_itself_blames_no_network() {
     for _ in 0..100 {
         lan.step();
         lan.now += 2 * PROBE_TIMEOUT;
-        assert_eq!(lan.trouble(), None);
+        assert_eq!(lan.problem(), None);
     }
     let began = lan.now;
-    while lan.trouble().is_none() && lan.now.since(began) < SILENT_PROBE_INTERVAL * 10 {
+    while lan.problem().is_none() && lan.now.since(began) < SILENT_PROBE_INTERVAL * 10 {
         lan.step();
     }
-    assert_eq!(lan.trouble(), Some(Trouble::CutOff), "it is in time again");
+    assert_eq!(lan.problem(), Some(Problem::CutOff), "it is in time again");
 }

@@ -71,7 +71,7 @@ fn at_rest_an_item_is_at_home_and_nothing_is_in_between() {
 }
 
 #[test]
-fn of_a_death_it_names_the_voters_and_the_move() {
+fn a_failover_names_the_voters_and_the_move() {
     // The third server waits for longer before it agrees.
     let mut cluster = TestCluster::new("abc", |config| {
         plain(config);
@@ -135,12 +135,12 @@ fn every_reason_against_a_server_is_named() {
     let item = ItemRef { system: 0, item: 1 };
     cluster.feed(0, Input::Usable { item, trouble: trouble.clone() });
     cluster.run(MS(100));
-    let ground = why(&cluster, 0, "1");
-    assert_eq!(against(&ground, "a"), [PlacementObstacle::Unhealthy { checks: Vec::new(), trouble }]);
+    let unusable = why(&cluster, 0, "1");
+    assert_eq!(against(&unusable, "a"), [PlacementObstacle::Unhealthy { checks: Vec::new(), trouble }]);
 }
 
 #[test]
-fn without_a_quorum_it_says_so() {
+fn an_isolated_node_reports_its_open_cases() {
     let mut cluster = TestCluster::new("abc", plain);
     cluster.run(MS(2000));
     cluster.cut = vec![true, true, true];
@@ -156,7 +156,7 @@ fn without_a_quorum_it_says_so() {
 
 /// The home of an item cannot hold it, so it belongs elsewhere, and both commands say so.
 #[test]
-fn what_its_home_cannot_hold_is_well_elsewhere() {
+fn an_item_that_fails_at_home_is_healthy_elsewhere() {
     let mut cluster = TestCluster::new("abc", plain);
     cluster.run(MS(2000));
     cluster.broken = Some(0);
@@ -182,7 +182,7 @@ fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
     cluster.run(MS(100));
     let young = why(&cluster, 1, "1").lease.unwrap();
     assert!(young.silent_for_ms.is_some_and(|ms| ms > 1000), "{young:?}");
-    // Whoever restarts one server after the other has to wait for that.
+    // A rolling restart has to wait for that.
     let grants_in = |cluster: &TestCluster| cluster.nodes[1].status(cluster.now).grants_in_ms;
     assert_eq!(grants_in(&cluster), young.silent_for_ms);
     cluster.run(MS(15_000));
@@ -224,7 +224,7 @@ fn a_hook_that_fails_and_what_runs_are_named() {
     cluster.run(MS(2000));
     let node = &mut cluster.nodes[0];
     let now = cluster.now;
-    // No driver ends the hooks of this node, so they go on.
+    // No driver completes the hooks of this node, so they keep running.
     node.handle(Input::Observed { item: ItemRef { system: 0, item: 0 }, present: false }, now);
     let mut hook = None;
     while let Some(output) = node.poll_output() {
@@ -260,7 +260,7 @@ fn the_first_start_of_an_item_is_no_failback() {
 }
 
 #[test]
-fn what_it_remembers_is_bounded() {
+fn the_history_is_bounded() {
     let mut cluster = TestCluster::new("ab", |config| {
         plain(config);
         config.quorum = 1;

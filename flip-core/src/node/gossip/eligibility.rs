@@ -40,7 +40,6 @@ impl Gossip {
         if server == cx.config.me {
             return members.leaving.is_some();
         }
-        let stated = self.facts.of(server);
-        stated.departing && stated.generation == members.view.get(server).generation
+        self.current_facts(members, server).is_some_and(|facts| facts.departing)
     }
 }

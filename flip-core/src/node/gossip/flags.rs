@@ -192,16 +192,15 @@ impl Gossip {
             let known: Vec<_> = cx.config.servers.iter().map(|server| server.id.as_str()).collect();
             return Err(format!("there is no server {id}; the servers are {}", known.join(", ")));
         };
-        if self.is_drained(cx, server) == set {
-            if !set {
-                // A server that is down may have the opposite on its disk, so the flag gets a newer
-                // version.
-                self.set_flag(cx, members, server, None, set);
-            }
-            return Ok(format!("{id} was {}drained already", if set { "" } else { "not " }));
+        let is_unchanged = self.is_drained(cx, server) == set;
+        // A server that is down may have "drained" on its disk, so an undrain always gets a newer
+        // version.
+        if !is_unchanged || !set {
+            self.set_flag(cx, members, server, None, set);
         }
-        self.set_flag(cx, members, server, None, set);
-        Ok(if set {
+        Ok(if is_unchanged {
+            format!("{id} was {}drained already", if set { "" } else { "not " })
+        } else if set {
             format!("{id} is drained: its items move away, and it gets none until `flip undrain {id}`")
         } else {
             format!("{id} gets items again")

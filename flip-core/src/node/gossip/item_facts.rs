@@ -21,7 +21,7 @@ use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 use crate::report::why::MoveKind;
 use crate::rules::facts::MemberFacts;
-use crate::wire::message::{FullState, Message, StateDigest};
+use crate::wire::message::{FactsMessage, FullState, Message, StateDigest};
 
 impl Gossip {
     /// Returns another server that reports that it holds an item which only one server may hold.
@@ -33,24 +33,31 @@ impl Gossip {
     pub(crate) fn other_holders(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Vec<usize> {
         let spec = &cx.config.systems[at.system];
         let id = spec.items[at.item].id;
-        let holds = |server: &usize| {
-            members.view.is_up(*server) && self.has_published_state(members, *server, id, ItemState::Active)
-        };
+        let holds = |server: &usize| self.is_active_on(members, *server, id);
         if spec.kind == SystemKind::Shard { cx.others().filter(holds).collect() } else { Vec::new() }
     }
 
-    /// Returns the state of an item on a server and when it began, as the server has published it
-    /// in its current generation. Facts of earlier generations are void: a server that died and
-    /// came back holds nothing.
+    /// Returns whether a server is up and reports that it holds an item.
+    pub(crate) fn is_active_on(&self, members: &Membership, server: usize, item: ItemId) -> bool {
+        members.view.is_up(server) && self.has_published_state(members, server, item, ItemState::Active)
+    }
+
+    /// Returns the facts that a server has published in its current generation. Those of earlier
+    /// generations are void: a server that died and came back holds nothing.
+    pub(crate) fn current_facts(&self, members: &Membership, server: usize) -> Option<&MemberFacts> {
+        let published = self.facts.of(server);
+        let current = published.generation == members.view.get(server).generation;
+        current.then_some(published)
+    }
+
+    /// Returns the state of an item on a server, and when it began, by its current facts.
     pub(crate) fn published_state(
         &self,
         members: &Membership,
         server: usize,
         item: ItemId,
     ) -> Option<(ItemState, Time)> {
-        let published = self.facts.of(server);
-        let current = published.generation == members.view.get(server).generation;
-        published.held.get(&item).copied().filter(|_| current)
+        self.current_facts(members, server)?.held.get(&item).copied()
     }
 
     pub(crate) fn has_published_state(
@@ -112,7 +119,7 @@ impl Gossip {
         cx: &mut Ctx,
         members: &Membership,
         server: usize,
-        facts: &crate::wire::message::FactsMessage,
+        facts: &FactsMessage,
     ) {
         if facts.held.is_none() {
             if self.note_facts_version(server, facts.generation, facts.seq, cx.now) {
@@ -125,12 +132,7 @@ impl Gossip {
 
     /// Merges the facts of a server if they are newer, and queues the resulting changes for the
     /// items.
-    pub(crate) fn merge_facts(
-        &mut self,
-        cx: &mut Ctx,
-        server: usize,
-        facts: &crate::wire::message::FactsMessage,
-    ) {
+    pub(crate) fn merge_facts(&mut self, cx: &mut Ctx, server: usize, facts: &FactsMessage) {
         let was_departing = self.facts.of(server).departing;
         let host_had = self.facts.of(server).host_has.clone();
         let before = (self.facts.of(server).generation, self.facts.of(server).unfit.clone());

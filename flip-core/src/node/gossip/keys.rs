@@ -19,9 +19,10 @@ impl Gossip {
         if keys.ids.len() > limits::MAX_RING_KEYS {
             return;
         }
-        let (older, want) = (keys.stamp < cx.ring_stamp(), keys.want);
+        let is_older = keys.stamp < cx.ring_stamp();
+        let want = keys.want;
         cx.channel.keys.peer_keys.insert(server, keys);
-        if older {
+        if is_older {
             cx.send_ring(server);
         } else if want {
             cx.send(server, &Message::Keys(cx.own_keys(false)));
@@ -132,15 +133,10 @@ impl Gossip {
     /// Takes the next step of a change if all servers that are up have the present ring: adopts the
     /// changed ring, or answers the operator if the change is complete.
     pub(crate) fn continue_key_change(&mut self, cx: &mut Ctx, members: &Membership) {
-        let Some(change) = &mut cx.channel.keys.change else { return };
-        let next = change.next.take();
-        if !self.servers_missing_ring(cx, members).is_empty() {
-            if let Some(change) = &mut cx.channel.keys.change {
-                change.next = next;
-            }
+        if cx.channel.keys.change.is_none() || !self.servers_missing_ring(cx, members).is_empty() {
             return;
         }
-        if let Some(ring) = next {
+        if let Some(ring) = cx.channel.keys.change.as_mut().and_then(|change| change.next.take()) {
             cx.adopt_ring(ring);
             self.send_ring_to_all(cx, members);
             return self.continue_key_change(cx, members);

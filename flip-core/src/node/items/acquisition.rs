@@ -6,7 +6,6 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::IsolationPolicy;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -32,7 +31,7 @@ pub(crate) enum TakeWait {
 impl Items {
     /// Returns what this node waits for before it takes an item; none if it may take it now.
     pub(crate) fn take_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
-        let leased = base.cx.isolation_policy(at) == IsolationPolicy::Drop;
+        let leased = base.needs_lease(at);
         // The retry of a failed hook has passed these checks before, and only repeats the network
         // probe. A lease already guarantees that nobody else has the item.
         let retried = self.item_state(at).0 == ItemState::Acquiring;

@@ -77,11 +77,7 @@ impl Items {
     pub(crate) fn not_held_here_error(&self, base: &LowerLayers, name: &str, found: &[ItemRef]) -> String {
         let me = &base.cx.config.my().id;
         let holds = |server: &usize| {
-            base.members.view.is_up(*server)
-                && found.iter().any(|at| {
-                    let id = base.cx.item_id(*at);
-                    base.gossip.has_published_state(&base.members, *server, id, ItemState::Active)
-                })
+            found.iter().any(|at| base.gossip.is_active_on(&base.members, *server, base.cx.item_id(*at)))
         };
         let holders: Vec<_> =
             base.cx.others().filter(holds).map(|server| base.cx.config.servers[server].id.as_str()).collect();
@@ -120,8 +116,7 @@ impl Items {
 
     /// Records whether another host uses the item's own MAC address.
     pub(crate) fn on_same_mac(&mut self, base: &mut LowerLayers, at: ItemRef, with: Option<String>) {
-        let known = base.cx.config.has_item(at);
-        if known && self.table.at(at).announcement.same_mac != with {
+        if base.cx.config.has_item(at) && self.table.at(at).announcement.same_mac != with {
             self.table.at_mut(at).announcement.same_mac.clone_from(&with);
             base.cx.event(Event::SameMac { item: at, with });
         }
@@ -147,7 +142,8 @@ impl Items {
                 ..AnnouncementStatus::default()
             });
         }
-        let (mut status, report) = (AnnouncementStatus::default(), item.announcement.confirmation);
+        let mut status = AnnouncementStatus::default();
+        let report = item.announcement.confirmation;
         match report.map(|report| (report, report.answered)) {
             Some((report, AddressResponder::Here)) => status.confirmed_by = by(report),
             Some((report, AddressResponder::Other(mac))) => {

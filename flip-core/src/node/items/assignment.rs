@@ -125,10 +125,9 @@ impl Items {
             return Vec::new();
         }
         let rules = self.rules_over(base, system, usable, base.cx.now);
-        let (placed, next) =
-            (rules.place(base.members.uses_steady_placement(&base.cx)), rules.next_hold_down_end);
-        if let Some(next) = next {
-            base.cx.timers.set_earlier(NodeTimer::HoldDownEnd, next);
+        let placed = rules.place(base.members.uses_steady_placement(&base.cx));
+        if let Some(end) = rules.next_hold_down_end {
+            base.cx.timers.set_earlier(NodeTimer::HoldDownEnd, end);
         }
         placed
     }
@@ -177,10 +176,7 @@ impl Items {
         };
         let mut items = BTreeMap::<_, ItemCondition>::new();
         for server in servers.clone() {
-            let published = base.gossip.facts.of(server);
-            if published.generation != base.members.view.get(server).generation {
-                continue;
-            }
+            let Some(published) = base.gossip.current_facts(&base.members, server) else { continue };
             for (item, (state, _)) in &published.held {
                 let known = items.entry(*item).or_default();
                 match state {

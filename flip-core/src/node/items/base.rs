@@ -1,5 +1,8 @@
 //! The parts of a node below the items.
 
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::config::IsolationPolicy;
 use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
 use crate::node::leases::NodeLeases;
@@ -15,6 +18,16 @@ pub(crate) struct LowerLayers {
 }
 
 impl LowerLayers {
+    /// Returns whether an item may only be held under a lease (`"isolated": "drop"`).
+    pub(crate) fn needs_lease(&self, at: ItemRef) -> bool {
+        self.cx.isolation_policy(at) == IsolationPolicy::Drop
+    }
+
+    /// Returns whether the leases allow this node to hold an item now.
+    pub(crate) fn may_hold(&self, at: ItemRef, now: Time) -> bool {
+        self.leases.may_hold(&self.cx, &self.members, &self.gossip, at, now)
+    }
+
     /// Sends the messages that this input has caused. A lease renewal that is nearly due is
     /// piggybacked on each ping, and a change of the membership wakes the leases.
     pub(crate) fn flush(&mut self) {

@@ -115,10 +115,7 @@ impl Items {
     ) -> Option<DuplicateHolderOutcome> {
         let since = self.table.at(at).holding.duplicate_holder?;
         let id = base.cx.item_id(at);
-        let holds = |server: &usize| {
-            base.members.view.is_up(*server)
-                && base.gossip.has_published_state(&base.members, *server, id, ItemState::Active)
-        };
+        let holds = |server: &usize| base.gossip.is_active_on(&base.members, *server, id);
         let (rivals, unheard): (Vec<_>, Vec<_>) =
             base.cx.others().filter(holds).partition(|server| base.members.is_responsive(*server));
         if rivals.is_empty() {
@@ -168,7 +165,9 @@ impl Items {
         }
         if let Some(DuplicateHolderOutcome::Wait { until, rivals }) = &outcome {
             if now >= *until {
-                rivals.iter().for_each(|server| base.members.probe_config(&mut base.cx, *server));
+                for server in rivals {
+                    base.members.probe_config(&mut base.cx, *server);
+                }
             }
             base.cx.timers.set_earlier(NodeTimer::Item(at), (*until).max(now + CONFIG_SKEW_DELAY));
         }

@@ -4,7 +4,7 @@
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
-use crate::config::{IsolationPolicy, OnExit};
+use crate::config::OnExit;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::next::{ItemDemand, ItemSituation};
@@ -49,9 +49,9 @@ impl Items {
         let leases = &base.leases;
         let is_here = self.assigned_holders(base, at).contains(&base.cx.config.me);
         let is_stranded = !is_here && self.may_be_taken(base, at) && self.is_stranded_by_skew(base, at);
-        if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
+        if base.needs_lease(at) {
             let is_expired = match state {
-                ItemState::Active => !leases.may_hold(&base.cx, &base.members, &base.gossip, at, base.cx.now),
+                ItemState::Active => !base.may_hold(at, base.cx.now),
                 ItemState::Acquiring if is_here || is_stranded => {
                     !leases.may_take(&base.cx, &base.members, at, base.cx.now)
                 }
@@ -77,7 +77,7 @@ impl Items {
     /// Returns an item here, as far as its next step depends on it.
     pub(crate) fn situation(&self, base: &LowerLayers, at: ItemRef) -> ItemSituation {
         let item = self.table.at(at);
-        let leased = base.cx.isolation_policy(at) == IsolationPolicy::Drop;
+        let leased = base.needs_lease(at);
         ItemSituation {
             state: item.state,
             stray: item.drift.stray,

@@ -5,7 +5,7 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::{IsolationPolicy, SystemKind};
+use crate::config::SystemKind;
 use crate::io::Output;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -80,7 +80,7 @@ impl Items {
         if spec.kind == SystemKind::Replicate || self.yields_to_anti_affinity(base, at) {
             return None;
         }
-        if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
+        if base.needs_lease(at) {
             let has_successor = base.members.has_quorum
                 && self.has_successor_up(base, at)
                 && self.has_fit_successor(base, at);
@@ -128,7 +128,7 @@ impl Items {
 
     /// Sends the request that can end a holder's wait, and schedules the next step of the item.
     pub(crate) fn wait_to_release(&mut self, base: &mut LowerLayers, at: ItemRef, wait: ReleaseWait) {
-        if base.cx.isolation_policy(at) != IsolationPolicy::Drop {
+        if !base.needs_lease(at) {
             self.table.at_mut(at).holding.unwanted_since.get_or_insert(base.cx.now);
         }
         match wait {

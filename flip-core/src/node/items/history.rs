@@ -51,7 +51,7 @@ impl Items {
                 _ => continue,
             };
             // The reason is that of this node's own placement.
-            let at = base.cx.find_item(*item).filter(|_| kind == MoveKind::Came);
+            let at = if kind == MoveKind::Came { base.cx.find_item(*item) } else { None };
             let trigger = at.map(|at| match self.placement_reason(base, at) {
                 // The first start of an item is not a failback.
                 Reason::Failback if !self.was_elsewhere(base, at, server) => Reason::Home,

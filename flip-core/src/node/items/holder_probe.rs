@@ -22,7 +22,7 @@ use crate::base::coverage::reached;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemRef, ShortId};
 use crate::base::time::Time;
-use crate::config::{IsolationPolicy, SystemKind};
+use crate::config::SystemKind;
 use crate::io::{HookAction, Neighbour, Output};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -122,10 +122,7 @@ impl Items {
         }
         let system = &base.cx.config.systems[at.system];
         // A lease already guarantees that nobody else has the item.
-        if system.kind != SystemKind::Shard
-            || base.cx.isolation_policy(at) == IsolationPolicy::Drop
-            || system.trial
-        {
+        if system.kind != SystemKind::Shard || base.needs_lease(at) || system.trial {
             return None;
         }
         system.arp_witness

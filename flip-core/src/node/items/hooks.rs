@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{IsolationPolicy, ReleaseMechanism, SystemKind};
+use crate::config::{ReleaseMechanism, SystemKind};
 use crate::io::{HookAction, HookCall, Lifetime, Output};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -175,9 +175,7 @@ impl Items {
         let holding = &mut self.table.at_mut(at).holding;
         (holding.missing, holding.had_host_copy) = (false, false);
         base.leases.release_lease(&mut base.cx, at);
-        if base.cx.isolation_policy(at) != IsolationPolicy::Drop
-            && base.cx.config.systems[at.system].kind == SystemKind::Shard
-        {
+        if !base.needs_lease(at) && base.cx.config.systems[at.system].kind == SystemKind::Shard {
             base.leases.queue_release(&mut base.cx, id, 0);
         }
     }
@@ -186,10 +184,9 @@ impl Items {
     /// rule R10): the lease promised that there is no other holder, and only the hook could release
     /// the item.
     pub(crate) fn is_unclean_now(&self, base: &LowerLayers, at: ItemRef, failures: u32, now: Time) -> bool {
-        base.cx.isolation_policy(at) == IsolationPolicy::Drop
+        base.needs_lease(at)
             && base.cx.needs_down_hook(at)
-            && (failures >= base.cx.config.systems[at.system].hooks.fall
-                || !base.leases.may_hold(&base.cx, &base.members, &base.gossip, at, now))
+            && (failures >= base.cx.config.systems[at.system].hooks.fall || !base.may_hold(at, now))
     }
 
     /// Returns the timeout of a hook. A `down` hook of an item that needs a lease has to end before
@@ -203,7 +200,7 @@ impl Items {
     ) -> Duration {
         let own = base.cx.config.systems[at.system].hooks.timeout;
         let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
-        let leased = base.cx.isolation_policy(at) == IsolationPolicy::Drop
+        let leased = base.needs_lease(at)
             && base.cx.config.systems[at.system].release == ReleaseMechanism::Hook
             && action == HookAction::Down;
         if leased { timeout.min(base.leases.down_hook_timeout(now)) } else { timeout }

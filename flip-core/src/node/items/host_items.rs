@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::config::index_map::IndexMap;
-use crate::config::{Config, IsolationPolicy, Item, SystemKind, format_mac};
+use crate::config::{Config, Item, SystemKind, format_mac};
 use crate::io::HookAction;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -110,8 +110,7 @@ impl Items {
 
     /// Records that an item was set up on this host outside of flip, or is gone from it.
     pub(crate) fn on_host_item(&mut self, base: &mut LowerLayers, at: ItemRef, found: Option<String>) {
-        let known = base.cx.config.has_item(at);
-        if !known {
+        if !base.cx.config.has_item(at) {
             return;
         }
         let id = base.cx.item_id(at);
@@ -134,16 +133,14 @@ impl Items {
         if server == base.cx.config.me {
             return self.host_items.present.contains_key(&id);
         }
-        let published = base.gossip.facts.of(server);
-        published.host_has.contains(&id)
-            && published.generation == base.members.view.get(server).generation
+        base.gossip.current_facts(&base.members, server).is_some_and(|facts| facts.host_has.contains(&id))
             && base.members.view.is_up(server)
     }
 
     /// Finds out whether any step depends on items outside of flip. There may be very many steps.
     pub(crate) fn update_host_item_relevance(&mut self, base: &LowerLayers) {
-        let published = || base.cx.others().any(|server| !base.gossip.facts.of(server).host_has.is_empty());
-        self.host_items.relevant = !self.host_items.ever_present.is_empty() || published();
+        self.host_items.relevant = !self.host_items.ever_present.is_empty()
+            || base.cx.others().any(|server| !base.gossip.facts.of(server).host_has.is_empty());
     }
 
     /// Returns the server whose host has an item outside of flip, if only one server may have it.
@@ -181,7 +178,7 @@ impl Items {
     /// Returns whether flip's own copy of an item stays here when this node stops, because the host
     /// has the item by other means too. The kernel removes it later. Nothing outlives a lease.
     pub(crate) fn outlives_node(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        self.coexists_with_host(base, at) && base.cx.isolation_policy(at) != IsolationPolicy::Drop
+        self.coexists_with_host(base, at) && !base.needs_lease(at)
     }
 
     /// Returns whether flip adds its own copy of an item that this host has by other means, so that
@@ -191,15 +188,11 @@ impl Items {
     fn adds_copy_to_host(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let system = &base.cx.config.systems[at.system];
         let item = &system.items[at.item];
-        system.both
-            && !item.retired
-            && !item.has_own_mac()
-            && base.cx.isolation_policy(at) != IsolationPolicy::Drop
+        system.both && !item.retired && !item.has_own_mac() && !base.needs_lease(at)
     }
 
     fn has_lost_lease(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let may = || base.leases.may_hold(&base.cx, &base.members, &base.gossip, at, base.cx.now);
-        base.cx.isolation_policy(at) == IsolationPolicy::Drop && !may()
+        base.needs_lease(at) && !base.may_hold(at, base.cx.now)
     }
 
     /// Returns what the copies of an item that hosts have outside of flip demand here.
@@ -290,7 +283,7 @@ impl Items {
         };
         let wants_it = self.assigned_holders(base, at).contains(&base.cx.config.me);
         let nobody_takes = !wants_it && !(0..base.cx.config.servers.len()).any(takes);
-        base.cx.others().find(has_left).filter(|_| nobody_takes).map(name)
+        if nobody_takes { base.cx.others().find(has_left).map(name) } else { None }
     }
 
     /// Returns a hint for the operator about the items that are left to their hosts.

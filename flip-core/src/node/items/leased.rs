@@ -55,7 +55,7 @@ impl Items {
             let until = until + by;
             base.leases.kernel_lifetimes[position] = Some(KernelLifetime::Until(until));
             let at = base.cx.item_index.item(position);
-            if base.cx.isolation_policy(at) == IsolationPolicy::Drop
+            if base.needs_lease(at)
                 && base
                     .leases
                     .lease_deadline(&base.cx, at)
@@ -87,7 +87,7 @@ impl Items {
             }
             if let KernelLifetime::Until(until) = expiry
                 && until + MAX_KERNEL_EXPIRY_DELAY <= base.cx.now
-                && base.cx.isolation_policy(at) != IsolationPolicy::Drop
+                && !base.needs_lease(at)
             {
                 // This node was stopped for longer than the old lifetime. A new one would bring
                 // back an address that may be elsewhere.
@@ -180,7 +180,8 @@ impl Items {
         }
         self.send_releases(base);
         self.end_split_votes(base);
-        let (me, granters) = (base.cx.config.me, base.cx.lease_granters());
+        let me = base.cx.config.me;
+        let granters = base.cx.lease_granters();
         for granter in &granters {
             base.leases.resync_new_voter(&base.members, *granter, me, base.cx.now);
         }
@@ -195,15 +196,16 @@ impl Items {
         let is_settled = self.check_leases(base);
         let refresh = self.refresh_addresses(base);
         let LowerLayers { cx, members, leases, .. } = base;
-        let (claims, interval) = (leases.holder.count() > 0, leases.renewal_interval());
+        let has_claims = leases.holder.count() > 0;
+        let interval = leases.renewal_interval();
         let renewals = others().filter_map(|voter| leases.next_renewal(members, voter, interval));
         // A stall is noticed by a timer that is late. If all servers probe each other, the probe
         // timers do that. Otherwise a holder needs a timer of its own for that.
-        let needs_watchdog = !members.is_full_mesh(cx) && (claims || refresh.is_some());
+        let needs_watchdog = !members.is_full_mesh(cx) && (has_claims || refresh.is_some());
         let other_work = [
             refresh,
             (!is_settled || !leases.pending_releases.is_empty()).then_some(cx.now),
-            claims.then(|| cx.now + interval),
+            has_claims.then(|| cx.now + interval),
             needs_watchdog.then(|| cx.now + cx.config.timing.ping_timeout / 2),
         ];
         let paced = renewals
@@ -287,10 +289,8 @@ impl Items {
             for (item, before) in spec.items.iter().enumerate() {
                 let Some(at) = to.item(ItemRef { system, item }) else { continue };
                 let position = base.cx.item_index.at(at);
-                match (
-                    before.policy.isolated == IsolationPolicy::Drop,
-                    base.cx.isolation_policy(at) == IsolationPolicy::Drop,
-                ) {
+                let needed_lease = before.policy.isolated == IsolationPolicy::Drop;
+                match (needed_lease, base.needs_lease(at)) {
                     (false, true) if self.item_state(at).0 == ItemState::Active => {
                         base.leases.first_lease_deadlines.insert(
                             position,

@@ -34,7 +34,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::{Time, millis};
 use crate::config::index_map::IndexMap;
-use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
+use crate::config::{Config, ReleaseMechanism};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -179,8 +179,7 @@ impl Items {
 
     /// Handles the kernel's report of a link fault for an item, or of its end.
     pub(crate) fn on_usable(&mut self, base: &mut LowerLayers, at: ItemRef, problem: Option<String>) {
-        let known = base.cx.config.has_item(at);
-        if !known {
+        if !base.cx.config.has_item(at) {
             return;
         }
         let mature = base.cx.config.timing.mature;
@@ -274,8 +273,7 @@ impl Items {
     /// quorum or no other server can have it. An item that must never be on two servers does not
     /// wait for that.
     pub(crate) fn has_no_better_holder(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        base.cx.isolation_policy(at) != IsolationPolicy::Drop
-            && (!base.members.has_quorum || !self.has_successor_up(base, at))
+        !base.needs_lease(at) && (!base.members.has_quorum || !self.has_successor_up(base, at))
     }
 
     /// Returns the problem that keeps an item from this node, for the operator.

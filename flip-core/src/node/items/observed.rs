@@ -5,7 +5,6 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::IsolationPolicy;
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -16,10 +15,9 @@ impl Items {
     /// reports that it holds it, that server took it while this node was away: then it is released
     /// instead, even if that server is about to fall silent.
     pub(crate) fn repair(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let leased = || base.leases.may_take(&base.cx, &base.members, at, base.cx.now);
         if self.table.at(at).holding.missing
-            && base.cx.isolation_policy(at) == IsolationPolicy::Drop
-            && !leased()
+            && base.needs_lease(at)
+            && !base.leases.may_take(&base.cx, &base.members, at, base.cx.now)
         {
             return self.start_transition(base, at, HookAction::Down, Reason::LeaseLost);
         }
@@ -59,8 +57,7 @@ impl Items {
     /// says to give it up, the item becomes `Failing` here, as after repeated failures of a hook.
     /// The server that takes it probes for that host first.
     pub(crate) fn on_conflict(&mut self, base: &mut LowerLayers, at: ItemRef, with: String, give_up: bool) {
-        let known = base.cx.config.has_item(at);
-        if !known || self.table.at(at).state != ItemState::Active {
+        if !base.cx.config.has_item(at) || self.table.at(at).state != ItemState::Active {
             return;
         }
         base.cx.event(Event::Conflict { item: at, with: with.clone(), give_up });
@@ -83,10 +80,10 @@ impl Items {
         self.repair(base, at);
         // An earlier generation left it here, and another server may have taken it since.
         let left_here = !self.table.at(at).decided;
-        let silent_until = base
-            .members
-            .announcements_suppressed_until(&base.cx, base.cx.now)
-            .or_else(|| base.members.startup_until(&base.cx, base.cx.now).filter(|_| left_here));
+        let mut silent_until = base.members.announcements_suppressed_until(&base.cx, base.cx.now);
+        if silent_until.is_none() && left_here {
+            silent_until = base.members.startup_until(&base.cx, base.cx.now);
+        }
         let has_neighbours = self.no_arp_link(base, at).is_none();
         let item = self.table.at_mut(at);
         let may_announce = silent_until.is_none()
@@ -107,8 +104,7 @@ impl Items {
 
     /// Handles the kernel's report of whether an item is on this host.
     pub(crate) fn on_observed(&mut self, base: &mut LowerLayers, at: ItemRef, present: bool) {
-        let known = base.cx.config.has_item(at);
-        if !known {
+        if !base.cx.config.has_item(at) {
             return;
         }
         self.table.schedule(at);
@@ -124,9 +120,7 @@ impl Items {
             (ItemState::Standby, true)
                 if !base.members.ever_had_quorum
                     && !base.cx.config.systems[at.system].hooks.remove_on_start => {}
-            (ItemState::Standby, true)
-                if !base.members.ever_had_quorum && base.cx.isolation_policy(at) != IsolationPolicy::Drop =>
-            {
+            (ItemState::Standby, true) if !base.members.ever_had_quorum && !base.needs_lease(at) => {
                 // An earlier generation of this daemon left it. It stays until its holder is known.
                 self.set_state(base, at, ItemState::Active, Reason::Adopted);
                 self.table.at_mut(at).drift.adopted = true;

@@ -115,7 +115,6 @@ impl Items {
     /// Calls the `post` hooks of systems in which no item is coming or going.
     pub(crate) fn call_post_hooks(&mut self, base: &mut LowerLayers) {
         for system in 0..self.table.post_hooks.systems.len() {
-            let id = self.table.next_hook_id;
             let waits = self.table.queue.is_busy(system);
             let state = &mut self.table.post_hooks.systems[system];
             if state.changed.is_empty() || state.moving > 0 || state.running.is_some() || waits {
@@ -124,8 +123,8 @@ impl Items {
             let changed = std::mem::take(&mut state.changed);
             let changes =
                 changed.into_iter().map(|(item, (here, reason))| Change { item, here, reason }).collect();
-            state.running = Some(id);
-            self.table.allocate_hook_id();
+            let id = self.table.allocate_hook_id();
+            self.table.post_hooks.systems[system].running = Some(id);
             let own = base.cx.config.systems[system].hooks.timeout;
             let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
             base.cx.outputs.push_back(Output::Post(PostCall { id, system, changes, timeout }));

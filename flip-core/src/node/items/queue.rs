@@ -7,7 +7,6 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::IsolationPolicy;
 use crate::config::index_map::{IndexMap, vec_from_positions};
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
@@ -114,7 +113,9 @@ impl StepQueue {
             // first.
             if self.sweep_remaining.len() <= limits::MAX_ITEMS_PER_TURN {
                 self.due.clear();
-                self.systems.iter_mut().for_each(|queue| queue.waiting.clear());
+                for queue in &mut self.systems {
+                    queue.waiting.clear();
+                }
             }
         }
         let due = std::iter::from_fn(|| self.due.pop_first());
@@ -187,8 +188,7 @@ impl Items {
     /// other hooks: its lease does not either.
     pub(crate) fn is_urgent(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
         let here = !matches!(self.table.at(at).state, ItemState::Standby | ItemState::Failing);
-        here && base.cx.isolation_policy(at) == IsolationPolicy::Drop
-            && !base.leases.may_hold(&base.cx, &base.members, &base.gossip, at, now)
+        here && base.needs_lease(at) && !base.may_hold(at, now)
     }
 
     /// Returns whether any item can have a step in this turn.

@@ -5,7 +5,7 @@ use crate::base::coverage::reached;
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::limits;
-use crate::config::{IsolationPolicy, OnExit, SystemKind};
+use crate::config::{OnExit, SystemKind};
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -159,7 +159,7 @@ impl Items {
     /// Keeps an item here, unless another server has it too and this one has to release it.
     fn keep(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
-        if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
+        if base.needs_lease(at) {
             return self.maintain(base, at);
         }
         if self.resolve_duplicate_holders(base, at) {
@@ -180,7 +180,7 @@ impl Items {
         let since = base.members.leaving.as_ref().map_or(base.cx.now, |leaving| leaving.since);
         let may_wait = self.item_state(at).0 == ItemState::Active
             && base.cx.now.since(since) < limits::HANDOVER_TIMEOUT
-            && base.cx.isolation_policy(at) != IsolationPolicy::Drop
+            && !base.needs_lease(at)
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
             && base.members.has_quorum
             && self.may_have_successor(base, at);

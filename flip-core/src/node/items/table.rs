@@ -170,37 +170,23 @@ impl LocalItem {
         }
     }
 
-    fn reindex(self, to: &IndexMap) -> Self {
+    fn reindex(mut self, to: &IndexMap) -> Self {
         let Self {
-            state,
-            since,
-            reason,
-            hooks,
-            acquisition: taking,
-            holding: here,
-            announcement: announcing,
-            drift: found,
-            previous_owner: before,
-            decided,
-            newly_added: fresh,
-            was_held,
-        } = self;
-        let confirmation = announcing.confirmation.and_then(|confirmation| confirmation.reindex(to));
-        let announcing = AnnouncementState { confirmation, ..announcing };
-        Self {
-            state,
-            since,
-            reason,
-            hooks,
-            acquisition: taking,
-            holding: here,
-            announcement: announcing,
-            drift: found,
-            previous_owner: before,
-            decided,
-            newly_added: fresh,
-            was_held,
-        }
+            state: _,
+            since: _,
+            reason: _,
+            hooks: _,
+            acquisition: _,
+            holding: _,
+            announcement,
+            drift: _,
+            previous_owner: _,
+            decided: _,
+            newly_added: _,
+            was_held: _,
+        } = &mut self;
+        announcement.confirmation = announcement.confirmation.and_then(|report| report.reindex(to));
+        self
     }
 }
 
@@ -256,7 +242,7 @@ impl ItemTable {
             homes,
             hooks,
             next_hook_id: _,
-            post_hooks: posts,
+            post_hooks,
             stale: _,
             queue,
             facts_dirty: _,
@@ -280,7 +266,7 @@ impl ItemTable {
         *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
         let running = std::mem::take(hooks).into_iter();
         *hooks = running.filter_map(|(id, (at, action))| Some((id, (to.item(at)?, action)))).collect();
-        posts.reindex(to, config.systems.len());
+        post_hooks.reindex(to, config.systems.len());
         queue.reindex(to, config.systems.len());
     }
 

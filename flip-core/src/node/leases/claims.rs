@@ -13,7 +13,7 @@ use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases, PendingClaim, RELEASE_TRANSMISSIONS};
 use crate::node::membership::Membership;
-use crate::rules::lease::{ClaimDecision, ClaimResponse};
+use crate::rules::lease::{ClaimDecision, ClaimEpoch, ClaimResponse};
 use crate::wire::message::{Claim, Grant, LeaseRelease, Message};
 
 impl NodeLeases {
@@ -206,7 +206,7 @@ impl NodeLeases {
             Grant { session: claim.session, sent: claim.sent, granted: Vec::new(), refused: Vec::new() };
         for (id, counter) in &claim.items {
             let Some(at) = cx.item_index.find(ItemId(*id)) else { continue };
-            let epoch = crate::rules::lease::ClaimEpoch { session: claim.session, counter: *counter };
+            let epoch = ClaimEpoch { session: claim.session, counter: *counter };
             match self.voter.claim((at, ItemId(*id)), from, epoch, lease, cx.now) {
                 ClaimDecision::Granted => {
                     cx.counters.leases.granted += 1;
@@ -275,7 +275,7 @@ impl NodeLeases {
     pub(crate) fn on_release(&mut self, cx: &mut Ctx, from: usize, release: &LeaseRelease) {
         for (id, counter) in &release.items {
             if let Some(at) = cx.item_index.find(ItemId(*id)) {
-                let epoch = crate::rules::lease::ClaimEpoch { session: release.session, counter: *counter };
+                let epoch = ClaimEpoch { session: release.session, counter: *counter };
                 if *counter > 0 {
                     self.voter.release((at, ItemId(*id)), from, epoch);
                     self.expedite_claim(cx, ItemId(*id));

@@ -169,7 +169,8 @@ fn is_used(config: &Config) -> bool {
 impl NodeLeases {
     /// Returns the leases of a node that has just started. `session` is a new random number.
     pub(crate) fn new(config: &Config, session: u64, now: Time) -> Self {
-        let (items, lease) = (config.item_count(), requested_lease(config, false));
+        let items = config.item_count();
+        let lease = requested_lease(config, false);
         Self {
             voter: LeaseVoter::new(items, max_requested_lease(config), now),
             longest_promise: LongestPromise::new(Duration::ZERO, now),
@@ -324,9 +325,9 @@ impl NodeLeases {
     /// Restores the longest lease that an earlier generation may have promised: the last content of
     /// `Output::StoreLease`. Without it, the lease of the config counts, or 4 s if that is longer.
     pub(crate) fn set_longest_lease(&mut self, cx: &Ctx, lease: Duration) {
-        let (lease, now) = (lease.min(limits::MAX_LEASE_TTL), cx.now);
-        self.longest_promise = LongestPromise::new(lease, now);
-        self.voter.forgot(lease, now);
+        let lease = lease.min(limits::MAX_LEASE_TTL);
+        self.longest_promise = LongestPromise::new(lease, cx.now);
+        self.voter.forgot(lease, cx.now);
     }
 
     /// Records that commands of an earlier generation may still run here. It renewed their leases

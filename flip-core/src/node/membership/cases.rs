@@ -162,12 +162,8 @@ impl Case {
 impl Membership {
     /// Opens a case about a server, unless there is one or the server is known to be gone.
     pub(crate) fn open_case(&mut self, cx: &mut Ctx, server: usize, cause: CaseCause) {
-        let liveness = self.view.get(server).life;
-        if server == cx.config.me
-            || self.cases.contains_key(&server)
-            || self.leaving.is_some()
-            || !matches!(liveness, Liveness::Up | Liveness::Unknown)
-        {
+        let is_exempt = server == cx.config.me || self.is_gone(server);
+        if is_exempt || self.cases.contains_key(&server) || self.leaving.is_some() {
             return;
         }
         self.cases.insert(server, Case::new(cause, cx.now));
@@ -214,9 +210,10 @@ impl Membership {
             self.cast_ballot(cx, server, false);
         } else if cx.is_voter() {
             // A server that gets no answer learns that only its own path is broken.
-            let accusers = self.down_ballots(cx, server, cx.now).into_iter().map(|(voter, _)| voter);
             let ballot = self.next_ballot(cx, server, false);
-            accusers.for_each(|voter| cx.send(voter, &Message::Ballot(ballot)));
+            for (accuser, _) in self.down_ballots(cx, server, cx.now) {
+                cx.send(accuser, &Message::Ballot(ballot));
+            }
         }
         self.ballots.forget(server);
         let after = cx.now.since(case.opened);
@@ -291,10 +288,8 @@ impl Membership {
             }
         }
         let repeat = case.ballot_sent_at.is_some_and(|cast| cx.now.since(cast) >= window / 2);
-        cx.timers.set(
-            NodeTimer::Case(server),
-            cx.now + pause.min(if case.ballot_sent_at.is_some() { window / 2 } else { pause }),
-        );
+        let pause = if case.ballot_sent_at.is_some() { pause.min(window / 2) } else { pause };
+        cx.timers.set(NodeTimer::Case(server), cx.now + pause);
         self.ping(cx, server, PingPurpose::Case);
         self.ping_witness(cx);
         for contact in contacts {
@@ -470,7 +465,7 @@ impl Membership {
 
     /// Declares a server down if a quorum of Down ballots is valid.
     pub(crate) fn check_for_verdict(&mut self, cx: &mut Ctx, server: usize) {
-        if !matches!(self.view.get(server).life, Liveness::Up | Liveness::Unknown) {
+        if self.is_gone(server) {
             return;
         }
         let ballots_down = self.down_ballots(cx, server, cx.now);
@@ -551,10 +546,5 @@ impl Membership {
     /// Returns true while a case may soon become a verdict. The placement waits for it.
     pub(crate) fn others_near_verdict(&self, cx: &Ctx, now: Time) -> bool {
         self.cases.keys().any(|server| !self.down_ballots(cx, *server, now).is_empty())
-    }
-
-    /// Returns the longest time for which the placement waits for other cases.
-    pub(crate) fn settle_time(&self, cx: &Ctx) -> Duration {
-        cx.config.timing.settle
     }
 }

@@ -97,8 +97,10 @@ impl Membership {
     /// Returns what to do if too few voters are up for a quorum, or to agree to a change of the
     /// voters; none if enough are, or if all others run and only their messages are refused.
     pub(crate) fn no_quorum_hint(&self, cx: &Ctx) -> Option<OperatorHint> {
-        let (mut gone, total) = (self.unreachable_voters(cx), cx.config.voters.len());
-        let (up, required) = (total - gone.len(), cx.config.quorum.max(quorum::majority(total)));
+        let mut gone = self.unreachable_voters(cx);
+        let total = cx.config.voters.len();
+        let up = total - gone.len();
+        let required = cx.config.quorum.max(quorum::majority(total));
         gone.retain(|voter| !cx.channel.refused.has_recent_from(*voter, cx.now));
         if gone.is_empty() || up >= required {
             return None;

@@ -157,7 +157,9 @@ impl Membership {
         // suspects a server repeats it.
         self.ballots.clear();
         // The others forget the feature version of the former generation, so it is exchanged again.
-        self.records.values_mut().for_each(|record| record.feature_version = None);
+        for record in self.records.values_mut() {
+            record.feature_version = None;
+        }
     }
 
     /// Pings all others, and restarts the discovery of those that are not up.

@@ -43,7 +43,7 @@ use crate::node::membership::witness::WitnessPings;
 use crate::rules::ballot::BallotBox;
 use crate::rules::loss::PingTracker;
 use crate::rules::swim::Swim;
-use crate::rules::view::{Liveness, MembershipView};
+use crate::rules::view::MembershipView;
 use crate::wire::message::MemberId;
 
 impl Membership {
@@ -103,7 +103,9 @@ impl Membership {
         ballots.reindex(to);
         pings.reindex(to);
         to.by_server(cases);
-        cases.values_mut().for_each(|case| case.reindex(to));
+        for case in cases.values_mut() {
+            case.reindex(to);
+        }
         records.reindex(to);
         *skewed_servers = records.with_other_config(cx);
         probe_schedule.reindex(to);
@@ -139,20 +141,14 @@ impl Membership {
         if before == after && old.timing == cx.config.timing {
             return;
         }
-        let named: Vec<_> = cx.others().filter(|server| !cx.config.servers[*server].retired).collect();
-        let is = |server: &&usize, up: bool| match self.view.get(**server).life {
-            Liveness::Up => up,
-            Liveness::Down | Liveness::Left => !up,
-            Liveness::Unknown => false,
-        };
-        let peers = |up: bool| -> Vec<Peer> {
-            named.iter().filter(|server| is(server, up)).map(|server| self.peer(cx, *server)).collect()
-        };
-        let (up, over) = (peers(true), peers(false));
-        let over = over.into_iter().filter(|peer| peer.generation > 0);
+        let named = || cx.others().filter(|server| !cx.config.servers[*server].retired);
+        let peer = |server| self.peer(cx, server);
+        let up: Vec<_> = named().filter(|server| self.view.is_up(*server)).map(peer).collect();
+        let gone: Vec<_> = named().filter(|server| self.is_gone(*server)).map(peer).collect();
+        let gone = gone.into_iter().filter(|peer| peer.generation > 0);
         let full_mesh = self.is_full_mesh(cx);
         let rng = StdRng::from_seed(cx.rng.random());
-        self.swim.restart((&cx.config.timing, full_mesh), up.into_iter(), over, rng, cx.now);
+        self.swim.restart((&cx.config.timing, full_mesh), up.into_iter(), gone, rng, cx.now);
         if full_mesh && cx.config.servers.len() > 1 {
             self.start_mesh_probes(cx);
         } else {

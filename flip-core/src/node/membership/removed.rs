@@ -219,17 +219,16 @@ impl Membership {
                         self.on_leave_ack(cx, server, Leave { generation: cx.generation });
                     }
                 }
-                // A single voter may have a wrong config, so the recent answer of another one
-                // prevails.
-                let query = self
-                    .removal
-                    .queries
-                    .get_mut(&short)
-                    .filter(|_| quorum && self.removal.proven_by.is_none());
-                if let Some(query) = query {
+
+                if quorum
+                    && self.removal.proven_by.is_none()
+                    && let Some(query) = self.removal.queries.get_mut(&short)
+                {
                     query.wants_proof = true;
                     self.send_removal_query(cx, short);
                 }
+                // A single voter may have a wrong config, so the recent answer of another one
+                // prevails.
                 let recently_known = self
                     .removal
                     .reported_known_at

@@ -101,8 +101,13 @@ impl Membership {
         unheard.truncate(limits::MAX_PATH_PROBES_PER_TURN);
         for server in unheard {
             cx.channel.transports.0.entry(server).or_default().last_attempt = Some(cx.now);
-            let (members, facts, marks) = (Vec::new(), Vec::new(), Vec::new());
-            let empty_state = FullState { answer: false, generation: cx.generation, members, facts, marks };
+            let empty_state = FullState {
+                answer: false,
+                generation: cx.generation,
+                members: Vec::new(),
+                facts: Vec::new(),
+                marks: Vec::new(),
+            };
             let mut body = Vec::new();
             Message::State(empty_state).encode(&mut body);
             let data = cx.seal(server, &body);
@@ -118,7 +123,9 @@ impl Membership {
     /// Reports all paths whose state has changed.
     pub(crate) fn report_all_transports(&mut self, cx: &mut Ctx) {
         let known: Vec<_> = cx.channel.transports.0.keys().copied().collect();
-        known.into_iter().for_each(|server| self.report_transports(cx, server));
+        for server in known {
+            self.report_transports(cx, server);
+        }
     }
 
     /// Returns whether a server is up and answers datagrams.
@@ -143,7 +150,7 @@ impl Membership {
         // Refused datagrams have hints of their own.
         let refused = !heard
             && (cx.channel.refused.has_any_from(server) || self.view.get(server).life == Liveness::Left);
-        cx.channel.transports.0.get(&server)?.blocked(heard).filter(|_| !refused)
+        if refused { None } else { cx.channel.transports.0.get(&server)?.blocked(heard) }
     }
 
     /// Describes the blocked protocol in one line for the operator, with its remedy.
@@ -153,7 +160,8 @@ impl Membership {
 
     pub(crate) fn transport_hints(&self, cx: &Ctx) -> impl Iterator<Item = String> {
         let is_well = cx.channel.transports.0.is_empty() && cx.channel.paths.is_empty();
-        cx.others().filter(move |_| !is_well).filter_map(|server| self.describe_blocked_transport(cx, server))
+        let suspects = (!is_well).then(|| cx.others());
+        suspects.into_iter().flatten().filter_map(|server| self.describe_blocked_transport(cx, server))
     }
 
     /// Returns a hint for each server on whose path many packets get lost.

@@ -84,7 +84,7 @@ impl Membership {
     pub(crate) fn settle_after_verdict(&mut self, cx: &mut Ctx) {
         if self.others_near_verdict(cx, cx.now) {
             reached!("settle: placement waited for another case");
-            cx.changes.placement_deadline = Some(cx.now + self.settle_time(cx));
+            cx.changes.placement_deadline = Some(cx.now + cx.config.timing.settle);
         } else {
             cx.changes.needs_placement = true;
         }
@@ -97,13 +97,8 @@ impl Membership {
 
     /// Sends the newest verdict on `server` to every voter, and gossips it to a few other servers.
     pub(crate) fn broadcast_verdict(&mut self, cx: &mut Ctx, server: usize) {
-        let voters: BTreeSet<_> = self
-            .up_others(cx)
-            .into_iter()
-            .filter(|other| cx.config.voters.binary_search(other).is_ok())
-            .collect();
-        let mut rest: Vec<_> =
-            self.up_others(cx).into_iter().filter(|other| !voters.contains(other)).collect();
+        let (voters, mut rest): (Vec<_>, Vec<_>) =
+            self.up_others(cx).into_iter().partition(|other| cx.config.voters.binary_search(other).is_ok());
         rest.shuffle(&mut cx.rng);
         rest.truncate(limits::RUMOUR_FANOUT);
         for other in rest {
@@ -111,7 +106,7 @@ impl Membership {
         }
         if cx.is_voter() && !voters.is_empty() {
             self.records.get_mut(server).verdict_broadcast =
-                Some(VerdictBroadcast { unacknowledged: voters, attempts: 0 });
+                Some(VerdictBroadcast { unacknowledged: voters.into_iter().collect(), attempts: 0 });
             self.retransmit_verdict(cx, server);
         }
     }

@@ -44,7 +44,7 @@ use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::config::{Check, Config, IsolationPolicy, SystemKind, WhenAllFail};
+use crate::config::{Check, Config, SystemKind, WhenAllFail};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 
@@ -138,8 +138,8 @@ impl HealthChecks {
             let mut add = |item: Option<usize>, checks: &[Check]| {
                 health.has_checks |= !checks.is_empty();
                 let begin = health.trackers.len();
-                let specs = checks.iter().enumerate().filter(|_| takes_part);
-                health.trackers.extend(specs.map(|(check, spec)| CheckTracker {
+                let local = if takes_part { checks } else { &[] };
+                health.trackers.extend(local.iter().enumerate().map(|(check, spec)| CheckTracker {
                     at: CheckRef { system, item, check },
                     required_item: required_item_of(item, spec),
                     spec: spec.clone(),
@@ -292,12 +292,8 @@ impl Items {
         if server == base.cx.config.me {
             return self.own_fitness(at);
         }
-        let published = base.gossip.facts.of(server);
-        if published.generation != base.members.view.get(server).generation {
-            return Fitness::Fit;
-        }
-        let id = base.cx.item_id(at);
-        published.unfit.get(&id).copied().unwrap_or_default()
+        let Some(facts) = base.gossip.current_facts(&base.members, server) else { return Fitness::Fit };
+        facts.unfit.get(&base.cx.item_id(at)).copied().unwrap_or_default()
     }
 
     /// Returns whether a server has an item or is about to have it, by its own facts.
@@ -318,7 +314,7 @@ impl Items {
         !base.cx.has_health_check(at)
             || self.assigned_holders(base, at).iter().any(|holder| {
                 *holder != base.cx.config.me
-                    && base.gossip.facts.of(*holder).generation == base.members.view.get(*holder).generation
+                    && base.gossip.current_facts(&base.members, *holder).is_some()
                     && self.fitness_on(base, *holder, at) == Fitness::Fit
             })
     }
@@ -339,7 +335,7 @@ impl Items {
         base.cx.others().any(|server| {
             base.members.view.is_up(server)
                 && base.cx.config.takes_part(server, at.system)
-                && base.gossip.facts.of(server).generation == base.members.view.get(server).generation
+                && base.gossip.current_facts(&base.members, server).is_some()
                 && self.fitness_on(base, server, at) == Fitness::Fit
         })
     }
@@ -359,7 +355,7 @@ impl Items {
     pub(crate) fn cancel_acquisition(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let acquisition = &mut self.table.at_mut(at).acquisition;
         (acquisition.wanted_since, acquisition.holder_probe) = (None, None);
-        if base.cx.isolation_policy(at) == IsolationPolicy::Drop {
+        if base.needs_lease(at) {
             base.leases.release_lease(&mut base.cx, at);
         }
     }

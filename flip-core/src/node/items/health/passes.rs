@@ -85,8 +85,7 @@ impl Items {
                 continue;
             }
             let runs_checks = |server: &usize| {
-                let has_published =
-                    base.gossip.facts.of(*server).generation == members.view.get(*server).generation;
+                let has_published = base.gossip.current_facts(members, *server).is_some();
                 *server == cx.config.me
                     || members.view.is_up(*server) && has_published && !members.has_other_config(*server)
             };

@@ -280,7 +280,9 @@ impl Items {
         let waits = |index: &usize| self.health.trackers[*index].recovering_since.is_some();
         let waiting: Vec<_> = self.health.check_indices(at).filter(waits).collect();
         if !waiting.is_empty() && !self.is_placed_on_fit_peer(base, at) {
-            waiting.into_iter().for_each(|index| self.set_fitness(base, index, Fitness::Fit));
+            for index in waiting {
+                self.set_fitness(base, index, Fitness::Fit);
+            }
         }
     }
 

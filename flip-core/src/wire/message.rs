@@ -654,7 +654,7 @@ pub fn pad(body: &mut Vec<u8>) {
 #[must_use]
 pub fn hello(body: &[u8]) -> Option<Hello> {
     match first_message(body)? {
-        (HELLO, content) => codec::decode(content).ok(),
+        (HELLO_KIND, content) => codec::decode(content).ok(),
         _ => None,
     }
 }
@@ -662,20 +662,20 @@ pub fn hello(body: &[u8]) -> Option<Hello> {
 /// Returns whether a body starts with a message that may be too long for a datagram.
 #[must_use]
 pub fn is_long(body: &[u8]) -> bool {
-    first_message(body).is_some_and(|(kind, _)| matches!(kind, STATE | EXCHANGE))
+    first_message(body).is_some_and(|(kind, _)| matches!(kind, STATE_KIND | EXCHANGE_KIND))
 }
 
 /// Returns whether a body is a [`Message::Ways`].
 #[must_use]
 pub fn is_path_report(body: &[u8]) -> bool {
-    first_message(body).is_some_and(|(kind, _)| kind == PATH_REPORT)
+    first_message(body).is_some_and(|(kind, _)| kind == PATH_REPORT_KIND)
 }
 
 /// Returns the [`DuplicateNotice`] at the start of a body.
 #[must_use]
 pub fn duplicate(body: &[u8]) -> Option<DuplicateNotice> {
     match first_message(body)? {
-        (DUPLICATE, content) => codec::decode(content).ok(),
+        (DUPLICATE_KIND, content) => codec::decode(content).ok(),
         _ => None,
     }
 }
@@ -690,7 +690,7 @@ fn first_message(body: &[u8]) -> Option<(u8, &[u8])> {
 #[must_use]
 pub fn without_hello(body: &[u8]) -> &[u8] {
     match body {
-        [HELLO, 0, len, rest @ ..] => rest.get(usize::from(*len)..).unwrap_or_default(),
+        [HELLO_KIND, 0, len, rest @ ..] => rest.get(usize::from(*len)..).unwrap_or_default(),
         _ => body,
     }
 }
@@ -698,11 +698,11 @@ pub fn without_hello(body: &[u8]) -> &[u8] {
 /// A kind that no release knows, so that every receiver skips it.
 const PADDING: u8 = 0;
 // The kinds that are looked for in a body before it is decoded.
-const STATE: u8 = 13;
-const EXCHANGE: u8 = 27;
-const HELLO: u8 = 32;
-const DUPLICATE: u8 = 33;
-const PATH_REPORT: u8 = 37;
+const STATE_KIND: u8 = 13;
+const EXCHANGE_KIND: u8 = 27;
+const HELLO_KIND: u8 = 32;
+const DUPLICATE_KIND: u8 = 33;
+const PATH_REPORT_KIND: u8 = 37;
 
 /// Splits a body into its messages. If one of them is malformed, none is returned.
 ///
@@ -713,7 +713,7 @@ pub fn decode_all(mut body: &[u8]) -> Result<Vec<Message>, DecodeError> {
     while let [kind, high, low, rest @ ..] = body {
         // A state or an exchange is the only message of its frame, and may be longer than the
         // length field can express.
-        let len = if matches!(*kind, STATE | EXCHANGE) {
+        let len = if matches!(*kind, STATE_KIND | EXCHANGE_KIND) {
             rest.len()
         } else {
             usize::from(u16::from_be_bytes([*high, *low]))

@@ -3,39 +3,57 @@
 
 use std::net::SocketAddr;
 
+use super::forms::{Custom, FILE_PATH, Optional};
 use super::problem::Problems;
-use super::raw::{Fields, JsonNode, abbreviate};
+use super::raw::{JsonNode, abbreviate};
+use super::rows::{Settings, settings};
 use super::source::LocatedValue;
 
 /// Number of names under which clients may reach the API.
-pub(super) const MAX_HOST_NAMES: usize = 32;
+const MAX_HOST_NAMES: usize = 32;
 /// Bytes of a DNS name.
 const MAX_HOST_NAME_BYTES: usize = 253;
 
-/// The address of the API, and its clients. Paths are relative to the config's folder.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AdminConfig {
-    /// The address.
-    pub listen: SocketAddr,
-    /// The file with the tokens that allow changes. Without it, this address allows none.
-    pub token_file: Option<String>,
-    /// The file with the tokens that only allow reading.
-    pub read_token_file: Option<String>,
-    /// The certificates; none for plain HTTP, which is allowed on the loopback interface only.
-    pub tls: Option<AdminTls>,
-    /// Names that a request may have as its `Host`, beside addresses and `localhost`.
-    pub hosts: Vec<String>,
+settings! {
+    /// The TCP listener of the API, and who may use it. Paths are relative to the config's folder.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AdminConfig {
+        /// The address to listen at. If other hosts can reach it, `token_file` and `tls` are
+        /// required.
+        listen: SocketAddr = "listen", Custom("`\"IP:PORT\"`", read_listen), r#""127.0.0.1:7600""#,
+            required "the address to listen at",
+            help r#"write for instance {"listen": "127.0.0.1:7600", "token_file": "token"}"#,
+            default ([0; 4], 0).into();
+        /// Tokens with which clients may look and change things: one a line, after a name if you
+        /// like. Without them, nobody can change anything by TCP. `flip keygen --out FILE` makes a
+        /// file with one.
+        token_file: Option<String> = "token_file", Optional(FILE_PATH), r#""token""#;
+        /// Tokens with which clients may only look. Without any token file, everybody on this host
+        /// may look.
+        read_token_file: Option<String> = "read_token_file", Optional(FILE_PATH), r#""read-token""#;
+        /// The certificate of this server, for HTTPS.
+        tls: Option<AdminTls> = "tls", Optional(Custom("an object", read_tls)),
+            r#"{"cert": "cert.pem", "key": "key.pem"}"#, default_text "none, plain HTTP";
+        /// Names under which clients may ask for it, beside IP addresses and `localhost`.
+        hosts: Vec<String> = "hosts",
+            Custom(format_args!("an array of up to {MAX_HOST_NAMES} host names"), read_hosts),
+            r#"["flip.example.org"]"#, default_json [];
+    }
 }
 
-/// The certificates of the API: files in PEM.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AdminTls {
-    /// The certificate and its intermediate certificates.
-    pub cert: String,
-    /// Its private key.
-    pub key: String,
-    /// The authority that signs the certificates of clients; none if clients need no certificate.
-    pub client_ca: Option<String>,
+settings! {
+    /// The certificates of the API: files in PEM.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AdminTls {
+        /// The certificate, followed by those between it and the root.
+        cert: String = "cert", FILE_PATH, r#""cert.pem""#, required "the path of a file in PEM",
+            help "TLS needs a certificate (`cert`) and its private key (`key`)";
+        /// Its private key.
+        key: String = "key", FILE_PATH, r#""key.pem""#, required "the path of a file in PEM",
+            help "TLS needs a certificate (`cert`) and its private key (`key`)";
+        /// Clients then need a certificate that this authority signed, beside their token.
+        client_ca: Option<String> = "client_ca", Optional(FILE_PATH), r#""clients.pem""#;
+    }
 }
 
 impl AdminConfig {
@@ -47,28 +65,12 @@ impl AdminConfig {
     }
 }
 
-/// Reads the key. If a part is refused, that is reported and the result is none.
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> Option<AdminConfig> {
-    const EXPECTED: &str = "an object with the key `listen`";
-    let node = fields.get("admin")?;
-    let fields = node.fields(EXPECTED, &["admin"], problems)?;
-    let file = |key, problems: &mut Problems| {
-        fields
-            .get(key)
-            .and_then(|node: &JsonNode| node.text("the path of a file", problems))
-            .map(|text| text.value)
-    };
-    let token_file = file("token_file", problems);
-    let read_token_file = file("read_token_file", problems);
-    let tls = fields.get("tls").map(|node| read_tls(node, problems));
-    let hosts = fields.get("hosts").map(|node| read_hosts(node, problems)).unwrap_or_default();
-    let Some(listen) = fields.get("listen") else {
-        let help = "write for instance {\"listen\": \"127.0.0.1:7600\", \"token_file\": \"token\"}";
-        problems.error_with_help(&node.at, "found no `listen`, expected the address to listen at", help);
-        return None;
-    };
-    let listen = read_listen(listen, problems)?;
-    check_remote_access(&listen, fields.get("token_file").is_some(), tls.is_some(), problems);
+/// Reads the value of `admin`.
+pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<AdminConfig> {
+    let fields = node.fields("an object with the key `listen`", &["admin"], problems)?;
+    let (admin, given) = AdminConfig::parse(&fields, problems);
+    let listen = LocatedValue { value: admin.listen, at: given.at("listen")?.clone() };
+    check_remote_access(&listen, fields.get("token_file").is_some(), fields.get("tls").is_some(), problems);
     let local = listen.value.ip().to_canonical().is_loopback();
     if local && fields.get("token_file").is_none() && fields.get("read_token_file").is_none() {
         let message = "without a token, every user of this host can read the cluster's state here, and \
@@ -76,19 +78,14 @@ pub(super) fn read(fields: &Fields, problems: &mut Problems) -> Option<AdminConf
         let help = "name a `token_file`; make one with: flip keygen > token && chmod 600 token";
         problems.warning(&node.at, message, help);
     }
-    // A refused part has been reported already.
-    let tls = match tls {
-        Some(tls) => Some(tls?),
-        None => None,
-    };
-    Some(AdminConfig { listen: listen.value, token_file, read_token_file, tls, hosts })
+    Some(admin)
 }
 
-fn read_listen(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<SocketAddr>> {
+fn read_listen(node: &JsonNode, problems: &mut Problems) -> Option<SocketAddr> {
     const EXPECTED: &str = "an address with a port such as \"127.0.0.1:7600\" or \"[::1]:7600\"";
     let text = node.text(EXPECTED, problems)?;
     match text.value.parse::<SocketAddr>() {
-        Ok(address) if address.port() > 0 => Some(node.spanned(address)),
+        Ok(address) if address.port() > 0 => Some(address),
         _ => {
             node.reject(EXPECTED, problems);
             None
@@ -121,33 +118,13 @@ fn check_remote_access(listen: &LocatedValue<SocketAddr>, token: bool, tls: bool
 }
 
 fn read_tls(node: &JsonNode, problems: &mut Problems) -> Option<AdminTls> {
-    const EXPECTED: &str = "an object with the keys `cert` and `key`";
-    let fields = node.fields(EXPECTED, &["admin.tls"], problems)?;
-    let file = |key, problems: &mut Problems| {
-        fields
-            .get(key)
-            .and_then(|node: &JsonNode| node.text("the path of a file", problems))
-            .map(|text| text.value)
-    };
-    let (cert, key, client_ca) = (file("cert", problems), file("key", problems), file("client_ca", problems));
-    for missing in ["cert", "key"].into_iter().filter(|key| fields.get(key).is_none()) {
-        let message = format!("found no `{missing}`, expected the path of a file in PEM");
-        problems.error_with_help(
-            &node.at,
-            message,
-            "TLS needs a certificate (`cert`) and its private key (`key`)",
-        );
-    }
-    Some(AdminTls { cert: cert?, key: key?, client_ca })
+    let fields = node.fields("an object with the keys `cert` and `key`", &["admin.tls"], problems)?;
+    AdminTls::parse_valid(&fields, problems)
 }
 
-fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Vec<String> {
-    let Some(elements) = node.elements("an array of host names", problems) else { return Vec::new() };
-    if elements.len() > MAX_HOST_NAMES {
-        let message = format!("found {} names, expected at most {MAX_HOST_NAMES}", elements.len());
-        problems.error(&node.at, message);
-        return Vec::new();
-    }
+fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
+    let elements = node.elements("an array of host names", problems)?;
+    node.at_most(elements.len(), MAX_HOST_NAMES, "names", problems)?;
     let mut hosts = Vec::new();
     for element in &elements {
         let Some(name) = element.text("the name of a host", problems) else { continue };
@@ -160,5 +137,5 @@ fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Vec<String> {
             problems.error(&name.at, message);
         }
     }
-    hosts
+    Some(hosts)
 }

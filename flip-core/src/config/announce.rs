@@ -1,48 +1,46 @@
 //! The settings for announcements of addresses in `ip` systems: `announce`, `announce_rate`,
 //! `arp_cache` and `notify` in a `config`, and `announce` of one item.
 //!
-//! Each value is checked at its place in the file ([`check`]), so reading the merged settings
-//! afterwards cannot fail.
+//! The rows check each value at its location in the file. The daemon reads the merged settings with
+//! [`AnnounceSchedule::read`] and [`NotifySettings::read`], which therefore cannot fail.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use serde_json::{Map, Value};
 
 use super::bounds;
+use super::forms::{Custom, Millis, Seconds, ValueForm, WholeNumber};
 use super::nearest::nearest;
 use super::problem::Problems;
-use super::raw::{abbreviate, format_names};
-use super::reference;
-use super::source::{LocatedValue, SourceLocation};
+use super::raw::{JsonNode, format_names};
+use super::reference::{self, Values};
+use super::rows::{Settings, settings};
 
 /// The word in `notify` for the neighbours that the servers know.
 const ARP_CACHE_KEYWORD: &str = "arp-cache";
 
-/// The times of announcements of an address, counted from its arrival (`announce`).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AnnounceSchedule {
-    /// Number of announcements at the beginning. There are several because frames get lost.
-    pub count: u32,
-    /// Time between two of these.
-    pub interval: Duration,
-    /// Times of further announcements, ascending, for switch ports that were not forwarding yet.
-    pub again_after: Vec<Duration>,
-    /// Time between two announcements from then on, as long as the address is held; zero for none.
-    /// A neighbour that missed all others, or heard a former holder after them, is corrected within
-    /// this time.
-    pub refresh: Duration,
+settings! {
+    /// The schedule for announcing an address, counted from its arrival (`announce`).
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AnnounceSchedule {
+        /// Announcements when the address comes.
+        count: u32 = "count", WholeNumber("a whole number", bounds::ANNOUNCE_COUNT), "5", default 3;
+        /// The time between these.
+        interval: Duration = "interval", Millis(bounds::ANNOUNCE_INTERVAL), "200",
+            default Duration::from_millis(100);
+        /// When it is announced again, counted from the first time: for switch ports that were not
+        /// ready.
+        again_after: Vec<Duration> = "again_after", AgainAfterForm, "[1000, 5000, 20000]",
+            default vec![Duration::from_secs(1), Duration::from_secs(5)];
+        /// How often it is announced after that, as long as it is here. 0 is never.
+        refresh: Duration = "refresh", RefreshForm, "30000", default Duration::from_secs(60);
+    }
 }
 
 impl Default for AnnounceSchedule {
     fn default() -> Self {
-        Self {
-            count: 3,
-            interval: Duration::from_millis(100),
-            again_after: vec![Duration::from_secs(1), Duration::from_secs(5)],
-            refresh: Duration::from_secs(60),
-        }
+        Self::defaults()
     }
 }
 
@@ -94,26 +92,33 @@ impl AnnounceSchedule {
     }
 }
 
-/// The settings that all `ip` systems of a daemon share: the rate of announcements, and hosts that
-/// get their own.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NotifySettings {
-    /// Largest number of frames per second, and of frames at once, of the whole daemon
-    /// (`announce_rate`).
-    pub rate: u32,
-    /// Time between two messages of a server about the neighbours that it knows; zero for no
-    /// messages (`arp_cache`).
-    pub arp_cache: Duration,
-    /// True if each known neighbour gets its own announcement (`"arp-cache"` in `notify`).
-    pub known: bool,
-    /// Networks whose hosts get their own announcements, if they are in the subnet of the address
-    /// (`notify`).
-    pub nets: Vec<IpNet>,
+settings! {
+    /// The settings that all `ip` systems of a daemon share: the rate limit for announcements, and
+    /// the hosts that get a unicast announcement.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct NotifySettings {
+        /// How many announcements the daemon sends a second at most. Of several systems, the lowest
+        /// number counts.
+        rate: u32 = "announce_rate", WholeNumber("a whole number of frames a second", bounds::ANNOUNCE_RATE),
+            "200", default 1000;
+        /// How often servers tell each other which neighbours they know. 0 is never. Of several
+        /// systems, the lowest number above 0 counts.
+        arp_cache: Duration = "arp_cache", Seconds(bounds::ARP_CACHE), "300", default Duration::from_secs(60);
+        /// True if each known neighbour gets a unicast announcement (`"arp-cache"` in `notify`).
+        known: bool, default true;
+        /// Which hosts hear of an address one by one, beside the announcement to all. `arp-cache`
+        /// stands for the neighbours that the servers know. Of several systems, the first one's
+        /// list counts.
+        nets: Vec<IpNet> = "notify",
+            Custom(format_args!("an array of up to {} entries: `\"arp-cache\"` and networks of up to {} \
+                hosts", bounds::NOTIFY, 1 << bounds::NOTIFY_BITS), read_networks),
+            r#"["arp-cache", "10.0.0.0/26"]"#, default_json ["arp-cache"];
+    }
 }
 
 impl Default for NotifySettings {
     fn default() -> Self {
-        Self { rate: 1000, arp_cache: Duration::from_secs(60), known: true, nets: Vec::new() }
+        Self::defaults()
     }
 }
 
@@ -148,158 +153,90 @@ impl NotifySettings {
     }
 }
 
-/// Checks a setting, if it is one of those that this module reads.
-pub(super) fn check(key: &str, value: &LocatedValue<Value>, problems: &mut Problems) {
-    let whole = |what: &str, range, problems: &mut Problems| {
-        check_number(key, &value.value, what, range, &value.at, problems);
+/// Reads the value of `announce`, in a `config` or in an item.
+pub(super) fn read_schedule(node: &JsonNode, problems: &mut Problems) -> Option<AnnounceSchedule> {
+    let expected = format!("an object with {}", format_names(reference::keys_at(&["announce"])));
+    let Some(fields) = node.fields(&expected, &["announce"], problems) else {
+        problems.add_help(&node.at, r#"for instance {"count": 5, "interval": 200}"#);
+        return None;
     };
-    match key {
-        "announce" => check_announce(value, problems),
-        "announce_rate" => whole(" of frames a second", bounds::ANNOUNCE_RATE, problems),
-        "arp_cache" => whole(" of seconds", bounds::ARP_CACHE, problems),
-        "notify" => check_notify(value, problems),
-        _ => {}
+    AnnounceSchedule::parse_valid(&fields, problems)
+}
+
+/// One time, or several in ascending order.
+struct AgainAfterForm;
+
+impl ValueForm<Vec<Duration>> for AgainAfterForm {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Vec<Duration>> {
+        let elements = node.one_or_many(problems);
+        node.at_most(elements.len(), bounds::ANNOUNCE_AGAIN_ENTRIES, "times", problems)?;
+        let times = elements.iter().map(|time| Millis(bounds::ANNOUNCE_AFTER).read(time, problems));
+        let times: Vec<_> = times.collect::<Option<_>>()?;
+        if !times.is_sorted() {
+            let message = "found a time that is earlier than the one before it, expected them in order";
+            problems.error(&node.at, message);
+        }
+        Some(times)
+    }
+
+    fn write(&self, times: &Vec<Duration>) -> Value {
+        times.iter().map(|time| time.as_millis() as u64).collect()
+    }
+
+    fn values(&self) -> Values {
+        let time = Millis(bounds::ANNOUNCE_AFTER).values();
+        Values::Text(format!("up to {} times of {time}, in order", bounds::ANNOUNCE_AGAIN_ENTRIES).into())
     }
 }
 
-fn check_number(
-    key: &str,
-    value: &Value,
-    what: &str,
-    range: RangeInclusive<u64>,
-    at: &SourceLocation,
-    problems: &mut Problems,
-) -> Option<u64> {
-    let found = value.as_u64().filter(|number| range.contains(number));
-    if found.is_none() {
-        let (least, most) = (range.start(), range.end());
-        let or = if key == "announce.refresh" { ", or 0 for none" } else { "" };
-        problems.error(
-            at,
-            format!(
-                "`{key}`: found {}, expected a whole number{what} from {least} to {most}{or}",
-                describe_value(value)
-            ),
-        );
-    }
-    found
-}
+/// A time, or 0 for never.
+struct RefreshForm;
 
-fn describe_value(value: &Value) -> String {
-    match value {
-        Value::String(text) => format!("\"{}\"", abbreviate(text)),
-        Value::Number(number) => format!("the number {number}"),
-        Value::Bool(truth) => format!("`{truth}`"),
-        Value::Null => "`null`".into(),
-        Value::Array(_) => "an array".into(),
-        Value::Object(_) => "an object".into(),
+impl ValueForm<Duration> for RefreshForm {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
+        if node.value.as_number_lit().is_some_and(|number| number.value == "0") {
+            return Some(Duration::ZERO);
+        }
+        let what = "0 for never, or a whole number of milliseconds";
+        Some(Duration::from_millis(node.integer(what, bounds::ANNOUNCE_REFRESH, problems)?.value))
+    }
+
+    fn write(&self, time: &Duration) -> Value {
+        (time.as_millis() as u64).into()
+    }
+
+    fn values(&self) -> Values {
+        Values::Text(format!("0, or {}", Millis(bounds::ANNOUNCE_REFRESH).values()).into())
     }
 }
 
-fn check_announce(value: &LocatedValue<Value>, problems: &mut Problems) {
-    let known = reference::keys_at(&["announce"]);
-    let Value::Object(said) = &value.value else {
-        let message = format!(
-            "found {}, expected an object with {}",
-            describe_value(&value.value),
-            format_names(known)
-        );
-        problems.error_with_help(&value.at, message, "for instance {\"count\": 5, \"interval\": 200}");
-        return;
-    };
-    for (key, each) in said {
-        let ms = |range, problems: &mut Problems| {
-            check_number(&format!("announce.{key}"), each, " of milliseconds", range, &value.at, problems)
-        };
-        match key.as_str() {
-            "count" => {
-                check_number("announce.count", each, "", bounds::ANNOUNCE_COUNT, &value.at, problems);
+/// Checks the value of `notify`, and returns the networks in it.
+fn read_networks(node: &JsonNode, problems: &mut Problems) -> Option<Vec<IpNet>> {
+    const EXPECTED: &str = "\"arp-cache\" or a network such as \"10.0.0.0/24\"";
+    let elements =
+        node.elements("an array of \"arp-cache\" and networks such as \"10.0.0.0/24\"", problems)?;
+    node.at_most(elements.len(), bounds::NOTIFY, "entries", problems)?;
+    let mut networks = Vec::new();
+    for element in &elements {
+        let text = element.value.as_string_lit().map_or("", |text| &*text.value);
+        match text.parse::<IpNet>() {
+            Ok(net) if net.max_prefix_len() - net.prefix_len() > bounds::NOTIFY_BITS => {
+                let shortest = net.max_prefix_len() - bounds::NOTIFY_BITS;
+                let message = format!("found {net}, expected a prefix length of at least {shortest}");
+                let most = 1 << bounds::NOTIFY_BITS;
+                let help =
+                    format!("each host gets a unicast announcement, so a network may have at most {most}");
+                problems.error_with_help(&element.at, message, help);
             }
-            "interval" => drop(ms(bounds::ANNOUNCE_INTERVAL, problems)),
-            "refresh" if each == 0 => {}
-            "refresh" => drop(ms(bounds::ANNOUNCE_REFRESH, problems)),
-            "again_after" => {
-                let times: Vec<_> = match each {
-                    Value::Array(times) => times.iter().collect(),
-                    time => vec![time],
-                };
-                if times.len() > bounds::ANNOUNCE_AGAIN_ENTRIES {
-                    let most = bounds::ANNOUNCE_AGAIN_ENTRIES;
-                    let message = format!(
-                        "`announce.again_after`: found {} times, expected at most {most}",
-                        times.len()
-                    );
-                    problems.error(&value.at, message);
-                    continue;
-                }
-                let times: Option<Vec<_>> = times
-                    .into_iter()
-                    .map(|time| {
-                        check_number(
-                            "announce.again_after",
-                            time,
-                            " of milliseconds",
-                            bounds::ANNOUNCE_AFTER,
-                            &value.at,
-                            problems,
-                        )
-                    })
-                    .collect();
-                if times.is_some_and(|times| !times.is_sorted()) {
-                    let message = "`announce.again_after`: found a time that is earlier than the one before it, expected them in order";
-                    problems.error(&value.at, message);
-                }
+            Ok(net) => networks.push(net),
+            Err(_) if text == ARP_CACHE_KEYWORD => {}
+            Err(_) if nearest(text, [ARP_CACHE_KEYWORD]).is_some() => {
+                element.reject_with_help(EXPECTED, "did you mean \"arp-cache\"?", problems);
             }
-            _ => {
-                let help = match nearest(key, known.iter().copied()) {
-                    Some(near) => format!("did you mean `{near}`?"),
-                    None => format!("the keys here are {}", format_names(known.iter().copied())),
-                };
-                problems.error_with_help(
-                    &value.at,
-                    format!("unknown key `{}` in `announce`", abbreviate(key)),
-                    help,
-                );
-            }
+            Err(_) => element.reject(EXPECTED, problems),
         }
     }
-}
-
-fn check_notify(value: &LocatedValue<Value>, problems: &mut Problems) {
-    let expected = "an array of \"arp-cache\" and networks such as \"10.0.0.0/24\"";
-    let Value::Array(whom) = &value.value else {
-        problems.error(
-            &value.at,
-            format!("`notify`: found {}, expected {expected}", describe_value(&value.value)),
-        );
-        return;
-    };
-    if whom.len() > bounds::NOTIFY {
-        let message = format!("`notify`: found {} entries, expected at most {}", whom.len(), bounds::NOTIFY);
-        problems.error(&value.at, message);
-    }
-    for one in whom.iter().filter(|one| *one != ARP_CACHE_KEYWORD) {
-        let Some(net) = one.as_str().and_then(|text| text.parse::<IpNet>().ok()) else {
-            let message = format!("`notify`: found {}, expected {expected}", describe_value(one));
-            match one.as_str().and_then(|text| nearest(text, [ARP_CACHE_KEYWORD])) {
-                Some(near) => {
-                    problems.error_with_help(&value.at, message, format!("did you mean \"{near}\"?"))
-                }
-                None => problems.error(&value.at, message),
-            }
-            continue;
-        };
-        let bits = net.max_prefix_len() - net.prefix_len();
-        if bits > bounds::NOTIFY_BITS {
-            let shortest = net.max_prefix_len() - bounds::NOTIFY_BITS;
-            let message = format!("`notify`: found {net}, expected a prefix length of at least {shortest}");
-            let help = format!(
-                "each host is told on its own, so a network may have at most {} of them",
-                1 << bounds::NOTIFY_BITS
-            );
-            problems.error_with_help(&value.at, message, help);
-        }
-    }
+    Some(networks)
 }
 
 #[cfg(test)]

@@ -6,8 +6,6 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::bounds;
-use super::problem::Problems;
-use super::source::LocatedValue;
 
 /// The values of `conflict`: to announce the address again, or to give the item up.
 pub const CONFLICT_NAMES: [&str; 2] = ["defend", "release"];
@@ -28,26 +26,4 @@ pub fn read_conflict(value: &Value) -> Option<bool> {
 #[must_use]
 pub fn read_probe(value: &Value) -> Option<Duration> {
     value.as_u64().filter(|millis| bounds::PROBE.contains(millis)).map(Duration::from_millis)
-}
-
-/// Checks the value of `conflict`.
-pub(super) fn check_conflict(value: &LocatedValue<Value>, problems: &mut Problems) {
-    if read_conflict(&value.value).is_none() {
-        problems.error_with_help(
-            &value.at,
-            "expected \"defend\" or \"release\"",
-            "\"defend\" announces the address again, \"release\" gives the item up",
-        );
-    }
-}
-
-/// Checks the value of `probe`.
-pub(super) fn check_probe(value: &LocatedValue<Value>, problems: &mut Problems) {
-    if read_probe(&value.value).is_none() {
-        problems.error_with_help(
-            &value.at,
-            format!("expected a number of milliseconds from 0 to {MAX_PROBE_MS}"),
-            "with 0, flip does not ask whether another host has an address before it takes it",
-        );
-    }
 }

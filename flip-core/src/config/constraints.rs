@@ -4,12 +4,13 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jsonc_parser::ast::Value;
-
+use super::forms::{Custom, Optional, ValueForm};
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
-use super::raw::{Fields, JsonNode, abbreviate, format_names};
+use super::raw::{JsonNode, abbreviate, format_names};
+use super::reference::Values;
+use super::rows::settings;
 use super::source::LocatedValue;
 use super::{Item, SystemKind, bounds, handlers, ip, parse_vip};
 use crate::base::id::ItemId;
@@ -42,54 +43,52 @@ impl Item {
     }
 }
 
-/// The keys as written.
-#[derive(Debug, Default)]
-pub(super) struct ParsedConstraints {
-    /// Ids of servers. The first one is the home.
-    pub(in crate::config) prefer: Vec<LocatedValue<String>>,
-    pub(in crate::config) servers: Option<Vec<LocatedValue<String>>>,
-    pub(in crate::config) apart: Vec<LocatedValue<String>>,
-}
-
-/// Reads the keys of an item with addresses.
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> ParsedConstraints {
-    let apart = fields.get("apart").map(|node| read_names(node, "the name of an item", problems));
-    ParsedConstraints {
-        prefer: read_prefer(fields, problems),
-        servers: fields.get("servers").map(|node| read_names(node, "the id of a server", problems)),
-        apart: apart.unwrap_or_default(),
+settings! {
+    /// The keys of an item that constrain its placement.
+    pub(super) struct ParsedConstraints {
+        /// Its home: the server that holds it when all are well. The next ones in an array follow
+        /// when those before may not have it.
+        prefer: Vec<LocatedValue<String>> = "prefer", ServerIds, r#"["web2", "web1"]"#,
+            default_text "dealt in the order of the file";
+        /// The servers that may hold it. In a system with scripts it is a setting for them, unless
+        /// the system has `servers` too.
+        servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(ServerIds), r#"["web1", "web2"]"#,
+            default_text "as its system";
+        /// Items that are never on one server with it, even if it is then nowhere. During a planned
+        /// move they may meet for a moment.
+        apart: Vec<LocatedValue<String>> = "apart",
+            Custom(format_args!("the name of an item of its system, or an array of up to {}",
+                bounds::NAMES_PER_KEY), read_item_names),
+            r#"["10.0.0.101"]"#, default_json [];
     }
 }
 
-/// Reads the keys of an item without addresses. Earlier releases passed `servers` and `apart` to
-/// its hooks, with any value.
-pub(super) fn read_for_named_item(fields: &Fields, problems: &mut Problems) -> ParsedConstraints {
-    let is_text = |value: &Value| matches!(value, Value::StringLit(_));
-    let is_list = |node: &&JsonNode| match node.value {
-        Value::Array(array) => !array.elements.is_empty() && array.elements.iter().all(is_text),
-        value => is_text(value),
-    };
-    let mut texts = |key| Some(read_names(fields.get(key).filter(is_list)?, "a text", problems));
-    let (servers, apart) = (texts("servers"), texts("apart").unwrap_or_default());
-    ParsedConstraints { prefer: read_prefer(fields, problems), servers, apart }
+/// The id of one server, or an array of them.
+pub(super) struct ServerIds;
+
+impl ValueForm<Vec<LocatedValue<String>>> for ServerIds {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+        read_names(node, "the id of a server", problems)
+    }
+
+    fn values(&self) -> Values {
+        Values::Text(format!("a server id, or an array of up to {}", bounds::NAMES_PER_KEY).into())
+    }
 }
 
-fn read_prefer(fields: &Fields, problems: &mut Problems) -> Vec<LocatedValue<String>> {
-    fields.get("prefer").map(|node| read_names(node, "the id of a server", problems)).unwrap_or_default()
+fn read_item_names(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+    read_names(node, "the name of an item", problems)
 }
 
 /// Reads one name, or an array of them.
-pub(super) fn read_names(node: &JsonNode, what: &str, problems: &mut Problems) -> Vec<LocatedValue<String>> {
-    let elements = match node.value {
-        Value::Array(_) => node.elements(what, problems).unwrap_or_default(),
-        _ => vec![node.clone()],
-    };
-    if elements.len() > bounds::NAMES_PER_KEY {
-        let message = format!("found {} names, expected at most {}", elements.len(), bounds::NAMES_PER_KEY);
-        problems.error(&node.at, message);
-        return Vec::new();
-    }
-    elements.iter().filter_map(|element| element.text(what, problems)).collect()
+pub(super) fn read_names(
+    node: &JsonNode,
+    what: &str,
+    problems: &mut Problems,
+) -> Option<Vec<LocatedValue<String>>> {
+    let elements = node.one_or_many(problems);
+    node.at_most(elements.len(), bounds::NAMES_PER_KEY, "names", problems)?;
+    Some(elements.iter().filter_map(|element| element.text(what, problems)).collect())
 }
 
 /// Finds the servers and items that the items of one system name.

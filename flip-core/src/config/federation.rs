@@ -3,14 +3,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::parsed::ParsedConfig;
+use super::forms::{Custom, FILE_PATH, Located, PORT};
+use super::parsed::{self, ParsedConfig};
 use super::problem::Problems;
-use super::raw::{Fields, JsonNode};
+use super::raw::JsonNode;
+use super::reference::name_syntax;
+use super::rows::{Settings, settings};
 use super::source::LocatedValue;
-use super::{bounds, parsed};
-
-/// The default of `port`.
-pub(super) const DEFAULT_FEDERATION_PORT: u16 = 9610;
 
 /// A site that can belong to a federation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,46 +23,56 @@ pub struct FederationConfig {
     pub key_file: String,
 }
 
-/// Reads the key. If a part is refused, that is reported and the result is none.
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> Option<LocatedValue<FederationConfig>> {
-    const EXPECTED: &str = "an object with the keys `site`, `ip` and `key_file`";
-    let node = fields.get("federation")?;
-    let fields = node.fields(EXPECTED, &["federation"], problems)?;
-    let mut text = |key: &str, expected: &str, example: &str| match fields.get(key) {
-        Some(node) => node.text(expected, problems),
-        None => {
-            let help = format!("add for instance {example}");
-            problems.error_with_help(&node.at, format!("found no `{key}`, expected {expected}"), &help);
-            None
-        }
-    };
-    let site = text("site", "the name of this site", "\"site\": \"dc-1\"");
-    let ip = text("ip", "the address of this site", "\"ip\": \"192.0.2.99\"");
-    let key_file = text("key_file", "the path of a file", "\"key_file\": \"/etc/flip/federation.key\"");
-    let port = fields.get("port").and_then(|node: &JsonNode| node.integer("a port", bounds::PORT, problems));
-    let site = site.filter(|site| parsed::check_name(site, "the name of a site", problems));
-    let address = ip.as_ref().and_then(|ip| {
-        let address = ip.value.parse::<IpAddr>().ok();
-        if address.is_none() {
-            let help = "write the address of an item without its prefix, such as \"192.0.2.99\"";
-            problems.error_with_help(&ip.at, "found no IP address, expected that of this site", help);
-        }
-        address
-    });
-    let port = port.and_then(|port| u16::try_from(port.value).ok()).unwrap_or(DEFAULT_FEDERATION_PORT);
-    let (site, key_file) = (site?.value, key_file?.value);
-    let value = FederationConfig { site, address: SocketAddr::new(address?, port), key_file };
-    Some(LocatedValue { value, at: ip?.at })
+settings! {
+    /// The value of `federation`.
+    pub(super) struct FederationKeys {
+        /// The name of this site. No other site of the federation has it.
+        site: String = "site", Custom(name_syntax(), read_site), r#""dc-1""#,
+            required "the name of this site";
+        /// The address at which the other sites reach this one. It must be an item of this cluster:
+        /// the server that holds it speaks for the site.
+        ip: Option<LocatedValue<IpAddr>> = "ip", Located(Custom("an IP address", read_ip)), r#""10.0.0.100""#,
+            required "the address of this site";
+        /// The port at that address, UDP and TCP.
+        port: u16 = "port", PORT, "9611", default 9610;
+        /// The file with the key that all sites share; `flip keygen --out FILE` makes it. It is not
+        /// the key of this cluster.
+        key_file: String = "key_file", FILE_PATH, r#""/etc/flip/federation.key""#,
+            required "the path of a file";
+    }
+}
+
+/// Reads the value of `federation`. The location is that of its `ip`.
+pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<FederationConfig>> {
+    let fields =
+        node.fields("an object with the keys `site`, `ip` and `key_file`", &["federation"], problems)?;
+    let FederationKeys { site, ip, port, key_file } = FederationKeys::parse_valid(&fields, problems)?;
+    let LocatedValue { value: ip, at } = ip?;
+    Some(LocatedValue { value: FederationConfig { site, address: SocketAddr::new(ip, port), key_file }, at })
+}
+
+fn read_site(node: &JsonNode, problems: &mut Problems) -> Option<String> {
+    let site = node.text("the name of this site", problems)?;
+    parsed::check_name(&site, "the name of a site", problems).then_some(site.value)
+}
+
+fn read_ip(node: &JsonNode, problems: &mut Problems) -> Option<IpAddr> {
+    let ip = node.text("the address of this site", problems)?.value.parse().ok();
+    if ip.is_none() {
+        let help = "write the address of an item without its prefix, such as \"192.0.2.99\"";
+        problems.error_with_help(&node.at, "found no IP address, expected that of this site", help);
+    }
+    ip
 }
 
 /// Warns if no item has the address of the site: then nobody speaks for it. The file of a server
 /// that joins names no items.
 pub(super) fn warn(written: &ParsedConfig, problems: &mut Problems) {
-    let Some(LocatedValue { value, at }) = &written.federation else { return };
+    let Some(LocatedValue { value, at }) = &written.local.federation else { return };
     let address = value.address.ip();
-    let items = written.systems.iter().flat_map(|system| &system.items);
+    let items = written.cluster.systems.iter().flat_map(|system| &system.items);
     let is_there = items.flat_map(|item| &item.addresses).any(|part| part.net.addr() == address);
-    if !is_there && !written.systems.is_empty() {
+    if !is_there && !written.cluster.systems.is_empty() {
         let message = format!("no item has the address {address}, so nobody speaks for site {}", value.site);
         problems.warning(at, message, "add it to `data` of a system for addresses");
     }

@@ -7,24 +7,12 @@ use serde_json::Value;
 
 use super::parsed::ParsedSystem;
 use super::problem::Problems;
-use super::source::LocatedValue;
 use super::{IP_FINISH, IsolationPolicy, bounds};
 
 /// Reads a `finish`: zero if connections end with the move. None if the value is wrong.
 #[must_use]
 pub fn read_finish(value: &Value) -> Option<Duration> {
     value.as_u64().filter(|millis| bounds::FINISH.contains(millis)).map(Duration::from_millis)
-}
-
-/// Checks the value of `finish`.
-pub(super) fn check(value: &LocatedValue<Value>, problems: &mut Problems) {
-    if read_finish(&value.value).is_none() {
-        problems.error_with_help(
-            &value.at,
-            format!("expected a number of milliseconds from 0 to {}", bounds::FINISH.end()),
-            "600000 gives open connections ten minutes to end after a planned move",
-        );
-    }
 }
 
 /// Refuses `finish` in a system whose items must never be on two servers: an older client could

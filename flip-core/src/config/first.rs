@@ -9,59 +9,46 @@ use std::sync::Arc;
 use jsonc_parser::ast::Value;
 use serde::{Deserialize, Serialize};
 
+use super::forms::{Custom, Optional};
 use super::parsed::ParsedConfig;
 use super::problem::Problems;
 use super::raw::JsonNode;
-use super::source::LocatedValue;
+use super::rows::{Settings, settings};
 use super::{IsolationPolicy, SystemKind, bounds};
 
-const EXAMPLE: &str = r#"{"start": "mount /srv/db", "stop": "umount /srv/db"}"#;
-
-/// An entry of `first`: two commands for a shell.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StartStopCommands {
-    /// Runs before the address comes. It is done when it ends.
-    pub start: String,
-    /// Undoes it when the address is gone.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop: Option<String>,
+settings! {
+    /// An entry of `first`: two commands for a shell.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub struct StartStopCommands {
+        /// Runs before the address comes. It is done when it ends.
+        start: String = "start",
+            Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command),
+            r#""mount /srv/db""#, required "the command that comes first",
+            help r#"write for instance {"start": "mount /srv/db", "stop": "umount /srv/db"}"#;
+        /// Undoes it when the address is gone.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        stop: Option<String> = "stop",
+            Optional(Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command)),
+            r#""umount /srv/db""#;
+    }
 }
 
-pub(super) fn read(
-    node: &JsonNode,
-    problems: &mut Problems,
-) -> Option<LocatedValue<Arc<[StartStopCommands]>>> {
+pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<Arc<[StartStopCommands]>> {
     const EXPECTED: &str = "an array of objects with the keys `start` and `stop`";
     if !matches!(node.value, Value::Array(_)) {
-        node.reject_with_help(EXPECTED, format!("write for instance [{EXAMPLE}]"), problems);
+        let help = r#"write for instance [{"start": "mount /srv/db", "stop": "umount /srv/db"}]"#;
+        node.reject_with_help(EXPECTED, help, problems);
         return None;
     }
     let elements = node.elements(EXPECTED, problems)?;
-    if elements.len() > bounds::FIRST_ENTRIES {
-        let message = format!("found {} entries, expected at most {}", elements.len(), bounds::FIRST_ENTRIES);
-        problems.error(&node.at, message);
-        return None;
-    }
+    node.at_most(elements.len(), bounds::FIRST_ENTRIES, "entries", problems)?;
     let all: Vec<_> = elements.iter().map(|element| read_entry(element, problems)).collect();
-    Some(node.spanned(all.into_iter().collect::<Option<Arc<[_]>>>()?))
+    all.into_iter().collect()
 }
 
 fn read_entry(node: &JsonNode, problems: &mut Problems) -> Option<StartStopCommands> {
     let fields = node.fields("an object with the keys `start` and `stop`", &["first"], problems)?;
-    let Some(start) = fields.get("start") else {
-        problems.error_with_help(
-            &node.at,
-            "found no `start`, expected the command that comes first",
-            format!("write for instance {EXAMPLE}"),
-        );
-        return None;
-    };
-    let start = read_command(start, problems)?;
-    let stop = match fields.get("stop") {
-        Some(stop) => Some(read_command(stop, problems)?),
-        None => None,
-    };
-    Some(StartStopCommands { start, stop })
+    StartStopCommands::parse_valid(&fields, problems)
 }
 
 fn read_command(node: &JsonNode, problems: &mut Problems) -> Option<String> {
@@ -77,10 +64,10 @@ fn read_command(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 /// Makes items that have `first` `drop`, unless the config says otherwise: two servers that write
 /// to one disk would destroy it.
 pub(super) fn apply_default_isolation(written: &mut ParsedConfig) {
-    for system in written.systems.iter_mut().filter(|system| system.kind == SystemKind::Shard) {
+    for system in written.cluster.systems.iter_mut().filter(|system| system.kind == SystemKind::Shard) {
         let said = system.given_keys.at("isolated").is_some();
         for item in &mut system.items {
-            if let (Some(first), None, false) = (&item.first, item.given_keys.at("isolated"), said) {
+            if let (Some(first), None, false) = (&item.ip_keys.first, item.given_keys.at("isolated"), said) {
                 item.policy.isolated = IsolationPolicy::Drop;
                 item.given_keys.add("isolated", first.at.clone());
             }
@@ -90,9 +77,10 @@ pub(super) fn apply_default_isolation(written: &mut ParsedConfig) {
 
 /// Reports a lease that leaves the commands no time to stop.
 pub(super) fn check_lease(written: &ParsedConfig, problems: &mut Problems) {
-    let Some(lease) = &written.lease else { return };
-    let mut items = written.systems.iter().flat_map(|system| &system.items);
-    let needs_time = items.any(|item| item.first.is_some() && item.policy.isolated == IsolationPolicy::Drop);
+    let Some(lease) = &written.timings.lease else { return };
+    let mut items = written.cluster.systems.iter().flat_map(|system| &system.items);
+    let needs_time =
+        items.any(|item| item.ip_keys.first.is_some() && item.policy.isolated == IsolationPolicy::Drop);
     let millis = lease.value.as_millis();
     if needs_time && millis < u128::from(bounds::MIN_HOOK_LEASE_MS) {
         let message = format!("a lease of {millis} ms leaves the commands of `first` no time to stop");

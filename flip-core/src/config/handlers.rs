@@ -3,15 +3,15 @@
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedSystem};
 use super::problem::Problems;
-use super::programs::is_program;
+use super::programs::{ParsedHandler, is_program};
 use super::raw::{abbreviate, format_names};
 use super::scripts::{self, NamedScript, ScriptFileStatus};
-use super::source::{LocatedValue, SourceLocation};
+use super::source::SourceLocation;
 use super::{HANDLERS, IsolationPolicy, RUN_HANDLERS, SITE_HANDLERS};
 
 /// Returns the name of the handler that brings an item up; by default `<name>_up`.
 pub(super) fn alive_name(system: &ParsedSystem) -> String {
-    alive_name_or_default(&system.name.value, system.alive.as_ref().map(|alive| alive.value.as_str()))
+    alive_name_or_default(&system.name.value, system.alive.as_ref().map(|alive| alive.name.as_str()))
 }
 
 /// Returns the same for a system with this name and this value of `alive`.
@@ -21,7 +21,7 @@ pub(crate) fn alive_name_or_default(name: &str, alive: Option<&str>) -> String {
 
 /// Returns the name of the handler that takes an item down; by default `<name>_down`.
 pub(super) fn down_name(system: &ParsedSystem) -> String {
-    system.down.as_ref().map_or_else(|| format!("{}_down", system.name.value), |down| down.value.clone())
+    system.down.as_ref().map_or_else(|| format!("{}_down", system.name.value), |down| down.name.clone())
 }
 
 /// Returns whether this handler is a script or a program of users. Its items may have settings with
@@ -39,7 +39,7 @@ pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
 /// Makes the items of `flip run` `drop`, unless the config says otherwise: a command that runs on
 /// one server at most is what they are for.
 pub(super) fn apply_default_isolation(written: &mut ParsedConfig, scripts: &[NamedScript]) {
-    for system in &mut written.systems {
+    for system in &mut written.cluster.systems {
         if system.given_keys.at("isolated").is_some() || !is_run_handler(&alive_name(system), scripts) {
             continue;
         }
@@ -87,12 +87,12 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
         return;
     }
     match &system.down {
-        Some(at) => {
+        Some(handler) => {
             let message = format!(
                 "found \"{}\", expected \"{partner}\", which belongs to `{alive}`",
-                abbreviate(&at.value)
+                abbreviate(&handler.name)
             );
-            problems.error(&at.at, message);
+            problems.error(&handler.at, message);
         }
         None => reject_default_handler(system, "down", &down, [*partner], problems),
     }
@@ -102,10 +102,10 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
 fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
     match &system.down {
         Some(_) if is_program(down) => {}
-        Some(at) => {
+        Some(handler) => {
             let message =
                 format!("found \"{}\", expected the path of a program, as under `alive`", abbreviate(down));
-            problems.error(&at.at, message);
+            problems.error(&handler.at, message);
         }
         None => {
             let message = format!("system `{}` has no `down`", abbreviate(&system.name.value));
@@ -129,25 +129,27 @@ fn report_unknown_handler(
     problems: &mut Problems,
 ) {
     let known = HANDLERS.iter().map(|(up, _)| *up);
-    if let (Some(at), Some(down)) = (&system.alive, &system.down)
-        && is_program(&down.value)
+    if let (Some(handler), Some(down)) = (&system.alive, &system.down)
+        && is_program(&down.name)
     {
-        let message =
-            format!("found \"{}\", expected the path of a program, as under `down`", abbreviate(&at.value));
+        let message = format!(
+            "found \"{}\", expected the path of a program, as under `down`",
+            abbreviate(&handler.name)
+        );
         return problems.error_with_help(
-            &at.at,
+            &handler.at,
             message,
             "write the whole path, for instance \"/etc/flip/up.sh\"",
         );
     }
     match &system.alive {
-        Some(at) => reject_handler(&at.at, "alive", &at.value, known, scripts, problems),
+        Some(handler) => reject_handler(&handler.at, "alive", &handler.name, known, scripts, problems),
         None => reject_default_handler(system, "alive", alive, known, problems),
     }
-    if let Some(at) = &system.down {
+    if let Some(handler) = &system.down {
         let known = || HANDLERS.iter().map(|(_, down)| *down);
-        if !known().any(|name| name == at.value) && !is_script(&at.value, scripts) {
-            reject_handler(&at.at, "down", &at.value, known(), scripts, problems);
+        if !known().any(|name| name == handler.name) && !is_script(&handler.name, scripts) {
+            reject_handler(&handler.at, "down", &handler.name, known(), scripts, problems);
         }
     }
 }
@@ -185,7 +187,7 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
 fn report_missing_down_script(
     system: &ParsedSystem,
     name: &str,
-    given: Option<&LocatedValue<String>>,
+    given: Option<&ParsedHandler>,
     scripts: &[NamedScript],
     problems: &mut Problems,
 ) {
@@ -205,13 +207,13 @@ fn report_missing_down_script(
         _ => String::new(),
     };
     match given {
-        Some(at) => {
+        Some(handler) => {
             let message =
                 format!("found \"{}\", expected a script, as under `alive`{place}", abbreviate(name));
             if HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name)) {
-                return problems.error(&at.at, message);
+                return problems.error(&handler.at, message);
             }
-            problems.dangling_reference(&at.at, message, "write it, and run `flip reload`");
+            problems.dangling_reference(&handler.at, message, "write it, and run `flip reload`");
         }
         None => {
             let message = format!(

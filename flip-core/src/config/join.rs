@@ -8,20 +8,41 @@ use std::str::FromStr;
 use serde_json::{Map, Value, json};
 
 use super::VOTES;
+use super::forms::{Custom, Optional, Text, TrueOrFalse};
 use super::key;
-use super::parsed::{self, ParsedServer};
+use super::parsed::{self, MemberKeys, ParsedConfig, ParsedServer, ServerAddress};
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{self, JsonNode};
 use super::read::{ConfigOverrides, read_source};
 use super::resolve::{self, ClusterKeyOrigin, DeriveKeyFn};
+use super::rows::{Settings, settings};
 use super::source::{ConfigSource, LocatedValue};
 use super::{ClusterKey, Config, DEFAULT_PORT, bounds};
 
 /// The address at which the others reach the server. A file with this key is a file for joining.
 pub const BIND: &str = "bind";
 
-/// The members to ask, as with `--join`.
-const JOIN: &str = "join";
+settings! {
+    /// The keys of a file for joining, beside those for one server alone.
+    pub(super) struct JoinKeys {
+        /// The address at which the other servers reach this one.
+        address: ServerAddress = "bind", Custom("an IP address", parsed::read_addresses), r#""10.0.0.4""#,
+            required "the address at which the others reach this server";
+        /// Members of the cluster, of which one has to answer. A host name may lead to several, and
+        /// each is asked. `--join` overrides it.
+        seeds: Vec<SeedAddress> = "join",
+            Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of them", read_seeds),
+            r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`";
+        member: MemberKeys => flatten(MemberKeys::defaults());
+        /// Where this server puts addresses that name no interface.
+        interface: Option<String> = "interface",
+            Optional(Text("the name of an interface", "the name of an interface")), r#""eth1""#,
+            default_text "that of the systems";
+        /// Whether it [votes](failover.md#voters).
+        votes: Option<bool> = "votes", Optional(TrueOrFalse), "true",
+            default_text "`true` while fewer than three servers vote";
+    }
+}
 
 /// A valid file for joining.
 #[derive(Clone, Debug)]
@@ -132,49 +153,42 @@ fn read(
             return None;
         }
     };
-    let mut server = ParsedServer::new(id.clone(), problems);
-    match fields.get(BIND) {
-        Some(node) => server.read_addresses(node, problems),
-        None => problems.error_with_help(
-            &root.at,
-            "found no key `bind`, expected the address at which the others reach this server",
-            "add for instance \"bind\": \"10.0.0.3\"",
-        ),
-    }
-    server.read_common(&fields, problems);
-    let interface = fields.get("interface").and_then(|node| node.text("the name of an interface", problems));
-    let votes = fields.get(VOTES).and_then(|node| Some(node.boolean(problems)?.value));
-    let members = fields.get(JOIN).map(|node| read_seeds(node, problems)).unwrap_or_default();
+    parsed::check_name(&id, "the id of a server", problems);
+    let (JoinKeys { address, seeds, member, interface, votes }, _) = JoinKeys::parse(&fields, problems);
+    let mut server = ParsedServer { id: id.clone(), address, member, config: Vec::new() };
     let mut entry = Map::new();
-    let first = server.ip.as_ref()?.value;
-    let all: Vec<_> = std::iter::once(first).chain(server.extra_ips.iter().map(|ip| ip.value)).collect();
+    let first = server.address.ip.as_ref()?.value;
+    let all: Vec<_> =
+        std::iter::once(first).chain(server.address.extra_ips.iter().map(|ip| ip.value)).collect();
     entry.insert("ip".into(), if all.len() == 1 { json!(first) } else { json!(all) });
-    entry.insert("port".into(), json!(server.port));
+    entry.insert("port".into(), json!(server.member.port));
     // The cluster checks whether these systems exist.
-    let systems: Vec<_> = std::mem::take(&mut server.systems).into_iter().map(|name| name.value).collect();
+    let systems: Vec<_> =
+        std::mem::take(&mut server.member.systems).into_iter().map(|name| name.value).collect();
     if !systems.is_empty() {
         entry.insert("systems".into(), json!(systems));
     }
     if fields.get("priority").is_some() {
-        entry.insert("priority".into(), json!(server.priority));
+        entry.insert("priority".into(), json!(server.member.priority));
     }
     if let Some(votes) = votes {
         entry.insert(VOTES.into(), json!(votes));
     }
     if let Some(interface) = interface {
-        entry.insert("config".into(), json!({ "interface": interface.value }));
+        entry.insert("config".into(), json!({ "interface": interface }));
     }
-    let mut written = parsed::read_with_servers(root, &fields, vec![server], problems);
+    let mut written = ParsedConfig { servers: vec![server], ..ParsedConfig::defaults() };
+    written.read_timings_and_local_keys(root, &fields, problems);
     // The server is `id`, even if the file names another one.
-    written.id = None;
+    written.local.id = None;
     let overrides = ConfigOverrides { id: Some(&id.value), ..*overrides };
-    Some((resolve::resolve(&written, &overrides, secrets, problems)?, entry, members))
+    Some((resolve::resolve(root, &written, &overrides, secrets, problems)?, entry, seeds))
 }
 
-fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Vec<SeedAddress> {
+fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {
     let elements = match node.value {
         jsonc_parser::ast::Value::StringLit(_) => vec![node.clone()],
-        _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems).unwrap_or_default(),
+        _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems)?,
     };
     let mut members = Vec::new();
     for element in elements {
@@ -184,7 +198,7 @@ fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Vec<SeedAddress> {
             Err(why) => problems.error(&text.at, &why),
         }
     }
-    members
+    Some(members)
 }
 
 #[cfg(test)]
@@ -227,7 +241,7 @@ mod tests {
     fn what_is_wrong_is_said_with_its_place() {
         for (wrong, expected) in [
             ("", "expected an object with the key `bind`"),
-            (r#"{"id": "c"}"#, "found no key `bind`"),
+            (r#"{"id": "c"}"#, "found no `bind`"),
             (r#"{"bind": "10.0.0.3"}"#, "found neither `id` nor --id"),
             (r#"{"id": "c d", "bind": "10.0.0.3"}"#, "expected the id of a server"),
             (r#"{"id": "c", "bind": "10.0.0.3:2200"}"#, "10.0.0.3:2200"),

@@ -23,12 +23,12 @@ pub(super) fn select_secret<'a>(
     key_file: Option<&'a [u8]>,
     problems: &mut Problems,
 ) -> ClusterSecret<'a> {
-    let Some(path) = &written.key_file else {
-        return match &written.key {
+    let Some(path) = &written.local.key_file else {
+        return match &written.local.key {
             Some(key) if !key.value.is_empty() => read(key.value.as_bytes(), &key.at, problems),
-            Some(_) | None if written.key_given && written.key.is_none() => ClusterSecret::None,
+            Some(_) | None if written.key_given && written.local.key.is_none() => ClusterSecret::None,
             Some(_) | None => {
-                let at = written.key.as_ref().map_or(&written.at, |key| &key.at);
+                let at = written.local.key.as_ref().map_or(&written.at, |key| &key.at);
                 let message = "no key: everyone on the network can forge messages of this cluster";
                 problems.warning(
                     at,

@@ -2,32 +2,32 @@
 //! are not.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use jsonc_parser::ast::Value;
 
 use super::admin::{self, AdminConfig};
-use super::bounds;
 use super::constraints::{self, ParsedConstraints};
 use super::federation::{self, FederationConfig};
-use super::hooks::{self, ParsedHooks};
+use super::forms::{Custom, Deferred, FILE_PATH, Located, OneOf, Optional, PORT, Text, WholeNumber};
+use super::hooks::{self, CleanupKeys, ParsedHooks};
+use super::ip::item::{IpItemKeys, ParsedAddress};
 use super::pool::{self, EtcdPool};
-use super::privileges::{self, ParsedPrivileges};
 use super::problem::Problems;
-use super::programs;
+use super::programs::{self, ParsedHandler};
 use super::raw::{self, Fields, JsonEntry, JsonNode, abbreviate};
-use super::rows::GivenKeys;
+use super::reference::name_syntax;
+use super::rows::{GivenKeys, Settings, settings};
 use super::scripts::{self, ParsedLua};
 use super::source::{LocatedValue, SourceLocation};
 use super::{
-    Check, ClusterRules, DEFAULT_PORT, Executable, HostName, ItemPolicy, LogLevel, Profile,
-    StartStopCommands, SystemKind, Timing, checks, ip, policy,
+    Check, ClusterRules, DEFAULT_ORPHAN_TTL, DEFAULT_PORT, HostName, ItemPolicy, LogLevel, PrivilegeSettings,
+    Profile, SystemKind, Timing, bounds, checks, ip, policy, privileges,
 };
 
 /// The places of the reference that describe the top of a file.
 const TOP_LEVEL_SECTIONS: &[&str] = &["cluster-wide", "timings", "local"];
-pub(super) const LOG_LEVELS: [(&str, LogLevel); 5] = [
+const LOG_LEVELS: [(&str, LogLevel); 5] = [
     ("debug", LogLevel::Debug),
     ("info", LogLevel::Info),
     ("warning", LogLevel::Warning),
@@ -41,127 +41,262 @@ const SYSTEM_KINDS: [(&str, SystemKind); 4] = [
     ("replicated", SystemKind::Replicate),
 ];
 
-/// The content of a file.
-#[derive(Debug)]
-pub(super) struct ParsedConfig {
-    pub at: SourceLocation,
-    pub id: Option<LocatedValue<String>>,
-    pub quorum: Option<LocatedValue<u64>>,
-    /// True if the key is in the file, even if its value was refused.
-    pub quorum_given: bool,
-    pub voters: Option<LocatedValue<Vec<LocatedValue<String>>>>,
-    pub profile: Option<LocatedValue<Profile>>,
-    pub timing: Timing,
-    pub rules: ClusterRules,
-    pub lease: Option<LocatedValue<Duration>>,
-    pub witness: Option<LocatedValue<IpAddr>>,
-    pub key: Option<LocatedValue<String>>,
-    /// True if the key is in the file, even if its value was refused.
-    pub key_given: bool,
-    pub key_file: Option<LocatedValue<String>>,
-    pub cluster_id: String,
-    pub log_level: LogLevel,
-    pub servers_at: SourceLocation,
-    pub servers: Vec<ParsedServer>,
-    pub config: Vec<ParsedSetting>,
-    pub script_uses: Vec<scripts::ScriptUse>,
-    /// The settings in `cluster` for all systems.
-    pub hooks: ParsedHooks,
-    pub systems: Vec<ParsedSystem>,
-    pub lua: ParsedLua,
-    pub privileges: ParsedPrivileges,
-    pub admin: Option<AdminConfig>,
-    pub federation: Option<LocatedValue<FederationConfig>>,
-}
-
 /// Largest number of networks between the servers.
 const MAX_NETWORKS: usize = 4;
 
-/// An entry of `servers`.
-#[derive(Debug)]
-pub(super) struct ParsedServer {
-    pub id: LocatedValue<String>,
-    /// None if it was refused, or if there is a host name instead.
+settings! {
+    /// The content of a file.
+    pub(super) struct ParsedConfig {
+        /// The servers by id, at most {SERVERS}. Items are dealt to them [in the order of the
+        /// file](#servers).
+        servers: Vec<ParsedServer> = "servers", Custom("an object", read_servers),
+            r#"{"web1": {"ip": "10.0.0.1"}, "web2": {"ip": "10.0.0.2"}}"#,
+            required "all servers of the cluster";
+        /// The systems with their items, and settings for all systems.
+        cluster: ParsedCluster = "cluster", Custom("an object", read_cluster),
+            r#"{"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}"#,
+            default_text "no systems", default ParsedCluster::defaults();
+        /// The version of this file. All servers run the file with the highest version, so raise it
+        /// when you [change the file](operating.md#change-the-config).
+        version: u64 = "version", Custom("a whole number", read_version), "7", default_json 0;
+        /// The servers that [vote](failover.md#voters) on whether a silent server is down.
+        voters: Option<LocatedValue<Vec<LocatedValue<String>>>> = "voters",
+            Located(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
+            default_text "all servers; {LARGE_CLUSTER_VOTERS} of them if there are more than \
+                {MAX_ALL_VOTING_SERVERS}";
+        /// How many voters must find a server silent before it counts as down. With a lower number
+        /// than the default, both sides of a split network may hold the same items.
+        quorum: Option<LocatedValue<u64>> = "quorum",
+            Optional(Custom("1 to the number of voters", read_quorum)), "2",
+            default_text "more than half of the voters";
+
+        timings: ParsedTimings, default ParsedTimings::defaults();
+        local: LocalKeys, default LocalKeys::defaults();
+        at: SourceLocation;
+        servers_at: SourceLocation;
+        /// True if the file has `quorum`, even with an invalid value.
+        quorum_given: bool;
+        /// True if the file has `key`, even with an invalid value.
+        key_given: bool;
+        script_uses: Vec<scripts::ScriptUse>;
+    }
+}
+
+settings! {
+    /// The top-level keys for timings.
+    pub(super) struct ParsedTimings {
+        /// Sets all timings at once. `turbo` is for up to {MAX_TURBO_SERVERS} servers on one LAN.
+        profile: Option<LocatedValue<Profile>> = "profile", Located(OneOf(&Profile::NAMES)), r#""fast""#,
+            default_json "balanced";
+        timing: Timing => flatten(Profile::Balanced.timing(3));
+        rules: ClusterRules => flatten(ClusterRules::default());
+        /// How long a server may hold an item with `"isolated": "drop"` before a majority must
+        /// allow it again. When the server dies, the item [waits for this
+        /// long](failover.md#leases). The default is 1.6 times `ping_timeout`. Where scripts
+        /// release such items, it is {DEFAULT_LEASE_TTL}, and the least is {MIN_HOOK_LEASE_MS}.
+        lease: Option<LocatedValue<Duration>> = "lease", Located(policy::LeaseForm), "2000",
+            default_json (Profile::Balanced.timing(3).lease().as_millis() as u64);
+    }
+}
+
+settings! {
+    /// The top-level keys that concern one server alone.
+    pub(super) struct LocalKeys {
+        /// Which server this is. `--id` overrides it.
+        id: Option<LocatedValue<String>> = "id",
+            Located(Text("the id of one of the servers", "one of the ids in `servers`")), r#""web1""#,
+            default_text "the host name, with or without its domain";
+        /// The file with the key that all servers share; `flip keygen --out FILE` makes it. Without
+        /// a key, anybody on the network can forge messages. `flip key` [changes
+        /// it](operating.md#rotate-the-key) while the cluster runs.
+        key_file: Option<LocatedValue<String>> = "key_file", Located(FILE_PATH), r#""/etc/flip/key""#;
+        /// The key itself, instead of a file. Any other text is taken as a passphrase, which
+        /// somebody who records the traffic can try to guess.
+        key: Option<LocatedValue<String>> = "key", Optional(Custom("64 hexadecimal digits", read_key)),
+            r#""8f3c0b6d5e1a49c7a2d4f60b9e7c1835d6a0f2b84c9e3175608bdf2a4c7e9130""#,
+            default_text "`key_file`";
+        /// Keeps clusters apart that share a key. It must be the same on all servers.
+        cluster_id: String = "cluster_id", Custom(name_syntax(), read_cluster_id), r#""office""#,
+            default_json "flip", default "flip".into();
+        /// The lowest level that is logged; `fatal` logs only the error that ends the daemon.
+        /// `--log-level` overrides it.
+        log_level: LogLevel = "log_level", OneOf(&LOG_LEVELS), r#""debug""#, default LogLevel::Info;
+        /// An address that must answer before this server may declare another one down. For
+        /// clusters of [two servers](failover.md#two-servers).
+        witness: Option<LocatedValue<IpAddr>> = "witness",
+            Optional(Custom("an object", policy::read_witness)), r#"{"ping": "10.0.0.254"}"#;
+        /// Where the [HTTP API](api.md) and its page for browsers listen by TCP.
+        admin: Option<AdminConfig> = "admin", Optional(Custom("an object", admin::read)),
+            r#"{"listen": "127.0.0.1:7600"}"#;
+        /// The name and the address of this cluster as a site of a [federation](federation.md).
+        federation: Option<LocatedValue<FederationConfig>> = "federation",
+            Optional(Custom("an object", federation::read)),
+            r#"{"site": "dc-1", "ip": "10.0.0.100", "key_file": "/etc/flip/federation.key"}"#;
+        privileges: PrivilegeSettings => flatten(PrivilegeSettings::default());
+        lua: ParsedLua => flatten(ParsedLua::defaults());
+    }
+}
+
+settings! {
+    /// An entry of `servers`.
+    pub(super) struct ParsedServer {
+        id: LocatedValue<String>;
+        /// The address at which the other servers reach it, or a [host
+        /// name](operating.md#host-names) that leads there. With several addresses, one for each
+        /// [network between the servers](network.md#a-second-network), a cut cable costs nothing.
+        address: ServerAddress = "ip",
+            Custom("an IP address, a host name, or an array of up to 4 IP addresses",
+                read_host_or_addresses),
+            r#"["10.0.0.1", "192.168.9.1"]"#, required "the address of its daemon",
+            help r#"add for instance "ip": "10.0.0.1""#;
+        member: MemberKeys => flatten(MemberKeys::defaults());
+        /// [Settings](#settings) for this server. They override those of `cluster` and of its
+        /// systems.
+        config: Vec<ParsedSetting> = "config", Custom("an object", read_config), r#"{"interface": "eth1"}"#,
+            default_json {};
+    }
+}
+
+/// The value of a server's `ip`.
+#[derive(Default)]
+pub(super) struct ServerAddress {
+    /// None if it is invalid, or if there is a host name instead.
     pub ip: Option<LocatedValue<IpAddr>>,
-    /// Its addresses in further networks.
+    /// The addresses in further networks.
     pub extra_ips: Vec<LocatedValue<IpAddr>>,
     pub host: Option<HostName>,
-    pub port: u16,
-    pub priority: u64,
-    pub systems: Vec<LocatedValue<String>>,
-    pub config: Vec<ParsedSetting>,
 }
 
-/// An entry of `cluster.system`.
-#[derive(Debug)]
-pub(super) struct ParsedSystem {
-    pub name: LocatedValue<String>,
-    pub alive: Option<LocatedValue<String>>,
-    pub down: Option<LocatedValue<String>>,
-    /// The first arguments of these two, if they are programs.
-    pub args: [Vec<String>; 2],
-    pub notify: Option<Arc<Executable>>,
-    pub pool: Option<LocatedValue<Arc<EtcdPool>>>,
-    pub kind: SystemKind,
-    /// Ids of the servers that may hold its items.
-    pub servers: Option<Vec<LocatedValue<String>>>,
-    pub policy: ItemPolicy,
-    /// The places of the keys of its policy.
-    pub given_keys: GivenKeys,
-    /// The inner `None` means for ever.
-    pub on_daemon_death: Option<LocatedValue<Option<Duration>>>,
-    pub arp_witness: Option<LocatedValue<Duration>>,
-    pub checks: Vec<Check>,
-    pub hooks: ParsedHooks,
-    pub config: Vec<ParsedSetting>,
-    pub items: Vec<ParsedItem>,
-    pub trial: TrialMode,
+settings! {
+    /// The keys that an entry of `servers` shares with the file of a server that joins.
+    pub(super) struct MemberKeys {
+        /// The port of its daemon, UDP and TCP.
+        port: u16 = "port", PORT, "2201", default DEFAULT_PORT;
+        /// The systems whose items it may hold. A server without any only votes.
+        systems: Vec<LocatedValue<String>> = "systems", Custom("an array of system names", read_system_names),
+            r#"["ip"]"#, alias "system", default_json [];
+        /// Servers with a lower number come first when items are dealt, and when an item could go
+        /// to several that hold equally many.
+        priority: u64 = "priority", WholeNumber("a whole number (lower is first)", bounds::PRIORITY), "1",
+            default_text "after all others", default u64::MAX;
+    }
 }
 
-/// An entry of a system's `data`.
-#[derive(Debug)]
-pub(super) struct ParsedItem {
-    pub name: LocatedValue<String>,
-    pub constraints: ParsedConstraints,
-    /// Its own rules, and those of its system where it has none.
-    pub policy: ItemPolicy,
-    /// The places of its own rules.
-    pub given_keys: GivenKeys,
-    pub checks: Vec<Check>,
-    pub notify: Option<Arc<Executable>>,
-    /// True if it came from the pool of its system.
-    pub from_pool: bool,
-    pub global: bool,
-    /// The whole object, if it has more keys than flip reads.
-    pub hook_settings: Option<serde_json::Map<String, serde_json::Value>>,
-    /// Its addresses, in an `ip` system.
-    pub addresses: Vec<ip::item::ParsedAddress>,
-    pub first: Option<LocatedValue<Arc<[StartStopCommands]>>>,
-    /// The hardware address of its own link.
-    pub mac: Option<LocatedValue<ip::mac::ParsedMac>>,
+settings! {
+    /// The value of `cluster`.
+    pub(super) struct ParsedCluster {
+        /// The [systems](#systems) by name, at most {SYSTEMS}.
+        systems: Vec<ParsedSystem> = "system", Custom("an object", read_systems),
+            r#"{"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}"#, alias "systems";
+        /// [Settings](#settings) for all systems. Those of a system or a server override them.
+        config: Vec<ParsedSetting> = "config", Custom("an object", read_config), r#"{"interface": "eth0"}"#,
+            default_json {};
+        cleanup: CleanupKeys => flatten(CleanupKeys::defaults());
+    }
+}
+
+settings! {
+    /// An entry of `cluster.system`.
+    pub(super) struct ParsedSystem {
+        name: LocatedValue<String>;
+        /// Its [items](#items), at most {ITEMS}. They are dealt to the servers in this order.
+        items: Vec<ParsedItem> = "data", Deferred("an array"),
+            r#"["10.0.0.100", {"ip": "10.0.0.101", "prefer": "web2"}]"#, default_json [];
+        /// [Settings](#settings) for this system.
+        config: Vec<ParsedSetting> = "config", Custom("an object", read_config), r#"{"interface": "eth0"}"#,
+            default_json {};
+        /// `shard`: each item is on one server. `replicate`: each item is on all servers of the
+        /// system. `sharded` and `replicated` are other spellings.
+        kind: SystemKind = "type", OneOf(&SYSTEM_KINDS), r#""replicate""#, default SystemKind::Shard;
+        /// What brings an item up. `ip_up` is for addresses, `run_up` for [programs that run on one
+        /// server](run.md); `memory_up` does nothing, for trials. [Programs](scripts.md#programs)
+        /// may have arguments: `["/etc/flip/up.sh", "fast"]`.
+        alive: Option<ParsedHandler> = "alive",
+            Optional(Custom("`\"ip_up\"`, `\"run_up\"`, `\"memory_up\"`, the name of a script, or the path \
+                of a program", programs::read_handler)),
+            r#""ip_up""#, default_text "the system's name and `_up`";
+        /// What takes an item down.
+        down: Option<ParsedHandler> = "down",
+            Optional(Custom("`\"ip_down\"`, `\"run_down\"`, `\"memory_down\"`, the name of a script, or \
+                the path of a program", programs::read_handler)),
+            r#""ip_down""#, default_text "the system's name and `_down`";
+        /// The servers that may hold its items, unless an item says it itself.
+        servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(constraints::ServerIds),
+            r#"["web1", "web2"]"#, default_text "all that have it in their `systems`";
+        /// More addresses, which [etcd lists](addresses.md#addresses-from-etcd). They come and go
+        /// with their entries there.
+        pool: Option<LocatedValue<EtcdPool>> = "pool", Located(Custom("an object", pool::read)),
+            r#"{"etcd": ["http://10.0.0.5:2379"]}"#;
+        /// [Health checks](#checks). A server that fails one of them holds no item of the system.
+        checks: Vec<Check> = "checks",
+            Custom(format_args!("an array of up to {} checks", bounds::CHECKS), checks::read_checks),
+            r#"[{"type": "tcp", "port": 443}]"#, default_json [];
+        /// How long the kernel keeps an address after its daemon died. An address that is `drop`
+        /// goes with its lease, and one with a virtual MAC [within
+        /// seconds](addresses.md#when-the-daemon-dies).
+        on_daemon_death: Option<LocatedValue<Option<Duration>>> = "on_daemon_death",
+            Optional(Custom(format_args!("`\"keep\"`, or `\"expire:SECONDS\"` with {} to {} seconds",
+                bounds::ON_DAEMON_DEATH.start(), bounds::ON_DAEMON_DEATH.end()),
+                policy::read_on_daemon_death)),
+            r#""expire:20""#, default_json (format!("expire:{}", DEFAULT_ORPHAN_TTL.as_secs()));
+        /// An address is not taken over while its former holder [still answers for
+        /// it](network.md#conflicts), but after this time in any case. An address that is `drop`
+        /// does not need it.
+        arp_witness: Option<LocatedValue<Duration>> = "arp_witness",
+            Optional(Custom(format_args!("`\"veto:SECONDS\"` with {} to {} seconds",
+                bounds::ARP_WITNESS.start(), bounds::ARP_WITNESS.end()), policy::read_arp_witness)),
+            r#""veto:60""#;
+        /// Another tool has the items, and flip [only says what it would do](coming-from.md#trial):
+        /// all rules apply, and no hook does anything. `flip trial end` and `flip trial begin` set
+        /// it. `"both"` is for the moment in between: both tools have the items.
+        trial: TrialMode = "trial", Custom("`true`, `false`, or `\"both\"`", read_trial), "true",
+            default_json false, default TrialMode::Off;
+        policy: ItemPolicy => flatten(ItemPolicy::default());
+        hooks: ParsedHooks => flatten(ParsedHooks::defaults());
+        given_keys: GivenKeys;
+    }
+}
+
+settings! {
+    /// An entry of a system's `data`.
+    pub(super) struct ParsedItem {
+        /// What commands and `flip status` call it. Required in systems without addresses.
+        name: LocatedValue<String> = "name",
+            Custom(format_args!("1 to {} bytes", bounds::ITEM_NAME_BYTES), read_item_name), r#""shop""#,
+            default_text "the first address";
+        constraints: ParsedConstraints => flatten(ParsedConstraints::defaults());
+        /// [Health checks](#checks) of this item, beside those of its system.
+        checks: Vec<Check> = "checks",
+            Custom(format_args!("an array of up to {} checks", bounds::CHECKS), checks::read_checks),
+            r#"[{"type": "postgres", "role": "primary"}]"#, default_json [];
+        /// Its own policy, and that of its system for the keys that it does not have.
+        policy: ItemPolicy => flatten(ItemPolicy::default());
+
+        given_keys: GivenKeys;
+        /// The whole object, if it has more keys than flip reads.
+        hook_settings: Option<serde_json::Map<String, serde_json::Value>>;
+        /// Its addresses, in an `ip` system.
+        addresses: Vec<ParsedAddress>;
+        /// The keys that only an item of an `ip` system has.
+        ip_keys: IpItemKeys, default IpItemKeys::defaults();
+    }
 }
 
 impl ParsedItem {
-    /// Returns an item with a name and the rules of its system.
+    /// Returns an item with a name and the policy of its system.
     pub(super) fn plain(
         name: LocatedValue<String>,
-        parts: Vec<ip::item::ParsedAddress>,
+        addresses: Vec<ParsedAddress>,
         policy: ItemPolicy,
     ) -> Self {
-        Self {
-            name,
-            constraints: ParsedConstraints::default(),
-            policy,
-            given_keys: GivenKeys::default(),
-            checks: Vec::new(),
-            notify: None,
-            from_pool: false,
-            global: false,
-            hook_settings: None,
-            addresses: parts,
-            first: None,
-            mac: None,
-        }
+        Self { name, addresses, policy, ..Self::defaults() }
+    }
+
+    /// Reads the keys that any item may have. `policy` is that of its system.
+    pub(super) fn read(fields: &Fields, policy: ItemPolicy, problems: &mut Problems) -> Self {
+        let mut item = Self { policy, ..Self::defaults() };
+        item.given_keys = item.update(fields, problems);
+        item
     }
 }
 
@@ -176,71 +311,33 @@ pub(super) struct ParsedSetting {
 pub(super) fn read(root: &JsonNode, problems: &mut Problems) -> Option<ParsedConfig> {
     problems.text.redact(raw::secret_spans(root.value));
     let fields = root.fields("an object with the key `servers`", TOP_LEVEL_SECTIONS, problems)?;
-    let servers = read_servers(root, fields.get("servers"), problems);
-    Some(read_with_servers(root, &fields, servers, problems))
+    let (mut parsed, _) = ParsedConfig::parse(&fields, problems);
+    parsed.read_timings_and_local_keys(root, &fields, problems);
+    Some(parsed)
 }
 
-/// Reads everything but the servers.
-pub(super) fn read_with_servers(
-    root: &JsonNode,
-    fields: &Fields,
-    servers: Vec<ParsedServer>,
-    problems: &mut Problems,
-) -> ParsedConfig {
-    let servers_at = fields.get("servers").map_or_else(|| root.at.clone(), |node| node.at.clone());
-    let quorum = fields.get("quorum");
-    let voters = fields.get("voters").and_then(|node| {
-        let names = node.elements("an array of server ids", problems)?;
-        let names = names.iter().filter_map(|name| name.text("a server id", problems)).collect();
-        Some(node.spanned(names))
-    });
-    if let Some(node) = fields.get("version") {
-        // The catalog interprets it.
-        node.integer("the version of this file", bounds::VERSION, problems);
-    }
-    let lua = scripts::read(fields, problems);
-    let privileges = privileges::read(fields, problems);
-    let admin = admin::read(fields, problems);
-    let federation = federation::read(fields, problems);
-    let (config, hooks, systems) =
-        fields.get("cluster").map(|n| read_cluster(n, problems)).unwrap_or_default();
-    let profile = fields.get("profile").and_then(|node| node.one_of(&Profile::NAMES, problems));
-    let mut timing = profile.as_ref().map_or(Profile::Balanced, |given| given.value).timing(servers.len());
-    timing.read(fields, problems);
-    let mut rules = ClusterRules::default();
-    rules.read(fields, problems);
-    ParsedConfig {
-        at: root.at.clone(),
-        id: fields.get("id").and_then(|node| node.text("the id of one of the servers", problems)),
-        quorum: quorum.and_then(|node| read_quorum(node, problems)),
-        quorum_given: quorum.is_some(),
-        voters,
-        profile,
-        timing,
-        rules,
-        lease: fields.get("lease").and_then(|node| policy::read_lease(node, problems)),
-        witness: fields.get("witness").and_then(|node| policy::read_witness(node, problems)),
-        key: fields.get("key").and_then(|node| read_key(node, problems)),
-        key_given: fields.get("key").is_some(),
-        key_file: fields.get("key_file").and_then(|node| node.text("the path of a file", problems)),
-        cluster_id: fields
-            .get("cluster_id")
-            .and_then(|node| read_cluster_id(node, problems))
-            .unwrap_or_else(|| "flip".into()),
-        log_level: fields
-            .get("log_level")
-            .and_then(|node| node.one_of(&LOG_LEVELS, problems))
-            .map_or(LogLevel::Info, |level| level.value),
-        servers_at,
-        servers,
-        config,
-        hooks,
-        script_uses: scripts::find_uses(root),
-        systems,
-        lua,
-        privileges,
-        admin,
-        federation,
+impl ParsedConfig {
+    /// Reads the rest of the top level, once `servers` is set.
+    pub(super) fn read_timings_and_local_keys(
+        &mut self,
+        root: &JsonNode,
+        fields: &Fields,
+        problems: &mut Problems,
+    ) {
+        // The profile provides the defaults of the other timings. Its row reports an invalid one.
+        let name = fields.get("profile").and_then(|node| node.value.as_string_lit());
+        let profile =
+            Profile::NAMES.into_iter().find(|(known, _)| name.is_some_and(|name| name.value == *known));
+        self.timings.timing =
+            profile.map_or(Profile::Balanced, |(_, profile)| profile).timing(self.servers.len());
+        self.timings.update(fields, problems);
+        let given = self.local.update(fields, problems);
+        privileges::check(&self.local.privileges, &given, problems);
+        self.at = root.at.clone();
+        self.servers_at = fields.get("servers").unwrap_or(root).at.clone();
+        self.quorum_given = fields.get("quorum").is_some();
+        self.key_given = fields.get("key").is_some();
+        self.script_uses = scripts::find_uses(root);
     }
 }
 
@@ -257,6 +354,16 @@ pub(super) fn check_name(name: &LocatedValue<String>, what: &str, problems: &mut
     );
     problems.error(&name.at, message);
     false
+}
+
+/// Only checks the version: the catalog interprets it.
+fn read_version(node: &JsonNode, problems: &mut Problems) -> Option<u64> {
+    Some(node.integer("the version of this file", bounds::VERSION, problems)?.value)
+}
+
+fn read_voters(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+    let ids = node.elements("an array of server ids", problems)?;
+    Some(ids.iter().filter_map(|id| id.text("a server id", problems)).collect())
 }
 
 /// Reads any whole number, because the valid range depends on the voters, which are not known here.
@@ -294,180 +401,79 @@ fn read_cluster_id(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     check_name(&id, "a name for the cluster", problems).then_some(id.value)
 }
 
-fn read_servers(root: &JsonNode, node: Option<&JsonNode>, problems: &mut Problems) -> Vec<ParsedServer> {
-    const EXAMPLE: &str = "for instance \"servers\": {\"web1\": {\"ip\": \"10.0.0.1\"}}";
-    let Some(node) = node else {
-        problems.error_with_help(
-            &root.at,
-            "found no key `servers`, expected all servers of the cluster",
-            EXAMPLE,
-        );
-        return Vec::new();
-    };
-    let Some(entries) = node.entries("an object with one entry for each server", problems) else {
-        return Vec::new();
-    };
+fn read_servers(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedServer>> {
+    let entries = node.entries("an object with one entry for each server", problems)?;
     if entries.is_empty() {
-        problems.error_with_help(&node.at, "found no server, expected at least one", EXAMPLE);
+        let help = r#"for instance "servers": {"web1": {"ip": "10.0.0.1"}}"#;
+        problems.error_with_help(&node.at, "found no server, expected at least one", help);
     }
-    if entries.len() > bounds::SERVERS {
-        let message = format!("found {} servers, expected at most {}", entries.len(), bounds::SERVERS);
-        problems.error(&node.at, message);
-        return Vec::new();
-    }
-    entries.iter().map(|entry| read_server(entry, problems)).collect()
+    node.at_most(entries.len(), bounds::SERVERS, "servers", problems)?;
+    Some(entries.iter().map(|entry| read_server(entry, problems)).collect())
 }
 
 fn read_server(entry: &JsonEntry, problems: &mut Problems) -> ParsedServer {
-    let mut server = ParsedServer::new(owned_key(entry), problems);
-    let Some(fields) = entry.node.fields("an object with the key `ip`", &["servers"], problems) else {
-        return server;
-    };
-    match fields.get("ip") {
-        Some(node) => match HostName::read(node) {
-            Some(name) => server.host = Some(name),
-            None => server.read_addresses(node, problems),
-        },
-        None => problems.error_with_help(
-            &entry.key.at,
-            format!(
-                "server `{}` has no `ip`, expected the address of its daemon",
-                abbreviate(entry.key.value)
-            ),
-            "add for instance \"ip\": \"10.0.0.1\"",
-        ),
+    let mut server = ParsedServer { id: owned_key(entry), ..ParsedServer::defaults() };
+    check_name(&server.id, "the id of a server", problems);
+    if let Some(fields) = entry.node.fields("an object with the key `ip`", &["servers"], problems) {
+        server.update(&fields, problems);
     }
-    server.read_common(&fields, problems);
-    server.config = read_config(fields.get("config"), problems);
     server
 }
 
-impl ParsedServer {
-    /// Returns a server with an id and no settings.
-    pub(super) fn new(id: LocatedValue<String>, problems: &mut Problems) -> Self {
-        check_name(&id, "the id of a server", problems);
-        let (systems, config) = (Vec::new(), Vec::new());
-        Self {
-            id,
-            ip: None,
-            host: None,
-            extra_ips: Vec::new(),
-            port: DEFAULT_PORT,
-            priority: u64::MAX,
-            systems,
-            config,
-        }
-    }
-
-    /// Reads its address, or its addresses in several networks.
-    pub(super) fn read_addresses(&mut self, node: &JsonNode, problems: &mut Problems) {
-        let Value::Array(_) = node.value else {
-            self.ip = ip::read_server_address(node, problems);
-            return;
-        };
-        let all = node.elements("the addresses of a server", problems).unwrap_or_default();
-        if all.is_empty() || all.len() > MAX_NETWORKS {
-            let message = format!("found {} addresses, expected 1 to {MAX_NETWORKS}", all.len());
-            problems.error_with_help(
-                &node.at,
-                message,
-                "name one address for each network between the servers",
-            );
-            return;
-        }
-        let mut read = all.iter().map(|node| ip::read_server_address(node, problems));
-        self.ip = read.next().flatten();
-        self.extra_ips = read.flatten().collect();
-    }
-
-    /// Reads its port, priority and systems.
-    pub(super) fn read_common(&mut self, fields: &Fields, problems: &mut Problems) {
-        let port = fields.get("port").and_then(|node| node.integer("a port", bounds::PORT, problems));
-        self.port = port.and_then(|port| u16::try_from(port.value).ok()).unwrap_or(self.port);
-        let priority = fields
-            .get("priority")
-            .and_then(|node| node.integer("a whole number (lower is first)", bounds::PRIORITY, problems));
-        self.priority = priority.map_or(self.priority, |priority| priority.value);
-        if let Some(node) = fields.get_with_alias("systems", "system", problems) {
-            let names = match node.value {
-                Value::StringLit(_) => vec![node.clone()],
-                _ => node.elements("an array of system names", problems).unwrap_or_default(),
-            };
-            self.systems =
-                names.iter().filter_map(|name| name.text("the name of a system", problems)).collect();
-        }
+fn read_host_or_addresses(node: &JsonNode, problems: &mut Problems) -> Option<ServerAddress> {
+    match HostName::read(node) {
+        Some(host) => Some(ServerAddress { host: Some(host), ..ServerAddress::default() }),
+        None => read_addresses(node, problems),
     }
 }
 
-fn read_cluster(
-    node: &JsonNode,
-    problems: &mut Problems,
-) -> (Vec<ParsedSetting>, ParsedHooks, Vec<ParsedSystem>) {
-    let Some(fields) = node.fields("an object with the key `system`", &["cluster"], problems) else {
-        return Default::default();
-    };
-    let config = read_config(fields.get("config"), problems);
-    let hooks = hooks::read_cluster_defaults(&fields, problems);
-    let entries = fields
-        .get_with_alias("system", "systems", problems)
-        .map(|node| (node, node.entries("an object with one entry for each system", problems)));
-    let Some((node, Some(entries))) = entries else {
-        return (config, hooks, Vec::new());
-    };
-    if entries.len() > bounds::SYSTEMS {
-        let message = format!("found {} systems, expected at most {}", entries.len(), bounds::SYSTEMS);
-        problems.error(&node.at, message);
-        return (config, hooks, Vec::new());
+/// Reads the address of a server, or its addresses in several networks.
+pub(super) fn read_addresses(node: &JsonNode, problems: &mut Problems) -> Option<ServerAddress> {
+    let elements = node.one_or_many(problems);
+    if elements.is_empty() || elements.len() > MAX_NETWORKS {
+        let message = format!("found {} addresses, expected 1 to {MAX_NETWORKS}", elements.len());
+        problems.error_with_help(&node.at, message, "name one address for each network between the servers");
+        return None;
     }
-    (config, hooks, entries.iter().map(|entry| read_system(entry, problems)).collect())
+    let mut ips = elements.iter().map(|node| ip::read_server_address(node, problems));
+    Some(ServerAddress { ip: ips.next().flatten(), extra_ips: ips.flatten().collect(), host: None })
+}
+
+fn read_system_names(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+    let names = match node.value {
+        Value::StringLit(_) => vec![node.clone()],
+        _ => node.elements("an array of system names", problems)?,
+    };
+    Some(names.iter().filter_map(|name| name.text("the name of a system", problems)).collect())
+}
+
+fn read_cluster(node: &JsonNode, problems: &mut Problems) -> Option<ParsedCluster> {
+    let fields = node.fields("an object with the key `system`", &["cluster"], problems)?;
+    hooks::check_spellings(&fields, problems);
+    Some(ParsedCluster::parse(&fields, problems).0)
+}
+
+fn read_systems(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedSystem>> {
+    let entries = node.entries("an object with one entry for each system", problems)?;
+    node.at_most(entries.len(), bounds::SYSTEMS, "systems", problems)?;
+    Some(entries.iter().map(|entry| read_system(entry, problems)).collect())
 }
 
 fn read_system(entry: &JsonEntry, problems: &mut Problems) -> ParsedSystem {
-    let mut system = ParsedSystem {
-        name: owned_key(entry),
-        alive: None,
-        down: None,
-        args: Default::default(),
-        notify: None,
-        pool: None,
-        kind: SystemKind::Shard,
-        servers: None,
-        policy: ItemPolicy::default(),
-        given_keys: GivenKeys::default(),
-        on_daemon_death: None,
-        arp_witness: None,
-        checks: Vec::new(),
-        hooks: ParsedHooks::default(),
-        config: Vec::new(),
-        items: Vec::new(),
-        trial: TrialMode::Off,
-    };
+    let mut system = ParsedSystem { name: owned_key(entry), ..ParsedSystem::defaults() };
     check_name(&system.name, "the name of a system", problems);
     let expected = "an object with keys like `type` and `data`";
     let Some(fields) = entry.node.fields(expected, &["systems"], problems) else {
         return system;
     };
-    (system.alive, system.args[0]) = programs::read_handler(fields.get("alive"), problems);
-    (system.down, system.args[1]) = programs::read_handler(fields.get("down"), problems);
-    system.notify =
-        fields.get("notify").and_then(|node| programs::read_executable(node, problems)).map(Arc::new);
-    system.pool = fields.get("pool").and_then(|node| {
-        let pool = pool::read(&system.name.value, node, problems)?;
-        Some(node.spanned(Arc::new(pool)))
-    });
-    let kind = fields.get("type").and_then(|node| node.one_of(&SYSTEM_KINDS, problems));
-    system.kind = kind.map_or(SystemKind::Shard, |kind| kind.value);
-    system.servers =
-        fields.get("servers").map(|node| constraints::read_names(node, "the id of a server", problems));
-    system.given_keys = system.policy.read(&fields, problems);
-    system.on_daemon_death =
-        fields.get("on_daemon_death").and_then(|node| policy::read_on_daemon_death(node, problems));
-    system.arp_witness = fields.get("arp_witness").and_then(|node| policy::read_arp_witness(node, problems));
-    system.checks = fields.get("checks").map(|node| checks::read_checks(node, problems)).unwrap_or_default();
-    system.hooks = hooks::read(&fields, problems);
-    system.trial = fields.get("trial").map_or(TrialMode::Off, |node| read_trial(node, problems));
-    system.config = read_config(fields.get("config"), problems);
-    system.items = fields.get("data").map(|node| read_items(node, &system, problems)).unwrap_or_default();
+    hooks::check_spellings(&fields, problems);
+    system.given_keys = system.update(&fields, problems);
+    if let Some(pool) = &mut system.pool {
+        pool.value.system.clone_from(&system.name.value);
+    }
+    if let Some(data) = fields.get("data") {
+        system.items = read_items(data, &system, problems);
+    }
     system
 }
 
@@ -482,14 +488,11 @@ pub(super) enum TrialMode {
     Both,
 }
 
-fn read_trial(node: &JsonNode, problems: &mut Problems) -> TrialMode {
+fn read_trial(node: &JsonNode, problems: &mut Problems) -> Option<TrialMode> {
     if matches!(&node.value, Value::StringLit(text) if text.value == "both") {
-        return TrialMode::Both;
+        return Some(TrialMode::Both);
     }
-    match node.boolean(problems) {
-        Some(given) if given.value => TrialMode::On,
-        Some(_) | None => TrialMode::Off,
-    }
+    Some(if node.boolean(problems)?.value { TrialMode::On } else { TrialMode::Off })
 }
 
 fn read_items(node: &JsonNode, system: &ParsedSystem, problems: &mut Problems) -> Vec<ParsedItem> {
@@ -509,13 +512,19 @@ pub(super) fn item_name(node: &JsonNode, is_ip: bool, problems: &mut Problems) -
     Some(read(node, ItemPolicy::default(), problems)?.name.value)
 }
 
-fn read_config(node: Option<&JsonNode>, problems: &mut Problems) -> Vec<ParsedSetting> {
-    let entries = node.and_then(|node| node.entries("an object of settings", problems)).unwrap_or_default();
-    let setting = |entry: &JsonEntry| {
-        let value = entry.node.json(problems)?;
-        Some(ParsedSetting { key: owned_key(entry), value: entry.node.spanned(value) })
-    };
-    entries.iter().filter_map(setting).collect()
+fn read_item_name(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<String>> {
+    let name = node.text("a name for the item", problems)?;
+    policy::check_item_name(node, &name.value, problems).then_some(name)
+}
+
+fn read_config(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedSetting>> {
+    let mut settings = Vec::new();
+    for entry in node.entries("an object of settings", problems)? {
+        if let Some(value) = entry.node.json(problems) {
+            settings.push(ParsedSetting { key: owned_key(&entry), value: entry.node.spanned(value) });
+        }
+    }
+    Some(settings)
 }
 
 fn owned_key(entry: &JsonEntry) -> LocatedValue<String> {

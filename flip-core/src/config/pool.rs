@@ -4,9 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::checks::url;
+use super::forms::{Custom, FILE_PATH, Optional, Text, WholeNumber};
 use super::parsed::ParsedConfig;
 use super::problem::Problems;
-use super::raw::{Fields, JsonNode, abbreviate};
+use super::raw::{JsonNode, abbreviate};
+use super::rows::{Settings, settings};
 use super::{Config, bounds, constraints, ip};
 
 pub use crate::aliases::config_pool::*;
@@ -66,17 +68,65 @@ impl Config {
     }
 }
 
-/// Reads the `pool` of a system.
-pub(super) fn read(system: &str, node: &JsonNode, problems: &mut Problems) -> Option<EtcdPool> {
+settings! {
+    /// The value of `pool`.
+    pub(super) struct PoolKeys {
+        /// The members of etcd.
+        etcd: Vec<String> = "etcd",
+            Custom(format_args!("a URL, or an array of up to {}", bounds::NAMES_PER_KEY), read_members),
+            r#"["http://10.0.0.5:2379", "http://10.0.0.6:2379"]"#, required "the URLs of its members";
+        /// Where the addresses are: each has an entry in the folder `ips` of this one.
+        service: String = "service", Custom("a folder", read_service), r#""/service/shop/""#,
+            default_json DEFAULT_POOL_SERVICE, default DEFAULT_POOL_SERVICE.into();
+        /// The prefix that the addresses get on the interface.
+        prefix: Option<u8> = "prefix", Optional(WholeNumber("a prefix", bounds::POOL_PREFIX)), "24",
+            default_text "32, or 128 for IPv6";
+        /// The user of etcd.
+        user: Option<String> = "user", Optional(Text("a text", "a name")),
+            r#""flip", "password_file": "/etc/flip/etcd""#;
+        /// The password of that user.
+        password_file: Option<String> = "password_file", Optional(FILE_PATH),
+            r#""/etc/flip/etcd", "user": "flip""#;
+        /// The certificates that etcd may have, with `https://`.
+        ca_file: Option<String> = "ca_file", Optional(FILE_PATH), r#""/etc/flip/etcd-ca.pem""#,
+            default_text "those that the host trusts";
+        /// The certificate that flip shows to etcd. If etcd has users, it must have no common name.
+        cert_file: Option<String> = "cert_file", Optional(FILE_PATH),
+            r#""/etc/flip/etcd.pem", "key_file": "/etc/flip/etcd.key""#;
+        /// The key of that certificate.
+        key_file: Option<String> = "key_file", Optional(FILE_PATH),
+            r#""/etc/flip/etcd.key", "cert_file": "/etc/flip/etcd.pem""#;
+    }
+}
+
+/// Reads the `pool` of a system. The caller fills in the name of the system.
+pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<EtcdPool> {
     let fields = node.fields("an object with the key `etcd`", &["pool"], problems)?;
-    let Some(etcd) = fields.get("etcd") else {
-        let help = "write for instance \"etcd\": [\"http://10.0.0.5:2379\"]";
-        problems.error_with_help(&node.at, "found no `etcd`, expected the URLs of its members", help);
-        return None;
-    };
-    let urls = constraints::read_names(etcd, "the URL of a member of etcd", problems);
+    let (keys, _) = PoolKeys::parse(&fields, problems);
+    for (one, other) in [("user", "password_file"), ("cert_file", "key_file")] {
+        let (node, given, missing) = match (fields.get(one), fields.get(other)) {
+            (Some(node), None) => (node, one, other),
+            (None, Some(node)) => (node, other, one),
+            _ => continue,
+        };
+        problems.error(&node.at, format!("found `{given}` alone, expected `{missing}` beside it"));
+    }
+    fields.get("etcd")?;
+    Some(EtcdPool {
+        system: String::new(),
+        etcd: keys.etcd,
+        service: keys.service,
+        prefix: keys.prefix,
+        login: keys.user.zip(keys.password_file).map(Into::into),
+        ca_file: keys.ca_file,
+        identity: keys.cert_file.zip(keys.key_file).map(Into::into),
+    })
+}
+
+fn read_members(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
+    let urls = constraints::read_names(node, "the URL of a member of etcd", problems)?;
     if urls.is_empty() {
-        etcd.reject("the URL of at least one member of etcd", problems);
+        node.reject("the URL of at least one member of etcd", problems);
     }
     let mut members = Vec::with_capacity(urls.len());
     for text in &urls {
@@ -89,20 +139,7 @@ pub(super) fn read(system: &str, node: &JsonNode, problems: &mut Problems) -> Op
             }
         }
     }
-    let prefix =
-        fields.get("prefix").and_then(|node| node.integer("a prefix", bounds::POOL_PREFIX, problems));
-    let file = |key: &str, problems: &mut Problems| {
-        fields.get(key).and_then(|node| node.text("the path of a file", problems)).map(|path| path.value)
-    };
-    Some(EtcdPool {
-        system: system.to_owned(),
-        etcd: members,
-        service: read_service(&fields, problems),
-        prefix: prefix.and_then(|prefix| u8::try_from(prefix.value).ok()),
-        login: read_key_pair(&fields, ["user", "password_file"], problems),
-        ca_file: file("ca_file", problems),
-        identity: read_key_pair(&fields, ["cert_file", "key_file"], problems),
-    })
+    Some(members)
 }
 
 /// Returns the URL of a member with its port, or the remedy.
@@ -118,35 +155,18 @@ fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
     Ok(format!("{}://{}", if url.tls { "https" } else { "http" }, url.endpoint))
 }
 
-fn read_service(fields: &Fields, problems: &mut Problems) -> String {
-    let text = fields.get("service").and_then(|node| {
-        let text = node.text("a folder of etcd", problems)?.value;
-        let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
-        let name = text.trim_matches('/');
-        if text.is_empty() || !text.bytes().all(fits) {
-            node.reject_with_help("a folder of etcd", "write for instance \"/service/shop/\"", problems);
-        }
-        Some(if name.is_empty() { "/".to_owned() } else { format!("/{name}/") })
-    });
-    text.unwrap_or_else(|| DEFAULT_POOL_SERVICE.to_owned())
-}
-
-/// Reads two keys that need each other.
-fn read_key_pair(fields: &Fields, keys: [&str; 2], problems: &mut Problems) -> Option<[String; 2]> {
-    let [one, other] = keys;
-    for (given, missing) in [(one, other), (other, one)] {
-        if let (Some(node), None) = (fields.get(given), fields.get(missing)) {
-            problems.error(&node.at, format!("found `{given}` alone, expected `{missing}` beside it"));
-            return None;
-        }
+fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
+    let text = node.text("a folder of etcd", problems)?.value;
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
+        node.reject_with_help("a folder of etcd", "write for instance \"/service/shop/\"", problems);
     }
-    let mut text = |key: &str| Some(fields.get(key)?.text("a text", problems)?.value);
-    Some([text(one)?, text(other)?])
+    let name = text.trim_matches('/');
+    Some(if name.is_empty() { "/".to_owned() } else { format!("/{name}/") })
 }
 
 /// Refuses a pool of a system whose items are no addresses.
 pub(super) fn check(written: &ParsedConfig, problems: &mut Problems) {
-    for system in written.systems.iter().filter(|system| !ip::is_ip(system)) {
+    for system in written.cluster.systems.iter().filter(|system| !ip::is_ip(system)) {
         if let Some(pool) = &system.pool {
             let message = format!(
                 "a pool lists addresses, and the items of system `{}` are not addresses",

@@ -16,10 +16,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use super::forms::{Custom, OneOf, Optional};
 use super::problem::Problems;
 use super::programs::is_program;
-use super::raw::{Fields, JsonNode, abbreviate};
-use super::source::LocatedValue;
+use super::raw::{JsonNode, abbreviate};
+use super::rows::{GivenKeys, settings};
 use super::{Check, CheckKind, Config, HANDLERS, RUN_HANDLERS, System, bounds};
 
 pub use crate::aliases::config_privileges::*;
@@ -31,13 +32,20 @@ const MAX_REALTIME_PING_TIMEOUT: Duration = Duration::from_millis(250);
 /// Ports below this need a privilege, unless `net.ipv4.ip_unprivileged_port_start` says otherwise.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
-/// The config's settings for the daemon's privileges. A program that embeds a node manages its own.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PrivilegeSettings {
-    /// Name or number of the user that the daemon switches to (`user`); none to stay.
-    pub user: Option<String>,
-    /// The privileges that it keeps (`privileges`).
-    pub keep: PrivilegeMode,
+settings! {
+    /// The config's settings for the daemon's privileges. A program that embeds a node manages its
+    /// own.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct PrivilegeSettings {
+        /// The user that the daemon becomes when it was started as root. It keeps the
+        /// [privileges](install.md#privileges) that it needs.
+        user: Option<String> = "user", Optional(Custom("the name or number of a user", read_user)),
+            r#""flip""#, default_text "the user that starts the daemon";
+        /// What a daemon that was started as root keeps. `least`: only the
+        /// [privileges](install.md#privileges) that it needs. `keep`: all of them. `auto`: all if
+        /// it runs scripts or programs and has no `user`, else `least`.
+        keep: PrivilegeMode = "privileges", OneOf(&PrivilegeMode::NAMES), r#""least""#;
+    }
 }
 
 /// The choice of privileges that a daemon keeps after its start.
@@ -276,25 +284,17 @@ fn select_capabilities(table: [(bool, Capability); 3]) -> impl Iterator<Item = C
     table.into_iter().filter_map(|(needed, one)| needed.then_some(one))
 }
 
-/// The keys as written.
-#[derive(Debug, Default)]
-pub(super) struct ParsedPrivileges {
-    user: Option<LocatedValue<String>>,
-    keep: Option<LocatedValue<PrivilegeMode>>,
-}
-
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> ParsedPrivileges {
-    let user = fields.get("user").and_then(|node| read_user(node, problems));
-    let keep = fields.get("privileges").and_then(|node| node.one_of(&PrivilegeMode::NAMES, problems));
-    if let (Some(user), Some(keep)) = (&user, keep.as_ref().filter(|keep| keep.value == PrivilegeMode::All)) {
-        let message =
-            format!("the daemon becomes `{}`, which has no privileges to keep", abbreviate(&user.value));
-        problems.error_with_help(&keep.at, message, "remove `user`, or set \"privileges\": \"least\"");
+/// Rejects `user` together with `"privileges": "keep"`.
+pub(super) fn check(settings: &PrivilegeSettings, given: &GivenKeys, problems: &mut Problems) {
+    if let (Some(user), Some(at)) = (&settings.user, given.at("privileges"))
+        && settings.keep == PrivilegeMode::All
+    {
+        let message = format!("the daemon becomes `{}`, which has no privileges to keep", abbreviate(user));
+        problems.error_with_help(at, message, "remove `user`, or set \"privileges\": \"least\"");
     }
-    ParsedPrivileges { user, keep }
 }
 
-fn read_user(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<String>> {
+fn read_user(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     let expected = "the name or number of a user such as \"flip\"";
     let user = node.text(expected, problems)?;
     // Each host knows its own users, so their existence is not checked here.
@@ -308,14 +308,5 @@ fn read_user(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<St
         node.reject(expected, problems);
         return None;
     }
-    Some(user)
-}
-
-impl ParsedPrivileges {
-    pub(super) fn resolve(&self) -> PrivilegeSettings {
-        PrivilegeSettings {
-            user: self.user.as_ref().map(|user| user.value.clone()),
-            keep: self.keep.as_ref().map(|keep| keep.value).unwrap_or_default(),
-        }
-    }
+    Some(user.value)
 }

@@ -162,6 +162,15 @@ impl<'a> Problems<'a> {
         }
     }
 
+    /// Adds a help text to the last error, if that is at this location and has none.
+    pub(super) fn add_help(&mut self, at: &SourceLocation, help: &str) {
+        if let Some((offset, error)) = self.errors.list.last_mut()
+            && *offset == at.span.start
+        {
+            error.help.get_or_insert_with(|| help.to_owned());
+        }
+    }
+
     pub(super) fn has_errors(&self) -> bool {
         !self.errors.list.is_empty()
     }
@@ -182,7 +191,11 @@ impl<'a> Problems<'a> {
             return;
         }
         let problem = self.text.problem(severity, at, message, help);
-        kept.list.push((at.span.start, problem));
+        // Some objects are read twice: by their rows, and as plain JSON for hooks.
+        let entry = (at.span.start, problem);
+        if severity == Severity::Warning || !kept.list.contains(&entry) {
+            kept.list.push(entry);
+        }
     }
 
     /// Returns all problems in the order of the file, and whether one of them is an error.

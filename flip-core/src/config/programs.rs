@@ -1,12 +1,15 @@
 //! Programs in place of scripts: absolute paths under `alive`, `down` and `notify`.
 
+use std::sync::Arc;
+
 use jsonc_parser::ast::Value;
 
 use super::bounds;
+use super::forms::Custom;
 use super::parsed::ParsedSystem;
 use super::problem::Problems;
 use super::raw::{JsonNode, abbreviate};
-use super::source::LocatedValue;
+use super::source::SourceLocation;
 
 /// A program, and the arguments that it gets before all others.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,32 +34,40 @@ pub(super) fn is_program(name: &str) -> bool {
     name.starts_with('/')
 }
 
-/// Reads a value of `alive` or `down`: the name of a handler, or a program with its first
-/// arguments.
-pub(super) fn read_handler(
-    node: Option<&JsonNode>,
-    problems: &mut Problems,
-) -> (Option<LocatedValue<String>>, Vec<String>) {
-    let Some(node) = node else { return (None, Vec::new()) };
-    if matches!(node.value, Value::Array(_)) {
-        let found = read_executable(node, problems);
-        return found.map(|found| (Some(node.spanned(found.path)), found.args)).unwrap_or_default();
-    }
-    (node.text("the name of a handler", problems), Vec::new())
+/// The value of `alive` or `down`.
+pub(super) struct ParsedHandler {
+    /// The name of a handler or script, or the path of a program.
+    pub name: String,
+    /// The first arguments of a program.
+    pub args: Vec<String>,
+    pub at: SourceLocation,
+}
+
+pub(super) fn read_handler(node: &JsonNode, problems: &mut Problems) -> Option<ParsedHandler> {
+    let Executable { path: name, args } = match node.value {
+        Value::Array(_) => read_executable(node, problems)?,
+        _ => Executable { path: node.text("the name of a handler", problems)?.value, args: Vec::new() },
+    };
+    Some(ParsedHandler { name, args, at: node.at.clone() })
 }
 
 /// Returns the hooks of a system that are programs.
 pub(super) fn for_system(system: &ParsedSystem) -> Option<HookPrograms> {
-    let program = |name: &Option<LocatedValue<String>>, args: &Vec<String>| {
-        let path = name.as_ref().filter(|name| is_program(&name.value))?.value.clone();
-        Some(Executable { path, args: args.clone() })
+    let program = |handler: &Option<ParsedHandler>| {
+        let handler = handler.as_ref().filter(|handler| is_program(&handler.name))?;
+        Some(Executable { path: handler.name.clone(), args: handler.args.clone() })
     };
-    let [alive, down] = &system.args;
-    Some(HookPrograms { alive: program(&system.alive, alive)?, down: program(&system.down, down)? })
+    Some(HookPrograms { alive: program(&system.alive)?, down: program(&system.down)? })
 }
 
+/// The form of `notify`.
+pub(super) const PROGRAM: Custom<&str, Arc<Executable>> =
+    Custom("the path of a program, or an array of it and its arguments", |node, problems| {
+        read_executable(node, problems).map(Arc::new)
+    });
+
 /// Reads a program: its path, or an array of the path and arguments.
-pub(super) fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executable> {
+fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executable> {
     const EXPECTED: &str = "the absolute path of a program, or an array of it and its arguments";
     let words: Vec<_> = match node.value {
         Value::Array(_) => {

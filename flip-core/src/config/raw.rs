@@ -60,7 +60,6 @@ impl<'t> JsonNode<'t> {
     /// Returns the value of a key or, for a number, of an array's element. `system` and `systems`
     /// are the same key.
     pub(super) fn child(&self, key: &str) -> Option<Self> {
-        let path = join_path(&self.at.path, key);
         match self.value {
             Value::Object(object) => {
                 let other = match key {
@@ -69,11 +68,19 @@ impl<'t> JsonNode<'t> {
                     _ => key,
                 };
                 let found = object.get(key).or_else(|| object.get(other))?;
-                Some(self.child_at(&found.value, path))
+                Some(self.child_at(&found.value, join_path(&self.at.path, found.name.as_str())))
             }
-            Value::Array(array) => Some(self.child_at(array.elements.get(key.parse::<usize>().ok()?)?, path)),
+            Value::Array(array) => {
+                let element = array.elements.get(key.parse::<usize>().ok()?)?;
+                Some(self.child_at(element, join_path(&self.at.path, key)))
+            }
             Value::StringLit(_) | Value::NumberLit(_) | Value::BooleanLit(_) | Value::NullKeyword(_) => None,
         }
+    }
+
+    /// Returns the value at a key path below this one.
+    pub(super) fn descendant(&self, path: &[&str]) -> Option<Self> {
+        path.iter().try_fold(self.clone(), |node, key| node.child(key))
     }
 
     /// Returns the words for this value in a message.
@@ -130,7 +137,11 @@ impl<'t> JsonNode<'t> {
 
     /// Reads an object with any keys.
     pub(super) fn any_fields(&self, expected: &str, problems: &mut Problems) -> Option<Fields<'t>> {
-        Some(Fields { entries: self.entries(expected, problems)? })
+        Some(Fields {
+            at: self.at.clone(),
+            entries: self.entries(expected, problems)?,
+            misspelled: Vec::new(),
+        })
     }
 
     /// Reads an object that may have the keys of these places of the [`reference`].
@@ -140,20 +151,14 @@ impl<'t> JsonNode<'t> {
         places: &[&str],
         problems: &mut Problems,
     ) -> Option<Fields<'t>> {
-        let entries = self.entries(expected, problems)?;
+        let mut fields = self.any_fields(expected, problems)?;
         let known = reference::keys_at(places);
-        for JsonEntry { key, .. } in &entries {
+        for JsonEntry { key, .. } in &fields.entries {
             if !known.contains(&key.value) {
-                let near = nearest(key.value, known.iter().copied());
-                let help = match (help_for_other_tool_key(key.value, &known), near) {
-                    (Some(help), _) => help.to_owned(),
-                    (None, Some(near)) => format!("did you mean `{near}`?"),
-                    (None, None) => format!("the keys here are {}", format_names(known.iter().copied())),
-                };
-                problems.error_with_help(&key.at, format!("unknown key `{}`", abbreviate(key.value)), help);
+                fields.misspelled.extend(report_unknown_key(key, &known, problems));
             }
         }
-        Some(Fields { entries })
+        Some(fields)
     }
 
     pub(super) fn elements(&self, expected: &str, problems: &mut Problems) -> Option<Vec<Self>> {
@@ -167,6 +172,30 @@ impl<'t> JsonNode<'t> {
                 .map(|(index, value)| self.child_at(value, format!("{}[{index}]", self.at.path)))
                 .collect(),
         )
+    }
+
+    /// Returns the elements of an array, or else this value alone.
+    pub(super) fn one_or_many(&self, problems: &mut Problems) -> Vec<Self> {
+        match self.value {
+            Value::Array(_) => self.elements("an array", problems).unwrap_or_default(),
+            _ => vec![self.clone()],
+        }
+    }
+
+    /// Reports that this value has more than `most` entries, and returns none then. `what` names
+    /// the entries in the message.
+    pub(super) fn at_most(
+        &self,
+        found: usize,
+        most: usize,
+        what: &str,
+        problems: &mut Problems,
+    ) -> Option<()> {
+        if found > most {
+            problems.error(&self.at, format!("found {found} {what}, expected at most {most}"));
+            return None;
+        }
+        Some(())
     }
 
     pub(super) fn text(&self, expected: &str, problems: &mut Problems) -> Option<LocatedValue<String>> {
@@ -276,9 +305,28 @@ impl<'t> JsonNode<'t> {
     }
 }
 
-/// The entries of an object with known keys.
+/// Reports a key that is not among `known`. Returns the known key that it is probably a typo of.
+pub(super) fn report_unknown_key(
+    key: &LocatedValue<&str>,
+    known: &[&'static str],
+    problems: &mut Problems,
+) -> Option<&'static str> {
+    let near = nearest(key.value, known.iter().copied());
+    let help = match (help_for_other_tool_key(key.value, known), near) {
+        (Some(help), _) => help.to_owned(),
+        (None, Some(near)) => format!("did you mean `{near}`?"),
+        (None, None) => format!("the keys here are {}", format_names(known.iter().copied())),
+    };
+    problems.error_with_help(&key.at, format!("unknown key `{}`", abbreviate(key.value)), help);
+    near
+}
+
+/// The entries of an object.
 pub(super) struct Fields<'t> {
+    at: SourceLocation,
     entries: Vec<JsonEntry<'t>>,
+    /// The known keys for which a typo has been reported.
+    misspelled: Vec<&'static str>,
 }
 
 impl<'t> Fields<'t> {
@@ -289,6 +337,13 @@ impl<'t> Fields<'t> {
 
     pub(super) fn get(&self, key: &str) -> Option<&JsonNode<'t>> {
         self.entries.iter().find(|entry| entry.key.value == key).map(|entry| &entry.node)
+    }
+
+    /// Reports that a required key is missing, unless a typo of it has been reported.
+    pub(super) fn report_missing(&self, key: &str, what: &str, help: String, problems: &mut Problems) {
+        if !self.misspelled.contains(&key) {
+            problems.error_with_help(&self.at, format!("found no `{key}`, expected {what}"), help);
+        }
     }
 
     /// Takes out a key if its value is so.

@@ -97,7 +97,7 @@ pub fn find_local_server(
 pub fn has_key(source: &ConfigSource, path: &[&str]) -> bool {
     let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
     let Ok(Some(root)) = raw::parse(text) else { return false };
-    path.iter().try_fold(JsonNode::root(&root), |node, key| node.child(key)).is_some()
+    JsonNode::root(&root).descendant(path).is_some()
 }
 
 /// Reads a config.
@@ -145,7 +145,7 @@ pub(super) fn load_with(
         let mut written = parsed::read(root, problems)?;
         handlers::apply_default_isolation(&mut written, overrides.scripts);
         first::apply_default_isolation(&mut written);
-        resolve::resolve(&written, overrides, secrets, problems)
+        resolve::resolve(root, &written, overrides, secrets, problems)
     };
     let longest = match secrets {
         ClusterKeyOrigin::Derive(_) => bounds::FILE_BYTES,

@@ -1,200 +1,232 @@
-//! Structs of settings, of which each field is one row: its text, key, values and example.
+//! The `settings!` macro: a struct for an object of the config, with one row for each key.
 //!
 //! ```text
 //! settings! {
-//!     pub struct Timing {
-//!         /// How often a server pings others.
-//!         probe_interval: Duration = "gossip_interval", Millis(bounds::GOSSIP_INTERVAL), "500";
+//!     struct ParsedHooks {
+//!         /// How many hooks of the system may run at the same time on a server.
+//!         parallel: usize = "parallel", WholeNumber("a number of hooks", bounds::PARALLEL), "4",
+//!             default limits::DEFAULT_PARALLEL_HOOKS;
 //!     }
 //! }
 //! ```
 //!
-//! Nothing else describes the key: files and edits are read by `read`, and the docs, the names of
-//! known keys and the digest of a config are made from `rows`. The comment at the field is the text
-//! in the docs, so notes for developers follow it as `//`.
+//! A row has the field, the key, the [form](super::forms) of its value, and an example value. Files
+//! and edits are read by the rows, and the reference and the lists of known keys are made from them.
+//! The doc comment is the key's text in the reference, so notes for developers follow it as `//`.
 //!
-//! Before `read`, each field has the value that holds without its key: the default, that of the
-//! profile, or for an item that of its system.
-
-/// Defines a struct of settings. Files cannot set a field without a key.
-macro_rules! settings {
-    (
-        $(#[$about:meta])*
-        pub struct $name:ident {$(
-            $(#[doc = $text:literal])+
-            $field:ident: $type:ty
-                $(= $key:literal, $form:expr, $example:literal $(, default $default:literal)?)?;
-        )+}
-    ) => {
-        $(#[$about])*
-        pub struct $name {
-            $($(#[doc = $text])+ pub $field: $type,)+
-        }
-
-        impl $name {
-            /// Takes the values of the keys that an object has, and returns the places of these.
-            pub(in crate::config) fn read(
-                &mut self,
-                fields: &$crate::config::raw::Fields,
-                problems: &mut $crate::config::problem::Problems,
-            ) -> $crate::config::rows::GivenKeys {
-                let mut given = $crate::config::rows::GivenKeys::default();
-                $($(given.read($key, &$form, &mut self.$field, fields, problems);)?)+
-                given
-            }
-
-            /// Describes the keys, with these settings as their defaults.
-            pub(in crate::config) fn rows(&self) -> Vec<$crate::config::reference::Key> {
-                let mut rows = Vec::new();
-                $(
-                    let text: &[&str] = &[$($text),+];
-                    $(
-                        let example = concat!("\"", $key, "\": ", $example);
-                        let row = $crate::config::rows::row($key, &$form, &self.$field, text, example);
-                        $(let row = $crate::config::rows::with_default(row, $default);)?
-                        rows.push(row);
-                    )?
-                    let _ = text;
-                )+
-                rows
-            }
-        }
-    };
-}
-pub(super) use settings;
-
-use std::ops::RangeInclusive;
-use std::time::Duration;
+//! Any of these may follow the example, in this order:
+//!
+//! | option | meaning |
+//! | --- | --- |
+//! | `alias "name"` | another spelling of the key |
+//! | `required "what"` | without the key, the error is "found no `key`, expected what" |
+//! | `help "remedy"` | the help for that error, instead of the example |
+//! | `default_text "words"` | the default in the reference, if no value stands for it |
+//! | `default_json value` | the default in the reference, if the field does not show it |
+//! | `default expression` | the field's value without the key, instead of `Default::default()` |
+//!
+//! `field: Type;` is a field without a key. `field: Type => flatten(defaults);` includes the keys of
+//! another such struct.
 
 use serde_json::Value;
 
+use super::forms::ValueForm;
 use super::problem::Problems;
-use super::raw::{Fields, JsonNode};
+use super::raw::Fields;
 use super::reference::{DefaultValue, Key, Values, substitute_limits};
 use super::source::SourceLocation;
 
-/// The places of the keys that an object has, for messages about how they fit together.
-#[derive(Clone, Debug, Default)]
-pub(super) struct GivenKeys(Vec<(&'static str, SourceLocation)>);
+/// Defines a struct and implements [`Settings`] for it.
+macro_rules! settings {
+    (
+        $(#[$about:meta])*
+        $vis:vis struct $name:ident {$(
+            $(#[doc = $text:literal])*
+            $(#[serde $serde:tt])?
+            $field:ident: $type:ty
+            $(= $key:literal, $form:expr, $example:literal
+                $(, alias $alias:literal)?
+                $(, required $what:literal)?
+                $(, help $help:literal)?
+                $(, default_text $default_text:literal)?
+                $(, default_json $default_json:tt)?
+            )?
+            $(=> $flatten:ident($flattened:expr))?
+            $(, default $default:expr)?;
+        )+}
+    ) => {
+        $(#[$about])*
+        $vis struct $name {$(
+            $(#[doc = $text])*
+            $(
+                #[doc = ""]
+                #[doc = concat!(" The key `", $key, "`." $(, " Default: ", $default_text, ".")?)]
+            )?
+            $(#[serde $serde])?
+            pub $field: $type,
+        )+}
 
-impl GivenKeys {
-    /// Returns the place of a key; none if the object does not have it, or a wrong value.
-    pub(super) fn at(&self, key: &str) -> Option<&SourceLocation> {
-        self.0.iter().find(|(name, _)| *name == key).map(|(_, at)| at)
+        impl $crate::config::rows::Settings for $name {
+            fn defaults() -> Self {
+                Self { $($field: settings!(@first $($flattened,)? $($default,)? Default::default()),)+ }
+            }
+
+            fn visit(&mut self, visitor: &mut impl $crate::config::rows::RowVisitor) {$(
+                let _text: &[&str] = &[$($text),*];
+                $(
+                    let row = $crate::config::rows::Row {
+                        name: $key,
+                        text: _text,
+                        example: concat!("\"", $key, "\": ", $example),
+                        $(alias: Some(($alias, concat!("\"", $alias, "\": ", $example))),)?
+                        $(required: Some($what),)?
+                        $(help: Some($help),)?
+                        $(default_text: Some($default_text),)?
+                        $(default_json: Some(|| serde_json::json!($default_json)),)?
+                        ..Default::default()
+                    };
+                    visitor.row(&row, &mut self.$field, &$form);
+                )?
+                $(visitor.$flatten(&mut self.$field);)?
+            )+}
+        }
+    };
+    (@first $first:expr $(, $rest:expr)*) => { $first };
+}
+pub(super) use settings;
+
+/// A struct that [`settings!`] defined.
+pub(super) trait Settings: Sized {
+    /// Returns the struct with the `default` of each row. Fields of required keys are placeholders.
+    fn defaults() -> Self;
+
+    /// Passes each row to the visitor, in order.
+    fn visit(&mut self, visitor: &mut impl RowVisitor);
+
+    /// Reads the keys of an object. Where a key is missing or invalid, the field keeps its value.
+    fn update(&mut self, fields: &Fields, problems: &mut Problems) -> GivenKeys {
+        let mut reader = RowReader { fields, problems, given: GivenKeys::default() };
+        self.visit(&mut reader);
+        reader.given
     }
 
-    pub(super) fn read<T>(
-        &mut self,
-        key: &'static str,
-        form: &impl ValueForm<T>,
-        value: &mut T,
-        fields: &Fields,
-        problems: &mut Problems,
-    ) {
-        if let Some(node) = fields.get(key)
-            && let Some(given) = form.read(node, problems)
-        {
-            *value = given;
-            self.add(key, node.at.clone());
+    /// Like [`Self::update`], starting from the defaults.
+    fn parse(fields: &Fields, problems: &mut Problems) -> (Self, GivenKeys) {
+        let mut settings = Self::defaults();
+        let given = settings.update(fields, problems);
+        (settings, given)
+    }
+
+    /// Like [`Self::parse`], but returns none if a value is invalid or a required key is missing.
+    fn parse_valid(fields: &Fields, problems: &mut Problems) -> Option<Self> {
+        let (settings, given) = Self::parse(fields, problems);
+        given.all_valid().then_some(settings)
+    }
+
+    /// Describes the keys for the reference, with these settings as their defaults.
+    fn describe(mut self) -> Vec<Key> {
+        let mut keys = Vec::new();
+        self.visit(&mut keys);
+        keys
+    }
+}
+
+/// The parts of a row that do not depend on the type of its field.
+#[derive(Default)]
+pub(super) struct Row {
+    pub name: &'static str,
+    /// The lines of the doc comment.
+    pub text: &'static [&'static str],
+    pub example: &'static str,
+    /// The other spelling, and the example with it.
+    pub alias: Option<(&'static str, &'static str)>,
+    pub required: Option<&'static str>,
+    pub help: Option<&'static str>,
+    pub default_text: Option<&'static str>,
+    pub default_json: Option<fn() -> Value>,
+}
+
+/// An operation on all rows of a struct: reading them, or describing them.
+pub(super) trait RowVisitor: Sized {
+    fn row<T>(&mut self, row: &Row, field: &mut T, form: &dyn ValueForm<T>);
+
+    fn flatten(&mut self, settings: &mut impl Settings) {
+        settings.visit(self);
+    }
+}
+
+/// Reads the rows from an object of the file.
+struct RowReader<'a, 't, 'p> {
+    fields: &'a Fields<'t>,
+    problems: &'a mut Problems<'p>,
+    given: GivenKeys,
+}
+
+impl RowVisitor for RowReader<'_, '_, '_> {
+    fn row<T>(&mut self, row: &Row, field: &mut T, form: &dyn ValueForm<T>) {
+        let node = match row.alias {
+            Some((alias, _)) => self.fields.get_with_alias(row.name, alias, self.problems),
+            None => self.fields.get(row.name),
+        };
+        if let Some(node) = node {
+            match form.read(node, self.problems) {
+                Some(value) => {
+                    *field = value;
+                    self.given.add(row.name, node.at.clone());
+                }
+                None => self.given.invalid.push(row.name),
+            }
+        } else if let Some(what) = row.required {
+            self.given.invalid.push(row.name);
+            let help = row.help.map_or_else(|| format!("add for instance {}", row.example), str::to_owned);
+            self.fields.report_missing(row.name, what, help, self.problems);
         }
+    }
+}
+
+/// Describes the rows.
+impl RowVisitor for Vec<Key> {
+    fn row<T>(&mut self, row: &Row, field: &mut T, form: &dyn ValueForm<T>) {
+        let value = row.default_json.map_or_else(|| form.write(field), |json| json());
+        let default = match row.default_text {
+            _ if row.required.is_some() => DefaultValue::Required,
+            Some(text) => DefaultValue::Text(substitute_limits(text).into()),
+            None if value.is_null() => DefaultValue::Text("none".into()),
+            None => DefaultValue::Is(value),
+        };
+        let text = substitute_limits(row.text.concat().trim_start()).into();
+        self.push(Key { name: row.name, values: form.values(), default, text, example: row.example });
+        if let Some((name, example)) = row.alias {
+            let text = format!("Another spelling of `{}`.", row.name).into();
+            let default = DefaultValue::Text("".into());
+            self.push(Key { name, values: Values::Text("".into()), default, text, example });
+        }
+    }
+}
+
+/// The keys that an object has, for checks that involve several of them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct GivenKeys {
+    valid: Vec<(&'static str, SourceLocation)>,
+    /// Keys whose value was rejected, and required keys that are missing.
+    invalid: Vec<&'static str>,
+}
+
+impl GivenKeys {
+    /// Returns the location of a key's value; none if the key is missing or invalid.
+    pub(super) fn at(&self, key: &str) -> Option<&SourceLocation> {
+        self.valid.iter().find(|(name, _)| *name == key).map(|(_, at)| at)
+    }
+
+    pub(super) fn is_invalid(&self, key: &str) -> bool {
+        self.invalid.contains(&key)
+    }
+
+    pub(super) fn all_valid(&self) -> bool {
+        self.invalid.is_empty()
     }
 
     pub(super) fn add(&mut self, key: &'static str, at: SourceLocation) {
-        self.0.push((key, at));
-    }
-}
-
-pub(super) fn row<T>(
-    name: &'static str,
-    form: &impl ValueForm<T>,
-    default: &T,
-    text: &[&str],
-    example: &'static str,
-) -> Key {
-    let text = substitute_limits(text.concat().trim_start()).into();
-    Key { name, values: form.values(), default: DefaultValue::Is(form.write(default)), text, example }
-}
-
-/// Describes a default that is not one value.
-pub(super) fn with_default(row: Key, default: &'static str) -> Key {
-    Key { default: DefaultValue::Text(default.into()), ..row }
-}
-
-/// The form of a value in a file.
-pub(super) trait ValueForm<T> {
-    /// Reads a value, or reports what is wrong with it.
-    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<T>;
-    /// Returns a value as in a file.
-    fn write(&self, value: &T) -> Value;
-    /// Describes all values.
-    fn values(&self) -> Values;
-}
-
-/// `true` or `false`.
-pub(super) struct TrueOrFalse;
-
-impl ValueForm<bool> for TrueOrFalse {
-    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<bool> {
-        Some(node.boolean(problems)?.value)
-    }
-
-    fn write(&self, value: &bool) -> Value {
-        (*value).into()
-    }
-
-    fn values(&self) -> Values {
-        Values::Truth
-    }
-}
-
-/// A time in milliseconds.
-pub(super) struct Millis(pub RangeInclusive<u64>);
-
-impl ValueForm<Duration> for Millis {
-    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
-        let number = node.integer("a whole number of milliseconds", self.0.clone(), problems)?;
-        Some(Duration::from_millis(number.value))
-    }
-
-    fn write(&self, value: &Duration) -> Value {
-        (value.as_millis() as u64).into()
-    }
-
-    fn values(&self) -> Values {
-        Values::Number(self.0.clone(), "ms")
-    }
-}
-
-/// A whole number. The text names it in messages.
-pub(super) struct WholeNumber(pub &'static str, pub RangeInclusive<u64>);
-
-impl ValueForm<usize> for WholeNumber {
-    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<usize> {
-        usize::try_from(node.integer(self.0, self.1.clone(), problems)?.value).ok()
-    }
-
-    fn write(&self, value: &usize) -> Value {
-        (*value).into()
-    }
-
-    fn values(&self) -> Values {
-        Values::Number(self.1.clone(), "")
-    }
-}
-
-/// One of these words, each with its meaning.
-pub(super) struct OneOf<T: 'static>(pub &'static [(&'static str, T)]);
-
-impl<T: Copy + PartialEq> ValueForm<T> for OneOf<T> {
-    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<T> {
-        Some(node.one_of(self.0, problems)?.value)
-    }
-
-    fn write(&self, value: &T) -> Value {
-        self.0.iter().find(|(_, meaning)| meaning == value).map(|(word, _)| *word).into()
-    }
-
-    fn values(&self) -> Values {
-        Values::Words(self.0.iter().map(|(word, _)| *word).collect())
+        self.valid.push((key, at));
     }
 }

@@ -3,9 +3,12 @@
 
 use jsonc_parser::ast::Value;
 
+use super::forms::{Custom, Located, Optional, Text, TrueOrFalse, ValueForm, WholeNumber};
 use super::problem::Problems;
 use super::programs::is_program;
-use super::raw::{self, Fields, JsonNode, abbreviate};
+use super::raw::{self, JsonNode, abbreviate};
+use super::reference::Values;
+use super::rows::settings;
 use super::source::{ConfigSource, LocatedValue};
 use super::{HANDLERS, bounds};
 
@@ -110,64 +113,55 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
     names
 }
 
-/// The keys about scripts, as written.
-#[derive(Debug, Default)]
-pub(super) struct ParsedLua {
-    memory_mib: Option<u64>,
-    steps: Option<u64>,
-    unsafe_lua: bool,
-    plugins: Vec<LocatedValue<String>>,
+settings! {
+    /// The top-level keys for scripts.
+    pub(super) struct ParsedLua {
+        /// The folder of the [Lua scripts](scripts.md).
+        dir: Option<String> = "scripts_dir",
+            Optional(Text("the path of a directory", "the path of a folder")), r#""/etc/flip/scripts""#,
+            default_text "`scripts` beside the config";
+        /// Scripts that run [as long as the daemon](scripts.md#plugins).
+        plugins: Vec<LocatedValue<String>> = "plugins",
+            Custom(format_args!("an array of up to {} names of scripts", bounds::PLUGINS), read_plugins),
+            r#"["watch"]"#, default_json [];
+        /// Memory that one call of a script may use.
+        memory_mib: Option<u32> = "lua_memory", Optional(MemoryForm), "128",
+            default_json DEFAULT_LUA_MEMORY_MIB;
+        /// Loop turns and function calls that one call of a script may take.
+        steps: Option<u64> = "lua_steps", Optional(WholeNumber("a number of steps", bounds::LUA_STEPS)),
+            "1000000000", default_json DEFAULT_LUA_STEPS;
+        /// Gives scripts the whole library of Luau, also `require`, `loadstring` and `debug`, and
+        /// lets them change it.
+        unsafe_lua: Option<LocatedValue<bool>> = "unsafe_lua", Located(TrueOrFalse), "true",
+            default_json false;
+    }
 }
 
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> ParsedLua {
-    let whole = |key, what, range, problems: &mut Problems| {
-        fields
-            .get(key)
-            .and_then(|node: &JsonNode| node.integer(what, range, problems))
-            .map(|number| number.value)
-    };
-    if let Some(node) = fields.get("scripts_dir") {
-        // `script_names` reads it; here it is only checked.
-        node.text("the path of a directory", problems);
+/// A number of MiB.
+struct MemoryForm;
+
+impl ValueForm<u32> for MemoryForm {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<u32> {
+        WholeNumber("a number of MiB", bounds::LUA_MEMORY).read(node, problems)
     }
-    let unsafe_lua = fields.get("unsafe_lua").is_some_and(|node| match node.value {
-        Value::BooleanLit(given) => {
-            if given.value {
-                problems.warning(
-                    &node.at,
-                    "scripts have the whole standard library, which nothing protects from them any more",
-                    "remove it where the functions of `flip` are enough (docs/scripts.md)",
-                );
-            }
-            given.value
-        }
-        _ => {
-            node.reject("true or false", problems);
-            false
-        }
-    });
-    let plugins = fields.get("plugins").and_then(|node| {
-        let names = node.elements("an array of names of scripts", problems)?;
-        if names.len() > bounds::PLUGINS {
-            let message = format!("found {} plugins, expected at most {}", names.len(), bounds::PLUGINS);
-            problems.error(&node.at, message);
-        }
-        Some(names.iter().filter_map(|name| name.text("the name of a script", problems)).collect())
-    });
-    ParsedLua {
-        memory_mib: whole("lua_memory", "a number of MiB", bounds::LUA_MEMORY, problems),
-        steps: whole("lua_steps", "a number of steps", bounds::LUA_STEPS, problems),
-        unsafe_lua,
-        plugins: plugins.unwrap_or_default(),
+
+    fn values(&self) -> Values {
+        Values::Number(bounds::LUA_MEMORY, "MiB")
     }
+}
+
+fn read_plugins(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+    let names = node.elements("an array of names of scripts", problems)?;
+    node.at_most(names.len(), bounds::PLUGINS, "plugins", problems)?;
+    Some(names.iter().filter_map(|name| name.text("the name of a script", problems)).collect())
 }
 
 impl ParsedLua {
     pub(super) fn resolve(&self) -> LuaConfig {
         LuaConfig {
-            memory_mib: self.memory_mib.and_then(|mib| u32::try_from(mib).ok()),
+            memory_mib: self.memory_mib,
             steps: self.steps,
-            unsafe_lua: self.unsafe_lua,
+            unsafe_lua: self.unsafe_lua.as_ref().is_some_and(|given| given.value),
             plugins: self.plugins.iter().map(|name| name.value.clone()).collect(),
             missing: Vec::new(),
         }
@@ -266,8 +260,12 @@ pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<Script
     scripts.iter().find(|script| script.name == name).map(|script| script.found)
 }
 
-/// Checks that every plugin exists.
-pub(super) fn check_plugins(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut Problems) {
+/// Warns of `unsafe_lua`, and checks that every plugin exists.
+pub(super) fn check_lua(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut Problems) {
+    if let Some(LocatedValue { value: true, at }) = &lua.unsafe_lua {
+        let message = "scripts have the whole standard library, which nothing protects from them any more";
+        problems.warning(at, message, "remove it where the functions of `flip` are enough (docs/scripts.md)");
+    }
     for (at, name) in lua.plugins.iter().enumerate() {
         if lua.plugins[..at].iter().any(|other| other.value == name.value) {
             let message = format!("plugin \"{}\" is named twice", abbreviate(&name.value));

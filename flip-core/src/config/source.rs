@@ -13,7 +13,7 @@ pub struct ConfigSource<'a> {
 }
 
 /// A byte range of the text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Span {
     pub start: usize,
     pub end: usize,
@@ -26,7 +26,7 @@ impl Span {
 }
 
 /// A place that a message can point at.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct SourceLocation {
     pub span: Span,
     /// Key path; empty for the whole file.
@@ -34,7 +34,7 @@ pub(super) struct SourceLocation {
 }
 
 /// A value and its place.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct LocatedValue<T> {
     pub value: T,
     pub at: SourceLocation,

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::rows::{Millis, WholeNumber, settings};
+use super::forms::{Millis, WholeNumber};
+use super::rows::settings;
 use super::{DEFAULT_LEASE_TTL, bounds};
 
 settings! {
@@ -21,7 +22,7 @@ settings! {
         // peer is pinged every `probe_interval / pings_per_interval` (SWIM).
         pings_per_interval: usize = "ping_per_interval",
             WholeNumber("a number of pings", bounds::PING_PER_INTERVAL), "3",
-            default "all others; 1 with more than nine servers";
+            default_text "all others; 1 with more than nine servers";
         /// Number of pings in the window of a case, if nothing is lost. With loss the window grows,
         /// and the time between two pings stays.
         case_pings: u32;

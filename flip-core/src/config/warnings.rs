@@ -27,7 +27,7 @@ pub(super) fn warn(written: &ParsedConfig, voters: usize, quorum: Option<usize>,
     warn_unused(written, problems);
     federation::warn(written, problems);
     let count = written.servers.len();
-    if let Some(profile) = written.profile.as_ref().filter(|profile| profile.value == Profile::Turbo)
+    if let Some(profile) = written.timings.profile.as_ref().filter(|profile| profile.value == Profile::Turbo)
         && count > MAX_TURBO_SERVERS
     {
         let message = format!(
@@ -55,7 +55,7 @@ fn warn_quorum(written: &ParsedConfig, voters: usize, quorum: usize, problems: &
     if servers == 1 {
         let message = "a single server: nobody takes over when it fails";
         // Servers with yaim.yml find each other in etcd.
-        let help = match written.systems.iter().any(|system| system.pool.is_some()) {
+        let help = match written.cluster.systems.iter().any(|system| system.pool.is_some()) {
             true => "start flip on the other hosts too, with the same file",
             false => "list all servers of the cluster, on each of them",
         };
@@ -80,7 +80,7 @@ fn warn_quorum(written: &ParsedConfig, voters: usize, quorum: usize, problems: &
             let message =
                 format!("two {who} with quorum 2 {what}{but}: if one dies, the other one is not a majority");
             let or_one = "or set `quorum` to 1, if both may hold the same items when the network splits";
-            let with = if written.witness.is_some() {
+            let with = if written.local.witness.is_some() {
                 String::new()
             } else {
                 format!("; {witness} then keeps a server that is cut off from taking over")
@@ -93,13 +93,13 @@ fn warn_quorum(written: &ParsedConfig, voters: usize, quorum: usize, problems: &
             format!("quorum {quorum} of {voters} voters: without one of them nothing fails over{but}{then}");
         problems.warning(at, message, format!("set `quorum` to {}, or remove it", majority(voters)));
     } else if quorum * 2 <= voters && dropped.is_none() {
-        let sides = if written.witness.is_some() { "sides that reach the witness" } else { "sides" };
+        let sides = if written.local.witness.is_some() { "sides that reach the witness" } else { "sides" };
         let message = format!(
             "quorum {quorum} is not above half of {voters} voters: when the network splits, both {sides} may \
              decide and hold the same items"
         );
         let help = match voters {
-            2 if written.witness.is_some() => format!("{add_arbiter}, and remove `quorum`"),
+            2 if written.local.witness.is_some() => format!("{add_arbiter}, and remove `quorum`"),
             2 => format!(
                 "{add_arbiter}, and remove `quorum`; or add {witness}, so that a server that is cut off takes \
                  nothing"
@@ -113,10 +113,10 @@ fn warn_quorum(written: &ParsedConfig, voters: usize, quorum: usize, problems: &
 fn warn_duplicate_addresses(written: &ParsedConfig, problems: &mut Problems) {
     let mut seen: BTreeMap<SocketAddr, &str> = BTreeMap::new();
     for (server, ip) in written.servers.iter().flat_map(|server| {
-        let all = server.ip.iter().chain(&server.extra_ips);
+        let all = server.address.ip.iter().chain(&server.address.extra_ips);
         all.map(move |ip| (server, ip))
     }) {
-        let address = SocketAddr::new(ip.value.to_canonical(), server.port);
+        let address = SocketAddr::new(ip.value.to_canonical(), server.member.port);
         if let Some(first) = seen.get(&address) {
             let id = abbreviate(&server.id.value);
             let message = format!("server `{id}` has the same address {address} as `{}`", abbreviate(first));
@@ -130,7 +130,7 @@ fn warn_duplicate_addresses(written: &ParsedConfig, problems: &mut Problems) {
 /// Warns of a further network that does not connect all servers: it helps only those that have an
 /// address there.
 fn warn_partial_networks(written: &ParsedConfig, problems: &mut Problems) {
-    let count = |server: &ParsedServer| 1 + server.extra_ips.len();
+    let count = |server: &ParsedServer| 1 + server.address.extra_ips.len();
     let Some(most) = written.servers.iter().max_by_key(|server| count(server)) else { return };
     if let Some(server) = written.servers.iter().find(|server| count(server) < count(most)) {
         let message = format!(
@@ -140,13 +140,13 @@ fn warn_partial_networks(written: &ParsedConfig, problems: &mut Problems) {
             count(most)
         );
         let help = "name the addresses of all servers, the first network first";
-        problems.warning(server.ip.as_ref().map_or(&server.id.at, |ip| &ip.at), message, help);
+        problems.warning(server.address.ip.as_ref().map_or(&server.id.at, |ip| &ip.at), message, help);
     }
 }
 
 /// Warns of servers whose addresses cannot reach each other in any network.
 fn warn_unreachable_servers(written: &ParsedConfig, problems: &mut Problems) {
-    let given = || written.servers.iter().filter_map(|server| Some((server, server.ip.as_ref()?)));
+    let given = || written.servers.iter().filter_map(|server| Some((server, server.address.ip.as_ref()?)));
     let Some((first, ip)) = given().next() else { return };
     let (id, address) = (abbreviate(&first.id.value), ip.value.to_canonical());
     let other = |apart: &dyn Fn(IpAddr) -> bool| given().find(|(_, ip)| apart(ip.value.to_canonical()));
@@ -170,7 +170,7 @@ fn warn_unreachable_servers(written: &ParsedConfig, problems: &mut Problems) {
 }
 
 fn warn_unused(written: &ParsedConfig, problems: &mut Problems) {
-    for system in &written.systems {
+    for system in &written.cluster.systems {
         if !written.servers.iter().any(|server| takes_part(server, system)) {
             let name = abbreviate(&system.name.value);
             let message = format!("no server takes part in system `{name}`: nobody holds its items");
@@ -178,7 +178,7 @@ fn warn_unused(written: &ParsedConfig, problems: &mut Problems) {
             problems.warning(&system.name.at, message, help);
         }
     }
-    for server in written.servers.iter().filter(|server| server.systems.is_empty()) {
+    for server in written.servers.iter().filter(|server| server.member.systems.is_empty()) {
         if let Some(setting) = server.config.first() {
             let message = format!(
                 "this has no effect: server `{}` takes part in no system",

@@ -27,7 +27,7 @@ pub(in crate::config) enum ParsedMac {
 }
 
 /// Reads the value of `mac`.
-pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<ParsedMac>> {
+pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac> {
     let expected =
         "\"virtual\", \"virtual:NUMBER\" with 1 to 255, or a hardware address such as 02:00:5e:00:00:07";
     let text = node.text(expected, problems)?;
@@ -42,7 +42,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<LocatedVa
         problems.error_with_help(&node.at, message, "the first byte must be even; 02:… is for own use");
         return None;
     }
-    Some(node.spanned(mac))
+    Some(mac)
 }
 
 fn parse(text: &str) -> Option<ParsedMac> {

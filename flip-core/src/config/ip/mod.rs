@@ -8,18 +8,65 @@ pub(crate) use mac::format_mac;
 pub(super) mod options;
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 use ipnet::IpNet;
 
 pub use self::group::{AUTO, Interface, IpItem, IpItemAddress, Ipv4Scope};
 pub use self::options::{IpRoute, IpRule};
+use super::forms::{Custom, Keyword, Millis, OneOf, Optional, TrueOrFalse, WithHelp};
 use super::hosts::is_host_name;
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedServer, ParsedSetting, ParsedSystem};
 use super::problem::Problems;
-use super::raw::{JsonNode, abbreviate, format_names};
+use super::raw::{JsonEntry, JsonNode, abbreviate, format_names};
+use super::rows::{Settings, settings};
 use super::source::{LocatedValue, SourceLocation};
-use super::{IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, announce, bounds, conflict, finish, reference};
+use super::{
+    AnnounceSchedule, CONFLICT_NAMES, DEFAULT_PROBE_MS, NotifySettings, announce, bounds, finish, reference,
+};
+
+const CONFLICT_HELP: &str = "\"defend\" announces the address again, \"release\" gives the item up";
+const PROBE_HELP: &str = "with 0, flip does not ask whether another host has an address before it takes it";
+const FINISH_HELP: &str = "600000 gives open connections ten minutes to end after a planned move";
+
+settings! {
+    /// The keys of a `config` that an `ip` system reads. The rows only check and describe them: like
+    /// any handler, the ip handler gets the merged settings as JSON.
+    pub(super) struct IpSettings {
+        /// Where addresses are put; required, unless each address names its own. `auto` chooses the
+        /// interface that is [in the same network](addresses.md#interfaces).
+        interface: Option<Interface> = "interface",
+            Optional(Custom("the name of an interface, or `\"auto\"`", read_interface)), r#""eth0""#;
+        /// When addresses are [announced](#announce).
+        announce: AnnounceSchedule = "announce", Custom("an object", announce::read_schedule),
+            r#"{"count": 5, "interval": 200}"#, default_json {};
+        notify: NotifySettings => flatten(NotifySettings::default());
+        /// What a server does when a host outside the cluster uses [one of its
+        /// addresses](network.md#conflicts). `defend`: it announces the address again. `release`:
+        /// it gives the item up.
+        conflict: &'static str = "conflict", WithHelp(Keyword(&CONFLICT_NAMES), CONFLICT_HELP),
+            r#""release""#, default CONFLICT_NAMES[0];
+        /// How long a server asks whether another host has an address, before it takes that in a
+        /// planned move. 0 does not ask.
+        probe: Duration = "probe", WithHelp(Millis(bounds::PROBE), PROBE_HELP), "300",
+            default Duration::from_millis(DEFAULT_PROBE_MS);
+        /// Resets the [TCP connections](network.md#connections) to an address before it leaves in a
+        /// planned move.
+        kill_connections: bool = "kill_connections", TrueOrFalse, "true";
+        /// Lets clients notice that an address has a new holder, so that they [connect
+        /// again](network.md#connections) at once.
+        tickle: bool = "tickle", TrueOrFalse, "true";
+        /// How long the old server may go on serving the open connections of an address after a
+        /// [planned move](network.md#moves-that-break-no-connection). 0 ends them with the move.
+        finish: Duration = "finish", WithHelp(Millis(bounds::FINISH), FINISH_HELP), "600000";
+        /// The scope of IPv4 addresses without a prefix. With `host`, the server never uses them
+        /// for its own connections.
+        scope: Ipv4Scope = "scope", OneOf(&Ipv4Scope::NAMES), r#""host""#;
+        /// Adds no route to the network of an address with a prefix.
+        noprefixroute: bool = "noprefixroute", TrueOrFalse, "true";
+    }
+}
 
 /// Parses an item of an `ip` system: `address` or `address/prefix`, IPv4 or IPv6. An address
 /// without a prefix gets /32 or /128. The host part is kept: a server holds the `addr()` of the
@@ -150,77 +197,49 @@ pub(super) fn is_ip(system: &ParsedSystem) -> bool {
 }
 
 /// Checks all settings that an `ip` system reads, and that every server has an interface for it.
-pub(super) fn check_settings(written: &ParsedConfig, problems: &mut Problems) {
-    let systems = &written.systems;
-    let any = systems.iter().any(is_ip);
-    check_level(&written.config, any, any && systems.iter().all(is_ip), problems);
+pub(super) fn check_settings(root: &JsonNode, written: &ParsedConfig, problems: &mut Problems) {
+    let systems = &written.cluster.systems;
+    if systems.iter().any(is_ip) {
+        check_config(root, &["cluster", "config"], systems.iter().all(is_ip), problems);
+    }
     for system in systems.iter().filter(|system| is_ip(system)) {
-        check_level(&system.config, true, true, problems);
+        check_config(root, &["cluster", "system", &system.name.value, "config"], true, problems);
         finish::check_system(system, problems);
         check_has_interface(written, system, problems);
     }
-    for server in &written.servers {
+    for server in written.servers.iter().filter(|server| !server.config.is_empty()) {
         let own = || systems.iter().filter(|system| takes_part(server, system));
-        check_level(&server.config, own().any(is_ip), own().any(is_ip) && own().all(is_ip), problems);
+        if own().any(is_ip) {
+            check_config(root, &["servers", &server.id.value, "config"], own().all(is_ip), problems);
+        }
     }
 }
 
 pub(super) fn takes_part(server: &ParsedServer, system: &ParsedSystem) -> bool {
-    server.systems.iter().any(|name| name.value == system.name.value)
+    server.member.systems.iter().any(|name| name.value == system.name.value)
 }
 
-/// Checks one `config`. If only `ip` systems read it, it must not have other keys.
-fn check_level(settings: &[ParsedSetting], read_by_ip: bool, only_by_ip: bool, problems: &mut Problems) {
+/// Checks the `config` at a key path. If only `ip` systems read it, it must not have other keys.
+fn check_config(root: &JsonNode, path: &[&str], only_for_ip: bool, problems: &mut Problems) {
+    let Some(node) = root.descendant(path) else { return };
+    let Some(fields) = node.any_fields("an object of settings", problems) else { return };
+    IpSettings::parse(&fields, problems);
+    if !only_for_ip {
+        return;
+    }
     let known = reference::keys_at(&["settings"]);
-    for ParsedSetting { key, value } in settings {
-        if read_by_ip {
-            announce::check(&key.value, value, problems);
+    for JsonEntry { key, .. } in fields.all().iter().filter(|entry| !known.contains(&entry.key.value)) {
+        let name = abbreviate(key.value);
+        if let Some(near) = nearest(key.value, known.iter().copied()) {
+            problems.error_with_help(
+                &key.at,
+                format!("unknown key `{name}`"),
+                format!("did you mean `{near}`?"),
+            );
+        } else {
+            let help = format!("an ip system reads {}; remove this key", format_names(known.iter().copied()));
+            problems.warning(&key.at, format!("`{name}` has no effect here"), help);
         }
-        if read_by_ip && key.value == "interface" {
-            check_interface_value(value, problems);
-        } else if read_by_ip && [IP_KILL_CONNECTIONS, IP_TICKLE].contains(&key.value.as_str()) {
-            check_bool(value, problems);
-        } else if read_by_ip && key.value == "conflict" {
-            conflict::check_conflict(value, problems);
-        } else if read_by_ip && key.value == "probe" {
-            conflict::check_probe(value, problems);
-        } else if read_by_ip && key.value == IP_FINISH {
-            finish::check(value, problems);
-        } else if read_by_ip && key.value == "scope" {
-            check_scope(value, problems);
-        } else if read_by_ip && key.value == "noprefixroute" {
-            check_bool(value, problems);
-        } else if only_by_ip && !known.contains(&key.value.as_str()) {
-            match nearest(&key.value, known.iter().copied()) {
-                Some(near) => problems.error_with_help(
-                    &key.at,
-                    format!("unknown key `{}`", abbreviate(&key.value)),
-                    format!("did you mean `{near}`?"),
-                ),
-                None => problems.warning(
-                    &key.at,
-                    format!("`{}` has no effect here", abbreviate(&key.value)),
-                    format!("an ip system reads {}; remove this key", format_names(known.iter().copied())),
-                ),
-            }
-        }
-    }
-}
-
-fn check_bool(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
-    match &value.value {
-        serde_json::Value::Bool(_) => {}
-        serde_json::Value::String(text) if ["true", "false"].contains(&text.as_str()) => {
-            problems.error_with_help(&value.at, "expected `true` or `false`", "remove the quotes");
-        }
-        _ => problems.error(&value.at, "expected `true` or `false`"),
-    }
-}
-
-fn check_scope(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
-    if parse_scope(&value.value).is_none() {
-        let expected = format_names(Ipv4Scope::NAMES.iter().map(|(name, _)| *name));
-        problems.error(&value.at, format!("expected one of {expected}, in double quotes"));
     }
 }
 
@@ -229,19 +248,10 @@ fn parse_scope(value: &serde_json::Value) -> Option<Ipv4Scope> {
     Ipv4Scope::NAMES.iter().find(|(name, _)| *name == text).map(|(_, scope)| *scope)
 }
 
-fn check_interface_value(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
-    let serde_json::Value::String(name) = &value.value else {
-        problems.error(&value.at, format!("expected {EXPECTED_INTERFACE}, in double quotes"));
-        return;
-    };
-    validate_interface_name(&LocatedValue { value: name.clone(), at: value.at.clone() }, problems);
-}
-
-const EXPECTED_INTERFACE: &str = "the name of a network interface such as \"eth0\"";
-
-/// Reports a name that no interface can have, and returns false for it.
-fn validate_interface_name(name: &LocatedValue<String>, problems: &mut Problems) -> bool {
-    let Err(long) = check_interface_name(&name.value) else { return true };
+fn read_interface(node: &JsonNode, problems: &mut Problems) -> Option<Interface> {
+    const EXPECTED_INTERFACE: &str = "the name of a network interface such as \"eth0\"";
+    let name = node.text(EXPECTED_INTERFACE, problems)?;
+    let Err(long) = check_interface_name(&name.value) else { return Some(Interface::of(&name.value)) };
     let mut message = format!("found \"{}\", expected {EXPECTED_INTERFACE}", abbreviate(&name.value));
     if long {
         message = format!(
@@ -257,7 +267,7 @@ fn validate_interface_name(name: &LocatedValue<String>, problems: &mut Problems)
         "`ip link` lists the interfaces"
     };
     problems.error_with_help(&name.at, message, help);
-    false
+    None
 }
 
 /// Checks the name of an interface. The error is true if the length is wrong, and false if a
@@ -276,7 +286,7 @@ fn check_has_interface(written: &ParsedConfig, system: &ParsedSystem, problems: 
     let says = |settings: &[ParsedSetting]| settings.iter().any(|setting| is_interface(&setting.key.value));
     let all_say = !system.items.is_empty()
         && system.items.iter().flat_map(|item| &item.addresses).all(|part| part.interface.is_some());
-    if all_say || says(&written.config) || says(&system.config) {
+    if all_say || says(&written.cluster.config) || says(&system.config) {
         return;
     }
     let name = abbreviate(&system.name.value);
@@ -307,12 +317,12 @@ fn reject_server_address(
     problems: &mut Problems,
 ) {
     let is_it = |ip: &LocatedValue<IpAddr>| ip.value == address.to_canonical();
-    let owns = |server: &&ParsedServer| server.ip.iter().chain(&server.extra_ips).any(is_it);
+    let owns = |server: &&ParsedServer| server.address.ip.iter().chain(&server.address.extra_ips).any(is_it);
     let Some(server) = written.servers.iter().find(owns) else { return };
     let id = abbreviate(&server.id.value);
     let message = format!("found {address}, the address of server `{id}` itself, expected one that may move");
     let help = format!("remove it from `data`, or correct `ip` of `{id}`");
-    if server.ip.iter().any(is_it) {
+    if server.address.ip.iter().any(is_it) {
         problems.error_with_help(at, message, help);
     } else {
         // Edits are refused for it, but a released config that has it stays valid.

@@ -5,25 +5,35 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use super::super::bounds;
-use super::super::problem::Problems;
-use super::super::raw::{Fields, JsonNode, abbreviate};
-use super::super::source::LocatedValue;
 use super::Ipv4Scope;
+use crate::config::bounds;
+use crate::config::forms::{Deferred, Optional, WholeNumber};
+use crate::config::problem::Problems;
+use crate::config::raw::{Fields, JsonNode, abbreviate};
+use crate::config::rows::{Settings, settings};
+use crate::config::source::LocatedValue;
 
-/// A route that exists while its address does.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct IpRoute {
-    /// The destination; `0.0.0.0/0` or `::/0` for everything.
-    pub to: IpNet,
-    /// The next hop; none if the destination is on the link itself.
-    pub via: Option<IpAddr>,
-    /// The source address of connections that use this route.
-    pub src: Option<IpAddr>,
-    /// The routing table; none for the main one.
-    pub table: Option<u32>,
-    /// The metric. Among routes to one destination, the lowest wins.
-    pub metric: Option<u32>,
+const NETWORK: Deferred<&str> = Deferred("a network, an address or `\"default\"`");
+const ROUTE_NUMBER: WholeNumber = WholeNumber("a whole number", bounds::ROUTE_NUMBER);
+
+settings! {
+    /// A route that exists while its address does. The default route is to `0.0.0.0/0` or `::/0`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct IpRoute {
+        /// Where it leads.
+        to: IpNet = "to", NETWORK, r#""10.1.0.0/16""#, required "where the route leads",
+            help r#"write for instance {"to": "default", "via": "10.0.0.254", "table": 100}"#;
+        /// The next hop.
+        via: Option<IpAddr> = "via", Deferred("an IP address"), r#""10.0.0.254""#,
+            default_text "the link itself";
+        /// The source address of the host's own connections that take it.
+        src: Option<IpAddr> = "src", Deferred("an IP address"), r#""10.0.0.100""#,
+            default_text "the kernel's choice";
+        /// Its routing table.
+        table: Option<u32> = "table", Optional(ROUTE_NUMBER), "100", default_text "the main table";
+        /// Of routes to the same destination, the one with the lowest number counts.
+        metric: Option<u32> = "metric", Optional(ROUTE_NUMBER), "50", default_text "the kernel's choice";
+    }
 }
 
 /// A policy routing rule that exists while its address does.
@@ -39,17 +49,25 @@ pub struct IpRule {
     pub priority: Option<u32>,
 }
 
-/// The options in the file; `None` for those that are not there.
-#[derive(Clone, Debug, Default)]
-pub(in crate::config) struct ParsedAddressOptions {
-    pub scope: Option<LocatedValue<Ipv4Scope>>,
-    pub noprefixroute: Option<LocatedValue<bool>>,
-    pub routes: Vec<IpRoute>,
-    pub rules: Vec<IpRule>,
+settings! {
+    /// An entry of `rules`.
+    pub(in crate::config) struct RuleKeys {
+        /// The routing table to look in.
+        table: u32 = "table", ROUTE_NUMBER, "100", required "the number of a routing table",
+            help r#"write for instance {"table": 100}: packets from the address itself"#;
+        /// The source of the packets.
+        from: Option<IpNet> = "from", NETWORK, r#""10.0.0.0/24""#,
+            default_text "the address itself, unless there is a `to`";
+        /// The destination of the packets.
+        to: Option<IpNet> = "to", NETWORK, r#""10.1.0.0/16""#, default_text "anywhere";
+        /// The rule with the lowest number is asked first.
+        priority: Option<u32> = "priority", Optional(ROUTE_NUMBER), "1000",
+            default_text "the kernel's choice";
+    }
 }
 
-/// Reads the options of a group, which apply to all its addresses.
-pub(super) fn read_group_options(fields: &Fields, problems: &mut Problems) -> ParsedAddressOptions {
+/// Rejects routes and rules in the object of a group.
+pub(super) fn reject_in_group(fields: &Fields, problems: &mut Problems) {
     for key in ["routes", "rules"] {
         if let Some(node) = fields.get(key) {
             let message = format!("`{key}` concerns one address, and here is a group");
@@ -57,43 +75,9 @@ pub(super) fn read_group_options(fields: &Fields, problems: &mut Problems) -> Pa
             problems.error_with_help(&node.at, message, help);
         }
     }
-    ParsedAddressOptions {
-        scope: fields.get("scope").and_then(|node| node.one_of(&Ipv4Scope::NAMES, problems)),
-        noprefixroute: fields.get("noprefixroute").and_then(|node| node.boolean(problems)),
-        ..ParsedAddressOptions::default()
-    }
 }
 
-impl ParsedAddressOptions {
-    /// Adds the options of the group where the address has none of its own.
-    pub(super) fn or(self, group: &Self) -> Self {
-        Self {
-            scope: self.scope.or_else(|| group.scope.clone()),
-            noprefixroute: self.noprefixroute.or_else(|| group.noprefixroute.clone()),
-            ..self
-        }
-    }
-}
-
-/// Reads the options of an address.
-pub(super) fn read(fields: &Fields, net: IpNet, problems: &mut Problems) -> ParsedAddressOptions {
-    let scope = fields.get("scope").and_then(|node| node.one_of(&Ipv4Scope::NAMES, problems));
-    if let Some(scope) = &scope {
-        check_scope(scope, net, problems);
-    }
-    ParsedAddressOptions {
-        scope,
-        noprefixroute: fields.get("noprefixroute").and_then(|node| node.boolean(problems)),
-        routes: read_array(fields.get("routes"), "an array of routes", problems, |node, problems| {
-            read_route(node, net, problems)
-        }),
-        rules: read_array(fields.get("rules"), "an array of rules", problems, |node, problems| {
-            read_rule(node, net, problems)
-        }),
-    }
-}
-
-fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems: &mut Problems) {
+pub(super) fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems: &mut Problems) {
     if scope.value == Ipv4Scope::Global {
         return;
     }
@@ -115,58 +99,41 @@ fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems: &mut Probl
     }
 }
 
-fn read_array<T>(
-    node: Option<&JsonNode>,
-    expected: &str,
-    problems: &mut Problems,
-    read: impl Fn(&JsonNode, &mut Problems) -> Option<T>,
-) -> Vec<T> {
-    let Some(node) = node else { return Vec::new() };
-    let elements = node.elements(expected, problems).unwrap_or_default();
-    if elements.len() > bounds::ROUTES {
-        let message = format!("found {}, expected at most {}", elements.len(), bounds::ROUTES);
-        problems.error(&node.at, message);
-        return Vec::new();
-    }
-    elements.iter().filter_map(|element| read(element, problems)).collect()
+/// Reads the `routes` of the address `net`.
+pub(super) fn read_routes(fields: &Fields, net: IpNet, problems: &mut Problems) -> Option<Vec<IpRoute>> {
+    let node = fields.get("routes")?;
+    let elements = node.elements("an array of routes", problems)?;
+    node.at_most(elements.len(), bounds::ROUTES, "routes", problems)?;
+    Some(elements.iter().filter_map(|element| read_route(element, net, problems)).collect())
+}
+
+/// Reads the `rules` of the address `net`.
+pub(super) fn read_rules(fields: &Fields, net: IpNet, problems: &mut Problems) -> Option<Vec<IpRule>> {
+    let node = fields.get("rules")?;
+    let elements = node.elements("an array of rules", problems)?;
+    node.at_most(elements.len(), bounds::ROUTES, "rules", problems)?;
+    Some(elements.iter().filter_map(|element| read_rule(element, net, problems)).collect())
 }
 
 fn read_route(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpRoute> {
-    const EXAMPLE: &str = "write for instance {\"to\": \"default\", \"via\": \"10.0.0.254\", \"table\": 100}";
     let fields = node.fields("a route: an object with the key `to`", &["routes"], problems)?;
-    let Some(to) = fields.get("to") else {
-        problems.error_with_help(&node.at, "found no `to`, expected where the route leads", EXAMPLE);
-        return None;
-    };
-    Some(IpRoute {
-        to: read_network(to, net, problems)?,
-        via: fields.get("via").and_then(|node| read_ip(node, net, problems)),
-        src: fields.get("src").and_then(|node| read_ip(node, net, problems)),
-        table: read_number(&fields, "table", problems),
-        metric: read_number(&fields, "metric", problems),
-    })
+    let (mut route, _) = IpRoute::parse(&fields, problems);
+    route.to = read_network(fields.get("to")?, net, problems)?;
+    route.via = fields.get("via").and_then(|node| read_ip(node, net, problems));
+    route.src = fields.get("src").and_then(|node| read_ip(node, net, problems));
+    Some(route)
 }
 
 fn read_rule(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpRule> {
-    const EXAMPLE: &str = "write for instance {\"table\": 100}: packets from the address itself";
     let fields = node.fields("a rule: an object with the key `table`", &["rules"], problems)?;
-    if fields.get("table").is_none() {
-        problems.error_with_help(
-            &node.at,
-            "found no `table`, expected the number of a routing table",
-            EXAMPLE,
-        );
-    }
-    let of =
-        |key, problems: &mut Problems| fields.get(key).and_then(|node| read_network(node, net, problems));
-    let (from, to) = (of("from", problems), of("to", problems));
-    let itself = fields.get("from").is_none() && fields.get("to").is_none();
-    Some(IpRule {
-        from: if itself { Some(IpNet::from(net.addr())) } else { from },
-        to,
-        table: read_number(&fields, "table", problems)?,
-        priority: read_number(&fields, "priority", problems),
-    })
+    let (mut keys, given) = RuleKeys::parse(&fields, problems);
+    keys.to = fields.get("to").and_then(|node| read_network(node, net, problems));
+    keys.from = match fields.get("from") {
+        Some(node) => read_network(node, net, problems),
+        None => keys.to.is_none().then(|| IpNet::from(net.addr())),
+    };
+    let RuleKeys { table, from, to, priority } = keys;
+    given.all_valid().then_some(IpRule { from, to, table, priority })
 }
 
 /// Reads a destination or a source, of the address's family.
@@ -209,9 +176,4 @@ fn check_same_family(node: &JsonNode, address: IpAddr, of: IpNet, problems: &mut
         problems.error(&node.at, message);
     }
     same
-}
-
-fn read_number(fields: &Fields, key: &str, problems: &mut Problems) -> Option<u32> {
-    let number = fields.get(key)?.integer("a whole number", bounds::ROUTE_NUMBER, problems)?;
-    u32::try_from(number.value).ok()
 }

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use crate::base::hash::finalize_u64;
+
 /// The short form of a server's id: 16 bits of a hash of the id.
 ///
 /// Positions in the config change when servers are added, but hashes do not. If two servers have
@@ -24,7 +26,8 @@ impl ShortId {
     #[must_use]
     pub fn of_all<'i>(ids: impl IntoIterator<Item = &'i str>) -> Vec<Self> {
         let mut taken = BTreeSet::new();
-        let free = |id: &'i str| {
+        let mut all = Vec::new();
+        for id in ids {
             let mut short = Self::of(id);
             let mut hasher = blake3::Hasher::new_derive_key("flip server id v1, where the first is taken");
             // The loop ends, because a list has far fewer servers than there are numbers.
@@ -33,9 +36,9 @@ impl ShortId {
                 let hash = hasher.finalize();
                 short = Self(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]));
             }
-            short
-        };
-        ids.into_iter().map(free).collect()
+            all.push(short);
+        }
+        all
     }
 }
 
@@ -58,9 +61,7 @@ impl ItemId {
         hasher.update(&(system.len() as u64).to_be_bytes());
         hasher.update(system.as_bytes());
         hasher.update(item.as_bytes());
-        let mut bytes = [0; 8];
-        bytes.copy_from_slice(&hasher.finalize().as_bytes()[..8]);
-        Self(u64::from_be_bytes(bytes))
+        Self(finalize_u64(&hasher))
     }
 }
 

@@ -29,7 +29,6 @@ impl Status {
         let items = describe_unheld_items(&unheld).into_iter().chain(items);
         let unhealthy =
             self.items.iter().filter(|item| is_correctly_placed(item)).filter_map(describe_unhealthy_holders);
-        let conflicts = self.conflicts();
         let leases = self.grants_in_ms.map(|left| {
             format!("this server has just started, and grants leases in {} s", left.div_ceil(1000))
         });
@@ -41,7 +40,7 @@ impl Status {
             .chain(members)
             .chain(items)
             .chain(unhealthy)
-            .chain(conflicts)
+            .chain(self.conflicts())
             .chain(self.unmonitored_items())
             .chain(exposed)
             .chain(leases)
@@ -49,8 +48,7 @@ impl Status {
 
     /// Describes the items held here whose checks keep being inconclusive.
     fn unmonitored_items(&self) -> impl Iterator<Item = String> + '_ {
-        let is_here = |item: &&ItemStatus| is_active_on(item, &self.node);
-        self.items.iter().filter(is_here).filter_map(|item| {
+        self.items.iter().filter(|item| is_active_on(item, &self.node)).filter_map(|item| {
             let check = item
                 .checks
                 .iter()
@@ -69,10 +67,10 @@ impl Status {
         let reported =
             reported.flat_map(|member| member.troubles.iter().map(move |problem| (&member.id, problem)));
         own.chain(reported.filter_map(move |(server, (at, why))| {
-            let is_it = |item: &&ItemStatus| {
+            let is_active_there = |item: &&ItemStatus| {
                 at.split_once('/') == Some((&item.system, &item.item)) && is_active_on(item, server)
             };
-            Some(line(self.items.iter().find(is_it)?, server, why))
+            Some(line(self.items.iter().find(is_active_there)?, server, why))
         }))
     }
 
@@ -80,9 +78,11 @@ impl Status {
     /// unknown, or if [`Self::problems`] already reports it.
     #[must_use]
     pub fn if_one_more_dies(&self) -> Option<String> {
+        let exposed = self.exposed.as_ref()?;
         // If no item has a holder, there is nothing to take over.
-        let exposed = self.exposed.as_ref().filter(|_| !self.items.iter().all(is_unheld))?;
-        if exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble) {
+        if self.items.iter().all(is_unheld)
+            || exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble)
+        {
             return None;
         }
         let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
@@ -181,10 +181,10 @@ fn describe_unheld_items(items: &[&ItemStatus]) -> Vec<String> {
             None => causes.push((cause, vec![&item.item])),
         }
     }
-    let line = |(cause, names): (String, Vec<&str>)| {
+    let lines = causes.into_iter().map(|(cause, names)| {
         format!("{} {} active nowhere{cause}", join_first_names(&names), pluralize(names.len(), "is", "are"))
-    };
-    causes.into_iter().map(line).collect()
+    });
+    lines.collect()
 }
 
 /// Lists the servers on which an item's hooks or checks fail.

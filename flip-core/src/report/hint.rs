@@ -1,11 +1,12 @@
 //! Hints for operators: a problem, the steps that fix it, their cost, and when it expires. They are
 //! data, from which the status, the web page and error messages are rendered.
 
-use std::fmt::{self, Write};
+use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 pub use crate::aliases::report_hint::*;
+use crate::base::time::millis;
 use crate::catalog::Edit;
 use crate::io::Command;
 use crate::report::status::{HintDetail, Status, StepDetail};
@@ -117,7 +118,7 @@ impl OperatorHint {
             trouble: trouble.clone(),
             steps: steps.iter().map(|step| step.detail(*global)).collect(),
             cost: cost.clone(),
-            ends_ms: ends.map(|ends| u64::try_from(ends.as_millis()).unwrap_or(u64::MAX)),
+            ends_ms: ends.map(millis),
         }
     }
 }
@@ -160,11 +161,9 @@ impl fmt::Display for OperatorHint {
             let text = step.text(self.global);
             let mut letters = text.chars();
             f.write_str(". ")?;
-            letters
-                .next()
-                .into_iter()
-                .flat_map(char::to_uppercase)
-                .try_for_each(|letter| f.write_char(letter))?;
+            if let Some(first) = letters.next() {
+                write!(f, "{}", first.to_uppercase())?;
+            }
             f.write_str(letters.as_str())?;
         }
         if let Some(cost) = &self.cost {

@@ -24,6 +24,8 @@ use serde::{Deserialize, Serialize};
 use classify::{ItemEvidence, OutageInterval, OutageKind, OutageView};
 use evidence::OutageEvidence;
 
+use crate::rules::loss::update_loss;
+
 /// What a server can record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -195,7 +197,8 @@ impl FullOutageReport {
     #[must_use]
     pub fn new(records: &[ServerSpans], items: &[(String, bool)], from_ms: u64, to_ms: u64) -> Self {
         let evidence = OutageEvidence::new(records);
-        let (mut outages, mut unknown) = (Vec::new(), Vec::new());
+        let mut outages = Vec::new();
+        let mut unknown = Vec::new();
         for (item, trial) in items {
             let own = evidence.item_spans.get(item.as_str()).map_or(&[][..], Vec::as_slice);
             let intervals = ItemEvidence { evidence: &evidence, item_spans: own, trial: *trial }
@@ -209,7 +212,7 @@ impl FullOutageReport {
                 to_ms: gap.to,
             }));
             for (outage, end) in merge_into_outages(item, *trial, &intervals) {
-                outages.push(Outage { saw: evidence.causes((outage.from_ms, end), to_ms), ..outage });
+                outages.push(Outage { saw: evidence.causes(outage.from_ms, end, to_ms), ..outage });
             }
         }
         outages.sort_by(|a, b| (a.from_ms, &a.item).cmp(&(b.from_ms, &b.item)));
@@ -265,15 +268,7 @@ impl ReachabilityTracker {
         }
         let was_silent = self.missed >= self.miss_threshold();
         let was_known = std::mem::replace(&mut self.ever_answered, true);
-        // A longer silence was an outage, and says nothing about the loss rate.
-        let lost = if was_known && self.missed <= crate::rules::loss::MAX_CONSECUTIVE_LOSSES {
-            self.missed
-        } else {
-            0
-        };
-        for lost in std::iter::repeat_n(1.0, lost as usize).chain([0.0]) {
-            self.loss += (lost - self.loss) * crate::rules::loss::LOSS_EWMA_WEIGHT;
-        }
+        update_loss(&mut self.loss, if was_known { self.missed } else { 0 });
         self.missed = 0;
         if !was_known {
             return Some(ReachabilityChange::First(at));
@@ -321,15 +316,17 @@ fn merge_into_outages(item: &str, trial: bool, intervals: &[OutageInterval]) -> 
             OutageKind::Unknown => continue,
         };
         if outages.last().is_none_or(|(_, end)| from > end + OUTAGE_MERGE_WINDOW_MS) {
-            let (had, flip) = (OutageDurations::default(), trial.then(OutageDurations::default));
+            let had = OutageDurations::default();
+            let flip = trial.then_some(had);
             outages.push((Outage { item: item.to_owned(), from_ms: from, had, flip, saw: Vec::new() }, to));
         }
         let Some((outage, end)) = outages.last_mut() else { continue };
         *end = to.max(*end);
-        *part(match view {
+        let durations = match view {
             OutageView::Actual => &mut outage.had,
             OutageView::WithFlip => outage.flip.get_or_insert_default(),
-        }) += to - from;
+        };
+        *part(durations) += to - from;
     }
     outages
 }

@@ -148,9 +148,7 @@ impl Record {
     /// `config` is the config that the node ran when the event happened.
     #[must_use]
     pub fn new(event: &Event, config: &Config, seq: u64, wall_ms: u64) -> Self {
-        let mut record = describe::event_record(event, config);
-        (record.seq, record.wall_ms) = (seq, wall_ms);
-        record
+        Self { seq, wall_ms, ..describe::event_record(event, config) }
     }
 
     /// Creates the record of a site of the federation that went up or down. The node fills in the

@@ -32,10 +32,8 @@ impl Command {
             Self::Undrain { server } => add(&["undrain", server]),
             Self::ConfirmReleased { item } => add(&["confirm-released", item]),
             Self::Retry { item } => add(&["retry", item]),
-            Self::Announce { item } => {
-                add(&["announce"]);
-                item.iter().for_each(|item| add(&[item]));
-            }
+            Self::Announce { item: None } => add(&["announce"]),
+            Self::Announce { item: Some(item) } => add(&["announce", item]),
             Self::KeyAddOwn => add(&["key", "add", "config"]),
             Self::KeyUse { id } => add(&["key", "use", &format!("{id:02x}")]),
             Self::KeyRemove { id } => add(&["key", "remove", &format!("{id:02x}")]),

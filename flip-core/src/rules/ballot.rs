@@ -28,9 +28,8 @@ impl BallotBox {
     /// Keeps a ballot, unless a newer one of the same voter is known. Returns false if it came too
     /// late.
     pub fn record(&mut self, subject: usize, voter: usize, ballot: &Ballot, now: Time) -> bool {
-        let order = |generation, seq| (generation, seq);
         if let Some(old) = self.newest.get(&(subject, voter))
-            && order(old.voter_generation, old.seq) > order(ballot.voter_generation, ballot.seq)
+            && (old.voter_generation, old.seq) > (ballot.voter_generation, ballot.seq)
         {
             reached!("ballot: an old voter's Down came after its Up");
             return false;

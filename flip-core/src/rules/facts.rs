@@ -143,7 +143,7 @@ impl FactStore {
         if !self.is_newer(server, facts.generation, facts.seq) || held.len() > limits::MAX_FACTS_PER_MEMBER {
             return None;
         }
-        let (generation, seq, departing) = (facts.generation, facts.seq, facts.departing);
+        let message::FactsMessage { generation, seq, departing, .. } = *facts;
         let mut new = MemberFacts { generation, seq, departing, ..MemberFacts::default() };
         for held in held {
             if held.state == WIRE_HOST_OWNED {

@@ -168,7 +168,7 @@ impl SiteMembership {
     /// global items, which concern all sites.
     #[must_use]
     pub fn refuses(&self, edit: &Edit, global: bool, own: &str) -> Option<String> {
-        let (adds, changes) = match edit {
+        let (adds_item, changes_items) = match edit {
             Edit::SetItem { new, .. } => (*new, true),
             Edit::ChangeItem { .. } | Edit::RemoveItem { .. } | Edit::MoveItem { .. } => (false, true),
             _ => (false, false),
@@ -176,9 +176,9 @@ impl SiteMembership {
         let refused = match self {
             Self::Standalone => global,
             Self::Member => false,
-            Self::Invited { .. } => adds || global,
-            Self::CandidateReview { .. } => changes,
-            Self::Leaving => adds && global,
+            Self::Invited { .. } => adds_item || global,
+            Self::CandidateReview { .. } => changes_items,
+            Self::Leaving => adds_item && global,
         };
         refused.then(|| format!("site {own} {}", self.reason()))
     }

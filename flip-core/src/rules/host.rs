@@ -112,7 +112,8 @@ pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
         .collect();
     let mut found = Vec::new();
     check_own_address(host, config, &mut found);
-    let (mut nics, mut reported_sysctls) = (BTreeSet::new(), false);
+    let mut nics = BTreeSet::new();
+    let mut reported_sysctls = false;
     for at in config.my().systems.iter().copied() {
         let Some(system) = config.systems.get(at).filter(|system| system.alive == HANDLERS[0].0) else {
             continue;
@@ -233,7 +234,10 @@ pub fn nat_hint(host: &HostNetwork, own: IpAddr) -> Option<String> {
     let here = host.nics.iter().flat_map(|nic| &nic.addresses).filter_map(|address| v4(address.net.addr()));
     let here: Vec<_> = here.filter(|ip| !is_local(ip)).collect();
     let own = v4(own).filter(|own| !is_local(own) && !is_private(own))?;
-    let private = here.first().filter(|_| here.iter().all(is_private))?;
+    if !here.iter().all(is_private) {
+        return None;
+    }
+    let private = here.first()?;
     Some(format!(
         "if a cloud translates {own} to {private}, flip cannot use it: give the servers addresses that need no \
          NAT, by a VPN or peering (\"NAT\" in docs/network.md)"
@@ -264,7 +268,8 @@ fn check_dad(nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
 /// Reports an IPv6 address on an interface with IPv6 disabled. On an item's macvlan link, flip
 /// enables IPv6 itself.
 fn check_ipv6_enabled(nic: &Nic, part: &IpItemAddress) -> Option<(String, String)> {
-    let (ip, name) = (part.net.addr(), &nic.name);
+    let ip = part.net.addr();
+    let name = &nic.name;
     (nic.ipv6_off && ip.is_ipv6() && part.mac.is_none()).then(|| {
         (
             format!("IPv6 is disabled on {name}, so this server cannot have {ip}"),
@@ -305,11 +310,15 @@ fn check_subnet(
     system: &System,
     is_routed: bool,
 ) -> Option<(String, String)> {
-    let (ip, name) = (item.addr(), &nic.name);
+    let ip = item.addr();
+    let name = &nic.name;
     let same_family = |net: &IpNet| net.addr().is_ipv4() == ip.is_ipv4();
     if let Some(net) = own_networks(nic, items).find(|net| net.contains(&ip)) {
         // Errors in the address's own prefix were reported when the config was read.
-        return reserved_address_kind(ip, net.trunc()).filter(|_| item.trunc() != net.trunc()).map(|what| {
+        if item.trunc() == net.trunc() {
+            return None;
+        }
+        return reserved_address_kind(ip, net.trunc()).map(|what| {
             (
                 format!("{ip} is {what} {} on {name}, not the address of a host", net.trunc()),
                 "choose another address".into(),
@@ -317,7 +326,13 @@ fn check_subnet(
         });
     }
     let other = host.nics.iter().find(|other| own_networks(other, items).any(|net| net.contains(&ip)));
-    if let Some(other) = other.filter(|other| other.has_neighbours && !nic.has_neighbours && !is_routed) {
+    if is_routed {
+        return None;
+    }
+    if let Some(other) = other
+        && other.has_neighbours
+        && !nic.has_neighbours
+    {
         let text = format!(
             "{ip} is on {name}, and its clients are on {}: they learn of a move only after half a minute",
             other.name
@@ -328,13 +343,8 @@ fn check_subnet(
         own_networks(nic, items).filter(same_family).map(|net| net.trunc().to_string()).collect();
     let link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let is_host_prefix = item.prefix_len() == item.max_prefix_len();
-    if networks.is_empty()
-        || !nic.has_neighbours
-        || is_routed
-        || !is_host_prefix
-        || link_local
-        || system.kind != SystemKind::Shard
-    {
+    let needs_route = is_host_prefix && !link_local && nic.has_neighbours && !networks.is_empty();
+    if !needs_route || system.kind != SystemKind::Shard {
         return None;
     }
     let text = format!(

@@ -19,15 +19,39 @@ use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
 };
 
+/// The state that the requests of one attempt share.
+#[derive(Debug)]
+struct JoinSession {
+    key: ClusterKey,
+    cluster_id: String,
+    attempt: [u8; 16],
+    challenge: [u8; 16],
+}
+
+impl JoinSession {
+    fn new(key: &ClusterKey, cluster_id: &str, attempt: [u8; 16]) -> Self {
+        Self { key: key.clone(), cluster_id: cluster_id.to_owned(), attempt, challenge: [0; 16] }
+    }
+
+    fn seal(&self, request: JoinRequest, random: [u8; 24]) -> Vec<u8> {
+        let frame = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish: request };
+        seal(&self.key, &self.cluster_id, JoinDirection::Question, &frame, random)
+    }
+
+    fn open(&self, frame: &[u8]) -> Result<JoinResponse, InvalidResponse> {
+        match open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame) {
+            Some((_, response)) if response.attempt == self.attempt => Ok(response.said),
+            _ => Err(InvalidResponse),
+        }
+    }
+}
+
 /// An attempt to join.
 #[derive(Debug)]
 pub struct Joiner {
-    key: ClusterKey,
-    cluster_id: String,
+    session: JoinSession,
     id: String,
     entry: String,
-    attempt: [u8; 16],
-    challenge: [u8; 16],
     /// True if the server is in the cluster and only needs the catalog.
     is_member: bool,
     admitted: bool,
@@ -65,12 +89,9 @@ impl Joiner {
     #[must_use]
     pub fn new(config: &Config, entry: &Map<String, Value>, attempt: [u8; 16]) -> Self {
         Self {
-            key: config.key.clone(),
-            cluster_id: config.cluster_id.clone(),
+            session: JoinSession::new(&config.key, &config.cluster_id, attempt),
             id: config.my().id.clone(),
             entry: Value::from(entry.clone()).to_string(),
-            attempt,
-            challenge: [0; 16],
             is_member: false,
             admitted: false,
             cursor: None,
@@ -87,19 +108,22 @@ impl Joiner {
 
     /// Starts again after a refusal or a lost response. `attempt` must be random.
     pub fn again(&mut self, attempt: [u8; 16]) {
-        (self.attempt, self.challenge, self.admitted) = (attempt, [0; 16], self.is_member);
-        (self.cursor, self.catalog, self.complete) = (None, Catalog::default(), None);
+        self.session.attempt = attempt;
+        self.session.challenge = [0; 16];
+        self.admitted = self.is_member;
+        self.cursor = None;
+        self.catalog = Catalog::default();
+        self.complete = None;
     }
 
     /// Returns the next frame to send to a member. `random` must be fresh.
     #[must_use]
     pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        let wish = match self.admitted {
+        let request = match self.admitted {
             false => JoinRequest::Enter { id: self.id.clone(), entry: self.entry.clone() },
             true => JoinRequest::Page(self.cursor.clone()),
         };
-        let question = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish };
-        seal(&self.key, &self.cluster_id, JoinDirection::Question, &question, random)
+        self.session.seal(request, random)
     }
 
     /// Processes the frame that a member sent back.
@@ -107,11 +131,9 @@ impl Joiner {
     /// # Errors
     /// If the frame is not a response to the request. Then nothing has changed.
     pub fn answer(&mut self, frame: &[u8]) -> Result<JoinStep, InvalidResponse> {
-        let opened = open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame);
-        let answer = opened.map(|(_, answer)| answer).filter(|answer| answer.attempt == self.attempt);
-        Ok(match answer.ok_or(InvalidResponse)?.said {
+        Ok(match self.session.open(frame)? {
             JoinResponse::Challenge(challenge) => {
-                self.challenge = challenge;
+                self.session.challenge = challenge;
                 JoinStep::Ask
             }
             JoinResponse::Wait => JoinStep::Wait,
@@ -154,10 +176,7 @@ impl Joiner {
 /// not be in the cluster.
 #[derive(Debug)]
 pub struct ProgramQuery {
-    key: ClusterKey,
-    cluster_id: String,
-    attempt: [u8; 16],
-    challenge: [u8; 16],
+    session: JoinSession,
     text: String,
 }
 
@@ -178,16 +197,13 @@ impl ProgramQuery {
     /// Prepares a query. `attempt` must be random.
     #[must_use]
     pub fn new(key: &ClusterKey, cluster_id: &str, text: &str, attempt: [u8; 16]) -> Self {
-        let (key, cluster_id, text) = (key.clone(), cluster_id.to_owned(), text.to_owned());
-        Self { key, cluster_id, attempt, challenge: [0; 16], text }
+        Self { session: JoinSession::new(key, cluster_id, attempt), text: text.to_owned() }
     }
 
     /// Returns the next frame to send. `random` must be fresh.
     #[must_use]
     pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        let wish = JoinRequest::Ask(self.text.clone());
-        let question = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish };
-        seal(&self.key, &self.cluster_id, JoinDirection::Question, &question, random)
+        self.session.seal(JoinRequest::Ask(self.text.clone()), random)
     }
 
     /// Processes the frame that came back.
@@ -195,11 +211,9 @@ impl ProgramQuery {
     /// # Errors
     /// If the frame is not a response to this query.
     pub fn answer(&mut self, frame: &[u8]) -> Result<ProgramQueryStep, InvalidResponse> {
-        let opened = open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame);
-        let answer = opened.map(|(_, answer)| answer).filter(|answer| answer.attempt == self.attempt);
-        match answer.ok_or(InvalidResponse)?.said {
+        match self.session.open(frame)? {
             JoinResponse::Challenge(challenge) => {
-                self.challenge = challenge;
+                self.session.challenge = challenge;
                 Ok(ProgramQueryStep::Ask)
             }
             JoinResponse::Wait => Ok(ProgramQueryStep::Wait),

@@ -109,7 +109,7 @@ struct IndirectNeighbour {
 }
 
 /// An item that gets no answers although this server does.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct UnansweredItem {
     since: Time,
     rounds: u32,
@@ -223,7 +223,9 @@ impl LanWatch {
         self.update_held_items(here.items, now);
         // If this server is late itself, answers may still wait in its socket.
         let is_late = now.since(self.due) > PROBE_TIMEOUT;
-        if let Some(round) = self.round.take().filter(|_| !is_late) {
+        if let Some(round) = self.round.take()
+            && !is_late
+        {
             actions.confirm = self.finish_round(&round, now);
             if now < self.due {
                 return actions;
@@ -235,28 +237,25 @@ impl LanWatch {
         let item = self.next_item(here.items);
         let Some(asker) = item.or(here.own) else { return actions };
         let is_healthy = self.silent_rounds == 0 && !self.unanswered_items.contains_key(&asker);
-        let (targets, at) = match self.last_responder.filter(|_| self.silent_rounds == 0) {
-            Some((known, mac)) => (vec![known], Some(mac)),
-            None => (self.next_neighbours(&neighbours()), None),
+        let (targets, at) = match self.last_responder {
+            Some((known, mac)) if self.silent_rounds == 0 => (vec![known], Some(mac)),
+            _ => (self.next_neighbours(&neighbours()), None),
         };
         if targets.is_empty() {
             return actions;
         }
         // If the item gets no answer, another address shows whether anybody would answer at all.
         let other = || here.items.iter().copied().find(|other| *other != asker);
-        let second = here.own.filter(|own| *own != asker).or_else(other).filter(|_| !is_healthy);
+        let second = if is_healthy { None } else { here.own.filter(|own| *own != asker).or_else(other) };
         let sources: Vec<_> =
             [Some(asker), second].into_iter().flatten().map(|asker| (asker, false)).collect();
         // Send two probes at most, because each packet delays low-priority announcements. The
         // source addresses alternate towards the first neighbour.
         let turns = sources.iter().cycle().skip(self.silent_rounds as usize % 2);
         let pairs = turns.zip(targets.iter().cycle()).take(sources.len().max(targets.len()));
-        let question = |(asker, neighbour): (&(IpAddr, bool), &IpAddr)| LanProbe {
-            asker: asker.0,
-            neighbour: *neighbour,
-            at,
-        };
-        actions.questions.extend(pairs.map(question));
+        for (&(asker, _), &neighbour) in pairs {
+            actions.questions.push(LanProbe { asker, neighbour, at });
+        }
         let dropped =
             self.unanswered_items.iter().filter(|(_, state)| state.dropped && state.left_at.is_some());
         if let Some((item, _)) = dropped.min_by_key(|(_, state)| state.left_at) {
@@ -269,10 +268,10 @@ impl LanWatch {
             actions.look_for.clone_from(&self.silent_neighbours);
         }
         self.round = Some(LanProbeRound { started_at: now, sources, neighbours: targets });
-        let is_open =
+        let is_undecided =
             self.indirect_neighbour.as_ref().is_some_and(|indirect| indirect.silent_rounds < CUT_OFF_ROUNDS);
-        let long = self.silent_rounds > 3 * SILENT_ROUNDS && !is_open;
-        self.due = now + if long { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT };
+        let is_long_silence = self.silent_rounds > 3 * SILENT_ROUNDS && !is_undecided;
+        self.due = now + if is_long_silence { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT };
         actions
     }
 
@@ -305,7 +304,8 @@ impl LanWatch {
     /// Records that another server reaches an item held here, so the network does not drop it.
     pub fn seen(&mut self, item: IpAddr) {
         if let Some(state) = self.unanswered_items.get_mut(&item) {
-            (state.seen_by_peer, state.dropped) = (true, false);
+            state.seen_by_peer = true;
+            state.dropped = false;
         }
     }
 
@@ -328,12 +328,10 @@ impl LanWatch {
             }
             return None;
         }
-        (
-            self.answered_since_link_up,
-            self.silent_rounds,
-            self.last_indirect_probe,
-            self.indirect_neighbour,
-        ) = (true, 0, None, None);
+        self.answered_since_link_up = true;
+        self.silent_rounds = 0;
+        self.last_indirect_probe = None;
+        self.indirect_neighbour = None;
         self.silent_neighbours.clear();
         self.due = round.started_at + if self.holds_items { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
         // The first address is the one whose turn it is; the second is only a control.
@@ -343,15 +341,10 @@ impl LanWatch {
             self.unanswered_items.remove(&item);
             return None;
         }
-        let new = UnansweredItem {
-            since: now,
-            rounds: 0,
-            seen_by_peer: false,
-            dropped: false,
-            drop_count: 0,
-            left_at: None,
-        };
-        let state = self.unanswered_items.entry(item).or_insert(new);
+        let state = self
+            .unanswered_items
+            .entry(item)
+            .or_insert(UnansweredItem { since: now, ..UnansweredItem::default() });
         state.rounds = state.rounds.saturating_add(1);
         let was_dropped = state.dropped;
         state.dropped = !state.seen_by_peer
@@ -375,17 +368,13 @@ impl LanWatch {
         let is_here = |item: &IpAddr| items.binary_search(item).is_ok();
         self.probed_items.retain(is_here);
         self.unanswered_items.retain(|item, state| {
-            let left = state.left_at;
             if is_here(item) {
-                if left.is_some() {
+                if state.left_at.is_some() {
                     // It is back, and gets as much time as before.
                     *state = UnansweredItem {
                         since: now,
-                        rounds: 0,
-                        seen_by_peer: false,
-                        dropped: false,
-                        left_at: None,
-                        ..*state
+                        drop_count: state.drop_count,
+                        ..UnansweredItem::default()
                     };
                 }
                 return true;

@@ -14,7 +14,7 @@ use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 
 /// Weight of one sample in the running estimate of the loss.
-pub(crate) const LOSS_EWMA_WEIGHT: f64 = 1.0 / 24.0;
+const LOSS_EWMA_WEIGHT: f64 = 1.0 / 24.0;
 /// Inverse weight of one sample in the smoothed round-trip time (RFC 6298 §2.3).
 const RTT_EWMA_DIVISOR: u32 = 8;
 /// Accepted probability that random loss hits all pings of a case, per voter.
@@ -87,13 +87,9 @@ impl PingTracker {
         }
         let ping = self.in_flight.remove(&nonce)?;
         let path = self.paths.entry(from).or_default();
-        // Silence before the first pong means that the peer was absent, and a longer one was an
-        // outage. Neither tells anything about single pings.
+        // Silence before the first pong means that the peer was absent, not that pings were lost.
         let was_there = path.last_pong.replace(now).is_some();
-        let lost = if was_there && path.timed_out <= MAX_CONSECUTIVE_LOSSES { path.timed_out } else { 0 };
-        for lost in std::iter::repeat_n(1.0, lost as usize).chain([0.0]) {
-            path.loss += (lost - path.loss) * LOSS_EWMA_WEIGHT;
-        }
+        update_loss(&mut path.loss, if was_there { path.timed_out } else { 0 });
         path.timed_out = 0;
         let took = now.since(ping.sent);
         path.round_trip = Some(
@@ -184,6 +180,15 @@ impl PingTracker {
             path.timed_out = 0;
             path.last_pong = None;
         }
+    }
+}
+
+/// Updates a loss estimate for a response that followed `lost` unanswered probes. A longer series
+/// than [`MAX_CONSECUTIVE_LOSSES`] was an outage, and does not count as loss.
+pub(crate) fn update_loss(loss: &mut f64, lost: u32) {
+    let lost = if lost <= MAX_CONSECUTIVE_LOSSES { lost } else { 0 };
+    for sample in std::iter::repeat_n(1.0, lost as usize).chain([0.0]) {
+        *loss += (sample - *loss) * LOSS_EWMA_WEIGHT;
     }
 }
 

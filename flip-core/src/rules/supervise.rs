@@ -20,7 +20,9 @@ use std::time::Duration;
 use crate::base::time::Time;
 
 /// Interval between updates of the status line.
-const STATUS_UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while the node starts.
+const STARTUP_STATUS_INTERVAL: Duration = Duration::from_millis(50);
 /// The additional time that each request during a stop asks for.
 const STOP_EXTENSION_PERIOD: Duration = Duration::from_secs(15);
 
@@ -109,16 +111,14 @@ impl Supervisor {
     /// timeout.
     #[must_use]
     pub const fn new(watchdog: Option<Duration>) -> Self {
-        let now = Time::ZERO;
-        let line = String::new();
         Self {
             watchdog,
             phase: SupervisorPhase::Starting,
             node_deadline: None,
-            next_watchdog: now,
-            next_status_update: now,
-            next_extension: now,
-            status_line: line,
+            next_watchdog: Time::ZERO,
+            next_status_update: Time::ZERO,
+            next_extension: Time::ZERO,
+            status_line: String::new(),
         }
     }
 
@@ -176,12 +176,9 @@ impl Supervisor {
             notices.push(SupervisorNotice::Status(line.clone()));
             self.status_line = line;
         }
-        self.next_status_update = now
-            + if self.phase == SupervisorPhase::Starting {
-                STATUS_UPDATE_INTERVAL.0
-            } else {
-                STATUS_UPDATE_INTERVAL.1
-            };
+        let is_starting = self.phase == SupervisorPhase::Starting;
+        self.next_status_update =
+            now + if is_starting { STARTUP_STATUS_INTERVAL } else { STATUS_UPDATE_INTERVAL };
     }
 }
 

@@ -189,7 +189,9 @@ impl Swim {
             runtime: GatedRuntime { now, ..GatedRuntime::default() },
         };
         let down: Vec<_> = down.collect();
-        down.iter().for_each(|peer| self.gate.agree(*peer));
+        for peer in &down {
+            self.gate.agree(*peer);
+        }
         let up = up.map(|peer| Member::new(peer, 0, State::Alive));
         let members = up.chain(down.into_iter().map(|peer| Member::new(peer, 0, State::Down)));
         let _ = self.foca.apply_many(members, false, &mut self.runtime);

@@ -190,10 +190,13 @@ impl MembershipView {
     pub fn verdict(&mut self, server: usize, verdict: Verdict, now: Time) -> bool {
         let record = &mut self.records[server];
         let generation = verdict.about.generation;
-        let first = record.life == Liveness::Unknown && record.verdict.is_none() && record.left == 0;
-        if generation < record.generation
-            || generation <= record.last_ended_generation() && !(first && generation == 0)
-        {
+        // Generation zero stands for a server that was never seen.
+        let is_first_never_seen = generation == 0
+            && record.life == Liveness::Unknown
+            && record.verdict.is_none()
+            && record.left == 0;
+        let has_ended = generation <= record.last_ended_generation() && !is_first_never_seen;
+        if generation < record.generation || has_ended {
             return false;
         }
         record.verdict = Some(Box::new(verdict));

@@ -6,7 +6,9 @@ use std::time::Duration;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::time::Time;
+use crate::config::SystemKind;
 use crate::node::explain::Observer;
+use crate::node::items::base::LowerLayers;
 use crate::node::membership::cases::Case;
 use crate::report::status::{ExposureCause, MemberState};
 use crate::rules::view::Liveness;
@@ -71,7 +73,8 @@ impl Observer<'_> {
     }
 
     pub(crate) fn gauges(&self, now: Time) -> Gauges {
-        let servers = 0..self.base.cx.config.servers.len();
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let servers = 0..cx.config.servers.len();
         // The items of each server are in order, so it is fast to sort them all.
         let mut active = Vec::new();
         let mut items = Vec::new();
@@ -83,12 +86,16 @@ impl Observer<'_> {
                     active.push(item);
                 }
             };
-            if server == self.base.cx.config.me {
-                self.items.table.held_states(&self.base.cx.config).for_each(|(item, state)| add(item, state));
-            } else if self.base.members.view.is_up(server) {
-                let facts = self.base.gossip.facts.of(server);
-                if facts.generation == self.base.members.view.get(server).generation {
-                    facts.held.iter().for_each(|(item, (state, _))| add(*item, *state));
+            if server == cx.config.me {
+                for (item, state) in self.items.table.held_states(&cx.config) {
+                    add(item, state);
+                }
+            } else if members.view.is_up(server) {
+                let facts = gossip.facts.of(server);
+                if facts.generation == members.view.get(server).generation {
+                    for (item, (state, _)) in &facts.held {
+                        add(*item, *state);
+                    }
                 }
             }
             items.push(states);
@@ -100,44 +107,34 @@ impl Observer<'_> {
         let mut gauges = Gauges {
             members: servers.clone().map(|server| self.member_state(server)).collect(),
             items,
-            cases: self.base.members.cases.len(),
-            ballots: self
-                .base
-                .members
-                .cases
-                .keys()
-                .map(|server| self.base.members.down_ballots(&self.base.cx, *server, now).len())
-                .sum(),
-            drained: servers.filter(|server| self.base.gossip.is_drained(&self.base.cx, *server)).count(),
-            config_differs: self.base.members.servers_with_reported_skew().count(),
+            cases: members.cases.len(),
+            ballots: members.cases.keys().map(|server| members.down_ballots(cx, *server, now).len()).sum(),
+            drained: servers.filter(|server| gossip.is_drained(cx, *server)).count(),
+            config_differs: members.servers_with_reported_skew().count(),
             leases: self.base.leases.held_count(),
             older_connections: {
-                let all = self.base.gossip.draining_connections.values().flatten();
-                all.filter(|(server, ..)| *server == self.base.cx.config.my().short)
+                let all = gossip.draining_connections.values().flatten();
+                all.filter(|(server, ..)| *server == cx.config.my().short)
                     .map(|(_, connections, _)| connections)
                     .sum()
             },
-            exposed: self.exposed_items(now).into_iter().flatten().fold(
-                BTreeMap::new(),
-                |mut all, exposed| {
-                    *all.entry(exposed.by).or_default() += exposed.items.len();
-                    all
-                },
-            ),
             ..Gauges::default()
         };
-        for at in self.base.cx.item_refs() {
-            let item = self.base.cx.item_id(at);
-            let replicated =
-                self.base.cx.config.systems[at.system].kind == crate::config::SystemKind::Replicate;
+        for exposed in self.exposed_items(now).into_iter().flatten() {
+            *gauges.exposed.entry(exposed.by).or_default() += exposed.items.len();
+        }
+        for at in cx.item_refs() {
+            let item = cx.item_id(at);
+            let system = &cx.config.systems[at.system];
+            let replicated = system.kind == SystemKind::Replicate;
             gauges.all_items += 1;
-            if self.base.cx.config.systems[at.system].trial {
+            if system.trial {
                 continue;
             }
             gauges.unheld +=
                 usize::from(!is_in(item, &active) && self.items.external_owner(self.base, at).is_none());
             gauges.held_twice += usize::from(!replicated && is_in(item, &twice));
-            gauges.unclean += usize::from(self.base.gossip.unclean_on(&self.base.cx, item).is_some());
+            gauges.unclean += usize::from(gossip.unclean_on(cx, item).is_some());
         }
         gauges
     }

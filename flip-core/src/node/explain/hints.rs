@@ -16,11 +16,11 @@ use crate::base::time::Time;
 use crate::catalog::{Edit, HOME};
 use crate::config::{DEFAULT_PORT, Failback, default_key};
 use crate::io::Command;
+use crate::node::channel::admission::UNDECRYPTABLE_HINT_THRESHOLD;
 use crate::node::channel::nat::SealMismatch;
 use crate::node::explain::Observer;
-use crate::report::hint::{
-    HintStep, OperatorHint, StepPrecondition, join_first_names, join_names, pluralize,
-};
+use crate::node::items::base::LowerLayers;
+use crate::report::hint::{OperatorHint, StepPrecondition, join_first_names, join_names, pluralize};
 use crate::rules::view::Liveness;
 use crate::wire::ring::key_id;
 
@@ -33,58 +33,80 @@ const MAX_UNHELD_HINTS: usize = 3;
 impl Observer<'_> {
     /// Returns all hints, the most urgent first.
     pub(crate) fn hints(&self, now: Time) -> Vec<OperatorHint> {
-        let recent = |at: Time| now.since(at) <= limits::HINT_TTL;
+        let cx = &self.base.cx;
         let mut hints: Vec<_> = self.removed_hint().into_iter().collect();
         hints.extend(self.network_hints(now));
         hints.extend(self.cluster.catalog_hints(self.base));
         hints.extend(self.unheld_hints());
         hints.extend(self.missing_servers_hint(now));
-        hints.extend(self.base.cx.nat_hints(now));
-        hints.extend(self.base.cx.address_hints());
+        hints.extend(cx.nat_hints(now));
+        hints.extend(cx.address_hints());
         hints.extend(self.cluster.lookup_hints(self.base));
-        hints.extend(self.base.leases.clock_hints(&self.base.cx, now));
+        hints.extend(self.base.leases.clock_hints(cx, now));
         hints.extend(self.items.own_address_hint(self.base));
         hints.extend(self.items.host_item_hint(self.base));
         hints.extend(self.manual_failback_hints());
         hints.extend(self.role_hints());
         hints.extend(self.key_hint());
-        for (server, failures) in &self.base.cx.channel.refused.undecryptable {
-            let recovered =
-                self.base.cx.channel.sessions.last_heard(*server).is_some_and(|at| at >= failures.first_at);
-            if !recent(failures.last_at)
-                || failures.count < crate::node::channel::admission::UNDECRYPTABLE_HINT_THRESHOLD
-                || recovered
+        hints.extend(self.undecryptable_hints(now));
+        hints.extend(self.wrong_address_hints(now));
+        for hint in &mut hints {
+            hint.global = cx.is_federation;
+        }
+        hints
+    }
+
+    /// Returns whether a valid message from a server has arrived at `since` or later.
+    fn has_received_since(&self, server: usize, since: Time) -> bool {
+        self.base.cx.channel.sessions.last_heard(server).is_some_and(|at| at >= since)
+    }
+
+    /// Returns hints about servers whose datagrams cannot be decrypted.
+    fn undecryptable_hints(&self, now: Time) -> Vec<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let mut hints = Vec::new();
+        for (server, failures) in &cx.channel.refused.undecryptable {
+            if now.since(failures.last_at) > limits::HINT_TTL
+                || failures.count < UNDECRYPTABLE_HINT_THRESHOLD
+                || self.has_received_since(*server, failures.first_at)
             {
                 continue;
             }
-            let spec = &self.base.cx.config.servers[*server];
+            let spec = &cx.config.servers[*server];
             let what = if failures.reason == Refusal::Version {
                 "have a protocol version that this server does not know: update the older of the two"
                     .to_owned()
             } else {
-                self.base.cx.describe_seal_mismatch(*server)
+                cx.describe_seal_mismatch(*server)
             };
             let hint =
                 OperatorHint::new(format!("datagrams from {} (server {}) {what}", spec.addr.ip(), spec.id));
-            hints.push(match self.base.cx.channel.nat.seal_mismatch(*server) {
+            hints.push(match cx.channel.nat.seal_mismatch(*server) {
                 Some(SealMismatch::FileKey) => {
                     let intent = StepPrecondition::Wish(format!("to let {} in", spec.id));
                     hint.run(intent, Command::KeyAddOwn)
                 }
-                Some(SealMismatch::OtherKey) if !self.base.members.has_quorum => {
+                Some(SealMismatch::OtherKey) if !members.has_quorum => {
                     let changed = "or, if the key was changed while this server was off".to_owned();
                     hint.run_on(vec![spec.id.clone()], StepPrecondition::Wish(changed), Command::KeyAddOwn)
                 }
                 _ => hint,
             });
         }
+        hints
+    }
+
+    /// Returns hints about servers whose messages come from an address that is not in the config.
+    fn wrong_address_hints(&self, now: Time) -> Vec<OperatorHint> {
+        let mut hints = Vec::new();
         for (server, (at, since, is_duplicate)) in &self.base.cx.channel.refused.seen_at_other_address {
-            let recovered = self.base.cx.channel.sessions.last_heard(*server).is_some_and(|at| at >= *since);
-            if !recent(*since) || recovered && !is_duplicate {
+            let recovered = !is_duplicate && self.has_received_since(*server, *since);
+            if now.since(*since) > limits::HINT_TTL || recovered {
                 continue;
             }
             let spec = &self.base.cx.config.servers[*server];
-            let (id, addr) = (&spec.id, self.base.cx.addr_of(*server));
+            let id = &spec.id;
+            let addr = self.base.cx.addr_of(*server);
             hints.push(if *is_duplicate {
                 let problem = format!("a second daemon runs as server {id} at {at}, in addition to the one at {addr}");
                 OperatorHint::new(problem).act("stop one of them")
@@ -108,14 +130,13 @@ impl Observer<'_> {
                     .act(format!("if {addr} is right, restart the daemon of {id}"))
             });
         }
-        hints.iter_mut().for_each(|hint| hint.global = self.base.cx.is_federation);
         hints
     }
 
     /// Returns hints about the paths to other servers; or one about this server, if it stalled so
     /// recently that it cannot judge them.
     fn network_hints(&self, now: Time) -> Vec<OperatorHint> {
-        let (cx, members) = (&self.base.cx, &self.base.members);
+        let LowerLayers { cx, members, .. } = self.base;
         let mut hints: Vec<_> = self.no_quorum_hint().into_iter().collect();
         hints.extend(members.transport_hints(cx).map(OperatorHint::new));
         hints.extend(members.loss_hints(cx));
@@ -135,21 +156,21 @@ impl Observer<'_> {
     /// Returns a hint if the config has a key, but the cluster still uses the default key.
     fn key_hint(&self) -> Option<OperatorHint> {
         let cx = &self.base.cx;
-        let (ring, keyless) = (cx.channel.seals.ring(), default_key(&cx.config.cluster_id));
-        let (own_id, active_id) = (key_id(&cx.config.key), ring.active());
+        let ring = cx.channel.seals.ring();
+        let keyless = default_key(&cx.config.cluster_id);
         (*ring.active_key() == keyless && cx.config.key != keyless).then(|| {
             OperatorHint::new(
                 "the config has a key, but the cluster still works without one, so anybody may join",
             )
-            .run(StepPrecondition::Always, Command::KeyUse { id: own_id })
-            .run(StepPrecondition::Always, Command::KeyRemove { id: active_id })
+            .run(StepPrecondition::Always, Command::KeyUse { id: key_id(&cx.config.key) })
+            .run(StepPrecondition::Always, Command::KeyRemove { id: ring.active() })
         })
     }
 
     /// Returns a hint if this server was removed from the cluster.
     fn removed_hint(&self) -> Option<OperatorHint> {
-        let cx = &self.base.cx;
-        self.base.members.is_removed().then(|| {
+        let LowerLayers { cx, members, .. } = self.base;
+        members.is_removed().then(|| {
             let me = cx.config.my();
             let systems: Vec<_> =
                 me.systems.iter().map(|system| cx.config.systems[*system].name.clone()).collect();
@@ -174,7 +195,7 @@ impl Observer<'_> {
     /// Returns a hint about the servers that are missing for longer than a restart takes. Without a
     /// quorum, [`Self::no_quorum_hint`] names them.
     fn missing_servers_hint(&self, now: Time) -> Option<OperatorHint> {
-        let (cx, members) = (&self.base.cx, &self.base.members);
+        let LowerLayers { cx, members, .. } = self.base;
         let is_missing = |server: &usize| {
             let record = members.view.get(*server);
             let since = match record.life {
@@ -197,13 +218,15 @@ impl Observer<'_> {
 
     /// Returns a hint with the likely cause and the remedy if this node has no quorum.
     fn no_quorum_hint(&self) -> Option<OperatorHint> {
-        let (cx, members) = (&self.base.cx, &self.base.members);
+        let LowerLayers { cx, members, .. } = self.base;
         // A server that does not vote needs a voter.
         let no_voter = !cx.is_voter() && members.unreachable_voters(cx).len() == cx.config.voters.len();
         if members.has_quorum && !no_voter || members.is_removed() {
             return None;
         }
-        if let Some(witness) = cx.config.witness.filter(|_| members.needs_witness(cx)) {
+        if let Some(witness) = cx.config.witness
+            && members.needs_witness(cx)
+        {
             let problem = format!(
                 "neither another voter nor the witness {witness} answers, so this server takes nothing: its own \
                  network may be down"
@@ -223,20 +246,20 @@ impl Observer<'_> {
 
     /// Returns the servers that last reported holding an item and are now unreachable.
     pub(crate) fn silent_holders(&self, at: ItemRef) -> Vec<usize> {
-        let (cx, members) = (&self.base.cx, &self.base.members);
+        let LowerLayers { cx, members, gossip, .. } = self.base;
         let id = cx.item_id(at);
         let had = |server: &usize| {
             members.view.is_up(*server)
                 && members.is_unreachable(*server)
-                && self.base.gossip.has_published_state(members, *server, id, ItemState::Active)
+                && gossip.has_published_state(members, *server, id, ItemState::Active)
         };
         cx.others().filter(had).collect()
     }
 
     /// Returns hints about items that no server holds, because those that may are down or drained.
     fn unheld_hints(&self) -> Vec<OperatorHint> {
-        let cx = &self.base.cx;
-        if !self.base.members.has_quorum || self.base.members.is_removed() {
+        let LowerLayers { cx, members, .. } = self.base;
+        if !members.has_quorum || members.is_removed() {
             return Vec::new();
         }
         // Items that the same servers may hold have one hint.
@@ -256,48 +279,48 @@ impl Observer<'_> {
             let candidates: Vec<_> = (0..cx.config.servers.len()).filter(may_hold).collect();
             unheld.entry((at.system, candidates)).or_default().push(at.item);
         }
-        let hint = |((system, candidates), items): (&(usize, Vec<usize>), &Vec<usize>)| {
-            self.unheld_hint(*system, candidates, items)
-        };
-        unheld.iter().filter_map(hint).take(MAX_UNHELD_HINTS).collect()
+        let hints =
+            unheld.iter().filter_map(|((system, servers), items)| self.unheld_hint(*system, servers, items));
+        hints.take(MAX_UNHELD_HINTS).collect()
     }
 
     /// Returns whether a server that answers has an item.
     fn is_held(&self, at: ItemRef) -> bool {
-        let (members, id) = (&self.base.members, self.base.cx.item_id(at));
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let id = cx.item_id(at);
         let has = |server: usize| {
             members.view.is_up(server)
                 && !members.is_unreachable(server)
-                && self.base.gossip.has_published_state(members, server, id, ItemState::Active)
+                && gossip.has_published_state(members, server, id, ItemState::Active)
         };
-        self.items.item_state(at).0 == ItemState::Active || self.base.cx.others().any(has)
+        self.items.item_state(at).0 == ItemState::Active || cx.others().any(has)
     }
 
     /// Returns the hint for unheld items that only `candidates` may hold; none if one of them is
     /// available.
     fn unheld_hint(&self, system: usize, candidates: &[usize], items: &[usize]) -> Option<OperatorHint> {
-        let (cx, members) = (&self.base.cx, &self.base.members);
+        let LowerLayers { cx, members, gossip, .. } = self.base;
         let spec = &cx.config.systems[system];
         let names: Vec<_> = items.iter().map(|item| spec.items[*item].name.as_str()).collect();
-        let (names, is) = (join_first_names(&names), pluralize(names.len(), "is", "are"));
+        let names = join_first_names(&names);
+        let is = pluralize(items.len(), "is", "are");
         let up: Vec<_> = candidates.iter().copied().filter(|server| members.view.is_up(*server)).collect();
-        if let [_, ..] = &up[..] {
-            let is_drained = |server: &usize| self.base.gossip.is_drained(cx, *server);
+        if !up.is_empty() {
+            if !up.iter().all(|server| gossip.is_drained(cx, *server)) {
+                return None;
+            }
             let drained = cx.ids(&up);
-            return up.iter().all(is_drained).then(|| {
-                let undrain = |id: &&str| HintStep::Type {
-                    command: Command::Undrain { server: (*id).to_owned() },
-                    premise: StepPrecondition::Wish("when its maintenance is done".into()),
-                    on: Vec::new(),
-                };
-                let problem = format!(
-                    "{names} {is} active nowhere: {} {} drained, and no other server may hold {}",
-                    join_names(&drained),
-                    pluralize(drained.len(), "is", "are"),
-                    pluralize(items.len(), "it", "them"),
-                );
-                drained.iter().map(undrain).fold(OperatorHint::new(problem), OperatorHint::step)
-            });
+            let mut hint = OperatorHint::new(format!(
+                "{names} {is} active nowhere: {} {} drained, and no other server may hold {}",
+                join_names(&drained),
+                pluralize(drained.len(), "is", "are"),
+                pluralize(items.len(), "it", "them"),
+            ));
+            for id in drained {
+                let intent = StepPrecondition::Wish("when its maintenance is done".into());
+                hint = hint.run(intent, Command::Undrain { server: id.to_owned() });
+            }
+            return Some(hint);
         }
         let down = cx.ids(candidates);
         if down.is_empty() {
@@ -310,14 +333,13 @@ impl Observer<'_> {
             join_names(&down),
             pluralize(down.len(), "that server is", "those servers are"),
         );
-        let hint = OperatorHint::new(problem).act(pluralize(down.len(), "start it", "start one of them"));
+        let mut hint = OperatorHint::new(problem).act(pluralize(down.len(), "start it", "start one of them"));
         // Voters are removed one at a time. Before the last of these servers goes, the config must
         // name another one for the items.
-        let remove = |hint: OperatorHint, id: &&str| {
-            let edit = Edit::RemoveServer { id: (*id).to_owned() };
-            hint.run(StepPrecondition::Gone(vec![(*id).to_owned()]), Command::from_edits(vec![edit], false))
-        };
-        Some(down.iter().fold(hint, remove))
+        for id in down {
+            hint = hint.with_removal_step(&[id.to_owned()], false);
+        }
+        Some(hint)
     }
 
     /// Returns hints about items that follow the primary of a database, while several servers claim
@@ -333,24 +355,23 @@ impl Observer<'_> {
 
     /// Returns the split-brain hint for one item; none if at most one server is fit for it.
     fn role_hint(&self, at: ItemRef) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
         let is_fit = |server: &usize| {
-            self.base.cx.config.takes_part(*server, at.system)
-                && self.base.members.view.is_up(*server)
+            cx.config.takes_part(*server, at.system)
+                && members.view.is_up(*server)
                 && self.items.fitness_on(self.base, *server, at) == Fitness::Fit
         };
-        let servers: Vec<_> = (0..self.base.cx.config.servers.len()).filter(is_fit).collect();
+        let servers: Vec<_> = (0..cx.config.servers.len()).filter(is_fit).collect();
         if servers.len() < 2 {
             return None;
         }
-        let id = self.base.cx.item_id(at);
-        let holds = |server: &&usize| match **server == self.base.cx.config.me {
+        let id = cx.item_id(at);
+        let holds = |server: &&usize| match **server == cx.config.me {
             true => self.items.item_state(at).0 == ItemState::Active,
-            false => {
-                self.base.gossip.has_published_state(&self.base.members, **server, id, ItemState::Active)
-            }
+            false => gossip.has_published_state(members, **server, id, ItemState::Active),
         };
-        let name = |server: &usize| self.base.cx.config.servers[*server].id.as_str();
-        let item = &self.base.cx.config.systems[at.system].items[at.item];
+        let name = |server: &usize| cx.config.servers[*server].id.as_str();
+        let item = &cx.config.systems[at.system].items[at.item];
         let stays = match servers.iter().find(holds) {
             Some(holder) if item.policy.failback != Failback::Auto => {
                 format!("{} stays on {}", item.name, name(holder))

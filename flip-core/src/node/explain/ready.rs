@@ -6,6 +6,7 @@ use crate::base::event::ItemState;
 use crate::base::time::Time;
 use crate::config::ReleaseMechanism;
 use crate::node::explain::Observer;
+use crate::node::items::base::LowerLayers;
 use crate::rules::supervise::NodeSummary;
 use crate::rules::view::Liveness;
 
@@ -14,15 +15,14 @@ const STARTUP_HOOKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Observer<'_> {
     pub(crate) fn summary(&self, now: Time) -> NodeSummary {
+        let LowerLayers { cx, members, .. } = self.base;
         let mut summary = NodeSummary {
             ready: self.is_ready(now),
-            leaving: self.base.members.leaving.is_some(),
-            isolated: !self.base.members.has_quorum,
-            up: (0..self.base.cx.config.servers.len())
-                .filter(|server| self.base.members.view.is_up(*server))
-                .count(),
-            servers: self.base.cx.config.servers.len(),
-            quorum: self.base.cx.config.quorum,
+            leaving: members.leaving.is_some(),
+            isolated: !members.has_quorum,
+            up: (0..cx.config.servers.len()).filter(|server| members.view.is_up(*server)).count(),
+            servers: cx.config.servers.len(),
+            quorum: cx.config.quorum,
             held: 0,
             failing: 0,
         };
@@ -44,18 +44,17 @@ impl Observer<'_> {
     /// Both conditions have a time limit: a cluster in which no other server runs must not keep a
     /// machine from booting.
     pub(crate) fn is_ready(&self, now: Time) -> bool {
-        let timing = &self.base.cx.config.timing;
+        let LowerLayers { cx, members, .. } = self.base;
+        let timing = &cx.config.timing;
         // A server that never appears gets the grace period, then a case of about one window, and
         // then its verdict spreads.
-        let discovery_deadline =
-            self.base.cx.started + self.base.cx.startup_grace() + timing.ping_timeout * 2 + timing.settle;
-        let known =
-            self.base.cx.others().all(|server| self.base.members.view.get(server).life != Liveness::Unknown);
-        let discovered = known && self.base.members.has_quorum || now >= discovery_deadline;
-        discovered
-            && (!self.base.members.has_quorum
-                || self.addresses_settled()
-                || now >= discovery_deadline + STARTUP_HOOKS_TIMEOUT)
+        let discovery_deadline = cx.started + cx.startup_grace() + timing.ping_timeout * 2 + timing.settle;
+        let known = cx.others().all(|server| members.view.get(server).life != Liveness::Unknown);
+        if !members.has_quorum {
+            return now >= discovery_deadline;
+        }
+        let discovered = known || now >= discovery_deadline;
+        discovered && (self.addresses_settled() || now >= discovery_deadline + STARTUP_HOOKS_TIMEOUT)
     }
 
     fn addresses_settled(&self) -> bool {

@@ -8,6 +8,7 @@ use crate::base::id::ItemRef;
 use crate::base::limits::{AUTO_VOTER_TARGET, PLANNED_STOP_PERIOD};
 use crate::base::time::Time;
 use crate::node::explain::Observer;
+use crate::node::items::base::LowerLayers;
 use crate::placement::plan::stop::impact_of_stop;
 use crate::placement::plan::{self, TakeoverBlocker};
 use crate::report::hint::join_first_names;
@@ -15,7 +16,22 @@ use crate::report::status::{ExposureCause, ExposureStatus, PROBLEMS_FACT};
 use crate::rules::view::Liveness;
 
 /// Why a server cannot take over an item.
-type StandbyObstacle = (String, bool);
+#[derive(Clone)]
+struct StandbyObstacle {
+    reason: String,
+    /// True if it is expected, like a drain, and not a fault.
+    planned: bool,
+}
+
+impl StandbyObstacle {
+    fn planned(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), planned: true }
+    }
+
+    fn fault(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), planned: false }
+    }
+}
 
 /// Why some items have no standby: the cause, and the reason for each server.
 type ExposureReasons = (ExposureCause, Vec<(usize, String)>);
@@ -24,11 +40,11 @@ impl Observer<'_> {
     /// Returns the items that no server could take if their holder died, grouped by the reasons.
     /// None without a quorum, because that is the bigger problem.
     pub(crate) fn exposed_items(&self, now: Time) -> Option<Vec<ExposureStatus>> {
-        let cx = &self.base.cx;
-        if !self.base.members.has_quorum || self.base.members.is_removed() {
+        let LowerLayers { cx, members, .. } = self.base;
+        if !members.has_quorum || members.is_removed() {
             return None;
         }
-        let without_vote = self.pending_voters();
+        let pending_voters = self.pending_voters();
         let mut groups: BTreeMap<ExposureReasons, Vec<ItemRef>> = BTreeMap::new();
         for exposed in plan::unprotected_items(&cx.config, self.items.cluster_state(self.base, now)) {
             let at = exposed.item;
@@ -40,8 +56,8 @@ impl Observer<'_> {
                 .filter(|server| *server != exposed.holder)
                 .filter(|server| cx.config.takes_part(*server, at.system) && spec.may_be_on(*server));
             let against: Vec<(usize, StandbyObstacle)> = match exposed.because {
-                TakeoverBlocker::Config if !without_vote.is_empty() && others.next().is_some() => {
-                    without_vote.clone()
+                TakeoverBlocker::Config if !pending_voters.is_empty() && others.next().is_some() => {
+                    pending_voters.clone()
                 }
                 TakeoverBlocker::Config => {
                     groups.entry((ExposureCause::Config, Vec::new())).or_default().push(at);
@@ -55,11 +71,12 @@ impl Observer<'_> {
                     others.map(|server| (server, self.standby_obstacle(at, server))).collect()
                 }
             };
-            let planned = against.iter().all(|(_, (_, planned))| *planned);
+            let planned = against.iter().all(|(_, obstacle)| obstacle.planned);
             let by = if planned { ExposureCause::Operator } else { ExposureCause::Trouble };
-            let mut why: Vec<_> = against.into_iter().map(|(server, (why, _))| (server, why)).collect();
+            let mut why: Vec<_> =
+                against.into_iter().map(|(server, obstacle)| (server, obstacle.reason)).collect();
             let has_standby = why.iter().any(|(server, _)| self.items.may_be_standby(self.base, *server, at));
-            if let Some((_, last)) = why.last_mut().filter(|_| has_standby) {
+            if has_standby && let Some((_, last)) = why.last_mut() {
                 last.push_str(r#"; if that is normal for a standby, give the check "passes_on": "one""#);
             }
             groups.entry((by, why)).or_default().push(at);
@@ -70,12 +87,12 @@ impl Observer<'_> {
     /// Returns the running servers that await promotion to voter, while the voter set is too small
     /// to tolerate a failure.
     fn pending_voters(&self) -> Vec<(usize, StandbyObstacle)> {
-        let cx = &self.base.cx;
-        let is_missed = |server: &&usize| {
-            cx.config.voters.len() < AUTO_VOTER_TARGET && self.base.members.view.is_up(**server)
-        };
-        let why = |server: &usize| (*server, ("becomes a voter in a few seconds".to_owned(), false));
-        cx.pending_voters.iter().filter(is_missed).map(why).collect()
+        let LowerLayers { cx, members, .. } = self.base;
+        if cx.config.voters.len() >= AUTO_VOTER_TARGET {
+            return Vec::new();
+        }
+        let up = cx.pending_voters.iter().filter(|server| members.view.is_up(**server));
+        up.map(|server| (*server, StandbyObstacle::fault("becomes a voter in a few seconds"))).collect()
     }
 
     fn exposed_status(
@@ -107,13 +124,13 @@ impl Observer<'_> {
         lost.lost_items.retain(|at| self.items.external_owner(self.base, *at).is_none());
         let first = *lost.lost_items.first()?;
         let spec = &config.systems[first.system].items[first.item];
-        let is_missed = |other: &usize| match lost.has_quorum {
+        let is_needed = |other: &usize| match lost.has_quorum {
             true => config.takes_part(*other, first.system) && spec.may_be_on(*other),
             false => config.voters.contains(other) && lost.stopped_servers.contains(other),
         };
-        let others = (0..config.servers.len()).filter(|other| *other != server).filter(is_missed);
+        let others = (0..config.servers.len()).filter(|other| *other != server).filter(is_needed);
         let why = |other: usize| {
-            format!("{} ({})", config.servers[other].id, self.standby_obstacle(first, other).0)
+            format!("{} ({})", config.servers[other].id, self.standby_obstacle(first, other).reason)
         };
         let why: Vec<_> = others.map(why).collect();
         let next = match &why.iter().map(String::as_str).collect::<Vec<_>>()[..] {
@@ -131,13 +148,12 @@ impl Observer<'_> {
     fn absence_reason(&self, server: usize) -> Option<StandbyObstacle> {
         let record = self.base.members.view.get(server);
         match record.life {
-            Liveness::Down => Some(("down".to_owned(), false)),
+            Liveness::Down => Some(StandbyObstacle::fault("down")),
             // Somebody may have forgotten it, or its service does not start at boot.
-            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => Some((
-                "stopped over 15 minutes ago; run there: systemctl enable --now flip".to_owned(),
-                false,
-            )),
-            Liveness::Left => Some(("stopped".to_owned(), true)),
+            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => Some(
+                StandbyObstacle::fault("stopped over 15 minutes ago; run there: systemctl enable --now flip"),
+            ),
+            Liveness::Left => Some(StandbyObstacle::planned("stopped")),
             Liveness::Up | Liveness::Unknown => None,
         }
     }
@@ -145,34 +161,38 @@ impl Observer<'_> {
     /// Returns what keeps an item from a server that may have it by the config.
     fn standby_obstacle(&self, at: ItemRef, server: usize) -> StandbyObstacle {
         let Self { base, items, .. } = self;
-        let (cx, gossip, members) = (&base.cx, &base.gossip, &base.members);
-        let trouble = |why: &str| (why.to_owned(), false);
+        let LowerLayers { cx, gossip, members, .. } = base;
         if let Some(gone) = self.absence_reason(server) {
             return gone;
         }
         if gossip.is_drained(cx, server) {
-            return (format!("drained until `flip undrain {}`", cx.config.servers[server].id), true);
+            return StandbyObstacle::planned(format!(
+                "drained until `flip undrain {}`",
+                cx.config.servers[server].id
+            ));
         }
         if gossip.is_departing(cx, members, server) {
-            return ("shutting down".to_owned(), true);
+            return StandbyObstacle::planned("shutting down");
         }
         if gossip.is_inactive(members, server) {
-            return trouble(&gossip.inactive_reasons(members, server).join(", "));
+            return StandbyObstacle::fault(gossip.inactive_reasons(members, server).join(", "));
         }
         let reported = self.reported_problem(at, server);
         if items.may_be_standby(base, server, at) {
-            return (reported.unwrap_or_else(|| "unhealthy".to_owned()), true);
+            return StandbyObstacle::planned(reported.unwrap_or_else(|| "unhealthy".to_owned()));
         }
         if items.has_only_hook_failure(base, server, at) {
-            return (reported.unwrap_or_else(|| "its hooks fail there".to_owned()), false);
+            return StandbyObstacle::fault(reported.unwrap_or_else(|| "its hooks fail there".to_owned()));
         }
         match items.fitness_on(base, server, at) {
-            Fitness::Unhealthy => (reported.unwrap_or_else(|| "unhealthy".to_owned()), false),
+            Fitness::Unhealthy => StandbyObstacle::fault(reported.unwrap_or_else(|| "unhealthy".to_owned())),
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
-                ("its checks or its program under `notify` have not finished yet".to_owned(), true)
+                StandbyObstacle::planned("its checks or its program under `notify` have not finished yet")
             }
-            Fitness::Young | Fitness::Unproven => ("its checks have not finished yet".to_owned(), true),
-            Fitness::Fit => trouble("not eligible"),
+            Fitness::Young | Fitness::Unproven => {
+                StandbyObstacle::planned("its checks have not finished yet")
+            }
+            Fitness::Fit => StandbyObstacle::fault("not eligible"),
         }
     }
 

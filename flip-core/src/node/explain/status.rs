@@ -18,7 +18,7 @@ impl Observer<'_> {
     pub(crate) fn catalog_status(&self) -> Option<CatalogStatus> {
         let replica = self.cluster.replica.as_ref()?;
         let file = replica.catalog.file();
-        let id = |short: &crate::base::id::ShortId| {
+        let id = |short: &ShortId| {
             let at = self.base.cx.config.server_index(*short);
             at.map_or_else(|| format!("{:04x}", short.0), |at| self.base.cx.config.servers[at].id.clone())
         };
@@ -35,35 +35,38 @@ impl Observer<'_> {
     }
 
     pub(crate) fn status(&self, now: Time) -> Status {
-        let named = &self.base.cx.config.servers[..self.base.cx.config.named_servers()];
+        let LowerLayers { cx, members, .. } = self.base;
+        let named = &cx.config.servers[..cx.config.named_servers()];
         let ids: Vec<ShortId> = named.iter().map(|server| server.short).collect();
-        let servers = 0..self.base.cx.config.servers.len();
+        let servers = 0..cx.config.servers.len();
         let mut status = Status {
             summary: String::new(),
-            node: self.base.cx.config.my().id.clone(),
-            generation: self.base.cx.generation,
-            view: format!("{:016x}", self.base.members.view.id(&ids)),
-            quorum: self.base.cx.config.quorum,
+            node: cx.config.my().id.clone(),
+            generation: cx.generation,
+            view: format!("{:016x}", members.view.id(&ids)),
+            quorum: cx.config.quorum,
             live: servers.clone().filter(|server| self.member_state(*server) == MemberState::Up).count(),
-            has_quorum: self.base.members.has_quorum,
+            has_quorum: members.has_quorum,
             members: servers.map(|server| self.member_status(server, now)).collect(),
-            items: self.base.cx.item_refs().map(|at| self.item_status(at, now)).collect(),
-            refused: self.base.cx.channel.refused.counts(),
+            items: cx.item_refs().map(|at| self.item_status(at, now)).collect(),
+            refused: cx.channel.refused.counts(),
             grants_in_ms: self.time_until_grants_ms(now),
             exposed: self.exposed_items(now),
-            frozen: self.base.cx.config.frozen.clone(),
+            frozen: cx.config.frozen.clone(),
             federation: None,
             hints: Vec::new(),
             hint_details: Vec::new(),
-            keys: self.base.cx.key_status(),
+            keys: cx.key_status(),
             catalog: self.catalog_status(),
             privileges: None,
             fence: None,
-            sent_datagrams: self.base.cx.channel.sent.0,
-            sent_bytes: self.base.cx.channel.sent.1,
+            sent_datagrams: cx.channel.sent.0,
+            sent_bytes: cx.channel.sent.1,
         };
         status.summary = status.in_one_line();
-        self.hints(now).iter().for_each(|hint| status.add_hint(hint));
+        for hint in self.hints(now) {
+            status.add_hint(&hint);
+        }
         status
     }
 
@@ -77,73 +80,70 @@ impl Observer<'_> {
     }
 
     pub(crate) fn member_status(&self, server: usize, now: Time) -> MemberStatus {
-        let spec = &self.base.cx.config.servers[server];
-        let record = self.base.members.view.get(server);
-        let case = self.base.members.cases.get(&server).map(|case| CaseStatus {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let spec = &cx.config.servers[server];
+        let record = members.view.get(server);
+        let case = members.cases.get(&server).map(|case| CaseStatus {
             cause: format!("{:?}", case.cause()),
             since_ms: millis(now.since(case.opened())),
-            down_ballots: self
-                .base
-                .members
-                .down_ballots(&self.base.cx, server, now)
+            down_ballots: members
+                .down_ballots(cx, server, now)
                 .into_iter()
-                .map(|(voter, _)| self.base.cx.config.servers[voter].id.clone())
+                .map(|(voter, _)| cx.config.servers[voter].id.clone())
                 .collect(),
-            quorum: self.base.cx.config.quorum,
+            quorum: cx.config.quorum,
         });
         let state = self.member_state(server);
         MemberStatus {
             id: spec.id.clone(),
-            address: match self.base.cx.addr_of(server) {
+            address: match cx.addr_of(server) {
                 addr if addr.ip().is_unspecified() => format!("{}:{}", spec.written(), addr.port()),
                 addr => addr.to_string(),
             },
             state,
-            is_self: server == self.base.cx.config.me,
+            is_self: server == cx.config.me,
             arbiter: spec.systems.is_empty(),
-            votes: self.base.cx.config.voters.binary_search(&server).is_ok(),
+            votes: cx.config.voters.binary_search(&server).is_ok(),
             priority: (spec.priority < u64::MAX).then_some(spec.priority),
             generation: record.generation,
             since_ms: millis(now.since(record.since)),
-            loss: self.base.members.pings.loss(server),
-            rtt_us: self
-                .base
-                .members
+            loss: members.pings.loss(server),
+            rtt_us: members
                 .pings
                 .round_trip(server)
                 .map(|took| u32::try_from(took.as_micros()).unwrap_or(u32::MAX)),
             case,
             retired: spec.retired,
-            config_differs: self.base.members.servers_with_reported_skew().any(|other| other == server),
-            older_release: server != self.base.cx.config.me && self.base.members.runs_older_release(server),
-            drained: self.base.gossip.is_drained(&self.base.cx, server),
-            inactive: self.base.gossip.inactive_reasons(&self.base.members, server),
+            config_differs: members.servers_with_reported_skew().any(|other| other == server),
+            older_release: server != cx.config.me && members.runs_older_release(server),
+            drained: gossip.is_drained(cx, server),
+            inactive: gossip.inactive_reasons(members, server),
             facts: {
-                let mut facts = self.base.gossip.script_facts(&self.base.members, server);
+                let mut facts = gossip.script_facts(members, server);
                 facts.remove(PROBLEMS_FACT);
                 facts
             },
             troubles: self.reported_problems(server),
             immature_ms: (state == MemberState::Up)
-                .then(|| millis(self.base.members.hold_down_end(&self.base.cx, server, now).since(now)))
+                .then(|| millis(members.hold_down_end(cx, server, now).since(now)))
                 .filter(|left| *left > 0),
         }
     }
 
     pub(crate) fn item_status(&self, at: ItemRef, now: Time) -> ItemStatus {
-        let system = &self.base.cx.config.systems[at.system];
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let system = &cx.config.systems[at.system];
         let id = system.items[at.item].id;
-        let name = |server: usize| self.base.cx.config.servers[server].id.clone();
+        let name = |server: usize| cx.config.servers[server].id.clone();
         let silent = self.silent_holders(at);
         let mut holders = Vec::new();
-        for server in 0..self.base.cx.config.servers.len() {
-            let published = if server == self.base.cx.config.me {
+        for server in 0..cx.config.servers.len() {
+            let published = if server == cx.config.me {
                 Some(self.items.item_state(at))
+            } else if members.view.is_up(server) && !silent.contains(&server) {
+                gossip.published_state(members, server, id)
             } else {
-                self.base
-                    .gossip
-                    .published_state(&self.base.members, server, id)
-                    .filter(|_| self.base.members.view.is_up(server) && !silent.contains(&server))
+                None
             };
             let Some((state, since)) = published else { continue };
             if state != ItemState::Standby {
@@ -154,7 +154,7 @@ impl Observer<'_> {
                 });
             }
         }
-        let policy = self.base.cx.isolation_policy(at);
+        let policy = cx.isolation_policy(at);
         let keyword = IsolationPolicy::NAMES
             .iter()
             .find(|(_, known)| *known == policy)
@@ -165,12 +165,8 @@ impl Observer<'_> {
             addresses: system.items[at.item].addresses(),
             prefer: system.items[at.item].prefer.map(name),
             isolated: keyword.to_owned(),
-            lease_ms: self
-                .base
-                .leases
-                .lease_deadline(&self.base.cx, at)
-                .map(|deadline| millis(deadline.since(now))),
-            unclean_on: self.base.gossip.unclean_on(&self.base.cx, id).map(name),
+            lease_ms: self.base.leases.lease_deadline(cx, at).map(|deadline| millis(deadline.since(now))),
+            unclean_on: gossip.unclean_on(cx, id).map(name),
             retired: system.items[at.item].retired,
             link: self.takes_part(at).then(|| self.items.link_state(at)),
             checks: self.check_status(at, now),
@@ -180,7 +176,7 @@ impl Observer<'_> {
             announced: self.items.announcement_status(self.base, at, now),
             commands: self.base.leases.commands.get(&id).copied().unwrap_or_default(),
             older: self.draining_status(id, now),
-            parked: self.base.cx.has_no_eligible_server(at),
+            parked: cx.has_no_eligible_server(at),
             wanted: self.items.assigned_holders(self.base, at).iter().map(|server| name(*server)).collect(),
             holders,
             silent_on: silent.into_iter().map(name).collect(),

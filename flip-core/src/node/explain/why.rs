@@ -16,6 +16,7 @@ use crate::config::{Config, IsolationPolicy, SystemKind, format_mac};
 use crate::node::channel::history::PastMove;
 use crate::node::explain::Observer;
 use crate::node::items::acquisition::TakeWait;
+use crate::node::items::base::LowerLayers;
 use crate::node::items::handover::ReleaseWait;
 use crate::node::items::host_items::abbreviated_list;
 use crate::node::items::next::ItemDemand;
@@ -60,23 +61,20 @@ impl Observer<'_> {
     /// If a server or a system is unknown, an item to be added exists, or there are too many
     /// events: one line for the operator.
     pub(crate) fn plan(&self, what_if: &[WhatIf], now: Time) -> Result<Plan, String> {
-        check_cost(&self.base.cx.config, what_if)?;
-        let mut plan =
-            plan::plan(&self.base.cx.config, self.items.cluster_state(self.base, now), what_if.to_vec())?;
-        let servers = &self.base.cx.config.servers;
+        let cx = &self.base.cx;
+        check_cost(&cx.config, what_if)?;
+        let mut plan = plan::plan(&cx.config, self.items.cluster_state(self.base, now), what_if.to_vec())?;
+        let servers = &cx.config.servers;
         let stops = what_if.iter().filter_map(|one| match one {
             WhatIf::Stop(id) => servers.iter().position(|server| server.id == *id),
             _ => None,
         });
         plan.against = stops.filter_map(|server| self.stop_refusal(server, now)).collect();
-        let is_trial = |at: &ItemRef| self.base.cx.config.systems[at.system].trial;
-        let outside = self
-            .base
-            .cx
-            .item_refs()
-            .filter(|at| !is_trial(at) && self.items.external_owner(self.base, *at).is_some());
+        let is_trial = |at: &ItemRef| cx.config.systems[at.system].trial;
+        let outside =
+            cx.item_refs().filter(|at| !is_trial(at) && self.items.external_owner(self.base, *at).is_some());
         let names: Vec<_> =
-            outside.map(|at| self.base.cx.config.systems[at.system].items[at.item].name.as_str()).collect();
+            outside.map(|at| cx.config.systems[at.system].items[at.item].name.as_str()).collect();
         if !names.is_empty() {
             plan.notes.push(format!(
                 "set up outside of flip at present: {}. The plan shows what flip would do with them",
@@ -92,12 +90,12 @@ impl Observer<'_> {
     /// # Errors
     /// If there is no such item, or more than one: one line for the operator.
     pub(crate) fn explain(&self, name: &str, now: Time) -> Result<ItemExplanation, String> {
+        let LowerLayers { cx, members, .. } = self.base;
         let at = self.find_item(name)?;
-        let system = &self.base.cx.config.systems[at.system];
+        let system = &cx.config.systems[at.system];
         let spec = &system.items[at.item];
         let status = self.item_status(at, now);
-        let isolated =
-            !self.base.members.has_quorum && self.base.cx.isolation_policy(at) == IsolationPolicy::Take;
+        let isolated = !members.has_quorum && cx.isolation_policy(at) == IsolationPolicy::Take;
         let wanted = self.items.assigned_holders(self.base, at).to_vec();
         let home = self.items.table.home(at);
         let because = match &wanted[..] {
@@ -107,42 +105,41 @@ impl Observer<'_> {
             [one] if home == Some(*one) => PlacementReason::Home,
             _ => PlacementReason::Fewest,
         };
-        let usable = self.base.members.usable_servers(&self.base.cx, !isolated);
+        let usable = members.usable_servers(cx, !isolated);
         let eligible = self.items.rules_over(self.base, at.system, &usable, now).eligible(at.item);
         let loads = self.items_per_server(at.system);
         let candidate = |server: usize| CandidateServer {
-            server: self.base.cx.server_name(server),
+            server: cx.server_name(server),
             eligible: eligible[server],
             against: self.obstacles(at, server, isolated, now),
             items: loads[server],
         };
         Ok(ItemExplanation {
-            node: self.base.cx.server_name(self.base.cx.config.me),
+            node: cx.server_name(cx.config.me),
             system: system.name.clone(),
             item: spec.name.clone(),
             replicated: system.kind == SystemKind::Replicate,
             home: home.map(|home| HomeExplanation {
-                server: self.base.cx.server_name(home),
+                server: cx.server_name(home),
                 preferred: spec.prefer == Some(home),
                 kept: spec.prefer != Some(home) && spec.home == Some(home),
                 place: at.item + 1,
-                dealt_over: placement::members(&self.base.cx.config, at.system)
+                dealt_over: placement::members(&cx.config, at.system)
                     .into_iter()
-                    .map(|server| self.base.cx.server_name(server))
+                    .map(|server| cx.server_name(server))
                     .collect(),
             }),
             stay: spec.stay.filter(|server| home != Some(*server)).map(|server| StayExplanation {
-                server: self.base.cx.server_name(server),
+                server: cx.server_name(server),
                 failback: spec.policy.failback.to_string(),
                 home_in_ms: self.items.failback_remaining(self.base, at, now).map(millis),
             }),
-            servers: (0..self.base.cx.config.servers.len()).map(candidate).collect(),
+            servers: (0..cx.config.servers.len()).map(candidate).collect(),
             trial: system.trial,
             because,
             waits: self.wait_reasons(at, &wanted, now),
-            wanted: wanted.iter().map(|server| self.base.cx.server_name(*server)).collect(),
-            lease: (self.base.cx.isolation_policy(at) == IsolationPolicy::Drop)
-                .then(|| self.explain_lease(at, now)),
+            wanted: wanted.iter().map(|server| cx.server_name(*server)).collect(),
+            lease: (cx.isolation_policy(at) == IsolationPolicy::Drop).then(|| self.explain_lease(at, now)),
             cases: self.explain_cases(at, now),
             moves: self.moves_of(at, now),
             isolated: status.isolated,
@@ -162,10 +159,11 @@ impl Observer<'_> {
 
     /// Returns the server that died holding an item, unless another one has had it since.
     pub(crate) fn last_dead_holder(&self, at: ItemRef) -> Option<usize> {
-        let (cx, id) = (&self.base.cx, self.base.cx.item_id(at));
+        let cx = &self.base.cx;
+        let id = cx.item_id(at);
         let me = cx.config.my().short;
         let last = cx.history.moves.iter().rev().find(|moved| moved.item == id && moved.server != me)?;
-        cx.config.server_index(last.server).filter(|_| last.kind == MoveKind::Died)
+        if last.kind == MoveKind::Died { cx.config.server_index(last.server) } else { None }
     }
 
     /// Returns the item with this name. [`Self::explain`] says which names are possible.
@@ -211,11 +209,12 @@ impl Observer<'_> {
         isolated: bool,
         now: Time,
     ) -> Vec<PlacementObstacle> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
         let mut against = Vec::new();
-        if !self.base.cx.config.takes_part(server, at.system) {
+        if !cx.config.takes_part(server, at.system) {
             return vec![PlacementObstacle::NotInSystem];
         }
-        let items = &self.base.cx.config.systems[at.system].items;
+        let items = &cx.config.systems[at.system].items;
         if !items[at.item].may_be_on(server) {
             return vec![PlacementObstacle::NotListed];
         }
@@ -226,51 +225,46 @@ impl Observer<'_> {
         };
         let rivals = placement::apart_from(items, at.item).into_iter().filter(is_there);
         against.extend(rivals.map(|item| PlacementObstacle::Apart { from: items[item].name.clone() }));
-        let record = self.base.members.view.get(server);
+        let record = members.view.get(server);
         let since_ms = millis(now.since(record.since));
         match record.life {
             Liveness::Down => {
                 let ballots = record.verdict.as_ref().map(|verdict| verdict.ballots.clone());
                 let voters = ballots.unwrap_or_default().into_iter();
-                let voters = voters
-                    .filter_map(|ballot| self.base.cx.server_of(ballot))
-                    .map(|voter| self.base.cx.server_name(voter));
+                let voters =
+                    voters.filter_map(|ballot| cx.server_of(ballot)).map(|voter| cx.server_name(voter));
                 against.push(PlacementObstacle::Down { since_ms, voters: voters.collect() });
             }
             Liveness::Left => against.push(PlacementObstacle::Left { since_ms }),
             Liveness::Up | Liveness::Unknown
-                if isolated
-                    && server != self.base.cx.config.me
-                    && self.base.members.is_unreachable(server) =>
+                if isolated && server != cx.config.me && members.is_unreachable(server) =>
             {
                 against.push(PlacementObstacle::OutOfReach);
             }
             Liveness::Up | Liveness::Unknown => {}
         }
-        if self.base.gossip.is_drained(&self.base.cx, server) {
+        if gossip.is_drained(cx, server) {
             against.push(PlacementObstacle::Drained);
         }
-        if self.base.gossip.is_inactive(&self.base.members, server) {
-            against.push(PlacementObstacle::Inactive {
-                reasons: self.base.gossip.inactive_reasons(&self.base.members, server),
-            });
+        if gossip.is_inactive(members, server) {
+            against.push(PlacementObstacle::Inactive { reasons: gossip.inactive_reasons(members, server) });
         }
-        if self.base.gossip.is_departing(&self.base.cx, &self.base.members, server) {
+        if gossip.is_departing(cx, members, server) {
             against.push(PlacementObstacle::Leaving);
         }
-        let hold_down_end = self.base.members.hold_down_end(&self.base.cx, server, now);
+        let hold_down_end = members.hold_down_end(cx, server, now);
         if hold_down_end > now
             && record.life == Liveness::Up
-            && self.base.cx.config.systems[at.system].kind == SystemKind::Shard
+            && cx.config.systems[at.system].kind == SystemKind::Shard
         {
             against.push(PlacementObstacle::Immature { for_ms: millis(hold_down_end.since(now)) });
         }
         self.add_fitness_obstacles(at, server, now, &mut against);
-        if let Some(on) = self.base.gossip.unclean_on(&self.base.cx, self.base.cx.item_id(at)) {
-            against.push(PlacementObstacle::Unclean { on: self.base.cx.server_name(on) });
+        if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
+            against.push(PlacementObstacle::Unclean { on: cx.server_name(on) });
         }
         if let Some(on) = self.items.host_owner(self.base, at) {
-            against.push(PlacementObstacle::HostHas { on: self.base.cx.server_name(on) });
+            against.push(PlacementObstacle::HostHas { on: cx.server_name(on) });
         }
         against
     }
@@ -294,28 +288,27 @@ impl Observer<'_> {
         against: &mut Vec<PlacementObstacle>,
     ) {
         let is_local = server == self.base.cx.config.me;
-        let unusable = self.items.unusable_status(self.base, at, now).filter(|_| is_local);
+        let unusable = if is_local { self.items.unusable_status(self.base, at, now) } else { None };
+        let returns_in_ms = unusable.as_ref().and_then(|unusable| unusable.returns_in_ms);
         match self.items.fitness_on(self.base, server, at) {
             Fitness::Fit => {}
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
-                against.push(PlacementObstacle::Preparing { for_ms: unusable.and_then(|g| g.returns_in_ms) });
+                against.push(PlacementObstacle::Preparing { for_ms: returns_in_ms });
             }
             Fitness::Young | Fitness::Unproven => {
-                against.push(PlacementObstacle::Unproven {
-                    returns_in_ms: unusable.and_then(|g| g.returns_in_ms),
-                });
+                against.push(PlacementObstacle::Unproven { returns_in_ms });
+            }
+            Fitness::Unhealthy if is_local => {
+                let checks = self.check_status(at, now).into_iter();
+                let failed = checks.filter(|check| check.health == CheckHealth::Unhealthy);
+                let checks =
+                    failed.map(|check| FailedCheck { check: check.check, error: check.error }).collect();
+                let ongoing = unusable.filter(|unusable| unusable.returns_in_ms.is_none());
+                against.push(PlacementObstacle::Unhealthy { checks, trouble: ongoing.map(|link| link.why) });
             }
             Fitness::Unhealthy => {
-                let checks = self.check_status(at, now).into_iter().filter(|_| is_local);
-                let failed = checks.filter(|check| check.health == CheckHealth::Unhealthy);
-                let failed = failed.map(|check| FailedCheck { check: check.check, error: check.error });
-                let trouble = match is_local {
-                    true => unusable
-                        .filter(|unusable| unusable.returns_in_ms.is_none())
-                        .map(|unusable| unusable.why),
-                    false => self.reported_problem(at, server),
-                };
-                against.push(PlacementObstacle::Unhealthy { checks: failed.collect(), trouble });
+                let problem = self.reported_problem(at, server);
+                against.push(PlacementObstacle::Unhealthy { checks: Vec::new(), trouble: problem });
             }
         }
         if self.items.has_only_hook_failure(self.base, server, at) {
@@ -329,65 +322,57 @@ impl Observer<'_> {
 
     /// Returns everything that keeps an item from being where it belongs.
     pub(crate) fn wait_reasons(&self, at: ItemRef, wanted: &[usize], now: Time) -> Vec<WaitReason> {
-        let id = self.base.cx.item_id(at);
-        let me = self.base.cx.config.me;
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let id = cx.item_id(at);
+        let me = cx.config.me;
         let state_on = |server: usize| match server == me {
             true => self.items.item_state(at).0,
-            false => self
-                .base
-                .gossip
-                .published_state(&self.base.members, server, id)
-                .map_or(ItemState::Standby, |(state, _)| state),
+            false => {
+                gossip.published_state(members, server, id).map_or(ItemState::Standby, |(state, _)| state)
+            }
         };
         let has = |server: usize| {
-            (server == me || self.base.members.view.is_up(server)) && state_on(server) == ItemState::Active
+            (server == me || members.view.is_up(server)) && state_on(server) == ItemState::Active
         };
         let mut waits = Vec::new();
-        if let Some(on) = self.base.gossip.unclean_on(&self.base.cx, id) {
-            waits.push(WaitReason::Unclean { on: self.base.cx.server_name(on) });
+        if let Some(on) = gossip.unclean_on(cx, id) {
+            waits.push(WaitReason::Unclean { on: cx.server_name(on) });
         } else if let Some(on) = self.items.host_owner(self.base, at) {
-            waits.push(WaitReason::HostHas { on: self.base.cx.server_name(on) });
+            waits.push(WaitReason::HostHas { on: cx.server_name(on) });
         } else if wanted.is_empty() {
             waits.push(WaitReason::NobodyMay);
         }
         let missing: Vec<_> = wanted.iter().copied().filter(|server| !has(*server)).collect();
-        let holders = (0..self.base.cx.config.servers.len()).filter(|server| has(*server));
+        let holders = (0..cx.config.servers.len()).filter(|server| has(*server));
         let extra: Vec<_> = holders.filter(|server| !wanted.contains(server)).collect();
         if self.items.table.is_stale() {
             waits.push(WaitReason::Settling);
         }
-        if !self.base.members.has_quorum && (!missing.is_empty() || !extra.is_empty()) {
-            let live = (0..self.base.cx.config.servers.len())
-                .filter(|server| self.base.members.view.is_up(*server))
-                .count();
-            waits.push(WaitReason::NoQuorum { live, quorum: self.base.cx.config.quorum });
+        let is_misplaced = !missing.is_empty() || !extra.is_empty();
+        if !members.has_quorum && is_misplaced {
+            let live = (0..cx.config.servers.len()).filter(|server| members.view.is_up(*server)).count();
+            waits.push(WaitReason::NoQuorum { live, quorum: cx.config.quorum });
         }
-        if !waits.is_empty() || !missing.is_empty() || !extra.is_empty() {
-            let shares = |server: &usize| {
-                !self.base.members.has_quorum || self.base.cx.config.takes_part(*server, at.system)
-            };
-            let blocked = self
-                .base
-                .cx
+        if !waits.is_empty() || is_misplaced {
+            let shares = |server: &usize| !members.has_quorum || cx.config.takes_part(*server, at.system);
+            let blocked = cx
                 .others()
                 .filter(shares)
-                .filter_map(|server| self.base.members.describe_blocked_transport(&self.base.cx, server));
+                .filter_map(|server| members.describe_blocked_transport(cx, server));
             waits.extend(blocked.map(|what| WaitReason::PathBlocked { what }));
         }
         // The present holder may be the server that does not answer.
         for server in wanted.iter().chain(&extra).copied().collect::<BTreeSet<_>>() {
-            if self.base.members.cases.get(&server).is_some_and(Case::is_silent) {
-                let ballots = self.base.members.down_ballots(&self.base.cx, server, now).len();
+            if members.cases.get(&server).is_some_and(Case::is_silent) {
+                let ballots = members.down_ballots(cx, server, now).len();
                 waits.push(WaitReason::Case {
-                    server: self.base.cx.server_name(server),
+                    server: cx.server_name(server),
                     ballots,
-                    quorum: self.base.cx.config.quorum,
-                    heard_by: self
-                        .base
-                        .members
-                        .heard_by(&self.base.cx, server, now)
+                    quorum: cx.config.quorum,
+                    heard_by: members
+                        .heard_by(cx, server, now)
                         .into_iter()
-                        .map(|voter| self.base.cx.server_name(voter))
+                        .map(|voter| cx.server_name(voter))
                         .collect(),
                 });
             }
@@ -395,24 +380,21 @@ impl Observer<'_> {
         for server in missing {
             if server == me {
                 self.add_local_wait_reasons(at, now, &mut waits);
-            } else if self.base.members.view.is_live(server) {
-                waits.push(WaitReason::NotYet {
-                    server: self.base.cx.server_name(server),
-                    state: state_on(server),
-                });
+            } else if members.view.is_live(server) {
+                waits.push(WaitReason::NotYet { server: cx.server_name(server), state: state_on(server) });
             }
         }
         for server in extra {
             let others: Vec<_> =
-                wanted.iter().filter(|to| **to != server).map(|to| self.base.cx.server_name(*to)).collect();
+                wanted.iter().filter(|to| **to != server).map(|to| cx.server_name(*to)).collect();
             if others.is_empty() {
                 continue;
             }
-            let from = self.base.cx.server_name(server);
-            let here = self.items.release_wait(self.base, at, now).filter(|_| server == me);
-            waits.push(match here {
+            let from = cx.server_name(server);
+            let local_wait = if server == me { self.items.release_wait(self.base, at, now) } else { None };
+            waits.push(match local_wait {
                 Some(ReleaseWait::SuccessorPong(successor)) => {
-                    WaitReason::AsksHolder { holder: self.base.cx.server_name(successor) }
+                    WaitReason::AsksHolder { holder: cx.server_name(successor) }
                 }
                 Some(ReleaseWait::OtherConfig | ReleaseWait::SuccessorConfigs(_)) => {
                     WaitReason::OtherConfig { holder: from }
@@ -420,17 +402,14 @@ impl Observer<'_> {
                 Some(ReleaseWait::VoterSetChange { until }) => {
                     WaitReason::VotersChanged { from, in_ms: millis(until.since(now)) }
                 }
-                _ if self.base.cx.isolation_policy(at) == IsolationPolicy::Drop => {
-                    WaitReason::Releasing { from }
-                }
+                _ if cx.isolation_policy(at) == IsolationPolicy::Drop => WaitReason::Releasing { from },
                 _ if wanted.iter().any(|to| *to != server && has(*to)) => {
                     WaitReason::Lingers { from, to: others }
                 }
                 Some(_) | None => WaitReason::Handover { from, to: others },
             });
         }
-        if let (ItemState::Releasing, progress) = (self.items.item_state(at).0, self.items.table.progress(at))
-            && progress.hook.is_some()
+        if self.items.item_state(at).0 == ItemState::Releasing && self.items.table.progress(at).hook.is_some()
         {
             self.add_local_wait_reasons(at, now, &mut waits);
         }
@@ -454,9 +433,12 @@ impl Observer<'_> {
             let limit = self.base.cx.config.systems[at.system].hooks.parallel;
             waits.push(WaitReason::Parallel { running, limit });
         }
-        let is_taken = self.items.demand(self.base, at) == ItemDemand::Here
+        let is_being_taken = self.items.demand(self.base, at) == ItemDemand::Here
             && matches!(self.items.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
-        let Some(wait) = self.items.take_wait(self.base, at, now).filter(|_| is_taken) else { return };
+        if !is_being_taken {
+            return;
+        }
+        let Some(wait) = self.items.take_wait(self.base, at, now) else { return };
         let name = |server| self.base.cx.server_name(server);
         match wait {
             TakeWait::MissingFacts(server) => waits.push(WaitReason::WordMissing { server: name(server) }),
@@ -491,48 +473,44 @@ impl Observer<'_> {
 
     /// Returns the state of an item's lease, with the voters that granted or refused it.
     pub(crate) fn explain_lease(&self, at: ItemRef, now: Time) -> LeaseExplanation {
-        let id = self.base.cx.item_id(at);
-        let lease = self.base.leases.snapshot(self.base.cx.item_index.at(at), now);
-        let granted = self.base.cx.config.voters.iter().filter(|voter| lease.granted.contains(voter));
-        let refused = self.base.cx.config.voters.iter().filter_map(|voter| {
-            let wait =
-                self.base.cx.history.refused_for(id, self.base.cx.config.servers[*voter].short, now)?;
-            Some(RefusedLease { voter: self.base.cx.server_name(*voter), for_ms: millis(wait) })
+        let cx = &self.base.cx;
+        let id = cx.item_id(at);
+        let lease = self.base.leases.snapshot(cx.item_index.at(at), now);
+        let granted = cx.config.voters.iter().filter(|voter| lease.granted.contains(voter));
+        let refused = cx.config.voters.iter().filter_map(|voter| {
+            let wait = cx.history.refused_for(id, cx.config.servers[*voter].short, now)?;
+            Some(RefusedLease { voter: cx.server_name(*voter), for_ms: millis(wait) })
         });
         LeaseExplanation {
             claimed: lease.claimed,
             held_for_ms: lease.deadline.filter(|until| *until > now).map(|until| millis(until.since(now))),
             needed: lease.needed,
-            granted: granted.map(|voter| self.base.cx.server_name(*voter)).collect(),
+            granted: granted.map(|voter| cx.server_name(*voter)).collect(),
             refused: refused.collect(),
-            promised_to: lease
-                .promised_to
-                .filter(|_| self.base.cx.is_voter())
-                .map(|to| self.base.cx.server_name(to)),
-            silent_for_ms: (self.base.cx.is_voter() && lease.quarantine_remaining > Duration::ZERO)
+            promised_to: if cx.is_voter() { lease.promised_to.map(|to| cx.server_name(to)) } else { None },
+            silent_for_ms: (cx.is_voter() && lease.quarantine_remaining > Duration::ZERO)
                 .then(|| millis(lease.quarantine_remaining)),
         }
     }
 
     /// Returns the open cases about servers that take part in the item's system.
     pub(crate) fn explain_cases(&self, at: ItemRef, now: Time) -> Vec<CaseExplanation> {
-        let takes_part = |server: &usize| self.base.cx.config.takes_part(*server, at.system);
-        let cases = self.base.members.cases.iter().filter(|(server, _)| takes_part(server));
-        let why = |(server, case): (&usize, &Case)| CaseExplanation {
-            server: self.base.cx.server_name(*server),
+        let LowerLayers { cx, members, .. } = self.base;
+        let takes_part = |server: &usize| cx.config.takes_part(*server, at.system);
+        let cases = members.cases.iter().filter(|(server, _)| takes_part(server));
+        let explanations = cases.map(|(server, case)| CaseExplanation {
+            server: cx.server_name(*server),
             cause: case.cause().name().to_owned(),
             since_ms: millis(now.since(case.opened())),
-            ballots: self
-                .base
-                .members
-                .down_ballots(&self.base.cx, *server, now)
+            ballots: members
+                .down_ballots(cx, *server, now)
                 .into_iter()
-                .map(|(voter, _)| self.base.cx.server_name(voter))
+                .map(|(voter, _)| cx.server_name(voter))
                 .collect(),
-            quorum: self.base.cx.config.quorum,
+            quorum: cx.config.quorum,
             abstains: case.abstains(),
-        };
-        cases.map(why).collect()
+        });
+        explanations.collect()
     }
 
     /// Returns the last moves of all items, oldest first, up to

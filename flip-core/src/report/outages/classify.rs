@@ -90,10 +90,14 @@ impl ItemEvidence<'_> {
         let ends = spans.flat_map(|span| [(span.from.max(from), span, true), (span.to.min(to), span, false)]);
         let mut changes: Vec<_> = ends.collect();
         changes.sort_by_key(|(at, ..)| *at);
-        let (mut slice, mut open, mut intervals) = (TimeSlice::default(), BTreeMap::new(), Vec::new());
+        let mut slice = TimeSlice::default();
+        let mut open = BTreeMap::new();
+        let mut intervals = Vec::new();
         for changes in changes.chunk_by(|a, b| a.0 == b.0) {
             let at = changes[0].0;
-            changes.iter().for_each(|(_, span, begins)| slice.apply(span, *begins));
+            for (_, span, begins) in changes {
+                slice.apply(span, *begins);
+            }
             let kinds = if at < to { self.classify(&slice, at) } else { BTreeSet::new() };
             open.retain(|&(view, kind), began| {
                 let continues = kinds.contains(&(view, kind));
@@ -130,7 +134,7 @@ impl ItemEvidence<'_> {
                 kinds.insert((view, OutageKind::HeldTwice));
             }
             // Probe responses reflect what clients see, so they override the kernel state.
-            let responses = Self::probe_responses(slice).filter(|_| view == OutageView::Actual);
+            let responses = if view == OutageView::Actual { Self::probe_responses(slice) } else { None };
             let kind = match responses {
                 Some(ProbeResponses::All) => None,
                 Some(ProbeResponses::Some) => Some(OutageKind::PartlyReachable),
@@ -169,11 +173,9 @@ impl ItemEvidence<'_> {
 
     /// Classifies a slice by who has the address; none if a reachable host has it.
     fn classify_by_holders(&self, slice: &TimeSlice, view: OutageView, at: u64) -> Option<OutageKind> {
-        let (recording, observers, holders) = (
-            slice.servers(EvidenceKind::Recording),
-            slice.observers(),
-            slice.servers(view.holder_evidence()),
-        );
+        let recording = slice.servers(EvidenceKind::Recording);
+        let observers = slice.observers();
+        let holders = slice.servers(view.holder_evidence());
         let mut away = slice.servers_recorded_by(EvidenceKind::DeclaredDown, |by| {
             observers.is_empty() || observers.contains(by)
         });
@@ -206,24 +208,20 @@ impl ItemEvidence<'_> {
     /// Returns whether a server had just lost its quorum at this time, and then took the address.
     /// This is how a pair fails over: it declares nobody down.
     fn is_taken_over(&self, view: OutageView, at: u64) -> bool {
-        let begins = |kind, near: u64| {
-            self.evidence.of_kind(kind).any(|span| span.from.abs_diff(near) < CORRELATION_WINDOW_MS)
-        };
-        self.evidence
-            .of_kind(EvidenceKind::NoQuorumOrStalled)
-            .filter(|isolated| (isolated.from..isolated.to).contains(&at))
-            .any(|isolated| {
-                let mut held = self
-                    .item_spans
-                    .iter()
-                    .filter(|span| span.kind == view.holder_evidence() && span.server == isolated.server);
-                held.any(|held| (at + 1..isolated.from + TAKEOVER_WINDOW_MS).contains(&held.from))
-                    && !begins(EvidenceKind::Left, isolated.from)
-                    && self
-                        .evidence
-                        .of_kind_for_server(EvidenceKind::Recording, isolated.server)
-                        .all(|run| run.from != isolated.from)
-            })
+        let evidence = self.evidence;
+        let isolations = evidence.of_kind(EvidenceKind::NoQuorumOrStalled);
+        isolations.filter(|span| (span.from..span.to).contains(&at)).any(
+            |EvidenceSpan { server, from, .. }| {
+                let took_address = self.item_spans.iter().any(|span| {
+                    span.kind == view.holder_evidence()
+                        && span.server == server
+                        && (at + 1..from + TAKEOVER_WINDOW_MS).contains(&span.from)
+                });
+                let was_starting =
+                    evidence.of_kind_for_server(EvidenceKind::Recording, server).any(|run| run.from == from);
+                took_address && !was_starting && !self.starts_near(EvidenceKind::Left, from)
+            },
+        )
     }
 
     /// Returns how long an interval must last to count. The clocks of servers differ, and release
@@ -235,7 +233,7 @@ impl ItemEvidence<'_> {
             .any(|span| span.kind == EvidenceKind::HasAddress && span.from == interval.to);
         match (interval.view, interval.kind) {
             (OutageView::Actual, OutageKind::Unreachable)
-                if ends_by_takeover && self.starts_near(EvidenceKind::DeclaredDown, interval) =>
+                if ends_by_takeover && self.starts_near(EvidenceKind::DeclaredDown, interval.from) =>
             {
                 100
             }
@@ -246,8 +244,8 @@ impl ItemEvidence<'_> {
         }
     }
 
-    fn starts_near(&self, kind: EvidenceKind, interval: &OutageInterval) -> bool {
-        self.evidence.of_kind(kind).any(|span| span.from.abs_diff(interval.from) < CORRELATION_WINDOW_MS)
+    fn starts_near(&self, kind: EvidenceKind, at: u64) -> bool {
+        self.evidence.of_kind(kind).any(|span| span.from.abs_diff(at) < CORRELATION_WINDOW_MS)
     }
 
     /// Returns whether an interval is the time that a new cluster needs to bring the address up, in
@@ -263,8 +261,8 @@ impl ItemEvidence<'_> {
             && interval.to - interval.from < ORPHAN_TTL_MS
             && self.evidence.of_kind(EvidenceKind::Recording).all(|run| run.from >= from)
             && !self.item_spans.iter().any(|span| prior_use.contains(&span.kind) && span.from < interval.to)
-            && !self.starts_near(EvidenceKind::DeclaredDown, interval)
-            && !self.starts_near(EvidenceKind::Left, interval)
+            && !self.starts_near(EvidenceKind::DeclaredDown, interval.from)
+            && !self.starts_near(EvidenceKind::Left, interval.from)
             && !self.is_taken_over(interval.view, interval.from)
     }
 }

@@ -108,7 +108,9 @@ impl<'a> OutageEvidence<'a> {
         evidence.extend_past_daemon_exit();
         evidence.add_cut_off();
         evidence.server_spans.retain(|span| span.from < span.to);
-        evidence.item_spans.values_mut().for_each(|spans| spans.retain(|span| span.from < span.to));
+        for spans in evidence.item_spans.values_mut() {
+            spans.retain(|span| span.from < span.to);
+        }
         evidence
     }
 
@@ -205,16 +207,17 @@ impl<'a> OutageEvidence<'a> {
                     };
                     spans.iter().any(|span| span.server == server && is_back(span))
                 });
-                let continues = |span: &EvidenceSpan| {
-                    ends_here(span, EvidenceKind::HeldByFlip)
-                        || stays && ends_here(span, EvidenceKind::HasAddress)
-                };
-                spans.iter_mut().filter(|span| continues(span)).for_each(|span| span.to = until);
+                for span in spans {
+                    let keeps_address = stays && ends_here(span, EvidenceKind::HasAddress);
+                    if keeps_address || ends_here(span, EvidenceKind::HeldByFlip) {
+                        span.to = until;
+                    }
+                }
             }
-            if restarted.is_none() {
-                let runs =
-                    self.server_spans.iter_mut().filter(|span| ends_here(span, EvidenceKind::Recording));
-                runs.for_each(|run| run.to = until);
+            for span in &mut self.server_spans {
+                if restarted.is_none() && ends_here(span, EvidenceKind::Recording) {
+                    span.to = until;
+                }
             }
         }
     }
@@ -234,7 +237,7 @@ impl<'a> OutageEvidence<'a> {
     }
 
     /// Returns what happened to servers near an outage, in a report that ends at `report_end`.
-    pub(super) fn causes(&self, (from, to): (u64, u64), report_end: u64) -> Vec<String> {
+    pub(super) fn causes(&self, from: u64, to: u64, report_end: u64) -> Vec<String> {
         let near = |at: u64| at + CORRELATION_WINDOW_MS >= from && at <= to + CORRELATION_WINDOW_MS;
         let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1000.0);
         let mut causes = BTreeSet::new();

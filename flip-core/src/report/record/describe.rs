@@ -41,12 +41,12 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
         | Event::ConfigChanged { .. }
         | Event::Outcast
         | Event::Outside
-        | Event::CatalogFile { .. }
-        | Event::CatalogConflict { .. }
-        | Event::CatalogInvalid { .. }
-        | Event::CatalogNotStored { .. }
         | Event::Drained { .. }
         | Event::Inactive { .. } => member_record(event, config),
+        Event::CatalogFile { .. }
+        | Event::CatalogConflict { .. }
+        | Event::CatalogInvalid { .. }
+        | Event::CatalogNotStored { .. } => catalog_record(event, config),
         Event::CaseOpened { .. }
         | Event::CaseClosed { .. }
         | Event::BallotCast { .. }
@@ -80,7 +80,8 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
 /// Formats the speed of another clock, given in parts per million by which it is faster than this
 /// server's.
 pub(crate) fn describe_clock_drift(ppm: i64) -> String {
-    let (percent, than) = (ppm.unsigned_abs() as f64 / 10_000.0, if ppm < 0 { "slower" } else { "faster" });
+    let percent = ppm.unsigned_abs() as f64 / 10_000.0;
+    let than = if ppm < 0 { "slower" } else { "faster" };
     format!("{percent:.1} % {than} than this server's")
 }
 
@@ -162,10 +163,6 @@ fn member_record(event: &Event, config: &Config) -> Record {
             let text = "this server is not in the cluster's config, so it holds nothing";
             plain("outside", Warning, text)
         }
-        Event::CatalogFile { .. }
-        | Event::CatalogConflict { .. }
-        | Event::CatalogInvalid { .. }
-        | Event::CatalogNotStored { .. } => catalog_record(event, config),
         Event::Drained { server, drained } => {
             let text = if *drained {
                 "drained: gets no items until flip undrain"
@@ -304,8 +301,8 @@ fn item_record(event: &Event, config: &Config) -> Record {
                 "health check failed"
             };
             let record = plain("check_failed", level, what).with_check(config, *check);
-            let (failures, fall) = (Some(u64::from(*failures)), Some(u64::from(*fall)));
-            Record { error: Some(error.clone()), failures, fall, ..record }
+            let failures = Some(u64::from(*failures));
+            Record { error: Some(error.clone()), failures, fall: Some(u64::from(*fall)), ..record }
         }
         Event::Health { check, healthy } => {
             let record =

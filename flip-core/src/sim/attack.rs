@@ -19,10 +19,10 @@ impl SimWorld {
         for n in 0..count {
             let to =
                 if self.rng.random_bool(0.25) { self.rng.random_range(0..self.hosts.len()) } else { host };
-            let of_life = |(from, _, lives): &&(usize, Vec<u8>, (u64, u64))| {
-                (*lives == (self.hosts[*from].life, self.hosts[to].life)) != old
+            let of_run = |(from, _, run_ids): &&(usize, Vec<u8>, (u64, u64))| {
+                (*run_ids == (self.hosts[*from].run_id, self.hosts[to].run_id)) != old
             };
-            let recorded: Vec<_> = self.recorded.get(to).into_iter().flatten().filter(of_life).collect();
+            let recorded: Vec<_> = self.recorded.get(to).into_iter().flatten().filter(of_run).collect();
             let Some((sender, data, _)) = recorded.choose(&mut self.rng) else { continue };
             let from = if self.rng.random_ratio(1, 3) { ATTACKER_HOST } else { *sender };
             let at = self.now + Duration::from_micros(u64::from(n) * 50);
@@ -67,7 +67,7 @@ impl SimWorld {
                 let about = MemberId { id: self.rng.random(), generation: self.rng.random() };
                 Message::Hint(about).encode(&mut body);
             }
-            // Kind 13 has no length of its own, and the front looks at kinds from 32 on.
+            // Kind 13 has no length of its own, and the receive path handles kinds from 32 on.
             body.push(self.rng.random_range(1..13));
             body.extend([0xFF; 2]);
             body.extend((0..self.rng.random_range(0..200)).map(|_| self.rng.random::<u8>()));

@@ -1,4 +1,4 @@
-//! Checks the promises about what nodes do and say: P1, P2, P5, P7, P8, P11 and limits. `judge`
+//! Checks the promises about what nodes do and report: P1, P2, P5, P7, P8, P11 and limits. `judge`
 //! checks those about what is in the kernels.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,14 +56,14 @@ pub(super) struct InvariantChecker {
     opened: BTreeMap<(usize, usize), Time>,
     /// When the witness was silent last. None if it never was.
     pub(super) unwitnessed: Option<Time>,
-    /// Verdicts that were checked: subject and generation. A server that hears of one later need
+    /// Verdicts that were checked: subject and generation. A server that learns of one later need
     /// not know its ballots.
     pub(super) verdicts_seen: BTreeSet<(usize, u64)>,
     /// While set, every link is cut, and items that are kept must not move.
     pub(super) nothing_may_move: bool,
-    /// Every link is cut, but moves that began before may still be under way.
+    /// Every link is cut, but moves that began before may still be in progress.
     pub(super) apart: bool,
-    /// The longest time that a datagram can be under way.
+    /// The longest time that a datagram can be in flight.
     pub(super) slowest: Duration,
     /// How long a failed hook may wait for its next try. Zero if no hooks fail in this case.
     pub(super) hook_patience: Duration,
@@ -78,7 +78,7 @@ pub(super) struct InvariantChecker {
     pub(super) left_to_hosts: BTreeMap<usize, Time>,
     /// When the last alive hook of each item began at each host. Zero if the item was found there.
     started: BTreeMap<(usize, usize), Time>,
-    /// The last result of each host's look at the wire for each item.
+    /// The last result of each host's ARP probe for each item.
     pub(super) seen: BTreeMap<(usize, usize), super::lan::SimProbeResult>,
     /// Items that moved in a total partition because of their health checks.
     pub(super) unfit: BTreeSet<(usize, usize)>,
@@ -88,7 +88,7 @@ pub(super) struct InvariantChecker {
     since: Vec<Option<Time>>,
     /// When each daemon ended, if it does not run.
     gone: Vec<Option<Time>>,
-    /// When each daemon went on under another config.
+    /// When each daemon continued under another config.
     configured: BTreeMap<usize, Time>,
     /// An attacked host, and how many bytes may still leave it in answer.
     pub(super) budget: Option<(usize, usize)>,
@@ -299,11 +299,11 @@ impl SimWorld {
             let limit = self.checker.timing.window() * 4 + self.checker.slowest;
             let stands = match cast {
                 // A ballot says nothing about a generation that its voter has seen later.
-                Some(DownBallotRecord { former_to: Some(life), .. }) if generation >= life => {
+                Some(DownBallotRecord { former_to: Some(former), .. }) if generation >= former => {
                     self.is_old(server, generation)
                 }
                 Some(DownBallotRecord { back: None, .. }) => true,
-                // It was taken back, but the ballot itself may still be under way.
+                // It was taken back, but the ballot itself may still be in flight.
                 Some(DownBallotRecord { back: Some(back), .. }) => {
                     let back = self.heard_back(host, back);
                     now.since(back) <= limit || generation == 0 || self.is_old(server, generation)
@@ -350,7 +350,7 @@ impl SimWorld {
         }
     }
 
-    /// P11: a server leaves only by its own word.
+    /// P11: a server counts as left only after its own leave message.
     fn check_leave(&mut self, host: usize, server: usize, generation: u64) {
         if !self.is_old(server, generation) && !self.hosts[server].leaving {
             let what = format!("n{host} says that n{server}@{generation} left, which it did not");
@@ -442,7 +442,7 @@ impl SimWorld {
         let moves = there == (call.action == HookAction::Down) && call.reason != Reason::Shutdown;
         // A host may always release an item that its own health checks call unhealthy, and take it
         // back later. This includes items that it released just after the cut, while earlier moves
-        // were still under way.
+        // were still in flight.
         if self.checker.apart && call.reason == Reason::HealthCheck {
             self.checker.unfit.insert((index, item));
         }
@@ -521,7 +521,7 @@ impl SimWorld {
                 && self.checker.has_since(*other, item).is_some_and(|at| at < since)
                 && there.is_some_and(|there| there.parts.config_digest() != node.parts.config_digest())
                 && *other < named
-                // The taker may still take a server for down that was heard again a moment ago.
+                // The taker may still consider a server down that came back a moment ago.
                 && node.view().is_up(*other)
                 && !node.parts.must_release_all(*other)
                 && calm(*other)
@@ -572,7 +572,7 @@ impl SimWorld {
         let lately = self.now - limits::HANDOVER_LINGER_PERIOD * 2;
         let third = self.truth.others_since(item, index, lately).any(|host| !others.contains(&host))
             || self.was_deleted_elsewhere(index, item);
-        // In a large cluster, not all hear of each verdict at once, and place items by different
+        // In a large cluster, not all learn of each verdict at once, and place items by different
         // views until then.
         let one = self.things[item].kind == SystemKind::Shard && !third && self.checker.all_probe;
         if one && calm(index) && !others.is_empty() && others.iter().all(goes) {
@@ -622,15 +622,15 @@ impl SimWorld {
         }
     }
 
-    /// Since when the word of a successor is believed: as long as the slowest datagram and two
-    /// digests take.
+    /// Since when a successor's report is trusted: as long as the slowest datagram and two digests
+    /// take.
     fn believed_since(&self) -> Time {
         self.now - self.checker.patience() - self.checker.timing.digest_interval * 4
     }
 
-    /// Returns whether another host may have said just now that it has an item, although the item
+    /// Returns whether another host may have just reported that it has an item, although the item
     /// was deleted there. Its daemon was stopped or busy, and restores the item once it sees that.
-    /// A daemon that is still stopped says nothing.
+    /// A daemon that is still stopped sends nothing.
     fn was_deleted_elsewhere(&self, index: usize, item: usize) -> bool {
         let since = self.believed_since();
         let heard = &self.hosts[index].heard;

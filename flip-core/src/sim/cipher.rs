@@ -12,7 +12,7 @@ use chacha20poly1305::aead::{AeadInOut, Error, KeyInit};
 use chacha20poly1305::{Key, Tag, XChaCha20Poly1305, XNonce};
 
 use super::planted;
-use super::trace::Trace;
+use super::trace::TraceDigest;
 
 thread_local! {
     static CHEAP: Cell<bool> = const { Cell::new(false) };
@@ -32,7 +32,7 @@ pub(crate) enum SimCipher {
 impl SimCipher {
     pub(crate) fn new(key: &Key) -> Self {
         if CHEAP.get() {
-            let mut trace = Trace::default();
+            let mut trace = TraceDigest::default();
             trace.bytes(key);
             Self::Cheap(trace.digest())
         } else {
@@ -68,10 +68,10 @@ impl SimCipher {
     }
 }
 
-/// Returns the mark of a header, if the cheap seal is selected.
+/// Returns the authentication tag of a header, if the cheap seal is selected.
 pub(crate) fn mark(key: &[u8; 32], header: &[u8]) -> Option<[u8; 4]> {
     CHEAP.get().then(|| {
-        let mut trace = Trace::default();
+        let mut trace = TraceDigest::default();
         trace.bytes(&key[..8]);
         trace.bytes(header);
         let [a, b, c, d, ..] = trace.digest().to_le_bytes();
@@ -80,7 +80,7 @@ pub(crate) fn mark(key: &[u8; 32], header: &[u8]) -> Option<[u8; 4]> {
 }
 
 fn checksum(key: u64, header: &[u8], text: &[u8]) -> Tag {
-    let mut trace = Trace::default();
+    let mut trace = TraceDigest::default();
     trace.word(key);
     trace.bytes(header);
     trace.bytes(text);

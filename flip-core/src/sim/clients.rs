@@ -70,11 +70,11 @@ impl SimWorld {
             .push(at, WorldEvent::Announce { host: index, item, burst, n: (n + 1).min(BURST_MS.len()) });
     }
 
-    /// Rule K3: when a drained server releases an item, no client that could hear of the successor
+    /// Rule K3: when a drained server releases an item, no client that could learn of the successor
     /// sends to it. Describes a client that does.
     pub(super) fn left_behind(&self, index: usize, item: usize) -> Option<String> {
-        // A server that was cut off a moment ago announces its items again, perhaps before it hears
-        // of the drain.
+        // A server that was cut off a moment ago announces its items again, perhaps before it
+        // learns of the drain.
         let lately = self.now - Duration::from_secs(1);
         if (0..self.hosts.len()).any(|other| other != index && !self.network.was_good(index, other, lately)) {
             return None;
@@ -82,8 +82,8 @@ impl SimWorld {
         for client in 0..2 {
             let beside = self.clients.beside[client];
             let believed = self.clients.cache[client][item] == Some(index);
-            let told = self.clients.missed[client][item].is_none() && beside != index;
-            if believed && told && self.network.is_calm() {
+            let notified = self.clients.missed[client][item].is_none() && beside != index;
+            if believed && notified && self.network.is_calm() {
                 return Some(format!(
                     "n{index} lets go of item {item}, and client {client} still sends to it"
                 ));

@@ -54,7 +54,7 @@ impl SimClock {
         self.before = before;
     }
 
-    /// Notes that the clock stood still for `pause` until now, which the host does not know.
+    /// Notes that the clock was stalled for `pause` until now, which the host does not know.
     pub(super) fn lose(&mut self, now: Time, pause: Duration) {
         self.go_on(now, self.local(now) - pause, self.ppm);
     }
@@ -75,8 +75,8 @@ impl SimClock {
         then.map_or(Time::ZERO, |(until, clock)| clock.world(wanted).min(*until))
     }
 
-    /// Returns whether the clock was always within so many parts per million, and never stood
-    /// still.
+    /// Returns whether the clock was always within so many parts per million, and never was
+    /// stalled.
     pub(super) fn was_right(&self, ppm: i64) -> bool {
         let stood = |at: &(Time, Self), next: &Self| at.1.local(at.0) != next.local(at.0);
         let next = self.before.iter().skip(1).map(|(_, clock)| clock).chain([self]);

@@ -1,5 +1,5 @@
-//! Configs that change while daemons run. Each daemon goes on under the new one at its own moment,
-//! as it does when a change spreads. A daemon that is down finds the change in its file.
+//! Configs that change while daemons run. Each daemon continues under the new one at its own
+//! moment, as it does when a change spreads. A daemon that is down finds the change in its file.
 
 use std::time::Duration;
 
@@ -83,7 +83,7 @@ pub(super) fn draw(case: &mut SimCase) {
             case.faults.push(ScheduledFault { at_ms, fault: Fault::Adopt { change, ms } });
         }
     }
-    // Some daemons hear of it long after the others, for instance because a script is missing.
+    // Some daemons learn of it long after the others, for instance because a script is missing.
     for timed in &mut case.faults {
         if let Fault::Adopt { ms, .. } = &mut timed.fault
             && rng.random_bool(0.15)
@@ -192,7 +192,7 @@ impl SimWorld {
         self.changes.last.is_some_and(|last| self.now.since(last) < unrest)
     }
 
-    /// Changes the config. Daemons hear of it within the given time.
+    /// Changes the config. Daemons learn of it within the given time.
     pub(super) fn change(&mut self, change: ConfigChange, within: Duration) {
         let configs = match &self.edited {
             Some(configs) => configs.clone(),
@@ -265,13 +265,13 @@ impl SimWorld {
         self.edited = Some(new);
         for host in 0..all {
             let after = self.rng.random_range(Duration::ZERO..within + Duration::from_millis(1));
-            let life = self.hosts[host].life;
-            // If the others hear of it late, nobody tells the server that is removed: it has to
+            let run_id = self.hosts[host].run_id;
+            // If the others learn of it late, nobody tells the server that is removed: it has to
             // ask.
             let untold = within >= REMOVAL_PROPAGATION_TIMEOUT && !self.is_named(host);
             if self.hosts[host].node.is_some() && !untold {
                 let mail = QueuedInput::Adopt { count };
-                self.queue.push(self.now + after, WorldEvent::Mail { host, life, mail });
+                self.queue.push(self.now + after, WorldEvent::Mail { host, run_id, mail });
             }
         }
         if changed && change == ConfigChange::AddServer {
@@ -294,7 +294,7 @@ impl SimWorld {
         known.count() >= *quorum && over
     }
 
-    /// Makes a daemon go on under the newest config.
+    /// Makes a daemon continue under the newest config.
     pub(super) fn adopt(&mut self, index: usize, count: u64) {
         let known = self.changes.known.get(index).copied().unwrap_or(0);
         let Some(configs) = self.edited.as_ref().filter(|_| known < count) else { return };

@@ -12,18 +12,18 @@ use super::steady_state::SteadyCluster;
 use crate::config::Timing;
 use crate::rules::view::Liveness;
 
-/// Tokens of the network troubles of this module.
+/// Tokens of the network faults of this module.
 const LOSS_FAULT_TOKEN: u64 = 1 << 60;
 const CUT_FAULT_TOKEN: u64 = LOSS_FAULT_TOKEN + 1;
 
-/// The way in which the last server ends.
+/// How the last server fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerFailure {
     /// Datagrams pass in neither direction, as with a server without power.
     Cut,
-    /// It hears nothing.
+    /// It receives nothing.
     Deaf,
-    /// Nobody hears it.
+    /// Nothing that it sends arrives.
     Mute,
     /// Its daemon is stopped for this long.
     Away(Duration),

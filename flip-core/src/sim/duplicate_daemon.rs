@@ -1,5 +1,6 @@
-//! A second daemon under the id of one that runs (fault matrix row 33). It must be refused and hear
-//! where the first one is, and may hold nothing. The first one hears of it as well, and goes on.
+//! A second daemon under the id of one that runs (fault matrix row 33). It must be refused and
+//! learn where the first one is, and may hold nothing. The first one learns of it as well, and
+//! continues.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::io::{HookAction, Input, Output};
 use crate::node::{Node, Start};
 
 /// How long it may take until it is refused, if it reaches a server that knows the first one: its
-/// first look around in the slowest profile, and a moment.
+/// peer discovery in the slowest profile, and a moment.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the person who started it by mistake watches it.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
@@ -31,13 +32,13 @@ pub(super) struct SimDuplicateDaemon {
     server: usize,
     addr: SocketAddr,
     since: Time,
-    /// Servers that had heard of the first one just before.
+    /// Servers that had learned of the first one just before.
     known_by: Vec<usize>,
     /// The daemon. None once it has ended.
     node: Option<Box<Node>>,
     /// True once somebody has reported that there are two, and where.
-    said: bool,
-    /// When each host last heard it.
+    reported: bool,
+    /// When each host last received from it.
     heard: Vec<Option<Time>>,
 }
 
@@ -70,7 +71,7 @@ impl SimWorld {
         }
         self.note(None, || format!("a second daemon runs as n{server}, at {addr}"));
         let since = self.now;
-        // In large clusters not all servers hear each other, and gossip spreads the news.
+        // In large clusters not all servers talk to each other, and gossip spreads the news.
         let known_by = (0..self.hosts.len())
             .filter(|other| match self.hosts[*other].heard.get(server) {
                 Some(heard) => heard.is_some_and(|at| since.since(at) < DISCOVERY_DELAY),
@@ -85,7 +86,7 @@ impl SimWorld {
             since,
             known_by,
             node: Some(node),
-            said: false,
+            reported: false,
             heard,
         });
         self.queue.push(self.now + REFUSAL_TIMEOUT, WorldEvent::JudgeSecond(number));
@@ -124,7 +125,7 @@ impl SimWorld {
         self.feed_second(to - self.hosts.len(), Input::Datagram { from, data });
     }
 
-    /// Notes that a host has heard a second daemon. An attacker is none.
+    /// Notes that a host has received from a second daemon. An attacker does not count as one.
     pub(super) fn heard_second(&mut self, host: usize, from: usize) {
         let now = self.now;
         if let Some(second) = self.seconds.get_mut(from - self.hosts.len()) {
@@ -132,8 +133,8 @@ impl SimWorld {
         }
     }
 
-    /// Returns whether a host has heard a server since then, or a second daemon that it may take
-    /// for that server: beyond a cut, nobody can tell (X8 in docs/internals/guarantees.md).
+    /// Returns whether a host has received from a server since then, or a second daemon that it may
+    /// take for that server: beyond a cut, nobody can tell (X8 in docs/internals/guarantees.md).
     pub(super) fn has_heard(&self, host: usize, server: usize, since: Time) -> bool {
         let seconds = self.seconds.iter().filter(|second| second.server == server);
         let mut heard = seconds.map(|second| second.heard[host]).chain([self.hosts[host].heard[server]]);
@@ -186,7 +187,7 @@ impl SimWorld {
             }
             Output::Event(event @ Event::DuplicateId { .. }) => {
                 self.note(None, || format!("the second daemon of n{server}: {event:?}"));
-                self.seconds[number].said = true;
+                self.seconds[number].reported = true;
             }
             Output::Refused { other } => {
                 self.note(None, || format!("the second daemon of n{server} is refused: {other} has its id"));
@@ -194,7 +195,7 @@ impl SimWorld {
                 // Another second daemon may have been found in the place of the first one (X8).
                 let is_one = |second: &SimDuplicateDaemon| second.server == server && second.addr == named;
                 let is_right = named == first || self.seconds.iter().any(is_one);
-                if !is_right || !self.seconds[number].said {
+                if !is_right || !self.seconds[number].reported {
                     let what = format!("the second daemon of n{server} is told of {named}, not of {first}");
                     self.broken("A4", what);
                 }
@@ -206,9 +207,9 @@ impl SimWorld {
         }
     }
 
-    /// Returns whether a second daemon can reach a server that has heard the first one since. Any
-    /// other server, behind a cut or with another key, cannot tell it from the first one at a new
-    /// address.
+    /// Returns whether a second daemon can reach a server that has received from the first one
+    /// since. Any other server, behind a cut or with another key, cannot tell it from the first one
+    /// at a new address.
     fn is_told(&self, number: usize) -> bool {
         let SimDuplicateDaemon { host, server, since, ref known_by, .. } = self.seconds[number];
         // Right after a heal, the news has not spread yet.

@@ -9,7 +9,7 @@ impl SimWorld {
         match event {
             Event::Started { .. } => {}
             Event::MemberUp { server, .. } => {
-                if self.checker.verdicts > 0 && self.hosts[*server].life > 1 {
+                if self.checker.verdicts > 0 && self.hosts[*server].run_id > 1 {
                     reached!("member: came back as a new generation");
                 }
             }
@@ -51,7 +51,7 @@ impl SimWorld {
             | Event::Transport { .. }
             | Event::StillAnswered { .. }
             | Event::ClockDiffers { .. } => {}
-            // The simulator does not look for the host that answers.
+            // The simulator does not probe which host answers.
             Event::Confirmed { .. } | Event::AnsweredByOther { .. } | Event::SameMac { .. } => {}
             Event::CatalogFile { from: Some(_), .. } => reached!("catalog: a file came from another"),
             Event::CatalogFile { from: None, .. }

@@ -54,7 +54,7 @@ pub enum Fault {
         /// For how long.
         ms: u64,
     },
-    /// Bits flip on the way.
+    /// Bits flip in transit.
     Corrupt {
         /// Probability per datagram.
         p: f64,
@@ -149,7 +149,7 @@ pub enum Fault {
         /// For how long.
         ms: u64,
     },
-    /// The machine sleeps. Its clock goes on, but the timers of its kernel do not.
+    /// The machine sleeps. Its clock continues, but the timers of its kernel do not.
     Suspend {
         /// The host.
         host: usize,
@@ -281,11 +281,11 @@ pub enum Fault {
         /// True to add an item, false to remove the last one.
         add: bool,
     },
-    /// The config changes, and every daemon goes on under the new one at its own moment.
+    /// The config changes, and every daemon continues under the new one at its own moment.
     Adopt {
         /// The change.
         change: super::config_change::ConfigChange,
-        /// The time within which all have heard of it.
+        /// The time within which all have learned of it.
         ms: u64,
     },
     /// Somebody makes edits in the catalog: all of them are applied, or none.
@@ -328,7 +328,7 @@ pub enum Fault {
         /// The host at which the commands are given. Another one takes its place while it sees no
         /// quorum.
         at: usize,
-        /// How long the operator goes on trying.
+        /// How long the operator keeps trying.
         ms: u64,
     },
     /// A daemon is replaced by one of the next release, which speaks one more wire version.
@@ -414,7 +414,7 @@ pub enum StallPoint {
     AfterCall,
 }
 
-/// How a hook ends when it is in trouble.
+/// How a hook fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HookMode {
@@ -430,7 +430,7 @@ pub enum HookMode {
     HangsDone,
 }
 
-/// How a health check ends when it is in trouble.
+/// How a health check fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckMode {

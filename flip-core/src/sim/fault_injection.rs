@@ -178,9 +178,9 @@ impl SimWorld {
         }
     }
 
-    pub(super) fn network_fault(&mut self, end: crate::base::time::Time, trouble: NetworkFault) {
+    pub(super) fn network_fault(&mut self, end: crate::base::time::Time, fault: NetworkFault) {
         let token = self.token();
-        self.network.begin(token, trouble, self.now);
+        self.network.begin(token, fault, self.now);
         self.undo.insert(token, FaultRecovery::Network);
         self.queue.push(end, WorldEvent::End(token));
     }
@@ -300,16 +300,16 @@ impl SimWorld {
         self.edited = Some(configs);
         for host in 0..self.hosts.len() {
             let at = self.now + ms(400) * u32::try_from(host).unwrap_or(0);
-            let life = self.hosts[host].life;
-            self.queue.push(at, WorldEvent::Mail { host, life, mail: QueuedInput::Leave });
+            let run_id = self.hosts[host].run_id;
+            self.queue.push(at, WorldEvent::Mail { host, run_id, mail: QueuedInput::Leave });
             let token = self.token();
             self.hosts[host].kept_down = Some(token);
             self.queue.push(at + ms(300), WorldEvent::Start { host, token });
         }
     }
 
-    /// Ends all troubles of these hosts and of the network, and starts the hosts that are down.
-    pub(super) fn mend(&mut self, hosts: &[usize]) {
+    /// Ends all faults of these hosts and of the network, and starts the hosts that are down.
+    pub(super) fn heal(&mut self, hosts: &[usize]) {
         self.excuse_lost(hosts);
         let tokens: Vec<_> = self.undo.keys().copied().collect();
         for token in tokens {
@@ -318,7 +318,7 @@ impl SimWorld {
         self.network.calm(self.now);
         self.end_seconds();
         for host in hosts.iter().copied() {
-            // Otherwise the daemon would be stopped again as soon as it goes on.
+            // Otherwise the daemon would be stopped again as soon as it continues.
             self.hosts[host].trap = None;
             // A request to leave that waits for a stopped daemon is dropped. If the daemon has read
             // one, it is started again later.

@@ -1,4 +1,4 @@
-//! The real holders of items: by the kernels of the world, not by what nodes say.
+//! The real holders of items: by the kernels of the world, not by what nodes report.
 
 use std::time::Duration;
 

@@ -59,17 +59,17 @@ impl SimWorld {
         mode: Option<HookMode>,
         after: Duration,
     ) {
-        let (at, life, id) = (self.now + after, self.hosts[index].life, call.id);
+        let (at, run_id, id) = (self.now + after, self.hosts[index].run_id, call.id);
         if call.action == HookAction::Alive && !self.hosts[index].interface {
             let mail = QueuedInput::HookDone { item, id, result: Err("no such device") };
-            self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
+            self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
             return;
         }
         let mail = match mode {
             None | Some(HookMode::Slow) => QueuedInput::HookCall(call),
             Some(mode) => QueuedInput::HookEnds { call, mode },
         };
-        self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
+        self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
     }
 
     fn begin_program(
@@ -80,7 +80,7 @@ impl SimWorld {
         mode: Option<HookMode>,
         after: Duration,
     ) {
-        let (at, life, id) = (self.now + after, self.hosts[index].life, call.id);
+        let (at, run_id, id) = (self.now + after, self.hosts[index].run_id, call.id);
         let (works, result) = match mode {
             None | Some(HookMode::Slow) => (true, Ok(())),
             Some(HookMode::Fails) => (false, Err("exit code 1")),
@@ -90,17 +90,17 @@ impl SimWorld {
         };
         if works && call.action != HookAction::Announce {
             let up = call.action == HookAction::Alive;
-            self.queue.push(at, WorldEvent::Effect { host: index, id: (life, id), item, up });
+            self.queue.push(at, WorldEvent::Effect { host: index, id: (run_id, id), item, up });
         }
         let mail = QueuedInput::HookDone { item, id, result };
-        self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
+        self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
     }
 
     /// Lets a program bring an item up or down.
     pub(super) fn effect(&mut self, index: usize, id: (u64, u64), item: usize, up: bool) {
         let host = &self.hosts[index];
         let runs = host.hooks[item].is_some_and(|hook| hook.id == id.1);
-        if host.life != id.0 || !runs || !host.powered {
+        if host.run_id != id.0 || !runs || !host.powered {
             return;
         }
         if host.asleep.is_some() {
@@ -115,7 +115,7 @@ impl SimWorld {
         }
     }
 
-    /// Ends a hook of the kernel class that is in trouble.
+    /// Ends a hook of the kernel class that has a fault.
     pub(super) fn hook_ends(&mut self, index: usize, call: &HookCall, mode: HookMode) {
         let Some(item) = self.of_hook(index, call.id) else { return };
         if matches!(mode, HookMode::FailsDone | HookMode::HangsDone) {

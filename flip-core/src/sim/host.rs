@@ -94,8 +94,8 @@ pub(super) struct SimHost {
     /// The daemon, if it runs.
     pub(super) node: Option<Box<Node>>,
     pub(super) clock: SimClock,
-    /// Counts the lives of the daemon, so that late events of an earlier life are dropped.
-    pub(super) life: u64,
+    /// Counts the runs of the daemon, so that late events of an earlier run are dropped.
+    pub(super) run_id: u64,
     pub(super) powered: bool,
     pub(super) asleep: Option<HostSuspension>,
     /// The newest SIGSTOP, while the process is stopped. The end of an older one does not continue
@@ -133,7 +133,7 @@ pub(super) struct SimHost {
     pub(super) interface_told: bool,
     /// Items that the host has by itself, and since when its daemon knows of each.
     pub(super) belongings: BTreeMap<usize, Option<Time>>,
-    /// How many troubles have removed the address from which its daemon sends.
+    /// How many faults have removed the address from which its daemon sends.
     pub(super) speechless: usize,
     pub(super) hooks: Vec<Option<SimRunningHook>>,
     pub(super) hook_trouble: Option<(HookMode, f64)>,
@@ -164,7 +164,7 @@ pub(super) struct SimHost {
     pub(super) wall_off: i64,
     /// True if it was asked to leave, and still runs.
     pub(super) leaving: bool,
-    /// True if it has left in order.
+    /// True if it has left gracefully.
     pub(super) left: bool,
     /// The fault before whose end it may not be started.
     pub(super) kept_down: Option<u64>,
@@ -176,8 +176,7 @@ pub(super) struct SimHost {
     pub(super) drained: bool,
     /// When it last accepted something genuine from each other host.
     pub(super) heard: Vec<Option<Time>>,
-    /// Since when it talks to the present life of each other host. Kept only if an attacker
-    /// listens.
+    /// Since when it talks to the present run of each other host. Kept only if an attacker listens.
     pub(super) met: std::collections::BTreeMap<usize, ((u64, u64), Time)>,
     /// The daemon's state before attackers sent it something, until its next other input.
     pub(super) believes: Option<u64>,
@@ -195,7 +194,7 @@ impl SimHost {
             config: Arc::new(config),
             node: None,
             clock,
-            life: 0,
+            run_id: 0,
             powered: true,
             asleep: None,
             frozen: None,
@@ -247,12 +246,12 @@ impl SimHost {
         }
     }
 
-    /// True if these two lives have talked for a while, so that datagrams are really accepted and
+    /// True if these two runs have talked for a while, so that datagrams are really accepted and
     /// not only answered by a challenge.
-    pub(super) fn knows(&mut self, from: usize, lives: (u64, u64), now: Time) -> bool {
-        let met = self.met.entry(from).or_insert((lives, now));
-        if met.0 != lives {
-            *met = (lives, now);
+    pub(super) fn knows(&mut self, from: usize, run_ids: (u64, u64), now: Time) -> bool {
+        let met = self.met.entry(from).or_insert((run_ids, now));
+        if met.0 != run_ids {
+            *met = (run_ids, now);
         }
         now.since(met.1) >= Duration::from_secs(3)
     }
@@ -263,7 +262,7 @@ impl SimHost {
         heard.is_some_and(|heard| heard == self.clock.local(now))
     }
 
-    /// True if the daemon can go on with its work.
+    /// True if the daemon can continue with its work.
     pub(super) fn runs(&self, now: Time) -> bool {
         self.node.is_some() && self.asleep.is_none() && self.frozen.is_none() && self.busy_until <= now
     }
@@ -279,7 +278,7 @@ impl SimHost {
     pub(super) fn stop(&mut self) {
         self.node = None;
         self.believes = None;
-        self.life += 1;
+        self.run_id += 1;
         self.inbox.clear();
         self.doing = None;
         self.refreshed.clear();

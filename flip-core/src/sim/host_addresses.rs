@@ -59,8 +59,7 @@ impl SimWorld {
         self.report_host_address(index, item, false);
     }
 
-    /// Removes the address of a daemon's server from its host: nobody hears it, and it hears
-    /// nobody.
+    /// Removes the address of a daemon's server from its host: it can neither send nor receive.
     pub(super) fn lose_own_address(&mut self, index: usize, end: crate::base::time::Time) {
         self.ill(index);
         self.network_fault(end, NetworkFault::Cut(FaultLinks::Of(index)));
@@ -96,9 +95,9 @@ impl SimWorld {
     }
 
     fn report_host_address(&mut self, index: usize, item: usize, has: bool) {
-        let (at, life) = (self.now + Duration::from_micros(200), self.hosts[index].life);
+        let (at, run_id) = (self.now + Duration::from_micros(200), self.hosts[index].run_id);
         let mail = QueuedInput::HostHas { item, has };
-        self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
+        self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
     }
 
     /// Returns whether a host has an item by itself, or had it until lately: no server is to hold
@@ -125,7 +124,7 @@ impl SimWorld {
         self.hosts.iter().enumerate().filter(answers).map(|(index, _)| index)
     }
 
-    /// P5: no server that hears of it holds an item that a host has by itself.
+    /// P5: no server that learns of it holds an item that a host has by itself.
     fn judge_host_address(&mut self, index: usize, item: usize) {
         let then = self.now - self.takeover() * 2;
         let since = self.hosts[index].belongings.get(&item).copied().flatten();

@@ -131,13 +131,13 @@ impl SimWorld {
         self.hosts[index].clock.ppm().abs() > 10_000
     }
 
-    /// The bound of P4: detection by the slowest way, a second round in case another server fails
+    /// The bound of P4: detection by the slowest path, a second round in case another server fails
     /// meanwhile, and the hooks.
     pub(super) fn takeover(&self) -> Duration {
         self.checker.patience() * 2 + Duration::from_secs(6) + self.checker.falls_within
     }
 
-    /// How long two hosts that hear each other may have the same item until one of them releases
+    /// How long two hosts that reach each other may have the same item until one of them releases
     /// it, whatever their configs are.
     fn settlement(&self) -> Duration {
         self.takeover() + limits::CONFIG_SKEW_DELAY * 4 + self.checker.hook_patience
@@ -157,7 +157,7 @@ impl SimWorld {
                 && host.check_sound.is_some_and(|at| at < then)
                 && self.checker.runs_since(index).is_some_and(|at| at < then)
         };
-        // Other hosts may have it as well, but these do not hear of them.
+        // Other hosts may have it as well, but these do not learn of them.
         let long =
             |host: &usize| sound(*host) && self.checker.has_since(*host, item).is_some_and(|at| at < then);
         let holders: Vec<_> = self.truth.holders(item).iter().copied().filter(long).collect();
@@ -243,12 +243,12 @@ impl SimWorld {
         let mut digests = nodes().map(|(_, node)| node.view().digest());
         let first = digests.next()?;
         if digests.any(|digest| digest != first) {
-            let lives: Vec<_> = nodes()
+            let views: Vec<_> = nodes()
                 .map(|(host, node)| {
                     (host, node.view().iter().map(|r| (r.life, r.generation)).collect::<Vec<_>>())
                 })
                 .collect();
-            return Some(format!("views differ: {lives:?}"));
+            return Some(format!("views differ: {views:?}"));
         }
         let mut rings = nodes().map(|(_, node)| node.parts.ring());
         let first = rings.next()?;

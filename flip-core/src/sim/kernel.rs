@@ -132,9 +132,9 @@ impl SimWorld {
     pub(super) fn observe(&mut self, index: usize, item: usize, present: bool) {
         if self.things[item].release == ReleaseMechanism::Kernel {
             let at = self.now + Duration::from_micros(200);
-            let life = self.hosts[index].life;
+            let run_id = self.hosts[index].run_id;
             let mail = QueuedInput::Observed { item, present };
-            self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
+            self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
         }
     }
 
@@ -145,9 +145,9 @@ impl SimWorld {
         self.hosts[index].interface = up;
         for item in 0..self.things.len() {
             if self.hosts[index].interface_told && self.things[item].release == ReleaseMechanism::Kernel {
-                let (at, life) = (self.now + Duration::from_micros(200), self.hosts[index].life);
+                let (at, run_id) = (self.now + Duration::from_micros(200), self.hosts[index].run_id);
                 let mail = QueuedInput::Usable { item, well: up };
-                self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
+                self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
             }
             if self.things[item].release == ReleaseMechanism::Kernel && !up {
                 self.remove(index, item);
@@ -245,7 +245,7 @@ impl SimWorld {
             let at = now + Duration::from_millis(300);
             self.queue.push(at, WorldEvent::Start { host: index, token });
         }
-        // Programs continue before their daemon hears that they have ended.
+        // Programs continue before their daemon learns that they have ended.
         for (id, item, up) in std::mem::take(&mut self.hosts[index].held_up) {
             self.effect(index, id, item, up);
         }

@@ -16,10 +16,10 @@ use crate::base::time::Time;
 use crate::config::{IsolationPolicy, SystemKind};
 use crate::io::{HookCall, Input, Neighbour};
 
-/// How long a look at the network takes.
+/// How long an ARP probe takes.
 const ARP_PROBE_DELAY: Duration = Duration::from_millis(100);
 
-/// The last result of a host's look for an item.
+/// The last result of a host's ARP probe for an item.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SimProbeResult {
     at: Time,
@@ -38,17 +38,17 @@ pub(super) fn draw(case: &mut SimCase) {
 }
 
 impl SimWorld {
-    /// Begins to look for the host that answers for an item.
+    /// Starts a probe for the host that answers for an item.
     pub(super) fn start_arp_probe(&mut self, index: usize, at: ItemRef) {
         let Some(item) = self.item_at(index, at) else { return };
-        let life = self.hosts[index].life;
+        let run_id = self.hosts[index].run_id;
         self.queue.push(
             self.now + ARP_PROBE_DELAY,
-            WorldEvent::Mail { host: index, life, mail: QueuedInput::Looked { item } },
+            WorldEvent::Mail { host: index, run_id, mail: QueuedInput::Looked { item } },
         );
     }
 
-    /// Reports the result of a look.
+    /// Reports the result of a probe.
     pub(super) fn finish_arp_probe(&mut self, index: usize, item: usize) {
         let Some(at) = self.place_at(index, item) else { return };
         let holder = self.truth.holders(item).iter().copied().find(|host| *host != index);

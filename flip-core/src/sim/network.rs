@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use super::fault::FaultLinks;
 use crate::base::time::Time;
 
-/// A trouble of the network that is on.
+/// A fault of the network that is on.
 #[derive(Clone, Debug)]
 pub(super) enum NetworkFault {
     Loss(FaultLinks, f64),
@@ -44,7 +44,7 @@ struct SimLink {
     /// State of the burst model, and until when it lasts.
     bad: bool,
     until: Time,
-    /// Since when it is cut, by any trouble.
+    /// Since when it is cut, by any fault.
     cut: Option<Time>,
     /// True if any datagram may be lost or late, beyond independent loss.
     poor: bool,
@@ -56,7 +56,7 @@ struct SimLink {
 pub(super) struct SimNetwork {
     hosts: usize,
     links: Vec<SimLink>,
-    troubles: Vec<(u64, NetworkFault)>,
+    faults: Vec<(u64, NetworkFault)>,
     latency: (Duration, Duration),
     rng: StdRng,
 }
@@ -65,23 +65,23 @@ impl SimNetwork {
     pub(super) fn new(hosts: usize, latency: (Duration, Duration), rng: StdRng) -> Self {
         // In large clusters, links have no state: there are cuts and losses, but no bursts.
         let links = if hosts <= 128 { vec![SimLink::default(); hosts * hosts] } else { Vec::new() };
-        Self { hosts, links, troubles: Vec::new(), latency, rng }
+        Self { hosts, links, faults: Vec::new(), latency, rng }
     }
 
-    /// Begins a trouble; `token` ends it.
-    pub(super) fn begin(&mut self, token: u64, trouble: NetworkFault, now: Time) {
-        self.troubles.push((token, trouble));
+    /// Begins a fault; `token` ends it.
+    pub(super) fn begin(&mut self, token: u64, fault: NetworkFault, now: Time) {
+        self.faults.push((token, fault));
         self.update(now);
     }
 
     pub(super) fn end(&mut self, token: u64, now: Time) {
-        self.troubles.retain(|(id, _)| *id != token);
+        self.faults.retain(|(id, _)| *id != token);
         self.update(now);
     }
 
-    /// Ends all troubles.
+    /// Ends all faults.
     pub(super) fn calm(&mut self, now: Time) {
-        self.troubles.clear();
+        self.faults.clear();
         self.update(now);
     }
 
@@ -91,8 +91,8 @@ impl SimNetwork {
         }
         for from in 0..self.hosts {
             for to in 0..self.hosts {
-                let cut = self.troubles.iter().any(|(_, trouble)| is_cut(trouble, from, to));
-                let poor = self.troubles.iter().any(|(_, trouble)| is_poor(trouble, from, to));
+                let cut = self.faults.iter().any(|(_, fault)| is_cut(fault, from, to));
+                let poor = self.faults.iter().any(|(_, fault)| is_poor(fault, from, to));
                 let Some(link) = self.links.get_mut(from * self.hosts + to) else { return };
                 if link.cut.is_some() || link.poor || cut || poor {
                     link.last_bad = Some(now);
@@ -106,13 +106,13 @@ impl SimNetwork {
     pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
         match self.links.get(from * self.hosts + to) {
             Some(link) => link.cut.is_some(),
-            None => self.troubles.iter().any(|(_, trouble)| is_cut(trouble, from, to)),
+            None => self.faults.iter().any(|(_, fault)| is_cut(fault, from, to)),
         }
     }
 
     /// True if nothing is wrong with the network.
     pub(super) const fn is_calm(&self) -> bool {
-        self.troubles.is_empty()
+        self.faults.is_empty()
     }
 
     /// True if both directions carried everything since `since`, except for independent loss.
@@ -133,8 +133,8 @@ impl SimNetwork {
     /// Probability that a datagram of this link is lost independently.
     fn loss(&self, from: usize, to: usize) -> f64 {
         let mut pass = 1.0;
-        for (_, trouble) in &self.troubles {
-            if let NetworkFault::Loss(on, p) = trouble
+        for (_, fault) in &self.faults {
+            if let NetworkFault::Loss(on, p) = fault
                 && on.has(from, to)
             {
                 pass *= 1.0 - p;
@@ -159,7 +159,7 @@ impl SimNetwork {
 
     /// Returns whether a stream between two hosts is established.
     pub(super) fn connects(&mut self, a: usize, b: usize) -> bool {
-        if self.troubles.is_empty() {
+        if self.faults.is_empty() {
             return true;
         }
         let loss = self.loss(a, b);
@@ -168,31 +168,29 @@ impl SimNetwork {
 
     /// Returns whether no stream passes between two hosts for now.
     pub(super) fn stops_streams(&self, a: usize, b: usize) -> bool {
-        self.troubles.iter().any(|(_, trouble)| match trouble {
+        self.faults.iter().any(|(_, fault)| match fault {
             NetworkFault::Datagrams(_) => false,
             NetworkFault::Streams(on) => on.has(a, b),
-            trouble => is_cut(trouble, a, b) || is_cut(trouble, b, a),
+            fault => is_cut(fault, a, b) || is_cut(fault, b, a),
         })
     }
 
     /// Returns whether streams are refused while datagrams pass.
     pub(super) fn refuses_streams(&self, from: usize, to: usize) -> bool {
-        self.troubles
-            .iter()
-            .any(|(_, trouble)| matches!(trouble, NetworkFault::Streams(on) if on.has(from, to)))
+        self.faults.iter().any(|(_, fault)| matches!(fault, NetworkFault::Streams(on) if on.has(from, to)))
     }
 
     /// Draws the fate of a datagram of `bytes` bytes.
     pub(super) fn send(&mut self, from: usize, to: usize, bytes: usize, now: Time) -> DatagramFate {
         let mut fate = DatagramFate { after: Some(self.latency()), ..DatagramFate::default() };
-        if self.troubles.is_empty() {
+        if self.faults.is_empty() {
             return fate;
         }
         if self.is_cut(from, to) {
             return DatagramFate::default();
         }
-        for at in 0..self.troubles.len() {
-            match self.troubles[at].1 {
+        for at in 0..self.faults.len() {
+            match self.faults[at].1 {
                 NetworkFault::Loss(on, p) if on.has(from, to) && self.rng.random_bool(p) => {
                     return DatagramFate::default();
                 }
@@ -250,8 +248,8 @@ impl SimNetwork {
     }
 }
 
-fn is_cut(trouble: &NetworkFault, from: usize, to: usize) -> bool {
-    match trouble {
+fn is_cut(fault: &NetworkFault, from: usize, to: usize) -> bool {
+    match fault {
         NetworkFault::Cut(on) | NetworkFault::Datagrams(on) => on.has(from, to),
         NetworkFault::Split(groups) => groups.get(from) != groups.get(to),
         NetworkFault::Bridge(host, groups) => {
@@ -261,9 +259,9 @@ fn is_cut(trouble: &NetworkFault, from: usize, to: usize) -> bool {
     }
 }
 
-fn is_poor(trouble: &NetworkFault, from: usize, to: usize) -> bool {
-    match trouble {
-        // Windows are made for independent loss. Every other trouble may silence a server.
+fn is_poor(fault: &NetworkFault, from: usize, to: usize) -> bool {
+    match fault {
+        // Windows are made for independent loss. Every other fault may silence a server.
         NetworkFault::Loss(on, p) => on.has(from, to) && *p > 0.4,
         NetworkFault::Burst(on, ..) | NetworkFault::Delay(on, _) | NetworkFault::Mtu(on, _) => {
             on.has(from, to)
@@ -306,7 +304,7 @@ mod tests {
         assert!(network.was_good(0, 1, at + Duration::from_secs(1)));
     }
 
-    /// Links of a large cluster have no state, but can be cut all the same.
+    /// Links of a large cluster have no state, but can be cut anyway.
     #[test]
     fn a_deaf_host_of_many() {
         let mut network = network(200);

@@ -52,13 +52,13 @@ impl SimWorld {
     pub(super) fn stream_fails(
         &mut self,
         asker: usize,
-        life: u64,
+        run_id: u64,
         to: usize,
         fault: StreamFault,
         soon: bool,
     ) {
         let at: Time = self.now + if soon { self.network.slowest() } else { limits::STREAM_TIMEOUT };
         let mail = QueuedInput::StreamFailed { to, fault };
-        self.queue.push(at, WorldEvent::Mail { host: asker, life, mail });
+        self.queue.push(at, WorldEvent::Mail { host: asker, run_id, mail });
     }
 }

@@ -53,7 +53,7 @@ impl SimWorld {
         let generation = Start::next_generation(host.stored, wall);
         host.stored_before = host.stored;
         host.stored = Some(generation);
-        host.life += 1;
+        host.run_id += 1;
         host.left = false;
         host.kept_down = None;
         self.read_file(index);
@@ -263,8 +263,8 @@ impl SimWorld {
                 self.feed(index, Input::Suspended { by });
                 continue;
             }
-            if let Some((_, asker, life)) = self.unanswered.take_if(|(to, ..)| *to == index) {
-                self.stream_fails(asker, life, index, StreamFault::Closed, true);
+            if let Some((_, asker, run_id)) = self.unanswered.take_if(|(to, ..)| *to == index) {
+                self.stream_fails(asker, run_id, index, StreamFault::Closed, true);
             }
             let Some(mail) = self.hosts[index].inbox.pop_front() else { break };
             self.take(index, mail);
@@ -289,7 +289,7 @@ impl SimWorld {
             QueuedInput::LookedUp { name, result } => self.looked_up(index, name, result),
             QueuedInput::Datagram { from, data, kind } => self.take_datagram(index, from, &data, kind),
             QueuedInput::Unreachable { addr } => self.feed(index, Input::Unreachable { addr }),
-            QueuedInput::Request { from, from_life, data } => {
+            QueuedInput::Request { from, from_run_id, data } => {
                 // Where no datagram passes, they come by stream.
                 let passes =
                     !self.network.is_cut(from, index) || data.len() <= crate::base::limits::MAX_DATAGRAM_LEN;
@@ -297,10 +297,10 @@ impl SimWorld {
                     self.heard(index, from);
                 }
                 self.connection.0 += 1;
-                self.connection.1 = Some((from, from_life));
+                self.connection.1 = Some((from, from_run_id));
                 let conn = self.connection.0;
                 self.feed(index, Input::StreamRequest { conn, data: &data });
-                self.unanswered = Some((index, from, from_life));
+                self.unanswered = Some((index, from, from_run_id));
             }
             QueuedInput::Reply { from, data } => {
                 if !is_from_outside(&data) && !self.network.is_cut(from, index) {
@@ -329,7 +329,7 @@ impl SimWorld {
             QueuedInput::HookEnds { call, mode } => self.hook_ends(index, &call, mode),
             QueuedInput::PostDone { id } => self.feed(index, Input::HookDone { hook: id, result: Ok(()) }),
             QueuedInput::Observed { item, present } => {
-                // The driver looks again before it reports.
+                // The driver checks again before it reports.
                 if self.hosts[index].addresses[item].is_some() == present
                     && let Some(item) = self.place_at(index, item)
                 {
@@ -344,8 +344,8 @@ impl SimWorld {
             }
             QueuedInput::HostHas { item, has } => {
                 let now = self.now;
-                if let Some(told) = self.hosts[index].belongings.get_mut(&item) {
-                    *told = Some(now);
+                if let Some(reported_at) = self.hosts[index].belongings.get_mut(&item) {
+                    *reported_at = Some(now);
                 }
                 if let Some(item) = self.place_at(index, item) {
                     let found = has.then(|| "by itself".to_owned());
@@ -405,18 +405,18 @@ impl SimWorld {
         if kind == DatagramOrigin::Genuine {
             self.heard(index, from);
             self.check_version(index, from, data);
-            let lives = (self.hosts[from].life, self.hosts[index].life);
+            let run_ids = (self.hosts[from].run_id, self.hosts[index].run_id);
             self.feed(index, Input::Datagram { from: addr, data });
             // A datagram that was refused, because its session was not proven yet, does not count
             // as seen: a copy of it is accepted as the first.
             if let Some(recorded) = self.recorded.get_mut(index)
-                && self.hosts[index].knows(from, lives, self.now)
+                && self.hosts[index].knows(from, run_ids, self.now)
                 && self.hosts[index].has_just_heard(from, self.now)
             {
                 if recorded.len() >= 256 {
                     recorded.pop_front();
                 }
-                recorded.push_back((from, data.to_vec(), lives));
+                recorded.push_back((from, data.to_vec(), run_ids));
             }
             return;
         }
@@ -490,10 +490,10 @@ impl SimWorld {
                 super::reached!("hook: post");
                 self.note(Some(index), || format!("post hook of system {}: {:?}", call.system, call.changes));
                 self.check_post(index, &call);
-                let life = self.hosts[index].life;
+                let run_id = self.hosts[index].run_id;
                 let at = self.now + Duration::from_millis(2);
                 let mail = QueuedInput::PostDone { id: call.id };
-                self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
+                self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
             }
             Output::Event(event) => {
                 self.trace.debug(&event);
@@ -525,26 +525,26 @@ impl SimWorld {
                 self.trace.bytes(&data);
                 let Some(to) = self.by_addr.get(&to).copied() else { return };
                 let there = &self.hosts[to];
-                let from_life = self.hosts[index].life;
+                let from_run_id = self.hosts[index].run_id;
                 if there.powered && there.asleep.is_none() && self.connects(index, to, &data) {
                     let at = self.now + self.stream_latency(&data) * 2;
-                    self.queue.push(at, WorldEvent::Request { from: index, from_life, to, data });
+                    self.queue.push(at, WorldEvent::Request { from: index, from_run_id, to, data });
                 } else {
                     let refused = self.network.refuses_streams(index, to);
                     let fault = StreamFault::Unreachable("no connection".to_owned());
-                    self.stream_fails(index, from_life, to, fault, refused);
+                    self.stream_fails(index, from_run_id, to, fault, refused);
                 }
             }
             Output::StreamReply { conn, data } => {
                 self.trace.bytes(&data);
                 self.unanswered = None;
-                if let (id, Some((asker, life))) = self.connection
+                if let (id, Some((asker, run_id))) = self.connection
                     && id == conn
                     && self.connects(index, asker, &data)
                 {
                     let at = self.now + self.stream_latency(&data);
                     let mail = QueuedInput::Reply { from: index, data };
-                    self.queue.push(at, WorldEvent::Mail { host: asker, life, mail });
+                    self.queue.push(at, WorldEvent::Mail { host: asker, run_id, mail });
                 }
             }
             Output::Left => {
@@ -569,9 +569,9 @@ impl SimWorld {
                 }
                 if self.hosts.len() < 3 || (0..self.hosts.len()).any(|other| other != index && open(other)) {
                     let at = self.now + self.network.latency() * 2;
-                    let life = self.hosts[index].life;
+                    let run_id = self.hosts[index].run_id;
                     let mail = QueuedInput::Witness { nonce };
-                    self.queue.push(at, WorldEvent::Mail { host: index, life, mail });
+                    self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
                 }
             }
             // No system in the simulator reads messages, so the data only becomes part of the

@@ -12,7 +12,7 @@ use crate::config::IsolationPolicy;
 use crate::rules::lease::quarantine_duration;
 use crate::rules::view::Liveness;
 
-/// A verdict on its way to a server.
+/// A verdict in flight to a server.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InFlightVerdict {
     /// The server that reached it first.
@@ -89,8 +89,8 @@ impl SimWorld {
     /// Returns whether two servers have the same voters. A server that does not know of a change of
     /// the voters cannot know that those who agreed are a quorum.
     fn same_voter_set(&self, one: usize, other: usize) -> bool {
-        let electorate = |host: usize| self.hosts[host].node.as_ref().map(|node| node.config().voters_hash());
-        electorate(one) == electorate(other)
+        let voter_set = |host: usize| self.hosts[host].node.as_ref().map(|node| node.config().voters_hash());
+        voter_set(one) == voter_set(other)
     }
 
     /// Expects that an item that needs a quorum soon has a holder again.

@@ -41,7 +41,7 @@ pub(super) fn draw(case: &mut SimCase) {
 }
 
 /// Returns a config in which each server that has a host name has an address instead. What the name
-/// leads to does not matter in a simulated network.
+/// resolves to does not matter in a simulated network.
 pub(super) fn with_addresses(config: &Config) -> Config {
     let mut config = config.clone();
     if config.hosts().next().is_some() {
@@ -83,7 +83,7 @@ impl SimWorld {
             let found = self.by_addr.iter().find(|(_, host)| self::name(**host) == name);
             let found = found.filter(|_| !fails).map(|(addr, _)| vec![addr.ip()]);
             let mail = QueuedInput::LookedUp { name, result: found.ok_or_else(|| "no answer".to_owned()) };
-            self.queue.push(at, WorldEvent::Mail { host: index, life: host.life, mail });
+            self.queue.push(at, WorldEvent::Mail { host: index, run_id: host.run_id, mail });
         }
     }
 

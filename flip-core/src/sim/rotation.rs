@@ -19,7 +19,7 @@ const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(700);
 /// The first of the new keys.
 const FIRST_NEW_KEY: u8 = 100;
 
-/// Changes of the key that are wanted or under way.
+/// Changes of the key that are pending or in progress.
 #[derive(Debug, Default)]
 pub(super) struct SimKeyRotation {
     /// The host at which the commands are given, one entry for each new key.
@@ -43,7 +43,7 @@ impl SimWorld {
         self.rotation.begun += 1;
     }
 
-    /// Takes the next step of the change that is under way, if it is time.
+    /// Takes the next step of the change in progress, if it is time.
     pub(super) fn go_on_rotating(&mut self) {
         let Some(at) = self.rotation.wanted.front().copied() else { return };
         if self.rotation.next.is_some_and(|next| next > self.now) {

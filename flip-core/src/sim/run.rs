@@ -175,7 +175,7 @@ impl SimPhases<'_> {
         if !self.settle(world, &all, "after the start") {
             return;
         }
-        self.trouble(world);
+        self.inject_faults(world);
         if world.broken_already() {
             return;
         }
@@ -184,7 +184,7 @@ impl SimPhases<'_> {
             super::reached!("world: healed only a quorum");
             self.leave_broken(world, &core);
         } else {
-            world.mend(&all);
+            world.heal(&all);
         }
         if !self.settle(world, &core, "after healing") {
             return;
@@ -195,7 +195,7 @@ impl SimPhases<'_> {
     }
 
     /// Plays the faults of the schedule.
-    fn trouble(&self, world: &mut SimWorld) {
+    fn inject_faults(&self, world: &mut SimWorld) {
         world.begun = world.now;
         let now = world.now;
         world.truth.reset(now);
@@ -218,7 +218,7 @@ impl SimPhases<'_> {
     /// Keeps all hosts outside of the core away: dead, or cut off.
     fn leave_broken(&self, world: &mut SimWorld, core: &[usize]) {
         let rest: Vec<_> = (0..world.hosts.len()).filter(|host| !core.contains(host)).collect();
-        world.mend(core);
+        world.heal(core);
         let mut groups = vec![0; world.hosts.len()];
         for (n, host) in rest.iter().copied().enumerate() {
             groups[host] = u8::try_from(n + 1).unwrap_or(u8::MAX);
@@ -237,21 +237,22 @@ impl SimPhases<'_> {
         let now = world.now;
         world.network.begin(0, NetworkFault::Split(groups), now);
         world.checker.apart = true;
-        // Moves that were decided before the cut may still be under way: a release waits for the
+        // Moves that were decided before the cut may still be in progress: a release waits for the
         // hook that runs, and a failed hook that was half done is undone.
         let step = Duration::from_millis(20);
         let until = world.now + self.timing.hook_timeout * 2;
         world.run_for(step);
         let moving =
             |host: &super::host::SimHost| host.node.as_ref().is_some_and(|node| node.parts.is_moving());
-        // A verdict may be under way too: its voters heard each other in the window that ends now.
+        // A verdict may be in flight too: its voters reached each other in the window that ends
+        // now.
         world.run_for(world.checker.patience());
         while world.now < until && world.hosts.iter().any(moving) {
             world.run_for(step);
         }
         world.checker.nothing_may_move = true;
         let unit = self.timing.ping_timeout + self.timing.probe_interval;
-        // In a large cluster every server looks for all others, so a few windows show everything.
+        // In a large cluster every server probes all others, so a few windows show everything.
         let windows = if all.len() > MAX_SMALL_CLUSTER as usize { 3 } else { 20 };
         world.run_for((unit * windows).max(Duration::from_secs(2)));
         world.checker.nothing_may_move = false;

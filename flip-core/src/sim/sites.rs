@@ -1,5 +1,5 @@
 //! Federations: clusters whose servers are whole sites, far from each other. Sites are cut off,
-//! slow, without power, and start again, and the server that speaks for one is replaced.
+//! slow, without power, and start again, and their leaders are replaced.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng};
 use super::plan::{SimCase, SimIsolationPolicy, SimPlan};
 use super::swarm::schedule;
 
-/// The faults of sites, by the names of [`Fault::kind`](super::Fault::kind). A killed node stands for
-/// a change of the server that speaks for its site.
+/// The faults of sites, by the names of [`Fault::kind`](super::Fault::kind). A killed node stands
+/// for a change of the server that speaks for its site.
 const FAMILIES: [&str; 10] =
     ["loss", "burst", "delay", "cut", "split", "kill", "power-off", "freeze", "slow", "hooks"];
 

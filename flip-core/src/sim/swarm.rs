@@ -108,7 +108,7 @@ fn draw_short_lease(case: &mut SimCase) {
 }
 
 /// Gives half of the pairs a quorum of 1, drawn from a random source of their own: each of the two
-/// may go on alone. `flip check` refuses leases with that, and items move in a total partition.
+/// may continue alone. `flip check` refuses leases with that, and items move in a total partition.
 fn draw_pair(case: &mut SimCase) {
     let mut rng = StdRng::seed_from_u64(case.seed ^ 0x0002_0F01);
     let plan = &mut case.plan;
@@ -250,7 +250,7 @@ pub fn schedule(families: &[&str], plan: &SimPlan, rng: &mut StdRng) -> Vec<Sche
 }
 
 /// Keeps wall clocks from going back if a disk may lose a confirmed write. Both together could give
-/// a daemon the generation of an earlier life, and nobody could tell the two apart.
+/// a daemon the generation of an earlier run, and nobody could tell the two apart.
 pub(super) fn never_back(faults: &mut [ScheduledFault]) {
     if faults.iter().any(|timed| timed.fault.disk() == Some(DiskAfterCrash::Unsynced)) {
         for timed in faults {

@@ -76,18 +76,21 @@ fn timings_trade_what_they_say() {
             took.sort_unstable();
             (took[took.len() / 2], took.iter().sum::<Duration>())
         };
-        let ((cut, cuts), said) = (times(ServerFailure::Cut), timing.detection(servers));
+        let ((cut, cuts), predicted) = (times(ServerFailure::Cut), timing.detection(servers));
         let near = timing.probe_interval / 6;
-        assert!(cut <= said + near && said <= cut + near, "{timing:?}: {cut:?}, said {said:?}");
-        // A host that only hears nothing is found nearly as soon.
+        assert!(
+            cut <= predicted + near && predicted <= cut + near,
+            "{timing:?}: {cut:?}, said {predicted:?}"
+        );
+        // A host that only fails to receive is found nearly as soon.
         let deaf = times(ServerFailure::Deaf).1;
         assert!(deaf <= cuts * 6 / 5, "{timing:?}: cut off {cuts:?}, deaf {deaf:?}");
         for seed in 0..2 {
             let mut cluster = DetectionBench::new(servers, &timing, seed);
-            let (sent, said) = (cluster.frames(timing.probe_interval * 100), timing.datagrams(servers));
+            let (sent, predicted) = (cluster.frames(timing.probe_interval * 100), timing.datagrams(servers));
             assert!(
-                (0.85..1.1).contains(&(sent / said)),
-                "{timing:?}: {sent} datagrams a second, said {said}"
+                (0.85..1.1).contains(&(sent / predicted)),
+                "{timing:?}: {sent} datagrams a second, said {predicted}"
             );
             assert_eq!(
                 cluster.end(ServerFailure::Away(timing.ping_timeout * 19 / 20), timing.ping_timeout * 2),
@@ -270,12 +273,12 @@ fn a_clock_on_which_no_lease_can_count_is_found() {
         plan.ppm = vec![ppm, 0, -9_900];
         plan.length_ms = 100_000;
         let outcome = run(&SimCase { about: String::new(), seed: 1, plan, faults: Vec::new() }, true);
-        let told = outcome.timeline.iter().any(|line| line.contains("ClockDiffers { server: 0, ppm: "));
-        assert_eq!(told, found, "{ppm}: {:?}", outcome.violations);
+        let reported = outcome.timeline.iter().any(|line| line.contains("ClockDiffers { server: 0, ppm: "));
+        assert_eq!(reported, found, "{ppm}: {:?}", outcome.violations);
     }
 }
 
-/// With `quorum: 1` each of two servers goes on alone. When they meet again, one of them releases
+/// With `quorum: 1` each of two servers continues alone. When they meet again, one of them releases
 /// the item, once and for all. They notice each other a moment apart, which is no reason to take
 /// the item from the older one.
 #[test]
@@ -346,7 +349,7 @@ fn who_is_cut_off_knows_it_at_once() {
     }
 }
 
-/// Items that an earlier life left are announced only after others have said who has them.
+/// Items that an earlier run left are announced only after others have reported who has them.
 #[test]
 fn who_starts_again_does_not_announce_what_went_elsewhere() {
     for seed in 0..20 {
@@ -355,8 +358,8 @@ fn who_starts_again_does_not_announce_what_went_elsewhere() {
         let outcome = run(&case, true);
         let after = outcome.timeline.iter().skip_while(|line| !line.contains("fault 0"));
         let own = after.filter(|line| line.split_whitespace().nth(1) == Some("n0"));
-        let life = own.skip_while(|line| !line.contains("starts as"));
-        let until_gone: Vec<_> = life.take_while(|line| !line.contains("lost item 0")).collect();
+        let restarted = own.skip_while(|line| !line.contains("starts as"));
+        let until_gone: Vec<_> = restarted.take_while(|line| !line.contains("lost item 0")).collect();
         assert!(until_gone.iter().any(|what| what.contains("Adopted")), "{until_gone:#?}");
         assert!(!until_gone.iter().any(|what| what.contains("hook Announce")), "{until_gone:#?}");
     }

@@ -10,13 +10,13 @@ use crate::io::{Command, HookCall, StreamFault};
 pub(super) enum WorldEvent {
     /// A daemon's own deadline.
     Wake { host: usize },
-    /// Something arrives at a daemon of this life. Zero stands for any life.
-    Mail { host: usize, life: u64, mail: QueuedInput },
+    /// Something arrives at a daemon of this run. Zero stands for any run.
+    Mail { host: usize, run_id: u64, mail: QueuedInput },
     /// A datagram arrives at a host.
     Datagram { from: usize, to: usize, data: Vec<u8>, kind: DatagramOrigin },
     /// A stream's request arrives.
-    Request { from: usize, from_life: u64, to: usize, data: Vec<u8> },
-    /// A busy daemon may go on.
+    Request { from: usize, from_run_id: u64, to: usize, data: Vec<u8> },
+    /// A busy daemon may continue.
     Go { host: usize },
     /// SIGCONT.
     Thaw { host: usize, token: u64 },
@@ -28,13 +28,13 @@ pub(super) enum WorldEvent {
     Fence { host: usize, item: usize },
     /// A daemon announces an item once more, unless this burst has ended.
     Announce { host: usize, item: usize, burst: u64, n: usize },
-    /// A program changes the host, if this hook of this life of its daemon still runs.
+    /// A program changes the host, if this hook of this run of its daemon still runs.
     Effect { host: usize, id: (u64, u64), item: usize, up: bool },
-    /// The catalog write of a daemon of this life ends.
-    Stored { host: usize, life: u64, id: u64 },
+    /// The catalog write of a daemon of this run ends.
+    Stored { host: usize, run_id: u64, id: u64 },
     /// The fault of this number begins.
     Begin(usize),
-    /// The trouble of this token ends.
+    /// The fault of this token ends.
     End(u64),
     /// A daemon is started, unless another fault keeps it down.
     Start { host: usize, token: u64 },
@@ -59,7 +59,7 @@ pub(super) enum WorldEvent {
 pub(super) enum DatagramOrigin {
     /// It is as its sender sent it.
     Genuine,
-    /// Damaged on the way.
+    /// Corrupted in transit.
     Damaged,
     /// Recorded and sent again.
     Replayed,
@@ -89,7 +89,7 @@ pub(super) enum QueuedInput {
     },
     Request {
         from: usize,
-        from_life: u64,
+        from_run_id: u64,
         data: Vec<u8>,
     },
     Reply {
@@ -118,7 +118,7 @@ pub(super) enum QueuedInput {
         ended: u64,
         id: u64,
     },
-    /// A hook of the kernel class ends in trouble.
+    /// A hook of the kernel class fails.
     HookEnds {
         call: HookCall,
         mode: HookMode,
@@ -142,7 +142,7 @@ pub(super) enum QueuedInput {
     OwnAddress {
         present: bool,
     },
-    /// A look at the wire ends.
+    /// An ARP probe finishes.
     Looked {
         item: usize,
     },
@@ -164,7 +164,7 @@ pub(super) enum QueuedInput {
         id: u64,
         result: Result<(), &'static str>,
     },
-    /// The daemon hears of the config change with this number.
+    /// The daemon learns of the config change with this number.
     Adopt {
         count: u64,
     },

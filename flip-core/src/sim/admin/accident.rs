@@ -1,5 +1,5 @@
-//! What happens to the cluster before somebody has to mend it: things that burn down, edits, and
-//! slips.
+//! What happens to the cluster before the admin has to repair it: destroyed machines, edits and
+//! typos.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -91,7 +91,7 @@ pub(super) fn draw(rng: &mut StdRng) -> (Accident, Duration) {
 pub(super) struct AdminGoal {
     pub(super) items: Vec<String>,
     pub(super) members: Vec<usize>,
-    /// Edits to which nobody answered. They may have been made.
+    /// Edits that got no response. They may have been applied.
     pub(super) unsure: Vec<Edit>,
 }
 
@@ -114,8 +114,8 @@ impl Accident {
         let living: Vec<_> = wanted.members.iter().copied().filter(|at| !machines.all[*at].gone).collect();
         let is_there = |at: &usize| living.contains(at);
         let edit = |machines: &mut AdminCluster, wanted: &mut AdminGoal, at: usize, edit: &Edit| {
-            let said = machines.edit(at, vec![edit.clone()]);
-            match &said {
+            let response = machines.edit(at, vec![edit.clone()]);
+            match &response {
                 Ok(_) => wanted.note(edit),
                 Err(why) if why == NO_ANSWER => wanted.unsure.push(edit.clone()),
                 Err(_) => {}
@@ -123,7 +123,7 @@ impl Accident {
             format!(
                 "on {}: {edit}: {}",
                 MACHINE_IDS[at],
-                said.unwrap_or_else(|why| format!("refused: {why}"))
+                response.unwrap_or_else(|why| format!("refused: {why}"))
             )
         };
         match self {
@@ -156,14 +156,14 @@ impl Accident {
             Self::Edited(at, change) if is_there(at) => edit(machines, wanted, *at, change),
             Self::Slip(at, slip, right) if is_there(at) => {
                 let before = wanted.clone();
-                let said = edit(machines, wanted, *at, slip);
-                if said.contains(": refused: ") {
-                    return format!("slip {said}");
+                let response = edit(machines, wanted, *at, slip);
+                if response.contains(": refused: ") {
+                    return format!("slip {response}");
                 }
                 machines.run(Duration::from_secs(2));
                 let back = edit(machines, wanted, *at, right);
                 *wanted = before;
-                format!("slip {said}; taken back {back}")
+                format!("slip {response}; taken back {back}")
             }
             Self::Moves(at, last)
                 if is_there(at)
@@ -175,43 +175,44 @@ impl Accident {
                 let machine = &mut machines.all[*at];
                 let old = std::mem::replace(&mut machine.ip, [10, 0, 0, *last].into());
                 machine.file = machine.file.replace(&format!("\"{old}\""), &format!("\"{}\"", machine.ip));
-                let said =
+                let response =
                     edit(machines, wanted, other, &change_server(*at, "ip", address((*last).into()).into()));
                 machines.run(Duration::from_secs(1));
                 machines.start(*at);
-                format!("{} moves to {last}; {said}", MACHINE_IDS[*at])
+                format!("{} moves to {last}; {response}", MACHINE_IDS[*at])
             }
             Self::Grows(at) if is_there(at) && !wanted.members.contains(&3) => {
                 let value = Map::from_iter([
                     ("ip".to_owned(), address(4).into()),
                     ("systems".to_owned(), json!(["job"])),
                 ]);
-                let said = edit(machines, wanted, *at, &Edit::SetServer { id: "d".into(), value, new: true });
-                if !said.contains("refused") {
+                let response =
+                    edit(machines, wanted, *at, &Edit::SetServer { id: "d".into(), value, new: true });
+                if !response.contains("refused") {
                     wanted.members.push(3);
                     // It gets the catalog of a member, as a server that joins does.
                     machines.copy_catalog(*at, 3);
                     machines.start(3);
                 }
-                said
+                response
             }
             Self::Reloads(at, items) if is_there(at) => {
                 let version = machines.version(*at) + 1;
                 let text = file(MACHINE_IDS[*at], version, items);
                 machines.all[*at].file = text.clone();
-                let said = machines.command(*at, Command::File { text, scripts: Vec::new() });
-                if said.is_ok() {
+                let response = machines.command(*at, Command::File { text, scripts: Vec::new() });
+                if response.is_ok() {
                     // Edits of items that are not in the file stay.
                     let more = items.iter().map(|item| (*item).to_owned());
                     let more: Vec<_> = more.filter(|item| !wanted.items.contains(item)).collect();
                     wanted.items.extend(more);
                     wanted.members = machines.named(*at);
                 }
-                format!("{} reads version {version}: {said:?}", MACHINE_IDS[*at])
+                format!("{} reads version {version}: {response:?}", MACHINE_IDS[*at])
             }
             Self::Drained(at, server) if is_there(at) && is_there(server) => {
-                let said = machines.command(*at, Command::Drain { server: MACHINE_IDS[*server].into() });
-                format!("drain {}: {said:?}", MACHINE_IDS[*server])
+                let response = machines.command(*at, Command::Drain { server: MACHINE_IDS[*server].into() });
+                format!("drain {}: {response:?}", MACHINE_IDS[*server])
             }
             _ => "nothing".to_owned(),
         }

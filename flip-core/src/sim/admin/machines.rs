@@ -30,13 +30,13 @@ pub(super) const LEASED_ITEM: &str = "y";
 /// The error of a command that gets no answer.
 pub(super) const NO_ANSWER: &str = "no answer";
 
-/// Something that is under way.
+/// Something that is in flight.
 enum InFlightDelivery {
     Datagram { from: SocketAddr, to: SocketAddr, data: Vec<u8> },
     Request { from: usize, to: SocketAddr, data: Vec<u8> },
     Reply { to: usize, data: Vec<u8> },
-    Hook { at: usize, life: u64, id: u64, item: String, here: bool },
-    Written { at: usize, life: u64, id: u64, bytes: Vec<u8>, whole: bool },
+    Hook { at: usize, run_id: u64, id: u64, item: String, here: bool },
+    Written { at: usize, run_id: u64, id: u64, bytes: Vec<u8>, whole: bool },
 }
 
 /// What survives a power cut.
@@ -45,7 +45,7 @@ pub(super) struct MachineDisk {
     catalog: Vec<u8>,
     marks: Option<StoredFlags>,
     lease: Option<Duration>,
-    /// Where the daemon listened, and where it heard the others.
+    /// Where the daemon listened, and the addresses at which it saw the others.
     places: (Option<SocketAddr>, Vec<SocketAddr>),
 }
 
@@ -58,8 +58,8 @@ pub(super) struct AdminMachine {
     pub(super) disk: MachineDisk,
     pub(super) snapshot: Option<MachineDisk>,
     pub(super) node: Option<Node>,
-    /// Number of the daemon's lives. What was under way in an earlier one is void.
-    life: u64,
+    /// Number of the daemon's runs. What was in flight in an earlier one is void.
+    run_id: u64,
     /// Why the daemon did not start.
     pub(super) last_words: Option<String>,
     /// The items that are up on this host.
@@ -112,7 +112,7 @@ impl AdminCluster {
             disk: MachineDisk::default(),
             snapshot: None,
             node: None,
-            life: 0,
+            run_id: 0,
             last_words: None,
             held: BTreeSet::new(),
             since: Time::ZERO,
@@ -173,7 +173,7 @@ impl AdminCluster {
         node.set_fenced(true);
         let machine = &mut self.all[at];
         machine.disk.places.0 = Some(here);
-        machine.life += 1;
+        machine.run_id += 1;
         (machine.node, machine.last_words, machine.since) = (Some(node), None, self.now);
         self.feed(at, Input::Timeout);
     }
@@ -185,7 +185,7 @@ impl AdminCluster {
             machine.disk.places.1 = addresses;
         }
         machine.held.clear();
-        machine.life += 1;
+        machine.run_id += 1;
     }
 
     /// Returns the machines on which a daemon runs.
@@ -197,14 +197,14 @@ impl AdminCluster {
         self.all[at].node.as_ref()
     }
 
-    /// Hands an input to a daemon, and sends its outputs on their way.
+    /// Hands an input to a daemon, and carries out its outputs.
     fn feed(&mut self, at: usize, input: Input<'_>) {
         let Some(node) = &mut self.all[at].node else { return };
         node.handle(input, self.now);
         let port =
             node.config().servers.get(node.config().me).map_or(config::DEFAULT_PORT, |me| me.addr.port());
         let me = SocketAddr::new(self.all[at].ip, port);
-        let life = self.all[at].life;
+        let run_id = self.all[at].run_id;
         while let Some(output) = self.all[at].node.as_mut().and_then(Node::poll_output) {
             let later = self.now + Duration::from_micros(self.rng.random_range(200..2000));
             let parcel = match output {
@@ -223,14 +223,14 @@ impl AdminCluster {
                         HookAction::Down => false,
                         _ => self.all[at].held.contains(&item),
                     };
-                    InFlightDelivery::Hook { at, life, id: call.id, item, here }
+                    InFlightDelivery::Hook { at, run_id, id: call.id, item, here }
                 }
                 Output::Refresh(call) => {
                     self.feed_later(at, call.id);
                     continue;
                 }
                 Output::StoreCatalog { id, bytes, whole } => {
-                    InFlightDelivery::Written { at, life, id, bytes, whole }
+                    InFlightDelivery::Written { at, run_id, id, bytes, whole }
                 }
                 Output::StoreMarks(marks) => {
                     self.all[at].disk.marks = Some(marks);
@@ -293,7 +293,7 @@ impl AdminCluster {
                 }
             },
             InFlightDelivery::Reply { to, data } => self.feed(to, Input::StreamReply { data: &data }),
-            InFlightDelivery::Hook { at, life, id, item, here } if self.all[at].life == life => {
+            InFlightDelivery::Hook { at, run_id, id, item, here } if self.all[at].run_id == run_id => {
                 if here {
                     self.all[at].held.insert(item);
                 } else {
@@ -305,7 +305,7 @@ impl AdminCluster {
                 }
                 self.feed(at, Input::HookDone { hook: id, result: Ok(()) });
             }
-            InFlightDelivery::Written { at, life, id, bytes, whole } if self.all[at].life == life => {
+            InFlightDelivery::Written { at, run_id, id, bytes, whole } if self.all[at].run_id == run_id => {
                 let disk = &mut self.all[at].disk.catalog;
                 if whole {
                     *disk = bytes;

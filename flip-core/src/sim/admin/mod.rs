@@ -1,15 +1,15 @@
-//! Somebody mends a cluster who knows nothing but what flip says.
+//! A simulated admin repairs a cluster by following flip's hints and nothing else.
 //!
-//! A seed draws some accidents, edits and slips ([`Accident`]). When they are over, an admin comes.
-//! He knows which machines burned down and what he wants, and no command: up to eight times he reads
-//! the hints of all daemons that run, and takes the first step whose premise is true.
+//! A seed draws some accidents, edits and typos ([`Accident`]). When they are over, an admin comes.
+//! He knows which machines were destroyed and what he wants, but no commands: up to eight times he
+//! reads the hints of all daemons that run, and takes the first step whose precondition is true.
 //!
 //! | promise | |
 //! | --- | --- |
-//! | W1 | There is a way back: in the end, each wanted item is on exactly one server. |
-//! | W2 | No false word: no hint says of a server that runs that it may be gone for good, and a cluster that is well has no hints. |
-//! | W3 | No circle: a step that was taken is not asked for again. |
-//! | W4 | Nothing for nothing: a step never puts an item on two servers that must not be on two. |
+//! | W1 | Recovery: in the end, each wanted item is on exactly one server. |
+//! | W2 | No false hints: no hint says of a server that runs that it may be gone for good, and a healthy cluster has no hints. |
+//! | W3 | No loops: a step that was taken is not asked for again. |
+//! | W4 | No harm: a step never puts an item on two servers that must not be on two. |
 
 mod accident;
 mod machines;
@@ -57,7 +57,7 @@ pub struct AdminOutcome {
     pub steps: usize,
     /// Changes that no living machine knows of any more.
     pub lost: Vec<String>,
-    /// Whether a hint had said that such changes would be lost.
+    /// Whether a hint had warned that such changes would be lost.
     pub said: bool,
     /// What happened, line by line.
     pub story: Vec<String>,
@@ -112,7 +112,7 @@ impl AdminCase {
     }
 }
 
-/// The person who mends the cluster.
+/// The person who repairs the cluster.
 struct SimAdmin {
     machines: AdminCluster,
     wanted: AdminGoal,
@@ -125,7 +125,7 @@ impl SimAdmin {
         self.wanted.members.iter().copied().filter(|at| !self.machines.all[*at].gone).collect()
     }
 
-    /// Notes the removals that were made though nobody said so.
+    /// Notes the removals that were made though they were not acknowledged.
     fn note_removed(&mut self) {
         for edit in std::mem::take(&mut self.wanted.unsure) {
             let Edit::RemoveServer { id } = &edit else { continue };
@@ -139,7 +139,7 @@ impl SimAdmin {
         }
     }
 
-    /// Finds the changes that burned down with their machines. Nobody can want them back.
+    /// Finds the changes that were lost with their machines, and cannot be expected back.
     fn forget_lost(&mut self) {
         let stored = |at: &usize| match self.machines.node(*at) {
             Some(node) => node.catalog().cloned(),
@@ -209,7 +209,7 @@ impl SimAdmin {
         let mut taken = BTreeSet::new();
         for _ in 0..MAX_REPAIR_STEPS {
             let wrong = self.wait();
-            // A cluster that is well needs nobody, but for what is gone for good.
+            // A healthy cluster needs no action, except for machines that are permanently gone.
             if wrong.is_none()
                 && !self.steps().iter().any(|(_, step, _)| !is_wish(step) && self.is_true(step))
             {
@@ -220,11 +220,11 @@ impl SimAdmin {
                 return self.broken("W1", format!("{wrong}, and no hint says what to do"));
             };
             let line = format!("{wrong}. {}: {step}", MACHINE_IDS[at]);
-            let said = self.take(at, &step);
-            self.outcome.story.push(format!("{line}: {said:?}"));
+            let response = self.take(at, &step);
+            self.outcome.story.push(format!("{line}: {response:?}"));
             self.outcome.steps += 1;
             self.outcome.said |= cost;
-            if said.is_ok() && !taken.insert((at, step.to_string())) {
+            if response.is_ok() && !taken.insert((at, step.to_string())) {
                 return self.broken("W3", format!("{line} was done before"));
             }
             if let Some(since) = self.machines.doubled.take() {
@@ -236,7 +236,7 @@ impl SimAdmin {
         }
     }
 
-    /// Returns the steps of all hints, each with the machine that says it, and whether it costs
+    /// Returns the steps of all hints, each with the machine that shows it, and whether it costs
     /// something.
     fn steps(&self) -> Vec<(usize, HintStep, bool)> {
         let of = |at: usize| {
@@ -250,7 +250,7 @@ impl SimAdmin {
         self.living().into_iter().flat_map(of).collect()
     }
 
-    /// Returns the first step whose premise is true. What somebody may only wish comes last.
+    /// Returns the first step whose precondition is true. Optional steps come last.
     fn next_step(&mut self) -> Option<(usize, HintStep, bool)> {
         let steps = self.steps();
         if let Some(id) = steps.iter().find_map(|(at, step, _)| self.is_false_word(*at, step)) {

@@ -15,7 +15,7 @@ pub struct AdminTally {
     pub seeds: u64,
     /// How many cases needed how many steps.
     steps: BTreeMap<usize, u64>,
-    /// Cases that lost something, and those in which a hint had said so.
+    /// Cases that lost something, and those in which a hint had warned of it.
     lost: (u64, u64),
     failures: BTreeMap<String, FailureKind>,
 }

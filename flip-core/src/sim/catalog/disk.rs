@@ -16,7 +16,7 @@ use crate::sim::world_event::{QueuedInput, WorldEvent};
 /// The first line of the file. With it in front, a single frame can be read like a file.
 const MAGIC: &[u8] = b"flip catalog 1\n";
 
-/// A write that is under way.
+/// A write in progress.
 #[derive(Debug)]
 struct PendingCatalogWrite {
     id: u64,
@@ -53,8 +53,8 @@ impl SimCatalogFiles {
     }
 }
 
-/// Forgets the records that a failed write would have made, except those that are on the disk all
-/// the same. The host may make them again.
+/// Forgets the records that a failed write would have made, except those that are on the disk
+/// anyway. The host may make them again.
 fn unsay(made: &mut BTreeMap<CatalogKey, Vec<CatalogRecord>>, own: &[CatalogEntry], disk: &Catalog) {
     for (key, record) in own.iter().filter(|(key, record)| disk.get(key) != Some(record)) {
         if let Some(made) = made.get_mut(key) {
@@ -131,23 +131,23 @@ impl SimWorld {
         let Some(catalogs) = &mut self.catalogs else { return };
         let (from, to) = catalogs.write;
         let after = self.rng.random_range(from..=to);
-        let Some(said) = parsed(&bytes, whole) else {
+        let Some(written) = parsed(&bytes, whole) else {
             self.broken("P9", format!("n{index} stores what cannot be read"));
             return;
         };
-        let own = self.said(index, &said);
+        let own = self.check_write(index, &written);
         let Some(catalogs) = &mut self.catalogs else { return };
         if catalogs.shelves[index].writing.replace(PendingCatalogWrite { id, bytes, whole, own }).is_some() {
             self.broken("P9", format!("n{index} stores twice at the same time"));
         }
-        let life = self.hosts[index].life;
-        self.queue.push(self.now + after, WorldEvent::Stored { host: index, life, id });
+        let run_id = self.hosts[index].run_id;
+        self.queue.push(self.now + after, WorldEvent::Stored { host: index, run_id, id });
     }
 
     /// Ends a write.
-    pub(in crate::sim) fn stored(&mut self, index: usize, life: u64, id: u64) {
+    pub(in crate::sim) fn stored(&mut self, index: usize, run_id: u64, id: u64) {
         let host = &self.hosts[index];
-        let (same, full) = (host.life == life, host.disk_full);
+        let (same, full) = (host.run_id == run_id, host.disk_full);
         let Some(catalogs) = self.catalogs.as_mut().filter(|_| same) else { return };
         let shelf = &mut catalogs.shelves[index];
         let Some(PendingCatalogWrite { bytes, whole, own, .. }) =

@@ -21,18 +21,18 @@ pub(super) struct AcknowledgedEdit {
     /// When it was requested, and when it was acknowledged.
     since: Time,
     at: Time,
-    /// True if nothing is promised about it, because no disk of the servers that go on has it.
+    /// True if nothing is promised about it, because no disk of the servers that continue has it.
     excused: bool,
 }
 
 /// Returns whether a catalog has this record of a key, or a later one. A removal may be forgotten.
-fn has(catalog: &Catalog, key: &CatalogKey, said: &CatalogRecord) -> bool {
-    if said.bound.is_some_and(|version| version < catalog.file().version) {
+fn has(catalog: &Catalog, key: &CatalogKey, acked: &CatalogRecord) -> bool {
+    if acked.bound.is_some_and(|version| version < catalog.file().version) {
         return true;
     }
     match catalog.get(key) {
-        Some(known) => known == said || known.beats(said, key.hash()),
-        None => said.value.is_none() && said.bound.is_none() && said.stamp.count <= catalog.floor(),
+        Some(known) => known == acked || known.beats(acked, key.hash()),
+        None => acked.value.is_none() && acked.bound.is_none() && acked.stamp.count <= catalog.floor(),
     }
 }
 
@@ -40,10 +40,10 @@ fn has(catalog: &Catalog, key: &CatalogKey, said: &CatalogRecord) -> bool {
 /// then removed is forgotten as well.
 fn has_or_later(
     catalog: &Catalog,
-    said: (&CatalogKey, &CatalogRecord),
+    acked: (&CatalogKey, &CatalogRecord),
     made: &BTreeMap<CatalogKey, Vec<CatalogRecord>>,
 ) -> bool {
-    let (key, record) = said;
+    let (key, record) = acked;
     let mut later = made.get(key).into_iter().flatten().filter(|other| other.beats(record, key.hash()));
     has(catalog, key, record) || later.any(|later| has(catalog, key, later))
 }
@@ -107,14 +107,15 @@ impl SimWorld {
                     "n{index} acknowledges {record:?} of {key}, which is on the disks of n{kept:?} only"
                 ));
             }
-            // Two majorities share a server, which would have said that the other record counts.
-            let before = catalogs.acknowledged.iter().find(|said| {
+            // Two majorities share a server, which would have reported that the other record
+            // counts.
+            let before = catalogs.acknowledged.iter().find(|acked| {
                 !local
-                    && !said.local
+                    && !acked.local
                     && !alone
-                    && said.key == key
-                    && said.at <= since
-                    && said.record.beats(&record, key.hash())
+                    && acked.key == key
+                    && acked.at <= since
+                    && acked.record.beats(&record, key.hash())
             });
             if let Some(before) = before.filter(|_| ever < quorum::majority(voters.len())) {
                 let before = &before.record;
@@ -144,17 +145,17 @@ impl SimWorld {
         let Some(catalogs) = self.catalogs.take() else { return };
         let mut catalogs = catalogs;
         let disks: Vec<_> = core.iter().map(|host| catalogs.shelves[*host].read()).collect();
-        for said in &mut catalogs.acknowledged {
+        for acked in &mut catalogs.acknowledged {
             let lost = catalogs
                 .lost
                 .iter()
-                .any(|(host, at)| *at >= said.since && (!said.local || *host == said.host));
-            let away = said.local && !core.contains(&said.host);
+                .any(|(host, at)| *at >= acked.since && (!acked.local || *host == acked.host));
+            let away = acked.local && !core.contains(&acked.host);
             let mut disks = disks.iter();
-            let anywhere = disks.any(|disk| has_or_later(disk, (&said.key, &said.record), &catalogs.made));
+            let anywhere = disks.any(|disk| has_or_later(disk, (&acked.key, &acked.record), &catalogs.made));
             if !anywhere && (lost || away) {
                 crate::sim::reached!("catalog: all disks that had an edit were lost");
-                said.excused = true;
+                acked.excused = true;
             }
         }
         self.catalogs = Some(catalogs);
@@ -166,12 +167,12 @@ impl SimWorld {
         let catalogs = self.catalogs.as_ref()?;
         let waits = catalogs.asked.iter().find(|(_, asked)| {
             let host = &self.hosts[asked.host];
-            core.contains(&asked.host) && host.life == asked.life && host.node.is_some()
+            core.contains(&asked.host) && host.run_id == asked.run_id && host.node.is_some()
         });
         if let Some((asker, asked)) = waits {
             return Some(format!("n{} has not answered asker {asker}: {asked:?}", asked.host));
         }
-        // While a change is young, a leaving server waits for its successors for longer than views
+        // Shortly after a change, a leaving server waits for its successors for longer than views
         // need to become equal.
         if let Some(host) = core.iter().find(|host| self.hosts[**host].leaving) {
             return Some(format!("n{host} has not left yet"));
@@ -238,14 +239,14 @@ impl SimWorld {
         for host in core.iter().copied() {
             let Some(node) = &self.hosts[host].node else { continue };
             let Some(catalog) = node.catalog() else { continue };
-            let missing = catalogs.acknowledged.iter().find(|said| {
-                !said.excused && !has_or_later(catalog, (&said.key, &said.record), &catalogs.made)
+            let missing = catalogs.acknowledged.iter().find(|acked| {
+                !acked.excused && !has_or_later(catalog, (&acked.key, &acked.record), &catalogs.made)
             });
-            if let Some(said) = missing.filter(|_| !beyond) {
-                let there = catalog.get(&said.key);
+            if let Some(acked) = missing.filter(|_| !beyond) {
+                let there = catalog.get(&acked.key);
                 wrong.push(format!(
                     "n{host} has {there:?} of {}, and n{} had acknowledged {:?}",
-                    said.key, said.host, said.record
+                    acked.key, acked.host, acked.record
                 ));
             }
             let files = catalogs.files.iter().filter(|(at, _, since)| {

@@ -1,5 +1,5 @@
 //! Clusters with a replicated catalog (P9): edits of operators, disks that are slow, tear, fill up
-//! and get lost, and the judge of it all.
+//! and get lost, and the checker for these.
 
 mod disk;
 mod draw;
@@ -84,7 +84,7 @@ pub(super) struct SimCatalogs {
     /// True once somebody has requested an edit or changed a file.
     touched: bool,
     /// Since when an operator sees that a host needs repair.
-    trouble: BTreeMap<usize, Time>,
+    problem_since: BTreeMap<usize, Time>,
     /// The highest version that a file had.
     version: u64,
 }
@@ -112,7 +112,7 @@ impl SimWorld {
             files: Vec::new(),
             lost: Vec::new(),
             touched: false,
-            trouble: BTreeMap::new(),
+            problem_since: BTreeMap::new(),
             version: 1,
         }));
     }

@@ -24,8 +24,8 @@ const FIRST_GENERATED_VALUE: u64 = 1_000_000;
 #[derive(Debug)]
 pub(super) struct OpenRequest {
     pub(super) host: usize,
-    /// The life of the daemon that was asked. The connection ends with that life.
-    pub(super) life: u64,
+    /// The run of the daemon that was asked. The connection ends with that run.
+    pub(super) run_id: u64,
     pub(super) what: RequestKind,
     pub(super) local: bool,
     pub(super) since: Time,
@@ -40,7 +40,7 @@ pub(super) enum RequestKind {
         keys: Vec<CatalogKey>,
         /// Values that no config has unless this request was granted.
         words: Vec<String>,
-        /// The records that it made, once they are on their way to the disk.
+        /// The records that it made, once they are being written.
         made: Option<Vec<CatalogEntry>>,
     },
     File {
@@ -131,8 +131,14 @@ impl SimWorld {
 
     fn ask(&mut self, at: usize, asker: u64, what: RequestKind, local: bool, command: Command) {
         self.note(Some(at), || format!("asker {asker}: {command:?}"));
-        let asked =
-            OpenRequest { host: at, life: self.hosts[at].life, what, local, since: self.now, given: false };
+        let asked = OpenRequest {
+            host: at,
+            run_id: self.hosts[at].run_id,
+            what,
+            local,
+            since: self.now,
+            given: false,
+        };
         if let Some(catalogs) = &mut self.catalogs {
             catalogs.asked.insert(asker, asked);
         }
@@ -146,16 +152,15 @@ impl SimWorld {
         }
     }
 
-    /// Checks a catalog that is on its way to a disk: which requests it grants, and whether its
-    /// records were made by their writers. Returns the records that this host makes for the first
-    /// time.
-    pub(super) fn said(&mut self, index: usize, said: &Catalog) -> Vec<CatalogEntry> {
+    /// Checks a catalog that is being written: which requests it grants, and whether its records
+    /// were made by their writers. Returns the records that this host makes for the first time.
+    pub(super) fn check_write(&mut self, index: usize, written: &Catalog) -> Vec<CatalogEntry> {
         let me = ShortId::of(&format!("n{index}")).0;
         let Some(catalogs) = &mut self.catalogs else { return Vec::new() };
-        let life = self.hosts[index].life;
+        let run_id = self.hosts[index].run_id;
         let mut own = Vec::new();
         let mut wrong = Vec::new();
-        for (key, record) in said.records() {
+        for (key, record) in written.records() {
             let made = catalogs.made.entry(key.clone()).or_default();
             if made.contains(record) {
                 continue;
@@ -173,7 +178,7 @@ impl SimWorld {
         for asked in catalogs
             .asked
             .values_mut()
-            .filter(|asked| asked.host == index && asked.life == life && asked.given)
+            .filter(|asked| asked.host == index && asked.run_id == run_id && asked.given)
         {
             if let RequestKind::Edits { keys, made: made @ None, .. } = &mut asked.what {
                 let entries = own.iter().filter(|(key, _)| keys.contains(key)).cloned();
@@ -262,7 +267,7 @@ impl SimWorld {
             let Some(catalogs) = &mut self.catalogs else { return };
             match status {
                 Some(status) if !status.conflicts.is_empty() || status.invalid.is_some() => {
-                    let since = *catalogs.trouble.entry(index).or_insert(self.now);
+                    let since = *catalogs.problem_since.entry(index).or_insert(self.now);
                     if self.now.since(since) >= OPERATOR_REACTION_DELAY
                         && (troubled.is_none() || status.invalid.is_some())
                     {
@@ -270,13 +275,13 @@ impl SimWorld {
                         troubled = Some((index, status));
                     }
                 }
-                _ => drop(catalogs.trouble.remove(&index)),
+                _ => drop(catalogs.problem_since.remove(&index)),
             }
         }
         let Some((index, status)) = troubled else { return };
         if let Some(catalogs) = &mut self.catalogs {
             // A repair takes a while to show.
-            catalogs.trouble.clear();
+            catalogs.problem_since.clear();
         }
         if status.invalid.is_some() {
             return self.repair_catalog(index);

@@ -24,17 +24,17 @@ settings! {
             required "the address to listen at",
             help r#"write for instance {"listen": "127.0.0.1:7600", "token_file": "token"}"#,
             default ([0; 4], 0).into();
-        /// Tokens with which clients may look and change things: one a line, after a name if you
-        /// like. Without them, nobody can change anything by TCP. `flip keygen --out FILE` makes a
+        /// Tokens with which clients may read and change things: one per line, optionally after a
+        /// name. Without them, nobody can change anything by TCP. `flip keygen --out FILE` makes a
         /// file with one.
         token_file: Option<String> = "token_file", Optional(FILE_PATH), r#""token""#;
-        /// Tokens with which clients may only look. Without any token file, everybody on this host
-        /// may look.
+        /// Tokens with which clients may only read. Without any token file, everybody on this host
+        /// may read.
         read_token_file: Option<String> = "read_token_file", Optional(FILE_PATH), r#""read-token""#;
         /// The certificate of this server, for HTTPS.
         tls: Option<AdminTls> = "tls", Optional(Custom("an object", read_tls)),
             r#"{"cert": "cert.pem", "key": "key.pem"}"#, default_text "none, plain HTTP";
-        /// Names under which clients may ask for it, beside IP addresses and `localhost`.
+        /// Host names that clients may use for it, besides IP addresses and `localhost`.
         hosts: Vec<String> = "hosts",
             Custom(format_args!("an array of up to {MAX_HOST_NAMES} host names"), read_hosts),
             r#"["flip.example.org"]"#, default_json [];
@@ -45,7 +45,7 @@ settings! {
     /// The certificates of the API: files in PEM.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AdminTls {
-        /// The certificate, followed by those between it and the root.
+        /// The certificate, followed by its intermediate certificates.
         cert: String = "cert", FILE_PATH, r#""cert.pem""#, required "the path of a file in PEM",
             help "TLS needs a certificate (`cert`) and its private key (`key`)";
         /// Its private key.

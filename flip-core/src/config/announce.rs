@@ -24,7 +24,7 @@ settings! {
     /// The schedule for announcing an address, counted from its arrival (`announce`).
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AnnounceSchedule {
-        /// Announcements when the address comes.
+        /// The number of announcements when the address is added.
         count: u32 = "count", WholeNumber("a whole number", bounds::ANNOUNCE_COUNT), "5", default 3;
         /// The time between these.
         interval: Duration = "interval", Millis(bounds::ANNOUNCE_INTERVAL), "200",
@@ -49,15 +49,15 @@ impl AnnounceSchedule {
     #[must_use]
     pub fn read(settings: &Map<String, Value>, base: &Self) -> Self {
         let mut read = base.clone();
-        let Some(Value::Object(said)) = settings.get("announce") else { return read };
-        let number = |key: &str| said.get(key).and_then(Value::as_u64);
+        let Some(Value::Object(given)) = settings.get("announce") else { return read };
+        let number = |key: &str| given.get(key).and_then(Value::as_u64);
         if let Some(count) = number("count") {
             read.count = u32::try_from(count).unwrap_or(base.count);
         }
         if let Some(interval) = number("interval") {
             read.interval = Duration::from_millis(interval);
         }
-        match said.get("again_after") {
+        match given.get("again_after") {
             Some(Value::Array(times)) => {
                 read.again_after =
                     times.iter().filter_map(Value::as_u64).map(Duration::from_millis).collect();
@@ -101,14 +101,14 @@ settings! {
         /// number counts.
         rate: u32 = "announce_rate", WholeNumber("a whole number of frames a second", bounds::ANNOUNCE_RATE),
             "200", default 1000;
-        /// How often servers tell each other which neighbours they know. 0 is never. Of several
+        /// How often servers exchange the neighbours in their ARP caches. 0 is never. Of several
         /// systems, the lowest number above 0 counts.
         arp_cache: Duration = "arp_cache", Seconds(bounds::ARP_CACHE), "300", default Duration::from_secs(60);
         /// True if each known neighbour gets a unicast announcement (`"arp-cache"` in `notify`).
         known: bool, default true;
-        /// Which hosts hear of an address one by one, beside the announcement to all. `arp-cache`
-        /// stands for the neighbours that the servers know. Of several systems, the first one's
-        /// list counts.
+        /// Which hosts get a unicast announcement, in addition to the broadcast. `arp-cache` stands
+        /// for the neighbours that the servers know. Of several systems, the first one's list
+        /// counts.
         nets: Vec<IpNet> = "notify",
             Custom(format_args!("an array of up to {} entries: `\"arp-cache\"` and networks of up to {} \
                 hosts", bounds::NOTIFY, 1 << bounds::NOTIFY_BITS), read_networks),
@@ -134,9 +134,10 @@ impl NotifySettings {
         if let Some(seconds) = number("arp_cache") {
             read.arp_cache = Duration::from_secs(seconds);
         }
-        if let Some(Value::Array(whom)) = settings.get("notify") {
-            read.known = whom.iter().any(|one| one == ARP_CACHE_KEYWORD);
-            read.nets = whom.iter().filter_map(Value::as_str).filter_map(|one| one.parse().ok()).collect();
+        if let Some(Value::Array(entries)) = settings.get("notify") {
+            read.known = entries.iter().any(|entry| entry == ARP_CACHE_KEYWORD);
+            read.nets =
+                entries.iter().filter_map(Value::as_str).filter_map(|entry| entry.parse().ok()).collect();
         }
         read
     }
@@ -269,13 +270,17 @@ mod tests {
             ),
             (serde_json::json!({"count": 1, "again_after": 0, "refresh": 0}), &[0, 0]),
         ];
-        for (said, expected) in cases {
-            let announce = announce(said.clone());
+        for (given, expected) in cases {
+            let announce = announce(given.clone());
             for (n, millis) in (0..).zip(expected) {
-                assert_eq!(announce.due(n), Some(Duration::from_millis(*millis)), "{said}: announcement {n}");
+                assert_eq!(
+                    announce.due(n),
+                    Some(Duration::from_millis(*millis)),
+                    "{given}: announcement {n}"
+                );
             }
             let more = announce.due(u32::try_from(expected.len()).unwrap());
-            assert_eq!(more.is_none(), announce.refresh.is_zero(), "{said}: and so on");
+            assert_eq!(more.is_none(), announce.refresh.is_zero(), "{given}: and so on");
         }
         // Refreshes for a year, and for a hundred years.
         let default = AnnounceSchedule::default();
@@ -285,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_says_only_what_differs() {
+    fn an_item_overrides_only_the_keys_that_it_has() {
         let system = AnnounceSchedule::read(
             &map(serde_json::json!({"announce": {"count": 5, "refresh": 0}})),
             &AnnounceSchedule::default(),

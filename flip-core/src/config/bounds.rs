@@ -49,8 +49,8 @@ pub const PRIORITY: RangeInclusive<u64> = 0..=u32::MAX as u64;
 pub const GOSSIP_INTERVAL: RangeInclusive<u64> = 5..=60_000;
 /// `ping_per_interval`.
 pub const PING_PER_INTERVAL: RangeInclusive<u64> = 1..=SERVERS as u64;
-/// `ping_timeout`, in milliseconds. With less, the pings of a case would follow each other faster
-/// than timers are exact.
+/// `ping_timeout`, in milliseconds. With less, the pings to a suspected server would follow each
+/// other faster than the resolution of timers.
 pub const PING_TIMEOUT: RangeInclusive<u64> = 8..=600_000;
 /// `settle`, in milliseconds; 0 for no wait.
 pub const SETTLE: RangeInclusive<u64> = 0..=60_000;

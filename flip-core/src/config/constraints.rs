@@ -1,4 +1,4 @@
-//! The limits for the placement of an item: the keys `prefer`, `servers` and `apart`.
+//! The constraints on the placement of an item: the keys `prefer`, `servers` and `apart`.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use super::source::LocatedValue;
 use super::{Item, SystemKind, bounds, handlers, ip, parse_vip};
 use crate::base::id::ItemId;
 
-/// The limits for the placement of an item, beside its home.
+/// The constraints on the placement of an item, other than its home.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementConstraints {
     /// Positions of the servers that may hold it (`servers`), ascending; none for all servers of
@@ -36,8 +36,7 @@ impl Item {
         servers.is_none_or(|servers| servers.binary_search(&server).is_ok())
     }
 
-    /// Returns these servers without those that may not hold the item. The position of a server is
-    /// its place in the row.
+    /// Takes a flag for each server, and clears those of the servers that may not hold the item.
     pub(crate) fn filter_allowed(&self, servers: &[bool]) -> Vec<bool> {
         servers.iter().enumerate().map(|(server, is_in)| *is_in && self.may_be_on(server)).collect()
     }
@@ -49,7 +48,7 @@ settings! {
         /// Its home: the server that holds it when all are well. The next ones in an array follow
         /// when those before may not have it.
         prefer: Vec<LocatedValue<String>> = "prefer", ServerIds, r#"["web2", "web1"]"#,
-            default_text "dealt in the order of the file";
+            default_text "assigned in the order of the file";
         /// The servers that may hold it. In a system with scripts it is a setting for them, unless
         /// the system has `servers` too.
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(ServerIds), r#"["web1", "web2"]"#,
@@ -92,26 +91,26 @@ pub(super) fn read_names(
 }
 
 /// Finds the servers and items that the items of one system name.
-pub(super) struct ConstraintResolver<'w> {
-    written: &'w ParsedConfig,
-    system: &'w ParsedSystem,
+pub(super) struct ConstraintResolver<'p> {
+    parsed: &'p ParsedConfig,
+    system: &'p ParsedSystem,
     /// For each server, whether it takes part in the system.
-    members: &'w [bool],
-    /// The limits that the system sets for items without limits of their own.
+    members: &'p [bool],
+    /// The system's constraints, for items without their own.
     system_constraints: Option<Arc<PlacementConstraints>>,
     /// The names of the items, by name and address.
-    item_names: OnceCell<BTreeMap<String, &'w str>>,
+    item_names: OnceCell<BTreeMap<String, &'p str>>,
 }
 
-impl<'w> ConstraintResolver<'w> {
+impl<'p> ConstraintResolver<'p> {
     pub(super) fn new(
-        written: &'w ParsedConfig,
-        system: &'w ParsedSystem,
-        members: &'w [bool],
+        parsed: &'p ParsedConfig,
+        system: &'p ParsedSystem,
+        members: &'p [bool],
         problems: &mut Problems,
     ) -> Self {
         let mut resolver =
-            Self { written, system, members, system_constraints: None, item_names: OnceCell::new() };
+            Self { parsed, system, members, system_constraints: None, item_names: OnceCell::new() };
         let servers = system.servers.as_ref().map(|ids| resolver.resolve_servers(ids, problems));
         resolver.system_constraints = servers.map(|servers| {
             Arc::new(PlacementConstraints { servers: Some(servers), ..PlacementConstraints::default() })
@@ -119,7 +118,7 @@ impl<'w> ConstraintResolver<'w> {
         resolver
     }
 
-    /// Returns the home that an item names, and its limits.
+    /// Returns the home that an item names, and its constraints.
     pub(super) fn resolve(
         &self,
         item: &ParsedItem,
@@ -159,15 +158,16 @@ impl<'w> ConstraintResolver<'w> {
         let home = prefer.first().copied();
         let next = prefer.split_off(prefer.len().min(1));
         let apart = self.resolve_anti_affinity(item, problems);
-        let limits = match (&own, next.is_empty() && apart.is_empty()) {
+        let constraints = match (&own, next.is_empty() && apart.is_empty()) {
             (None, true) => self.system_constraints.clone(),
             (..) => Some(Arc::new(PlacementConstraints { servers, next, apart })),
         };
-        (home, limits)
+        (home, constraints)
     }
 
-    /// Returns whether the key `servers` of an item says where it may be. Scripts had settings of that
-    /// name before flip had the key, so there it counts only if their system has the key too.
+    /// Returns whether the key `servers` of an item constrains its placement. Earlier releases
+    /// passed it to scripts as a setting, so with scripts it counts only if the system has the key
+    /// too.
     pub(super) fn is_server_constrained(&self, item: &ParsedItem) -> bool {
         let Some(ids) = &item.constraints.servers else { return false };
         let is_asked_for =
@@ -176,7 +176,7 @@ impl<'w> ConstraintResolver<'w> {
     }
 
     fn is_server(&self, id: &LocatedValue<String>) -> bool {
-        self.written.servers.iter().any(|server| server.id.value == id.value)
+        self.parsed.servers.iter().any(|server| server.id.value == id.value)
     }
 
     fn resolve_servers(&self, ids: &[LocatedValue<String>], problems: &mut Problems) -> Vec<usize> {
@@ -194,7 +194,7 @@ impl<'w> ConstraintResolver<'w> {
         role: &str,
         problems: &mut Problems,
     ) -> Option<usize> {
-        let known = || self.written.servers.iter().map(|server| server.id.value.as_str());
+        let known = || self.parsed.servers.iter().map(|server| server.id.value.as_str());
         let Some(index) = known().position(|known| known == id.value) else {
             let in_list = ip::is_ip(self.system)
                 && id.at.path.ends_with(']')
@@ -208,7 +208,7 @@ impl<'w> ConstraintResolver<'w> {
             };
             let message = format!("found \"{}\", expected {what} {role}", abbreviate(&id.value));
             if in_list {
-                // It may be an address with a slip.
+                // It may be a mistyped address.
                 problems.error_with_help(&id.at, message, help);
             } else {
                 problems.dangling_reference(&id.at, message, help);
@@ -243,7 +243,7 @@ impl<'w> ConstraintResolver<'w> {
                 );
                 problems.warning(&name.at, message, "name an item of the same system as in `flip status`");
             } else if known.is_some_and(|known| *known == item.name.value) {
-                let message = "the item is to be apart from itself; expected another item";
+                let message = "the item names itself in `apart`; expected another item";
                 problems.dangling_reference(&name.at, message, "remove it");
                 continue;
             }

@@ -1,5 +1,5 @@
-//! The place of this cluster among other sites: the key `federation`. Each server has it in its own
-//! file, because each may have to speak for the site.
+//! This cluster as a site of a federation: the key `federation`. Each server has it in its own
+//! file, because any of them may become the site leader.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,7 +17,7 @@ pub struct FederationConfig {
     /// Its name, which no other site of the federation has.
     pub site: String,
     /// The address at which the other sites reach it. The server that has this address as an item
-    /// speaks for the site.
+    /// is the site leader.
     pub address: SocketAddr,
     /// The file with the key that all sites share, relative to the config's folder.
     pub key_file: String,
@@ -30,7 +30,7 @@ settings! {
         site: String = "site", Custom(name_syntax(), read_site), r#""dc-1""#,
             required "the name of this site";
         /// The address at which the other sites reach this one. It must be an item of this cluster:
-        /// the server that holds it speaks for the site.
+        /// the server that holds it represents the site.
         ip: Option<LocatedValue<IpAddr>> = "ip", Located(Custom("an IP address", read_ip)), r#""10.0.0.100""#,
             required "the address of this site";
         /// The port at that address, UDP and TCP.
@@ -65,15 +65,16 @@ fn read_ip(node: &JsonNode, problems: &mut Problems) -> Option<IpAddr> {
     ip
 }
 
-/// Warns if no item has the address of the site: then nobody speaks for it. The file of a server
+/// Warns if no item has the address of the site: then the site has no leader. The file of a server
 /// that joins names no items.
-pub(super) fn warn(written: &ParsedConfig, problems: &mut Problems) {
-    let Some(LocatedValue { value, at }) = &written.local.federation else { return };
+pub(super) fn warn(parsed: &ParsedConfig, problems: &mut Problems) {
+    let Some(LocatedValue { value, at }) = &parsed.local.federation else { return };
     let address = value.address.ip();
-    let items = written.cluster.systems.iter().flat_map(|system| &system.items);
+    let items = parsed.cluster.systems.iter().flat_map(|system| &system.items);
     let is_there = items.flat_map(|item| &item.addresses).any(|part| part.net.addr() == address);
-    if !is_there && !written.cluster.systems.is_empty() {
-        let message = format!("no item has the address {address}, so nobody speaks for site {}", value.site);
+    if !is_there && !parsed.cluster.systems.is_empty() {
+        let message =
+            format!("no item has the address {address}, so no server represents site {}", value.site);
         problems.warning(at, message, "add it to `data` of a system for addresses");
     }
 }

@@ -1,5 +1,5 @@
-//! The setting `finish` of an `ip` system: how long open connections stay with the former holder of
-//! an address after a planned move.
+//! The setting `finish` of an `ip` system: how long the former holder of an address drains open
+//! connections after a planned move.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use super::parsed::ParsedSystem;
 use super::problem::Problems;
 use super::{IP_FINISH, IsolationPolicy, bounds};
 
-/// Reads a `finish`: zero if connections end with the move. None if the value is wrong.
+/// Reads a `finish`: zero if connections are not drained. None if the value is wrong.
 #[must_use]
 pub fn read_finish(value: &Value) -> Option<Duration> {
     value.as_u64().filter(|millis| bounds::FINISH.contains(millis)).map(Duration::from_millis)
 }
 
-/// Refuses `finish` in a system whose items must never be on two servers: an older client could
-/// still write to the old server while the new one is in charge.
+/// Rejects `finish` in a system whose items must never be on two servers: a draining connection
+/// could still write to the old holder while the new one is active.
 pub(super) fn check_system(system: &ParsedSystem, problems: &mut Problems) {
     let given = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
     let Some(given) = given.filter(|setting| setting.value.value != 0) else { return };
@@ -24,7 +24,7 @@ pub(super) fn check_system(system: &ParsedSystem, problems: &mut Problems) {
         problems.error_with_help(
             &given.key.at,
             "`finish` cannot be used with \"isolated\": \"drop\"",
-            "remove it: older clients could write to the old server while the new one is in charge",
+            "remove it: draining connections could write to the old server while the new one is active",
         );
     }
 }

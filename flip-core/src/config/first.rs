@@ -1,4 +1,4 @@
-//! What an address needs before it comes: the key `first`.
+//! Commands that run before an address is added: the key `first`.
 //!
 //! ```text
 //! "first": [{"start": "mount /srv/db", "stop": "umount /srv/db"}, {"start": "systemctl start db", …}]
@@ -20,12 +20,12 @@ settings! {
     /// An entry of `first`: two commands for a shell.
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
     pub struct StartStopCommands {
-        /// Runs before the address comes. It is done when it ends.
+        /// Runs before the address is added. flip waits until it exits.
         start: String = "start",
             Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command),
             r#""mount /srv/db""#, required "the command that comes first",
             help r#"write for instance {"start": "mount /srv/db", "stop": "umount /srv/db"}"#;
-        /// Undoes it when the address is gone.
+        /// Undoes it after the address is removed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stop: Option<String> = "stop",
             Optional(Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command)),
@@ -63,11 +63,13 @@ fn read_command(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 
 /// Makes items that have `first` `drop`, unless the config says otherwise: two servers that write
 /// to one disk would destroy it.
-pub(super) fn apply_default_isolation(written: &mut ParsedConfig) {
-    for system in written.cluster.systems.iter_mut().filter(|system| system.kind == SystemKind::Shard) {
-        let said = system.given_keys.at("isolated").is_some();
+pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
+    for system in parsed.cluster.systems.iter_mut().filter(|system| system.kind == SystemKind::Shard) {
+        let is_set_by_system = system.given_keys.at("isolated").is_some();
         for item in &mut system.items {
-            if let (Some(first), None, false) = (&item.ip_keys.first, item.given_keys.at("isolated"), said) {
+            if let (Some(first), None, false) =
+                (&item.ip_keys.first, item.given_keys.at("isolated"), is_set_by_system)
+            {
                 item.policy.isolated = IsolationPolicy::Drop;
                 item.given_keys.add("isolated", first.at.clone());
             }
@@ -76,9 +78,9 @@ pub(super) fn apply_default_isolation(written: &mut ParsedConfig) {
 }
 
 /// Reports a lease that leaves the commands no time to stop.
-pub(super) fn check_lease(written: &ParsedConfig, problems: &mut Problems) {
-    let Some(lease) = &written.timings.lease else { return };
-    let mut items = written.cluster.systems.iter().flat_map(|system| &system.items);
+pub(super) fn check_lease(parsed: &ParsedConfig, problems: &mut Problems) {
+    let Some(lease) = &parsed.timings.lease else { return };
+    let mut items = parsed.cluster.systems.iter().flat_map(|system| &system.items);
     let needs_time =
         items.any(|item| item.ip_keys.first.is_some() && item.policy.isolated == IsolationPolicy::Drop);
     let millis = lease.value.as_millis();

@@ -14,7 +14,7 @@ pub(super) fn alive_name(system: &ParsedSystem) -> String {
     alive_name_or_default(&system.name.value, system.alive.as_ref().map(|alive| alive.name.as_str()))
 }
 
-/// Returns the same for a system with this name and this value of `alive`.
+/// Returns `alive` if it is given, else the default for a system with this name.
 pub(crate) fn alive_name_or_default(name: &str, alive: Option<&str>) -> String {
     alive.map_or_else(|| format!("{name}_up"), str::to_owned)
 }
@@ -24,22 +24,22 @@ pub(super) fn down_name(system: &ParsedSystem) -> String {
     system.down.as_ref().map_or_else(|| format!("{}_down", system.name.value), |down| down.name.clone())
 }
 
-/// Returns whether this handler is a script or a program of users. Its items may have settings with
-/// any name.
+/// Returns whether this handler is a user's script or program. Its items may have settings with any
+/// name.
 pub(crate) fn is_user_defined(alive: &str) -> bool {
     HANDLERS.iter().chain([&SITE_HANDLERS]).all(|(native, _)| *native != alive)
 }
 
-/// Returns whether `alive` is the handler of `flip run`. Scripts could have its name before flip
-/// had the handler, so a script of that name has precedence.
+/// Returns whether `alive` is the handler of `flip run`. A script of that name has precedence,
+/// because configs that are older than the handler may use one.
 pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
     alive == RUN_HANDLERS.0 && !is_script(alive, scripts)
 }
 
 /// Makes the items of `flip run` `drop`, unless the config says otherwise: a command that runs on
 /// one server at most is what they are for.
-pub(super) fn apply_default_isolation(written: &mut ParsedConfig, scripts: &[NamedScript]) {
-    for system in &mut written.cluster.systems {
+pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[NamedScript]) {
+    for system in &mut parsed.cluster.systems {
         if system.given_keys.at("isolated").is_some() || !is_run_handler(&alive_name(system), scripts) {
             continue;
         }
@@ -202,14 +202,14 @@ fn report_missing_down_script(
             format!("add \"down\": \"{}\": that script has the function `down` too", abbreviate(&alive));
         return problems.error_with_help(&system.name.at, message, help);
     }
-    let place = match scripts::find(name, scripts) {
+    let path_hint = match scripts::find(name, scripts) {
         Some(ScriptFileStatus::Missing(path)) => format!("; there is no {path}"),
         _ => String::new(),
     };
     match given {
         Some(handler) => {
             let message =
-                format!("found \"{}\", expected a script, as under `alive`{place}", abbreviate(name));
+                format!("found \"{}\", expected a script, as under `alive`{path_hint}", abbreviate(name));
             if HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name)) {
                 return problems.error(&handler.at, message);
             }
@@ -217,7 +217,7 @@ fn report_missing_down_script(
         }
         None => {
             let message = format!(
-                "system `{}` has no `down`, and the default `{}` is not a script{place}",
+                "system `{}` has no `down`, and the default `{}` is not a script{path_hint}",
                 abbreviate(&system.name.value),
                 abbreviate(name)
             );

@@ -1,4 +1,4 @@
-//! Servers that the config names by a host name, and the addresses to which these names lead.
+//! Servers that the config names by a host name, and the addresses to which these names resolve.
 //!
 //! ```text
 //!  not found ──► an answer ──► known ──► a lookup fails ──► the old answer stays in use
@@ -6,8 +6,8 @@
 //!                                └──────────── an answer ◄────────────┘
 //! ```
 //!
-//! All servers have the same names, and each has its own answers. So nothing that servers compare
-//! may depend on an answer.
+//! All servers have the same names, but each resolves them itself. So nothing that servers compare
+//! may depend on a DNS answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,7 +19,7 @@ use jsonc_parser::ast::Value;
 use super::raw::JsonNode;
 use super::{Config, DEFAULT_PORT, Server};
 
-/// The address of a server whose host name leads nowhere yet.
+/// The address of a server whose host name is not resolved yet.
 pub(super) const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Largest number of addresses of one name.
@@ -30,8 +30,7 @@ const MAX_ADDRESSES_PER_NAME: usize = 16;
 pub struct HostName {
     /// The name as written.
     pub name: Arc<str>,
-    /// The addresses to which it leads on this server, all of one family, and without those that no
-    /// other host reaches.
+    /// The routable addresses to which it resolves on this server, all of one family.
     pub leads_to: Arc<[IpAddr]>,
 }
 
@@ -75,7 +74,7 @@ impl Server {
         }
     }
 
-    /// Returns whether its address is known. If not, its host name was never found.
+    /// Returns whether its address is known. If not, its host name has never been resolved.
     #[must_use]
     pub const fn is_resolved(&self) -> bool {
         !self.addr.ip().is_unspecified()
@@ -86,7 +85,7 @@ impl Server {
         std::iter::once(&self.addr).chain(&self.more).map(SocketAddr::ip)
     }
 
-    /// Returns whether the config or its host name leads to this address.
+    /// Returns whether this is its address, or another one to which its host name resolves.
     pub(crate) fn has_address(&self, addr: SocketAddr) -> bool {
         self.addr == addr || self.other_addresses().any(|other| other == addr)
     }
@@ -98,13 +97,13 @@ impl Server {
     }
 }
 
-/// The addresses to which the host names of a config lead, as this server found them last. As text,
-/// it has a line for each name.
+/// The addresses to which this server last resolved the host names of a config. As text, it has a
+/// line for each name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvedHosts {
     by_name: BTreeMap<String, Vec<IpAddr>>,
-    /// The address of this host, if the config has a host name for it. A host's own name may lead
-    /// to an address that only this host reaches.
+    /// The address of this host, if the config has a host name for it. A host's own name may
+    /// resolve to a loopback address.
     local_ip: Option<IpAddr>,
 }
 
@@ -133,19 +132,19 @@ impl ResolvedHosts {
 
     /// Sets the address at which this server listens if the config has a host name for it.
     #[must_use]
-    pub const fn at(mut self, here: IpAddr) -> Self {
-        self.local_ip = Some(here);
+    pub const fn at(mut self, local_ip: IpAddr) -> Self {
+        self.local_ip = Some(local_ip);
         self
     }
 
-    /// Returns the addresses of a name, ascending; none if it was never found.
+    /// Returns the addresses of a name, ascending; empty if it has never been resolved.
     #[must_use]
     pub fn of(&self, name: &str) -> &[IpAddr] {
         self.by_name.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Stores the addresses of a name. Returns false if they are known. The order in which a
-    /// resolver returns them does not count, because it may change each time.
+    /// Stores the addresses of a name. Returns false if they are unchanged, or if there are none.
+    /// The order in which a resolver returns them does not count, because it may change each time.
     pub fn set(&mut self, name: &str, mut found: Vec<IpAddr>) -> bool {
         found.iter_mut().for_each(|ip| *ip = ip.to_canonical());
         found.sort_unstable();
@@ -174,19 +173,19 @@ impl ResolvedHosts {
         if config.hosts().next().is_none() {
             return;
         }
-        let written = || config.servers.iter().filter(|server| server.host.is_none());
-        let v6 = written().next().is_some_and(|server| server.addr.is_ipv6());
-        let mut taken: BTreeSet<_> = written().map(|server| server.addr).collect();
+        let with_literal_ip = || config.servers.iter().filter(|server| server.host.is_none());
+        let v6 = with_literal_ip().next().is_some_and(|server| server.addr.is_ipv6());
+        let mut taken: BTreeSet<_> = with_literal_ip().map(|server| server.addr).collect();
         let items = item_addresses(config);
         let own = config.servers.get(config.me).and_then(|me| Some(Arc::clone(&me.host.as_ref()?.name)));
         for server in config.servers.iter_mut() {
             let Some(host) = &mut server.host else { continue };
-            let here = self.local_ip.filter(|_| own.as_ref() == Some(&host.name));
-            let found = here.as_ref().map_or_else(|| self.of(&host.name), std::slice::from_ref);
+            let local_ip = self.local_ip.filter(|_| own.as_ref() == Some(&host.name));
+            let found = local_ip.as_ref().map_or_else(|| self.of(&host.name), std::slice::from_ref);
             let is_usable = |ip: &IpAddr| is_routable(ip) && !items.contains_key(ip);
             let mut usable: Vec<_> = found.iter().copied().filter(is_usable).collect();
-            let one = if usable.iter().any(|ip| ip.is_ipv6() == v6) { v6 } else { !v6 };
-            usable.retain(|ip| ip.is_ipv6() == one);
+            let use_v6 = if usable.iter().any(|ip| ip.is_ipv6() == v6) { v6 } else { !v6 };
+            usable.retain(|ip| ip.is_ipv6() == use_v6);
             let port = server.addr.port();
             let all = usable.iter().map(|ip| SocketAddr::new(*ip, port));
             let addr = all.into_iter().find(|addr| !taken.contains(addr));
@@ -206,8 +205,11 @@ impl ResolvedHosts {
         let items = item_addresses(config);
         if let Some((ip, item)) = answer.iter().find_map(|ip| Some((ip, items.get(ip)?))) {
             return Some((
-                format!("{found} of server {} leads to {ip}, which is the address of item {item}", spec.id),
-                "give each server a name of its own, which leads to the host and not to what it holds"
+                format!(
+                    "{found} of server {} resolves to {ip}, which is the address of item {item}",
+                    spec.id
+                ),
+                "give each server a name of its own, which resolves to the host and not to an item"
                     .to_owned(),
             ));
         }
@@ -216,18 +218,18 @@ impl ResolvedHosts {
             let other = &config.servers[other].id;
             return Some((
                 format!(
-                    "{found} of server {} leads to {ip}, which is the address of server {other}",
+                    "{found} of server {} resolves to {ip}, which is the address of server {other}",
                     spec.id
                 ),
-                "correct the name that leads to the wrong host, in DNS or in /etc/hosts".to_owned(),
+                "correct the name that resolves to the wrong host, in DNS or in /etc/hosts".to_owned(),
             ));
         }
         Some((
+            format!("{found} of server {} resolves to {first} on this host, which is not routable", spec.id),
             format!(
-                "{found} of server {} leads to {first} on this host, and no other host is reached there",
-                spec.id
+                "make {found} resolve to an address at which other hosts reach it, in DNS or in \
+                     /etc/hosts"
             ),
-            format!("let {found} lead to an address at which other hosts reach it, in DNS or in /etc/hosts"),
         ))
     }
 }
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_told_from_a_mistyped_address() {
+    fn a_name_is_distinguished_from_a_mistyped_address() {
         for name in
             ["web1", "web1.example.net", "web1.example.net.", "3com.example", "a_b.c", "xn--bcher-kva.de"]
         {
@@ -329,16 +331,16 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_leads_astray_is_not_used() {
+    fn an_unusable_answer_is_ignored() {
         let mut config = config(&[("a", "10.0.0.1"), ("b", "b.net"), ("c", "c.net"), ("d", "d.net")]);
         let answers = answers("b.net 127.0.1.1\nc.net 10.0.0.3\nd.net 10.0.0.3\n");
         answers.apply(&mut config);
         assert_eq!(addresses(&config), ["10.0.0.1", "0.0.0.0", "10.0.0.3", "0.0.0.0"]);
-        let said = |server| answers.problem(&config, server).map(|(what, _)| what);
-        assert_eq!(said(0), None);
-        assert!(said(1).is_some_and(|said| said.contains("leads to 127.0.1.1 on this host")));
-        assert_eq!(said(2), None);
-        assert!(said(3).is_some_and(|said| said.ends_with("which is the address of server c")));
+        let problem = |server| answers.problem(&config, server).map(|(what, _)| what);
+        assert_eq!(problem(0), None);
+        assert!(problem(1).is_some_and(|problem| problem.contains("resolves to 127.0.1.1 on this host")));
+        assert_eq!(problem(2), None);
+        assert!(problem(3).is_some_and(|problem| problem.ends_with("which is the address of server c")));
     }
 
     #[test]

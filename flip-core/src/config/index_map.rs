@@ -1,6 +1,6 @@
-//! Translates positions in one config to positions in the next.
+//! Maps positions in one config to positions in the next.
 //!
-//! Each `translate` function takes its type apart and names every field, also those without a
+//! Each `reindex` function destructures its type and names every field, also those without a
 //! position. So a new field does not compile before somebody has decided what becomes of it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,8 +19,8 @@ pub struct IndexMap {
 }
 
 impl IndexMap {
-    /// Returns the translation from `old` to `new`. Servers and items are found by their ids, and
-    /// systems by their names.
+    /// Returns the map from `old` to `new`. Servers and items are found by their ids, and systems
+    /// by their names.
     #[must_use]
     pub fn new(old: &Config, new: &Config) -> Self {
         let server = |before: &crate::config::Server| new.servers.with_id(&before.id);
@@ -30,8 +30,8 @@ impl IndexMap {
         // The id of an item contains its system, so only that system is searched.
         let items = old.systems.iter().zip(&systems).map(|(before, system)| {
             let Some(system) = *system else { return vec![None; before.items.len()] };
-            let places = item_positions(&before.items, &new.systems[system].items).into_iter();
-            places.map(|item| item.map(|item| ItemRef { system, item })).collect()
+            let positions = item_positions(&before.items, &new.systems[system].items).into_iter();
+            positions.map(|item| item.map(|item| ItemRef { system, item })).collect()
         });
         let items = items.collect();
         Self {
@@ -54,7 +54,7 @@ impl IndexMap {
         self.systems.get(before).copied().flatten()
     }
 
-    /// Returns the new place of an item.
+    /// Returns the new position of an item.
     #[must_use]
     pub fn item(&self, before: ItemRef) -> Option<ItemRef> {
         self.items.get(before.system)?.get(before.item).copied().flatten()
@@ -72,25 +72,25 @@ impl IndexMap {
         self.server_counts.1
     }
 
-    /// Translates the keys of a table by server.
+    /// Reindexes a map whose keys are servers.
     pub fn by_server<V>(&self, table: &mut BTreeMap<usize, V>) {
         rekey(table, |server| self.server(server));
     }
 
-    /// Translates a set of servers.
+    /// Reindexes a set of servers.
     pub fn set_of_servers(&self, set: &mut BTreeSet<usize>) {
         *set = std::mem::take(set).into_iter().filter_map(|server| self.server(server)).collect();
     }
 
-    /// Translates the keys of a table by item.
+    /// Reindexes a map whose keys are items.
     pub fn by_item<V>(&self, table: &mut BTreeMap<ItemRef, V>) {
         rekey(table, |item| self.item(item));
     }
 
-    /// Translates a row with one entry for each server. New servers get a fresh entry.
-    pub fn row_of_servers<V>(&self, row: &mut Vec<V>, fresh: impl FnMut() -> V) {
-        let servers = std::mem::take(row).into_iter().zip(&self.servers);
-        *row = vec_from_positions(
+    /// Reindexes a vector with one entry for each server. New servers get a fresh entry.
+    pub fn row_of_servers<V>(&self, vector: &mut Vec<V>, fresh: impl FnMut() -> V) {
+        let servers = std::mem::take(vector).into_iter().zip(&self.servers);
+        *vector = vec_from_positions(
             self.servers(),
             servers.filter_map(|(entry, at)| Some(((*at)?, entry))),
             fresh,
@@ -103,24 +103,25 @@ pub fn rekey<K: Ord, V>(table: &mut BTreeMap<K, V>, key: impl Fn(K) -> Option<K>
     *table = std::mem::take(table).into_iter().filter_map(|(at, entry)| Some((key(at)?, entry))).collect();
 }
 
-/// Translates a row with one entry for each item. `at` maps an old position to the new one, and
+/// Reindexes a vector with one entry for each item. `at` maps an old position to the new one, and
 /// new items get none.
-pub fn reindex_item_vec<V>(row: &mut Vec<Option<V>>, len: usize, at: impl Fn(usize) -> Option<usize>) {
-    let entries = std::mem::take(row).into_iter().enumerate();
-    *row = vec_from_positions(len, entries.filter_map(|(before, entry)| Some((at(before)?, entry))), || None);
+pub fn reindex_item_vec<V>(vector: &mut Vec<Option<V>>, len: usize, at: impl Fn(usize) -> Option<usize>) {
+    let entries = std::mem::take(vector).into_iter().enumerate();
+    *vector =
+        vec_from_positions(len, entries.filter_map(|(before, entry)| Some((at(before)?, entry))), || None);
 }
 
-/// Returns a row of `len` entries: these at their positions, and fresh ones elsewhere.
+/// Returns a vector of `len` entries: these at their positions, and fresh ones elsewhere.
 pub fn vec_from_positions<V>(
     len: usize,
     entries: impl IntoIterator<Item = (usize, V)>,
     mut fresh: impl FnMut() -> V,
 ) -> Vec<V> {
-    let mut row: Vec<Option<V>> = std::iter::repeat_with(|| None).take(len).collect();
+    let mut vector: Vec<Option<V>> = std::iter::repeat_with(|| None).take(len).collect();
     for (at, entry) in entries {
-        if let Some(place) = row.get_mut(at) {
-            *place = Some(entry);
+        if let Some(slot) = vector.get_mut(at) {
+            *slot = Some(entry);
         }
     }
-    row.into_iter().map(|entry| entry.unwrap_or_else(&mut fresh)).collect()
+    vector.into_iter().map(|entry| entry.unwrap_or_else(&mut fresh)).collect()
 }

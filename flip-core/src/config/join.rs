@@ -28,8 +28,8 @@ settings! {
         /// The address at which the other servers reach this one.
         address: ServerAddress = "bind", Custom("an IP address", parsed::read_addresses), r#""10.0.0.4""#,
             required "the address at which the others reach this server";
-        /// Members of the cluster, of which one has to answer. A host name may lead to several, and
-        /// each is asked. `--join` overrides it.
+        /// Members of the cluster, of which one has to answer. A host name may resolve to several,
+        /// and each is tried. `--join` overrides it.
         seeds: Vec<SeedAddress> = "join",
             Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of them", read_seeds),
             r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`";
@@ -88,8 +88,7 @@ impl FromStr for SeedAddress {
     }
 }
 
-/// Returns whether a text is a file for joining: it says where its server listens, and names no
-/// servers.
+/// Returns whether a text is a file for joining: it has `bind` and no `servers`.
 #[must_use]
 pub fn is_join_config(text: &str) -> bool {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -121,9 +120,9 @@ pub(crate) fn load_join_config_with_key(
 fn load(
     source: &ConfigSource,
     overrides: &ConfigOverrides,
-    secrets: ClusterKeyOrigin<'_>,
+    key_origin: ClusterKeyOrigin<'_>,
 ) -> Result<JoinConfig, Vec<ConfigProblem>> {
-    let read = |root: &JsonNode, problems: &mut Problems| read(root, overrides, secrets, problems);
+    let read = |root: &JsonNode, problems: &mut Problems| read(root, overrides, key_origin, problems);
     let ((config, entry, members), warnings) = read_source(source, bounds::FILE_BYTES, BIND, read)?;
     // Warnings about the list of servers do not apply, because the other servers are not in this
     // file.
@@ -134,7 +133,7 @@ fn load(
 fn read(
     root: &JsonNode,
     overrides: &ConfigOverrides,
-    secrets: ClusterKeyOrigin<'_>,
+    key_origin: ClusterKeyOrigin<'_>,
     problems: &mut Problems,
 ) -> Option<(Config, Map<String, Value>, Vec<SeedAddress>)> {
     problems.text.redact(raw::secret_spans(root.value));
@@ -177,12 +176,12 @@ fn read(
     if let Some(interface) = interface {
         entry.insert("config".into(), json!({ "interface": interface }));
     }
-    let mut written = ParsedConfig { servers: vec![server], ..ParsedConfig::defaults() };
-    written.read_timings_and_local_keys(root, &fields, problems);
+    let mut parsed = ParsedConfig { servers: vec![server], ..ParsedConfig::defaults() };
+    parsed.read_timings_and_local_keys(root, &fields, problems);
     // The server is `id`, even if the file names another one.
-    written.local.id = None;
+    parsed.local.id = None;
     let overrides = ConfigOverrides { id: Some(&id.value), ..*overrides };
-    Some((resolve::resolve(root, &written, &overrides, secrets, problems)?, entry, seeds))
+    Some((resolve::resolve(root, &parsed, &overrides, key_origin, problems)?, entry, seeds))
 }
 
 fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {
@@ -238,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_its_place() {
+    fn invalid_files_are_reported() {
         for (wrong, expected) in [
             ("", "expected an object with the key `bind`"),
             (r#"{"id": "c"}"#, "found no `bind`"),
@@ -252,8 +251,8 @@ mod tests {
             (r#"{"id": "c", "bind": "10.0.0.3", "interface": 1}"#, "expected the name of an interface"),
         ] {
             let problems = text(wrong).expect_err(wrong);
-            let said: Vec<_> = problems.iter().map(|problem| problem.message.as_str()).collect();
-            assert!(said.iter().any(|message| message.contains(expected)), "{wrong}: {said:?}");
+            let messages: Vec<_> = problems.iter().map(|problem| problem.message.as_str()).collect();
+            assert!(messages.iter().any(|message| message.contains(expected)), "{wrong}: {messages:?}");
         }
     }
 

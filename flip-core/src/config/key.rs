@@ -9,26 +9,25 @@ use super::raw::abbreviate;
 use super::source::SourceLocation;
 use super::{ClusterKey, bounds};
 
-/// The cluster's secret as the config has it. No costly work is done on it yet.
+/// The cluster's secret as the config has it. A passphrase is not hashed yet.
 pub(super) enum ClusterSecret<'a> {
     Key(ClusterKey),
     Passphrase(&'a [u8]),
     None,
 }
 
-/// Selects the secret that counts. `key_file` is the content of the file that the key of that name
-/// names.
+/// Selects the secret from `key` or `key_file`. The parameter `key_file` is that file's content.
 pub(super) fn select_secret<'a>(
-    written: &'a ParsedConfig,
+    parsed: &'a ParsedConfig,
     key_file: Option<&'a [u8]>,
     problems: &mut Problems,
 ) -> ClusterSecret<'a> {
-    let Some(path) = &written.local.key_file else {
-        return match &written.local.key {
+    let Some(path) = &parsed.local.key_file else {
+        return match &parsed.local.key {
             Some(key) if !key.value.is_empty() => read(key.value.as_bytes(), &key.at, problems),
-            Some(_) | None if written.key_given && written.local.key.is_none() => ClusterSecret::None,
+            Some(_) | None if parsed.key_given && parsed.local.key.is_none() => ClusterSecret::None,
             Some(_) | None => {
-                let at = written.local.key.as_ref().map_or(&written.at, |key| &key.at);
+                let at = parsed.local.key.as_ref().map_or(&parsed.at, |key| &key.at);
                 let message = "no key: everyone on the network can forge messages of this cluster";
                 problems.warning(
                     at,
@@ -39,7 +38,7 @@ pub(super) fn select_secret<'a>(
             }
         };
     };
-    if written.key_given {
+    if parsed.key_given {
         let message = "found `key` and `key_file`, expected one of them";
         problems.error_with_help(
             &path.at,

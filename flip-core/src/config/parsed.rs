@@ -25,7 +25,7 @@ use super::{
     Profile, SystemKind, Timing, bounds, checks, ip, policy, privileges,
 };
 
-/// The places of the reference that describe the top of a file.
+/// The sections of the reference that describe the top of a file.
 const TOP_LEVEL_SECTIONS: &[&str] = &["cluster-wide", "timings", "local"];
 const LOG_LEVELS: [(&str, LogLevel); 5] = [
     ("debug", LogLevel::Debug),
@@ -47,7 +47,7 @@ const MAX_NETWORKS: usize = 4;
 settings! {
     /// The content of a file.
     pub(super) struct ParsedConfig {
-        /// The servers by id, at most {SERVERS}. Items are dealt to them [in the order of the
+        /// The servers by id, at most {SERVERS}. Items are assigned to them [in the order of the
         /// file](#servers).
         servers: Vec<ParsedServer> = "servers", Custom("an object", read_servers),
             r#"{"web1": {"ip": "10.0.0.1"}, "web2": {"ip": "10.0.0.2"}}"#,
@@ -118,7 +118,7 @@ settings! {
         /// Keeps clusters apart that share a key. It must be the same on all servers.
         cluster_id: String = "cluster_id", Custom(name_syntax(), read_cluster_id), r#""office""#,
             default_json "flip", default "flip".into();
-        /// The lowest level that is logged; `fatal` logs only the error that ends the daemon.
+        /// The lowest level that is logged; `fatal` logs only the error that stops the daemon.
         /// `--log-level` overrides it.
         log_level: LogLevel = "log_level", OneOf(&LOG_LEVELS), r#""debug""#, default LogLevel::Info;
         /// An address that must answer before this server may declare another one down. For
@@ -142,7 +142,7 @@ settings! {
     pub(super) struct ParsedServer {
         id: LocatedValue<String>;
         /// The address at which the other servers reach it, or a [host
-        /// name](operating.md#host-names) that leads there. With several addresses, one for each
+        /// name](operating.md#host-names) that resolves to it. With several addresses, one for each
         /// [network between the servers](network.md#a-second-network), a cut cable costs nothing.
         address: ServerAddress = "ip",
             Custom("an IP address, a host name, or an array of up to 4 IP addresses",
@@ -175,8 +175,8 @@ settings! {
         /// The systems whose items it may hold. A server without any only votes.
         systems: Vec<LocatedValue<String>> = "systems", Custom("an array of system names", read_system_names),
             r#"["ip"]"#, alias "system", default_json [];
-        /// Servers with a lower number come first when items are dealt, and when an item could go
-        /// to several that hold equally many.
+        /// Servers with a lower number come first when homes are assigned, and when an item could
+        /// go to several that hold equally many.
         priority: u64 = "priority", WholeNumber("a whole number (lower is first)", bounds::PRIORITY), "1",
             default_text "after all others", default u64::MAX;
     }
@@ -199,7 +199,7 @@ settings! {
     /// An entry of `cluster.system`.
     pub(super) struct ParsedSystem {
         name: LocatedValue<String>;
-        /// Its [items](#items), at most {ITEMS}. They are dealt to the servers in this order.
+        /// Its [items](#items), at most {ITEMS}. They are assigned to the servers in this order.
         items: Vec<ParsedItem> = "data", Deferred("an array"),
             r#"["10.0.0.100", {"ip": "10.0.0.101", "prefer": "web2"}]"#, default_json [];
         /// [Settings](#settings) for this system.
@@ -220,7 +220,7 @@ settings! {
             Optional(Custom("`\"ip_down\"`, `\"run_down\"`, `\"memory_down\"`, the name of a script, or \
                 the path of a program", programs::read_handler)),
             r#""ip_down""#, default_text "the system's name and `_down`";
-        /// The servers that may hold its items, unless an item says it itself.
+        /// The servers that may hold its items, unless an item has its own `servers`.
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(constraints::ServerIds),
             r#"["web1", "web2"]"#, default_text "all that have it in their `systems`";
         /// More addresses, which [etcd lists](addresses.md#addresses-from-etcd). They come and go
@@ -232,7 +232,7 @@ settings! {
             Custom(format_args!("an array of up to {} checks", bounds::CHECKS), checks::read_checks),
             r#"[{"type": "tcp", "port": 443}]"#, default_json [];
         /// How long the kernel keeps an address after its daemon died. An address that is `drop`
-        /// goes with its lease, and one with a virtual MAC [within
+        /// expires with its lease, and one with a virtual MAC [within
         /// seconds](addresses.md#when-the-daemon-dies).
         on_daemon_death: Option<LocatedValue<Option<Duration>>> = "on_daemon_death",
             Optional(Custom(format_args!("`\"keep\"`, or `\"expire:SECONDS\"` with {} to {} seconds",
@@ -246,9 +246,10 @@ settings! {
             Optional(Custom(format_args!("`\"veto:SECONDS\"` with {} to {} seconds",
                 bounds::ARP_WITNESS.start(), bounds::ARP_WITNESS.end()), policy::read_arp_witness)),
             r#""veto:60""#;
-        /// Another tool has the items, and flip [only says what it would do](coming-from.md#trial):
-        /// all rules apply, and no hook does anything. `flip trial end` and `flip trial begin` set
-        /// it. `"both"` is for the moment in between: both tools have the items.
+        /// Another tool has the items, and flip [only reports what it would
+        /// do](coming-from.md#trial): all rules apply, and no hook does anything. `flip trial end`
+        /// and `flip trial begin` set it. `"both"` is for the moment in between: both tools have
+        /// the items.
         trial: TrialMode = "trial", Custom("`true`, `false`, or `\"both\"`", read_trial), "true",
             default_json false, default TrialMode::Off;
         policy: ItemPolicy => flatten(ItemPolicy::default());
@@ -300,14 +301,14 @@ impl ParsedItem {
     }
 }
 
-/// An entry of a `config`.
+/// A key of a `config` object, with its value.
 #[derive(Debug)]
 pub(super) struct ParsedSetting {
     pub key: LocatedValue<String>,
     pub value: LocatedValue<serde_json::Value>,
 }
 
-/// Reads a file's root value. Values that are refused are reported and left out.
+/// Reads a file's root value. Invalid values are reported and left out.
 pub(super) fn read(root: &JsonNode, problems: &mut Problems) -> Option<ParsedConfig> {
     problems.text.redact(raw::secret_spans(root.value));
     let fields = root.fields("an object with the key `servers`", TOP_LEVEL_SECTIONS, problems)?;
@@ -477,7 +478,7 @@ fn read_system(entry: &JsonEntry, problems: &mut Problems) -> ParsedSystem {
     system
 }
 
-/// Which of two tools has the items (`trial`).
+/// The tool that manages the items during a migration to flip (`trial`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TrialMode {
     /// flip.
@@ -499,7 +500,7 @@ fn read_items(node: &JsonNode, system: &ParsedSystem, problems: &mut Problems) -
     let elements = node.elements("an array with one entry for each item", problems).unwrap_or_default();
     if elements.len() > bounds::ITEMS {
         let message = format!("found {} items, expected at most {}", elements.len(), bounds::ITEMS);
-        problems.error_with_help(&node.at, message, "deal them to several systems");
+        problems.error_with_help(&node.at, message, "split them across several systems");
         return Vec::new();
     }
     let read = if ip::is_ip(system) { ip::item::read } else { policy::read_named_item };

@@ -147,7 +147,7 @@ fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
     const EXAMPLE: &str = "write for instance http://10.0.0.5:2379";
     let mut url = url::parse(text).map_err(|_| EXAMPLE)?;
     if url.path != "/" {
-        return Err("write only the host and its port: the folder stands in `service`");
+        return Err("write only the host and its port: the folder goes into `service`");
     }
     if !text.trim_end_matches('/').ends_with(&format!(":{}", url.endpoint.port)) {
         url.endpoint.port = DEFAULT_ETCD_PORT;
@@ -164,9 +164,9 @@ fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     Some(if name.is_empty() { "/".to_owned() } else { format!("/{name}/") })
 }
 
-/// Refuses a pool of a system whose items are no addresses.
-pub(super) fn check(written: &ParsedConfig, problems: &mut Problems) {
-    for system in written.cluster.systems.iter().filter(|system| !ip::is_ip(system)) {
+/// Rejects a pool in a system whose items are not addresses.
+pub(super) fn check(parsed: &ParsedConfig, problems: &mut Problems) {
+    for system in parsed.cluster.systems.iter().filter(|system| !ip::is_ip(system)) {
         if let Some(pool) = &system.pool {
             let message = format!(
                 "a pool lists addresses, and the items of system `{}` are not addresses",

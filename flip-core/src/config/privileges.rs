@@ -25,8 +25,8 @@ use super::{Check, CheckKind, Config, HANDLERS, RUN_HANDLERS, System, bounds};
 
 pub use crate::aliases::config_privileges::*;
 
-/// With a `ping_timeout` this short, the daemon needs the processor before other programs. If its
-/// loop is late by a third of the timeout, it casts no ballots.
+/// With a `ping_timeout` this short, the daemon needs real-time priority. If its loop is late by a
+/// third of the timeout, it casts no ballots.
 const MAX_REALTIME_PING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Ports below this need a privilege, unless `net.ipv4.ip_unprivileged_port_start` says otherwise.
@@ -101,7 +101,7 @@ pub struct PrivilegePlan {
     /// The capabilities to keep, ascending; none to keep everything.
     pub keep: Option<Vec<Capability>>,
     /// Those of them without which the config cannot work. Whether the others are needed depends on
-    /// the host: on the owner of a file, for example. Only a trial can tell.
+    /// the host: on the owner of a file, for example. That shows only at run time.
     pub vital: Vec<Capability>,
     /// The kept capabilities that the daemon passes on to the programs that it runs.
     pub pass_on: Vec<Capability>,
@@ -118,7 +118,7 @@ impl PrivilegePlan {
     #[must_use]
     pub fn lacks(&self, now: &Self) -> Vec<Capability> {
         let Some(kept) = &self.keep else { return Vec::new() };
-        now.vital.iter().filter(|one| !kept.contains(one)).copied().collect()
+        now.vital.iter().filter(|capability| !kept.contains(capability)).copied().collect()
     }
 
     /// Returns the privileges that a daemon lacks after a change of its config, because it gave
@@ -136,10 +136,12 @@ impl PrivilegePlan {
                  little, or set \"privileges\": \"least\""
             ));
         };
-        // A check that needs one of the others says so when it fails. Nothing fails without the
-        // priority.
-        let noticed = |one: &&Capability| now.vital.contains(one) || **one == Capability::SysNice;
-        let missing = list(needed.iter().filter(noticed).filter(|one| !kept.contains(one)).collect());
+        // A check that lacks one of the other capabilities fails and reports that. A missing
+        // real-time priority would go unnoticed.
+        let noticed =
+            |capability: &&Capability| now.vital.contains(capability) || **capability == Capability::SysNice;
+        let missing =
+            list(needed.iter().filter(noticed).filter(|capability| !kept.contains(capability)).collect());
         let line =
             format!("the config needs {missing}, which this daemon gave up when it was started: restart it");
         (!missing.is_empty()).then_some(line)
@@ -154,7 +156,7 @@ impl Config {
     }
 
     /// Returns the changes that the daemon of a server makes to its privileges, as far as the
-    /// settings that all servers share say so. A server that the config does not name takes part in
+    /// cluster-wide settings determine them. A server that the config does not name takes part in
     /// nothing.
     #[must_use]
     pub fn privilege_plan_of(&self, server: usize) -> PrivilegePlan {
@@ -170,7 +172,9 @@ impl Config {
         let keep = (!all).then(|| self.capabilities_to_keep(server, user.is_none(), &vital));
         let pass_on = match (&keep, &programs) {
             (Some(keep), Some(_)) => {
-                let network = |one: &&Capability| matches!(one, Capability::NetAdmin | Capability::NetRaw);
+                let network = |capability: &&Capability| {
+                    matches!(capability, Capability::NetAdmin | Capability::NetRaw)
+                };
                 keep.iter().filter(network).copied().collect()
             }
             _ => Vec::new(),
@@ -185,8 +189,7 @@ impl Config {
         }
     }
 
-    /// Returns whether the config allows a server so short a silence that its daemon needs the
-    /// processor before other programs.
+    /// Returns whether `ping_timeout` is so short that the daemon needs real-time priority.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         self.timing.ping_timeout <= MAX_REALTIME_PING_TIMEOUT
@@ -218,12 +221,12 @@ impl Config {
         let files = self.checks_of(server).any(|(_, check)| check.kind.reads_file())
             || self.pools_of(server).any(|pool| pool.reads_file())
             || self.admin.as_ref().is_some_and(|admin| admin.files().next().is_some());
-        let perhaps = select_capabilities([
+        let optional = select_capabilities([
             (pings, Capability::NetRaw),
             (self.is_urgent(), Capability::SysNice),
             (root && files, Capability::DacReadSearch),
         ]);
-        let all: BTreeSet<_> = vital.iter().copied().chain(perhaps).collect();
+        let all: BTreeSet<_> = vital.iter().copied().chain(optional).collect();
         all.into_iter().collect()
     }
 
@@ -250,7 +253,7 @@ impl Config {
         self.reason_for_scripts(server).or(check).or_else(|| self.reason_for_notify(server))
     }
 
-    /// Returns the reason why a program is told where items are, if one is.
+    /// Returns the reason why a `notify` program runs on this server, if one does.
     fn reason_for_notify(&self, server: usize) -> Option<String> {
         self.systems_of(server).find_map(|system| {
             let program = system.items.iter().find_map(|item| item.notify.as_ref())?;
@@ -281,7 +284,7 @@ impl Config {
 }
 
 fn select_capabilities(table: [(bool, Capability); 3]) -> impl Iterator<Item = Capability> {
-    table.into_iter().filter_map(|(needed, one)| needed.then_some(one))
+    table.into_iter().filter_map(|(needed, capability)| needed.then_some(capability))
 }
 
 /// Rejects `user` together with `"privileges": "keep"`.

@@ -14,7 +14,7 @@ pub enum Severity {
     Warning,
 }
 
-/// One problem of a config, with its place. `Display` renders it over several lines.
+/// An error or warning about a config, with its location. `Display` renders it over several lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigProblem {
     /// Its severity.
@@ -32,20 +32,20 @@ pub struct ConfigProblem {
     /// The remedy.
     pub help: Option<String>,
     /// The line of the file without its end. Secrets are shown as `*`. A very long line is cut to
-    /// the part around the place.
+    /// the part around the location.
     pub excerpt: String,
-    /// Number of characters of `excerpt` before the place: `column - 1` unless the line is cut.
+    /// Number of characters of `excerpt` before the location: `column - 1` unless the line is cut.
     pub caret: usize,
     /// Number of characters of `excerpt` that are marked, at least 1.
     pub width: usize,
-    /// True for a warning of a name that leads nowhere, such as that of a server that is gone.
+    /// True for a warning about a name that refers to nothing, such as that of a removed server.
     pub(crate) is_dangling_reference: bool,
 }
 
 impl ConfigProblem {
     /// Returns a problem that something outside this crate found with the value at a key path of
     /// the file, such as an interface that does not exist: `&["cluster", "system", "ip", "config",
-    /// "interface"]`. If the file has only a part of the path, the place is that of the last key
+    /// "interface"]`. If the file has only a part of the path, the location is that of the last key
     /// found.
     #[must_use]
     pub fn at(
@@ -107,7 +107,7 @@ pub(super) struct Problems<'a> {
     warnings: ProblemList,
 }
 
-/// Problems of one severity with their place in the text.
+/// Problems of one severity with their offsets in the text.
 #[derive(Default)]
 struct ProblemList {
     list: Vec<(usize, ConfigProblem)>,
@@ -148,7 +148,7 @@ impl<'a> Problems<'a> {
         self.add(Severity::Warning, at, message, Some(help.into()));
     }
 
-    /// Reports a name that leads nowhere. It matches nothing, and the rest of the config counts.
+    /// Warns of a name that refers to nothing. The name is ignored, and the config stays valid.
     pub(super) fn dangling_reference(
         &mut self,
         at: &SourceLocation,
@@ -182,19 +182,19 @@ impl<'a> Problems<'a> {
         message: impl Into<String>,
         help: Option<String>,
     ) {
-        let kept = match severity {
+        let problems = match severity {
             Severity::Error => &mut self.errors,
             Severity::Warning => &mut self.warnings,
         };
-        if kept.list.len() == MAX_REPORTED_PROBLEMS {
-            kept.omitted += 1;
+        if problems.list.len() == MAX_REPORTED_PROBLEMS {
+            problems.omitted += 1;
             return;
         }
         let problem = self.text.problem(severity, at, message, help);
         // Some objects are read twice: by their rows, and as plain JSON for hooks.
         let entry = (at.span.start, problem);
-        if severity == Severity::Warning || !kept.list.contains(&entry) {
-            kept.list.push(entry);
+        if severity == Severity::Warning || !problems.list.contains(&entry) {
+            problems.list.push(entry);
         }
     }
 
@@ -202,8 +202,8 @@ impl<'a> Problems<'a> {
     pub(super) fn finish(self) -> (Vec<ConfigProblem>, bool) {
         let failed = self.has_errors();
         let mut all: Vec<(usize, ConfigProblem)> = Vec::new();
-        for (kept, what) in [(self.errors, "errors"), (self.warnings, "warnings")] {
-            let ProblemList { mut list, omitted: more } = kept;
+        for (problems, what) in [(self.errors, "errors"), (self.warnings, "warnings")] {
+            let ProblemList { mut list, omitted: more } = problems;
             if let (Some((offset, last)), true) = (list.last(), more > 0) {
                 let message = format!("{more} more {what} are not shown");
                 list.push((*offset, ConfigProblem { message, help: None, ..last.clone() }));

@@ -84,7 +84,7 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
     let path = words.next().filter(|path| is_program(path) && !path.contains('\0'));
     let args: Vec<_> = words.collect();
     let Some(path) = path else {
-        let help = "no shell reads it: write the whole path, for instance \"/etc/flip/up.sh\"";
+        let help = "it is run without a shell: write the whole path, for instance \"/etc/flip/up.sh\"";
         node.reject_with_help(EXPECTED, help, problems);
         return None;
     };

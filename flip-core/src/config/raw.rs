@@ -34,14 +34,14 @@ pub(super) fn parse(text: &str) -> Result<Option<Value<'_>>, ParseError> {
     Ok(parse_to_ast(text, &CollectOptions::default(), &PARSE_OPTIONS)?.value)
 }
 
-/// One value of the file, with its place.
+/// A value of the file, with its location.
 #[derive(Clone, Debug)]
 pub(super) struct JsonNode<'t> {
     pub value: &'t Value<'t>,
     pub at: SourceLocation,
 }
 
-/// One key of an object, with its place and its value.
+/// One key of an object, with its location and its value.
 #[derive(Clone, Debug)]
 pub(super) struct JsonEntry<'t> {
     pub key: LocatedValue<&'t str>,
@@ -83,7 +83,7 @@ impl<'t> JsonNode<'t> {
         path.iter().try_fold(self.clone(), |node, key| node.child(key))
     }
 
-    /// Returns the words for this value in a message.
+    /// Describes this value for a message.
     pub(super) fn describe(&self) -> String {
         match self.value {
             Value::StringLit(text) if text.value.is_empty() => "an empty string".into(),
@@ -144,15 +144,15 @@ impl<'t> JsonNode<'t> {
         })
     }
 
-    /// Reads an object that may have the keys of these places of the [`reference`].
+    /// Reads an object that may have the keys of these sections of the [`reference`].
     pub(super) fn fields(
         &self,
         expected: &str,
-        places: &[&str],
+        sections: &[&str],
         problems: &mut Problems,
     ) -> Option<Fields<'t>> {
         let mut fields = self.any_fields(expected, problems)?;
-        let known = reference::keys_at(places);
+        let known = reference::keys_at(sections);
         for JsonEntry { key, .. } in &fields.entries {
             if !known.contains(&key.value) {
                 fields.misspelled.extend(report_unknown_key(key, &known, problems));
@@ -346,13 +346,13 @@ impl<'t> Fields<'t> {
         }
     }
 
-    /// Takes out a key if its value is so.
+    /// Removes a key if its value matches.
     pub(super) fn remove_if(
         &mut self,
         key: &str,
-        is_so: impl Fn(&JsonNode<'t>) -> bool,
+        matches: impl Fn(&JsonNode<'t>) -> bool,
     ) -> Option<JsonNode<'t>> {
-        let at = self.entries.iter().position(|entry| entry.key.value == key && is_so(&entry.node))?;
+        let at = self.entries.iter().position(|entry| entry.key.value == key && matches(&entry.node))?;
         Some(self.entries.remove(at).node)
     }
 
@@ -371,7 +371,7 @@ impl<'t> Fields<'t> {
     }
 }
 
-/// Returns the places of the secrets, and of the cluster's key also under a misspelt name.
+/// Returns the spans of the secrets, and of the cluster's key also under a misspelt name.
 pub(super) fn secret_spans(root: &Value) -> Vec<Span> {
     super::secrets::find(root).into_iter().map(|(_, span)| span).collect()
 }
@@ -395,19 +395,19 @@ fn join_path(path: &str, key: &str) -> String {
 /// Shortens a text from the file for a message: one line, and not too long.
 pub(super) fn abbreviate(text: &str) -> String {
     const MAX_CHARS: usize = 64;
-    let mut clipped = String::new();
+    let mut short = String::new();
     for (count, c) in text.chars().enumerate() {
         if count == MAX_CHARS {
-            clipped.push('…');
+            short.push('…');
             break;
         }
         if c.is_control() {
-            let _infallible = write!(clipped, "{}", c.escape_default());
+            let _infallible = write!(short, "{}", c.escape_default());
         } else {
-            clipped.push(c);
+            short.push(c);
         }
     }
-    clipped
+    short
 }
 
 /// Formats names in backticks, with commas. If there are many, only the first ones are listed.

@@ -1,4 +1,4 @@
-//! Reads the text of a config file. The result is the working types, or a list of all errors.
+//! Reads the text of a config file. The result is a [`Config`], or a list of all errors.
 
 use std::net::IpAddr;
 
@@ -139,31 +139,31 @@ pub(crate) fn item_name(text: &str, is_ip: bool) -> Option<String> {
 pub(super) fn load_with(
     source: &ConfigSource,
     overrides: &ConfigOverrides,
-    secrets: ClusterKeyOrigin<'_>,
+    key_origin: ClusterKeyOrigin<'_>,
 ) -> Result<LoadedConfig, Vec<ConfigProblem>> {
     let read = |root: &JsonNode, problems: &mut Problems| {
-        let mut written = parsed::read(root, problems)?;
-        handlers::apply_default_isolation(&mut written, overrides.scripts);
-        first::apply_default_isolation(&mut written);
-        resolve::resolve(root, &written, overrides, secrets, problems)
+        let mut parsed = parsed::read(root, problems)?;
+        handlers::apply_default_isolation(&mut parsed, overrides.scripts);
+        first::apply_default_isolation(&mut parsed);
+        resolve::resolve(root, &parsed, overrides, key_origin, problems)
     };
-    let longest = match secrets {
+    let max_bytes = match key_origin {
         ClusterKeyOrigin::Derive(_) => bounds::FILE_BYTES,
         ClusterKeyOrigin::Known(_) => bounds::CATALOG_BYTES,
     };
-    let (config, warnings) = read_source(source, longest, "servers", read)?;
+    let (config, warnings) = read_source(source, max_bytes, "servers", read)?;
     Ok(LoadedConfig { config, warnings })
 }
 
 /// Reads a text, turns its root value into a result with `read`, and adds the warnings.
 pub(super) fn read_source<T>(
     source: &ConfigSource,
-    longest: usize,
-    needs: &str,
+    max_bytes: usize,
+    required_key: &str,
     read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Result<(T, Vec<ConfigProblem>), Vec<ConfigProblem>> {
     let mut problems = Problems::new(source);
-    let read = read_root(longest, needs, &mut problems, read);
+    let read = read_root(max_bytes, required_key, &mut problems, read);
     let (problems, failed) = problems.finish();
     match read {
         Some(read) if !failed => Ok((read, problems)),
@@ -172,24 +172,25 @@ pub(super) fn read_source<T>(
 }
 
 fn read_root<T>(
-    longest: usize,
-    needs: &str,
+    max_bytes: usize,
+    required_key: &str,
     problems: &mut Problems,
     read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Option<T> {
     let text = problems.text.text();
     let start = SourceLocation { span: Span::new(0, 1), path: String::new() };
-    if text.len() > longest {
-        let mib = longest >> 20;
-        let message = format!("the file has {} bytes, expected at most {longest} ({mib} MiB)", text.len());
-        problems.error_with_help(&start, message, "is this really a config of flip?");
+    if text.len() > max_bytes {
+        let mib = max_bytes >> 20;
+        let message = format!("the file has {} bytes, expected at most {max_bytes} ({mib} MiB)", text.len());
+        problems.error_with_help(&start, message, "is this really a flip config?");
         return None;
     }
     let root = match raw::parse(text) {
         Ok(Some(root)) => root,
         Ok(None) => {
-            let message = format!("found nothing in the file, expected an object with the key `{needs}`");
-            let help = match needs {
+            let message =
+                format!("found nothing in the file, expected an object with the key `{required_key}`");
+            let help = match required_key {
                 "servers" => "write at least {\"servers\": {\"web1\": {\"ip\": \"10.0.0.1\"}}}",
                 _ => "write at least {\"id\": \"web1\", \"bind\": \"10.0.0.1\"}",
             };

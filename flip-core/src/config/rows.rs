@@ -11,8 +11,9 @@
 //! ```
 //!
 //! A row has the field, the key, the [form](super::forms) of its value, and an example value. Files
-//! and edits are read by the rows, and the reference and the lists of known keys are made from them.
-//! The doc comment is the key's text in the reference, so notes for developers follow it as `//`.
+//! and edits are read by the rows, and the reference and the lists of known keys are made from
+//! them. The doc comment is the key's text in the reference, so notes for developers follow it as
+//! `//`.
 //!
 //! Any of these may follow the example, in this order:
 //!
@@ -25,8 +26,8 @@
 //! | `default_json value` | the default in the reference, if the field does not show it |
 //! | `default expression` | the field's value without the key, instead of `Default::default()` |
 //!
-//! `field: Type;` is a field without a key. `field: Type => flatten(defaults);` includes the keys of
-//! another such struct.
+//! `field: Type;` is a field without a key. `field: Type => flatten(defaults);` includes the keys
+//! of another such struct.
 
 use serde_json::Value;
 

@@ -22,14 +22,14 @@ pub const DEFAULT_LUA_STEPS: u64 = 200_000_000;
 pub struct LuaConfig {
     /// Memory of one call's state, in MiB (`lua_memory`).
     pub memory_mib: Option<u32>,
-    /// Number of loop turns and calls in one call (`lua_steps`).
+    /// Number of loop iterations and function calls in one call (`lua_steps`).
     pub steps: Option<u64>,
     /// True if scripts may use the whole standard library (`unsafe_lua`).
     pub unsafe_lua: bool,
     /// Names of the scripts that stay loaded (`plugins`).
     pub plugins: Vec<String>,
-    /// Names of the scripts that bring items up and down and are not on this server. It is fit for
-    /// no item of their systems.
+    /// Names of the scripts that bring items up and down and are not on this server. It cannot hold
+    /// any item of their systems.
     pub missing: Vec<String>,
 }
 
@@ -127,7 +127,7 @@ settings! {
         /// Memory that one call of a script may use.
         memory_mib: Option<u32> = "lua_memory", Optional(MemoryForm), "128",
             default_json DEFAULT_LUA_MEMORY_MIB;
-        /// Loop turns and function calls that one call of a script may take.
+        /// Loop iterations and function calls that one call of a script may take.
         steps: Option<u64> = "lua_steps", Optional(WholeNumber("a number of steps", bounds::LUA_STEPS)),
             "1000000000", default_json DEFAULT_LUA_STEPS;
         /// Gives scripts the whole library of Luau, also `require`, `loadstring` and `debug`, and
@@ -168,7 +168,7 @@ impl ParsedLua {
     }
 }
 
-/// A script with another job than the hooks of items.
+/// A reference to a script other than `alive` and `down`: a `post` hook or a check.
 #[derive(Debug)]
 pub(super) struct ScriptUse {
     name: LocatedValue<String>,
@@ -225,7 +225,7 @@ pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: 
                 if functions.iter().any(|given| given == function) => {}
             Some(ScriptFileStatus::Functions(functions)) => {
                 let message = format!(
-                    "script \"{}\" gives {}, expected a function `{function}`",
+                    "script \"{}\" returns {}, expected a function `{function}`",
                     abbreviate(&name.value),
                     raw::format_names(functions.iter().map(String::as_str)),
                 );
@@ -263,7 +263,7 @@ pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<Script
 /// Warns of `unsafe_lua`, and checks that every plugin exists.
 pub(super) fn check_lua(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut Problems) {
     if let Some(LocatedValue { value: true, at }) = &lua.unsafe_lua {
-        let message = "scripts have the whole standard library, which nothing protects from them any more";
+        let message = "the sandbox is off: scripts can use and modify the whole standard library";
         problems.warning(at, message, "remove it where the functions of `flip` are enough (docs/scripts.md)");
     }
     for (at, name) in lua.plugins.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! Finds the secrets in the text of a config: the cluster's key, and passwords and tokens in
 //! settings, URLs and commands. Messages hide them, and no other user should read a file with one.
 //!
-//! Settings of scripts have no schema, so only their names tell what is a secret.
+//! Settings of scripts have no schema, so secrets are recognized by their names.
 
 use jsonc_parser::ast::Value;
 use jsonc_parser::common::Ranged as _;
@@ -35,7 +35,7 @@ pub fn secret_paths(source: &ConfigSource) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Returns the key path and the place of each secret.
+/// Returns the key path and the span of each secret.
 pub(super) fn find(root: &Value) -> Vec<(Vec<String>, Span)> {
     let Value::Object(object) = root else { return Vec::new() };
     let mut found = Vec::new();
@@ -80,7 +80,7 @@ fn search(value: &Value, name: &str, path: &mut Vec<String>, found: &mut Vec<(Ve
     }
 }
 
-/// Returns whether a text is a secret by its name. The path of a file is none.
+/// Returns whether a text is a secret by its name. A file path is not a secret.
 fn has_secret_name(name: &str, text: &str) -> bool {
     let ends_with = |ending: &&str| {
         let start = name.len().checked_sub(ending.len());

@@ -70,7 +70,7 @@ impl Servers {
         self.with_addr(addr).or_else(alone)
     }
 
-    /// Returns the positions of the servers whose host names were never found.
+    /// Returns the positions of the servers whose host names have never been resolved.
     pub(crate) fn unresolved(&self) -> impl Iterator<Item = usize> {
         // The unspecified address is the lowest one.
         let first = self.by_addr().iter().take_while(|(addr, _)| addr.ip().is_unspecified());

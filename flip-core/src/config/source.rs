@@ -1,4 +1,5 @@
-//! Places in a config file: turns byte offsets into lines, columns and excerpts that hide secrets.
+//! Locations in a config file: turns byte offsets into lines, columns and excerpts that hide
+//! secrets.
 
 use super::nearest;
 use super::problem::{ConfigProblem, Severity};
@@ -25,7 +26,7 @@ impl Span {
     }
 }
 
-/// A place that a message can point at.
+/// A location that a message can point at.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SourceLocation {
     pub span: Span,
@@ -33,7 +34,7 @@ pub(super) struct SourceLocation {
     pub path: String,
 }
 
-/// A value and its place.
+/// A value and its location.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LocatedValue<T> {
     pub value: T,
@@ -42,7 +43,7 @@ pub(super) struct LocatedValue<T> {
 
 /// Longest excerpt of a line, in characters.
 const MAX_EXCERPT_CHARS: usize = 120;
-/// Number of characters before the marked place in an excerpt of a longer line.
+/// Number of characters before the marked location in an excerpt of a longer line.
 const EXCERPT_CONTEXT_CHARS: usize = 60;
 
 /// The text, with an index of its lines and a list of secrets to keep out of messages.

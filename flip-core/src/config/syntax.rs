@@ -48,7 +48,7 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
             ("this string has no closing quote".to_owned(), "add the missing \"")
         }
         Kind::String(_) => {
-            ("this string has an escape that JSON does not know".to_owned(), "write a backslash as \\\\")
+            ("this string has an invalid escape sequence".to_owned(), "write a backslash as \\\\")
         }
         Kind::UnexpectedCloseBrace
         | Kind::UnexpectedCloseBracket
@@ -78,7 +78,7 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
             ("this comment is never closed".to_owned(), "add the missing */")
         }
         Kind::NestingDepthExceeded => {
-            ("brackets within brackets, too deep".to_owned(), "a config needs no more than ten levels")
+            ("brackets are nested too deeply".to_owned(), "a config needs no more than ten levels")
         }
         // These two cannot occur, because the options allow comments and trailing commas.
         Kind::CommentsNotAllowed | Kind::TrailingCommasNotAllowed => {
@@ -88,7 +88,7 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
     problems.error_with_help(&SourceLocation { span, path: String::new() }, message, help);
 }
 
-/// Returns the first character of the refused part, and no more, because the part may contain the
+/// Returns the first character of the invalid part, and no more, because the part may contain the
 /// key.
 fn describe_first_char(text: &str, span: &Span) -> String {
     match text.get(span.start..).and_then(|rest| rest.chars().next()) {

@@ -12,8 +12,8 @@ settings! {
     pub struct Timing {
         /// A server that is silent for less than this keeps its items.
         // It is the time from the first unanswered ping until a voter casts a ballot, if nothing is
-        // lost. A quarter of it passes before the case opens, and the rest is the window of the
-        // case.
+        // lost. After a quarter of it the server is suspected, and the rest is the suspicion
+        // window.
         ping_timeout: Duration = "ping_timeout", Millis(bounds::PING_TIMEOUT), "1000";
         /// How often a server pings others.
         probe_interval: Duration = "gossip_interval", Millis(bounds::GOSSIP_INTERVAL), "500";
@@ -23,7 +23,7 @@ settings! {
         pings_per_interval: usize = "ping_per_interval",
             WholeNumber("a number of pings", bounds::PING_PER_INTERVAL), "3",
             default_text "all others; 1 with more than nine servers";
-        /// Number of pings in the window of a case, if nothing is lost. With loss the window grows,
+        /// Number of pings in the suspicion window, if nothing is lost. With loss the window grows,
         /// and the time between two pings stays.
         case_pings: u32;
         /// When several servers seem to die together, their items wait up to this long, and are
@@ -44,13 +44,13 @@ settings! {
 }
 
 impl Timing {
-    /// Returns the time from the first unanswered ping until a case opens.
+    /// Returns the time from the first unanswered ping until a server is suspected.
     #[must_use]
     pub fn open_after(&self) -> Duration {
         self.ping_timeout / 4
     }
 
-    /// Returns the window of a case if nothing is lost.
+    /// Returns the length of the suspicion window if no datagram is lost.
     #[must_use]
     pub fn window(&self) -> Duration {
         self.ping_timeout - self.open_after()
@@ -58,13 +58,13 @@ impl Timing {
 
     /// Returns the default of `lease` for systems in which only addresses are released. A server
     /// that is away for less than `ping_timeout` keeps them, and the addresses of a dead server
-    /// answer again soon after the verdict.
+    /// answer again soon after it is declared down.
     #[must_use]
     pub fn lease(&self) -> Duration {
         (self.ping_timeout * 8 / 5).clamp(Duration::from_millis(*bounds::LEASE.start()), DEFAULT_LEASE_TTL)
     }
 
-    /// Returns the time between two pings of a case.
+    /// Returns the time between two pings to a suspected server.
     #[must_use]
     pub fn case_ping_interval(&self) -> Duration {
         self.window() / self.case_pings
@@ -101,7 +101,7 @@ impl Profile {
     #[must_use]
     pub fn timing(self, servers: usize) -> Timing {
         // Up to nine servers all ping each other: detection takes one round, and every voter knows
-        // the loss of every path before it has to judge a silence.
+        // the loss of every path before it has to decide that a server is down.
         let pings_per_interval = if servers <= 9 { servers.saturating_sub(1).max(1) } else { 1 };
         let ms = Duration::from_millis;
         let timing = |(few, many), timeout, pings, settle, digest, mature| Timing {

@@ -1,5 +1,5 @@
-//! The price of fast timings: the time until a dead server's items answer again, against the
-//! silence that a live server may afford and the number of datagrams.
+//! The trade-off of timings: the failover time, against the stall that a live server survives and
+//! the number of datagrams.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub struct TimingTradeoff {
     /// Median time for which no server holds a dead server's items.
     pub outage: Duration,
     /// The same for addresses that are `drop`, if there are any. It is longer, because their lease
-    /// has to end first.
+    /// has to expire first.
     pub leased: Option<Duration>,
     /// Number of datagrams that each server sends per second while nothing happens.
     pub datagrams: f64,
@@ -24,8 +24,8 @@ impl Timing {
     /// Returns the median time until a dead server is declared down, without loss.
     #[must_use]
     pub fn detection(&self, servers: usize) -> Duration {
-        // With turns, the first turn that the dead server misses opens the case. Otherwise a random
-        // ping finds it.
+        // If all servers ping each other in turn, the first missed ping starts the suspicion.
+        // Otherwise a random ping does.
         let missed = if self.probes_everybody(servers) { 0.85 / servers.max(1) as f64 } else { 0.7 };
         self.ping_timeout + self.probe_interval.mul_f64(missed) + Duration::from_millis(3)
     }
@@ -93,12 +93,12 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn it_is_said_in_one_line() {
+    fn it_is_displayed_in_one_line() {
         let mut config = testing::config("abc", "a");
         config.timing = Profile::Balanced.timing(3);
-        let said = "a server that is away for 500 ms or longer loses its items; those of a dead one answer again after about \
+        let expected = "a server that is away for 500 ms or longer loses its items; those of a dead one answer again after about \
                     580 ms; each server sends about 8 datagrams a second";
-        assert_eq!(config.trade().to_string(), said);
+        assert_eq!(config.trade().to_string(), expected);
         config.systems[0].release = ReleaseMechanism::Kernel;
         config.systems[0].items = testing::items(1);
         config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;

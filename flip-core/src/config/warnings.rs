@@ -16,18 +16,18 @@ use crate::base::quorum::majority;
 /// Largest number of servers for `turbo`: up to it, all servers ping each other.
 pub(super) const MAX_TURBO_SERVERS: usize = 9;
 
-/// Reports all warnings of this module. The quorum is missing if it was refused.
-pub(super) fn warn(written: &ParsedConfig, voters: usize, quorum: Option<usize>, problems: &mut Problems) {
+/// Reports all warnings of this module. `quorum` is none if it is invalid.
+pub(super) fn warn(parsed: &ParsedConfig, voters: usize, quorum: Option<usize>, problems: &mut Problems) {
     if let Some(quorum) = quorum {
-        warn_quorum(written, voters, quorum, problems);
+        warn_quorum(parsed, voters, quorum, problems);
     }
-    warn_duplicate_addresses(written, problems);
-    warn_unreachable_servers(written, problems);
-    warn_partial_networks(written, problems);
-    warn_unused(written, problems);
-    federation::warn(written, problems);
-    let count = written.servers.len();
-    if let Some(profile) = written.timings.profile.as_ref().filter(|profile| profile.value == Profile::Turbo)
+    warn_duplicate_addresses(parsed, problems);
+    warn_unreachable_servers(parsed, problems);
+    warn_partial_networks(parsed, problems);
+    warn_unused(parsed, problems);
+    federation::warn(parsed, problems);
+    let count = parsed.servers.len();
+    if let Some(profile) = parsed.timings.profile.as_ref().filter(|profile| profile.value == Profile::Turbo)
         && count > MAX_TURBO_SERVERS
     {
         let message = format!(
@@ -41,21 +41,21 @@ pub(super) fn warn(written: &ParsedConfig, voters: usize, quorum: Option<usize>,
     }
 }
 
-fn warn_quorum(written: &ParsedConfig, voters: usize, quorum: usize, problems: &mut Problems) {
-    let servers = written.servers.len();
-    let in_servers = SourceLocation { span: written.servers_at.span, path: "servers".into() };
-    let named = written.quorum.as_ref().map(|given| &given.at);
-    let named = named.or(written.voters.as_ref().map(|voters| &voters.at));
+fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &mut Problems) {
+    let servers = parsed.servers.len();
+    let in_servers = SourceLocation { span: parsed.servers_at.span, path: "servers".into() };
+    let named = parsed.quorum.as_ref().map(|given| &given.at);
+    let named = named.or(parsed.voters.as_ref().map(|voters| &voters.at));
     let at = named.unwrap_or(&in_servers);
     let add_arbiter = "add an arbiter: a third server, which may be without `systems`";
     let witness = "a `witness`, for instance {\"ping\": the address of the gateway}";
-    let dropped = policy::first_drop_location(written);
-    let taken = policy::take_coverage(written);
+    let dropped = policy::first_drop_location(parsed);
+    let taken = policy::take_coverage(parsed);
     let but = if taken == TakeCoverage::Some { " but items that are \"take\"" } else { "" };
     if servers == 1 {
         let message = "a single server: nobody takes over when it fails";
         // Servers with yaim.yml find each other in etcd.
-        let help = match written.cluster.systems.iter().any(|system| system.pool.is_some()) {
+        let help = match parsed.cluster.systems.iter().any(|system| system.pool.is_some()) {
             true => "start flip on the other hosts too, with the same file",
             false => "list all servers of the cluster, on each of them",
         };
@@ -80,7 +80,7 @@ fn warn_quorum(written: &ParsedConfig, voters: usize, quorum: usize, problems: &
             let message =
                 format!("two {who} with quorum 2 {what}{but}: if one dies, the other one is not a majority");
             let or_one = "or set `quorum` to 1, if both may hold the same items when the network splits";
-            let with = if written.local.witness.is_some() {
+            let with = if parsed.local.witness.is_some() {
                 String::new()
             } else {
                 format!("; {witness} then keeps a server that is cut off from taking over")
@@ -93,13 +93,13 @@ fn warn_quorum(written: &ParsedConfig, voters: usize, quorum: usize, problems: &
             format!("quorum {quorum} of {voters} voters: without one of them nothing fails over{but}{then}");
         problems.warning(at, message, format!("set `quorum` to {}, or remove it", majority(voters)));
     } else if quorum * 2 <= voters && dropped.is_none() {
-        let sides = if written.local.witness.is_some() { "sides that reach the witness" } else { "sides" };
+        let sides = if parsed.local.witness.is_some() { "sides that reach the witness" } else { "sides" };
         let message = format!(
             "quorum {quorum} is not above half of {voters} voters: when the network splits, both {sides} may \
              decide and hold the same items"
         );
         let help = match voters {
-            2 if written.local.witness.is_some() => format!("{add_arbiter}, and remove `quorum`"),
+            2 if parsed.local.witness.is_some() => format!("{add_arbiter}, and remove `quorum`"),
             2 => format!(
                 "{add_arbiter}, and remove `quorum`; or add {witness}, so that a server that is cut off takes \
                  nothing"
@@ -110,9 +110,9 @@ fn warn_quorum(written: &ParsedConfig, voters: usize, quorum: usize, problems: &
     }
 }
 
-fn warn_duplicate_addresses(written: &ParsedConfig, problems: &mut Problems) {
+fn warn_duplicate_addresses(parsed: &ParsedConfig, problems: &mut Problems) {
     let mut seen: BTreeMap<SocketAddr, &str> = BTreeMap::new();
-    for (server, ip) in written.servers.iter().flat_map(|server| {
+    for (server, ip) in parsed.servers.iter().flat_map(|server| {
         let all = server.address.ip.iter().chain(&server.address.extra_ips);
         all.map(move |ip| (server, ip))
     }) {
@@ -129,12 +129,12 @@ fn warn_duplicate_addresses(written: &ParsedConfig, problems: &mut Problems) {
 
 /// Warns of a further network that does not connect all servers: it helps only those that have an
 /// address there.
-fn warn_partial_networks(written: &ParsedConfig, problems: &mut Problems) {
+fn warn_partial_networks(parsed: &ParsedConfig, problems: &mut Problems) {
     let count = |server: &ParsedServer| 1 + server.address.extra_ips.len();
-    let Some(most) = written.servers.iter().max_by_key(|server| count(server)) else { return };
-    if let Some(server) = written.servers.iter().find(|server| count(server) < count(most)) {
+    let Some(most) = parsed.servers.iter().max_by_key(|server| count(server)) else { return };
+    if let Some(server) = parsed.servers.iter().find(|server| count(server) < count(most)) {
         let message = format!(
-            "server `{}` has {} of {} addresses: the others reach it by fewer networks",
+            "server `{}` has {} of {} addresses: the others reach it over fewer networks",
             abbreviate(&server.id.value),
             count(server),
             count(most)
@@ -145,8 +145,8 @@ fn warn_partial_networks(written: &ParsedConfig, problems: &mut Problems) {
 }
 
 /// Warns of servers whose addresses cannot reach each other in any network.
-fn warn_unreachable_servers(written: &ParsedConfig, problems: &mut Problems) {
-    let given = || written.servers.iter().filter_map(|server| Some((server, server.address.ip.as_ref()?)));
+fn warn_unreachable_servers(parsed: &ParsedConfig, problems: &mut Problems) {
+    let given = || parsed.servers.iter().filter_map(|server| Some((server, server.address.ip.as_ref()?)));
     let Some((first, ip)) = given().next() else { return };
     let (id, address) = (abbreviate(&first.id.value), ip.value.to_canonical());
     let other = |apart: &dyn Fn(IpAddr) -> bool| given().find(|(_, ip)| apart(ip.value.to_canonical()));
@@ -169,16 +169,16 @@ fn warn_unreachable_servers(written: &ParsedConfig, problems: &mut Problems) {
     }
 }
 
-fn warn_unused(written: &ParsedConfig, problems: &mut Problems) {
-    for system in &written.cluster.systems {
-        if !written.servers.iter().any(|server| takes_part(server, system)) {
+fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
+    for system in &parsed.cluster.systems {
+        if !parsed.servers.iter().any(|server| takes_part(server, system)) {
             let name = abbreviate(&system.name.value);
             let message = format!("no server takes part in system `{name}`: nobody holds its items");
             let help = format!("add \"{name}\" to `systems` of the servers that may hold them");
             problems.warning(&system.name.at, message, help);
         }
     }
-    for server in written.servers.iter().filter(|server| server.member.systems.is_empty()) {
+    for server in parsed.servers.iter().filter(|server| server.member.systems.is_empty()) {
         if let Some(setting) = server.config.first() {
             let message = format!(
                 "this has no effect: server `{}` takes part in no system",

@@ -1,5 +1,5 @@
-//! The rules for which servers may hold an item. Placement uses them, and so do [`crate::placement::plan`],
-//! which predicts it, and [`crate::report::why`], which explains it.
+//! The rules for which servers may hold an item. Placement uses them, and so do
+//! [`crate::placement::plan`], which predicts it, and [`crate::report::why`], which explains it.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -10,11 +10,12 @@ use crate::base::time::Time;
 use crate::config::{Config, SystemKind, WhenAllFail};
 use crate::placement::{self, Holders};
 
-/// What the rules have to know of the cluster. A node knows it from its members and their facts, a
-/// plan supposes some of it.
+/// The cluster state that the rules depend on. A node provides its members and their facts, and a
+/// plan provides a hypothetical state.
 pub(crate) trait EligibilitySource {
     fn now(&self) -> Time;
-    /// Returns from when on a server may get items; none if it may hold none at all.
+    /// Returns when a server's hold-down ends, so that it may get items; none if it may hold none
+    /// at all.
     fn hold_down_end(&self, server: usize) -> Option<Time>;
     /// Returns whether a server may be unfit for an item that has no health checks.
     fn is_any_unfit(&self) -> bool;
@@ -35,41 +36,35 @@ pub(crate) struct SystemRules<'a, L> {
     cluster: L,
     ready: Vec<bool>,
     past_hold_down: Vec<bool>,
-    /// When the next server may get items that has not been up for long enough.
+    /// The next time at which a server's hold-down ends.
     pub(crate) next_hold_down_end: Option<Time>,
-    /// By item, which servers may hold it, if they differ in that. Empty if they do for no item.
+    /// For each item, the servers that may hold it; none if its fitness is the same on all of them.
+    /// Empty if no item has checks or is unfit anywhere.
     candidates: Vec<OnceCell<Option<Vec<bool>>>>,
 }
 
 impl<'a, L: EligibilitySource> SystemRules<'a, L> {
-    pub(crate) fn new(config: &'a Config, system: usize, look: L) -> Self {
+    pub(crate) fn new(config: &'a Config, system: usize, cluster: L) -> Self {
         let spec = &config.systems[system];
         let member = |server: usize| config.takes_part(server, system);
         let servers = 0..config.servers.len();
-        let times: Vec<_> =
-            servers.map(|server| look.hold_down_end(server).filter(|_| member(server))).collect();
-        let ready: Vec<_> = times.iter().map(Option::is_some).collect();
-        // Damping avoids moves. A replicated item does not move: it would only vanish for a while.
-        let (mature, next_mature) = match spec.kind {
+        let hold_down_ends: Vec<_> =
+            servers.map(|server| cluster.hold_down_end(server).filter(|_| member(server))).collect();
+        let ready: Vec<_> = hold_down_ends.iter().map(Option::is_some).collect();
+        // The hold-down avoids moves. A replicated item does not move: it would only be missing for
+        // a while.
+        let (past_hold_down, next_hold_down_end) = match spec.kind {
             SystemKind::Shard => {
-                let next = times.iter().flatten().filter(|at| **at > look.now()).min().copied();
-                (servers_past_hold_down(&times, look.now(), config.timing.mature), next)
+                let next = hold_down_ends.iter().flatten().filter(|at| **at > cluster.now()).min().copied();
+                (servers_past_hold_down(&hold_down_ends, cluster.now(), config.timing.mature), next)
             }
             SystemKind::Replicate => (ready.clone(), None),
         };
-        let differ = look.is_any_unfit()
+        let differ = cluster.is_any_unfit()
             || !spec.checks.is_empty()
             || spec.items.iter().any(|item| !item.checks.is_empty());
-        let fit = vec![OnceCell::new(); if differ { spec.items.len() } else { 0 }];
-        Self {
-            config,
-            system,
-            cluster: look,
-            ready,
-            past_hold_down: mature,
-            next_hold_down_end: next_mature,
-            candidates: fit,
-        }
+        let candidates = vec![OnceCell::new(); if differ { spec.items.len() } else { 0 }];
+        Self { config, system, cluster, ready, past_hold_down, next_hold_down_end, candidates }
     }
 
     /// Returns whether a server may hold an item, as far as the cluster's state matters.
@@ -89,12 +84,12 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
     fn candidates_for(&self, at: ItemRef) -> Option<Vec<bool>> {
         let spec = &self.config.systems[at.system];
         let item = &spec.items[at.item];
-        let look = ItemEligibility {
+        let eligibility = ItemEligibility {
             checked: !spec.checks.is_empty() || !item.checks.is_empty(),
             keep: item.policy.when_all_fail == WhenAllFail::Keep,
             fitness: &|server| self.cluster.fitness(server, at),
             failing: &|server| self.cluster.is_failing(server, at),
-            // With "keep", all servers go on that have a replicated item, not only the last one.
+            // With "keep", a replicated item stays on all servers, not only on its last holder.
             holds: &|server| {
                 self.cluster.holds(server, at)
                     && (spec.kind == SystemKind::Shard
@@ -102,9 +97,9 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
             },
         };
         if item.placing.is_none() {
-            return look.fit(&self.ready, &self.past_hold_down);
+            return eligibility.fit(&self.ready, &self.past_hold_down);
         }
-        look.fit(&item.filter_allowed(&self.ready), &item.filter_allowed(&self.past_hold_down))
+        eligibility.fit(&item.filter_allowed(&self.ready), &item.filter_allowed(&self.past_hold_down))
     }
 
     /// Returns for each server whether it may hold an item.
@@ -114,7 +109,8 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         servers.map(|server| spec.may_be_on(server) && self.may_hold(server, item)).collect()
     }
 
-    /// Places all items. `steady` is false while a server runs a release that deals all items anew.
+    /// Places all items. `steady` is false while a server runs a release without sticky placement,
+    /// which reassigns all items.
     pub(crate) fn place(&self, steady: bool) -> Vec<Holders> {
         let may_hold = |server: usize, item: usize| self.may_hold(server, item);
         if !steady {
@@ -126,17 +122,18 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
     }
 }
 
-/// Returns which servers have been up for long enough to get items. `times` has, for each server
-/// that may hold items at all, when that is so. If none have, all of them may get items.
-fn servers_past_hold_down(times: &[Option<Time>], now: Time, damping: Duration) -> Vec<bool> {
+/// Returns which servers are past their hold-down. `times` has the end of the hold-down for each
+/// server that may hold items at all. If none is past it, it is waived for all.
+fn servers_past_hold_down(hold_down_ends: &[Option<Time>], now: Time, hold_down: Duration) -> Vec<bool> {
     // If two servers declared each other down and met again, neither may take items from the other
     // because it has been up a moment longer.
-    let first = times.iter().flatten().min().copied().unwrap_or(now);
-    let until = if first <= now { now.max(first + damping / 4) } else { now };
-    let mut mature: Vec<_> = times.iter().map(|at| at.is_some_and(|at| at <= until)).collect();
-    let ready: Vec<_> = times.iter().map(Option::is_some).collect();
-    waive_hold_down(&mut mature, &ready);
-    mature
+    let first = hold_down_ends.iter().flatten().min().copied().unwrap_or(now);
+    let until = if first <= now { now.max(first + hold_down / 4) } else { now };
+    let mut past_hold_down: Vec<_> =
+        hold_down_ends.iter().map(|at| at.is_some_and(|at| at <= until)).collect();
+    let ready: Vec<_> = hold_down_ends.iter().map(Option::is_some).collect();
+    waive_hold_down(&mut past_hold_down, &ready);
+    past_hold_down
 }
 
 /// The state of one item on every server.
@@ -156,14 +153,14 @@ pub struct ItemEligibility<'a> {
 
 impl ItemEligibility<'_> {
     /// Returns which servers may hold the item. `ready` has the servers that may hold items at all,
-    /// and `mature` those of them that damping does not hold back. None if the servers do not
-    /// differ, so that only the item's hooks count.
+    /// and `mature` those of them that are past their hold-down. None if the servers do not differ,
+    /// so that only the item's hooks count.
     ///
-    /// A server that is not mature is better than an unhealthy one. If no server passes, and none
-    /// may pass soon, `"when_all_fail": "keep"` leaves the item to its holder, or else allows all
+    /// A server in hold-down is better than an unhealthy one. If no server passes, and none may
+    /// pass soon, `"when_all_fail": "keep"` leaves the item to its holder, or else allows all
     /// servers whose checks fail.
     #[must_use]
-    pub fn fit(&self, ready: &[bool], mature: &[bool]) -> Option<Vec<bool>> {
+    pub fn fit(&self, ready: &[bool], past_hold_down: &[bool]) -> Option<Vec<bool>> {
         let is_fit = |server: usize| !ready[server] || (self.fitness)(server) == Fitness::Fit;
         if !self.checked && (0..ready.len()).all(is_fit) {
             return None;
@@ -174,20 +171,21 @@ impl ItemEligibility<'_> {
         };
         let fit = |server| match (self.fitness)(server) {
             Fitness::Fit | Fitness::Young => !(self.failing)(server),
-            // The server held the item before it was restarted, and keeps it until its checks end.
+            // The server held the item before it was restarted, and keeps it until its checks have
+            // a result.
             Fitness::Unproven => (self.holds)(server),
             Fitness::Unhealthy => false,
         };
-        if let Some(fit) = choose(mature, &fit).or_else(|| choose(ready, &fit)) {
+        if let Some(fit) = choose(past_hold_down, &fit).or_else(|| choose(ready, &fit)) {
             return Some(fit);
         }
         let nobody = Some(vec![false; ready.len()]);
-        let hope = |server| (self.fitness)(server) == Fitness::Unproven;
+        let is_unproven = |server| (self.fitness)(server) == Fitness::Unproven;
         if !self.checked {
             // A link that is back, but not for long, is better than none.
-            return choose(ready, &hope).or(nobody);
+            return choose(ready, &is_unproven).or(nobody);
         }
-        if !self.keep || choose(ready, &hope).is_some() {
+        if !self.keep || choose(ready, &is_unproven).is_some() {
             return nobody;
         }
         let unhealthy = |server| (self.fitness)(server) == Fitness::Unhealthy;
@@ -196,12 +194,12 @@ impl ItemEligibility<'_> {
     }
 }
 
-/// Makes all ready servers mature if none of them is, because damping must not leave an item
-/// without a holder.
-pub fn waive_hold_down(mature: &mut [bool], ready: &[bool]) {
-    if !mature.iter().zip(ready).any(|(mature, ready)| *mature && *ready) {
-        for (mature, ready) in mature.iter_mut().zip(ready) {
-            *mature |= ready;
+/// Waives the hold-down of all ready servers if none of them is past it, because it must not leave
+/// an item without a holder.
+pub fn waive_hold_down(past_hold_down: &mut [bool], ready: &[bool]) {
+    if !past_hold_down.iter().zip(ready).any(|(past_hold_down, ready)| *past_hold_down && *ready) {
+        for (past_hold_down, ready) in past_hold_down.iter_mut().zip(ready) {
+            *past_hold_down |= ready;
         }
     }
 }

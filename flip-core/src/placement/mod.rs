@@ -23,9 +23,9 @@ pub type Holders = Vec<usize>;
 /// Returns the home of each item of `system`: the server to which it belongs while all are up.
 ///
 /// An item is at home on the server that it prefers, or else on the one that the catalog names for
-/// it. The other items are dealt in listed order, each to the server of the system that is home to
-/// the fewest so far: first those that may not be everywhere. Ties are decided by priority, then by
-/// listed order, so without preferences this is round robin. With `spread_systems`, the servers
+/// it. The other items are assigned in listed order, each to the server of the system that is home
+/// to the fewest so far: first those that may not be everywhere. Ties are decided by priority, then
+/// by listed order, so without preferences this is round robin. With `spread_systems`, the servers
 /// with the fewest items of the systems before this one come first. Retired items have no home. The
 /// result is empty if the system has no servers or is replicated.
 #[must_use]
@@ -44,7 +44,7 @@ pub fn homes(config: &Config, system: usize) -> Vec<usize> {
     homes
 }
 
-/// Returns the homes of a system whose items are dealt to `members` in this order.
+/// Returns the homes of a system whose items are assigned to `members` in this order.
 fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usize> {
     let spec = &config.systems[system];
     if members.is_empty() || spec.kind == SystemKind::Replicate {
@@ -87,13 +87,13 @@ fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usiz
     }
     let mut fewest: BinaryHeap<_> =
         load.into_iter().enumerate().map(|(member, load)| Reverse((load, member))).collect();
-    let mut deal = || {
+    let mut next_least_loaded = || {
         let mut next = fewest.peek_mut()?;
         let Reverse((load, member)) = &mut *next;
         *load += 1;
         Some(*member)
     };
-    homes.into_iter().filter_map(|home| home.or_else(&mut deal)).map(|at| members[at]).collect()
+    homes.into_iter().filter_map(|home| home.or_else(&mut next_least_loaded)).map(|at| members[at]).collect()
 }
 
 /// Returns the server with the most items, if `spread_systems` would give it fewer.
@@ -119,7 +119,7 @@ pub(crate) const fn is_unconstrained(item: &Item) -> bool {
     item.prefer.is_none() && item.home.is_none() && item.placing.is_none()
 }
 
-/// Returns the servers of a system by priority, then by listed order. Homes are dealt in this
+/// Returns the servers of a system by priority, then by listed order. Homes are assigned in this
 /// order.
 #[must_use]
 pub fn members(config: &Config, system: usize) -> Vec<usize> {
@@ -144,8 +144,8 @@ pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> 
     assign_items(config, system, eligible).0
 }
 
-/// Places all items of a system. Also returns the orphans in listed order: the items that are not
-/// where they wish to be, but on the server with the fewest.
+/// Places all items of a system. Also returns the orphans in listed order: the items that none of
+/// their preferred servers may hold, and that go to the least loaded one.
 fn assign_items(
     config: &Config,
     system: usize,
@@ -167,9 +167,9 @@ fn assign_items(
         let next = spec.items[item].placing.iter().flat_map(|placing| &placing.next);
         let stay = spec.items[item].stay.iter();
         let member = |server: &&usize| config.takes_part(**server, system);
-        let mut wishes = stay.filter(member).chain([home]).chain(next.filter(member)).copied();
+        let mut choices = stay.filter(member).chain([home]).chain(next.filter(member)).copied();
         let fits = |server: &usize| may(*server, item) && apart.allows(&placed, item, *server);
-        if let Some(server) = wishes.find(fits) {
+        if let Some(server) = choices.find(fits) {
             load[server] += 1;
             placed[item].push(server);
         }
@@ -177,7 +177,7 @@ fn assign_items(
     let mut fewest = ServersByLoad::new(config, &members, &load);
     let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
     for &item in &orphans {
-        // Many servers are asked about each item, so items without limits are not slowed down.
+        // The predicate runs for many servers, so items without constraints get the cheaper one.
         let found = if spec.items[item].placing.is_none() && apart.conflicts_of(item).is_empty() {
             fewest.assign_least_loaded(spec, item, eligible)
         } else {
@@ -196,7 +196,7 @@ pub fn apart_from(items: &[Item], item: usize) -> Vec<usize> {
     AntiAffinity::new(items).conflicts_of(item).to_vec()
 }
 
-/// The items of a system that are never on one server, for each of them the others.
+/// For each item of a system, the items that must not be on the same server (`apart`).
 struct AntiAffinity(BTreeMap<usize, Vec<usize>>);
 
 impl AntiAffinity {
@@ -222,7 +222,7 @@ impl AntiAffinity {
         self.0.get(&item).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether none of them is placed on a server.
+    /// Returns whether no item that conflicts with this one is placed on the server.
     fn allows(&self, placed: &[Holders], item: usize, server: usize) -> bool {
         self.conflicts_of(item).iter().all(|other| !placed[*other].contains(&server))
     }
@@ -238,12 +238,12 @@ struct ServersByLoad {
 impl ServersByLoad {
     /// Sorts these members by their load.
     fn new(config: &Config, members: &[usize], load: &[usize]) -> Self {
-        let mut waiting: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut buckets: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for index in members {
             let server = &config.servers[*index];
-            waiting.entry((load[*index], server.priority)).or_default().push((*index, server.short));
+            buckets.entry((load[*index], server.priority)).or_default().push((*index, server.short));
         }
-        Self { buckets: waiting }
+        Self { buckets }
     }
 
     /// Returns the eligible server with the fewest items, and counts this item for it.
@@ -355,30 +355,34 @@ mod tests {
     }
 
     /// For every choice of preferred homes for up to four items on three servers, each item is at
-    /// home on the server that it prefers. The others are dealt in listed order, as evenly as that
-    /// allows.
+    /// home on the server that it prefers. The others are assigned in listed order, as evenly as
+    /// that allows.
     #[test]
-    fn preferred_homes_are_kept_and_the_rest_is_dealt_evenly() {
+    fn preferred_homes_are_kept_and_the_rest_is_assigned_evenly() {
         for items in 0..=4usize {
             for choice in 0..4usize.pow(items as u32) {
                 let mut config = cluster(3, items);
-                let wish = |item: usize| Some(choice / 4usize.pow(item as u32) % 4).filter(|home| *home < 3);
+                let preference =
+                    |item: usize| Some(choice / 4usize.pow(item as u32) % 4).filter(|home| *home < 3);
                 for item in 0..items {
-                    config.systems[0].items[item].prefer = wish(item);
+                    config.systems[0].items[item].prefer = preference(item);
                 }
                 let homes = homes(&config, 0);
                 assert_eq!(homes.len(), items);
-                let mut wished = [0; 3];
+                let mut preferred = [0; 3];
                 for (item, home) in homes.iter().enumerate() {
-                    assert!(wish(item).is_none_or(|wish| wish == *home), "{choice:b} {item}");
-                    wished[*home] += usize::from(wish(item).is_some());
+                    assert!(
+                        preference(item).is_none_or(|preference| preference == *home),
+                        "{choice:b} {item}"
+                    );
+                    preferred[*home] += usize::from(preference(item).is_some());
                 }
                 let load = |server: usize| homes.iter().filter(|home| **home == server).count();
                 for (full, spare) in (0..3).flat_map(|a| (0..3).map(move |b| (a, b))) {
                     // A server gets other items than those that prefer it only while no server has
                     // fewer.
                     assert!(
-                        load(full) == wished[full] || load(full) <= load(spare) + 1,
+                        load(full) == preferred[full] || load(full) <= load(spare) + 1,
                         "{choice:b}: {homes:?}"
                     );
                 }
@@ -392,11 +396,11 @@ mod tests {
         config.systems[0].items[item].placing = Some(Arc::new(placing));
     }
 
-    /// For every set of live servers and all limits of three items on three servers: an item is
-    /// only on servers that may hold it, items that are apart never meet, and the others are always
-    /// somewhere if they can be.
+    /// For every set of live servers and all constraints of three items on three servers: an item
+    /// is only on servers that may hold it, items that are apart never meet, and the others are
+    /// always somewhere if they can be.
     #[test]
-    fn limits_hold_for_every_set_of_live_servers() {
+    fn constraints_hold_for_every_set_of_live_servers() {
         for choice in 0..8usize.pow(3) * 4 {
             let mut config = cluster(3, 4);
             let masks = [choice / 4 % 8, choice / 32 % 8, choice / 256];

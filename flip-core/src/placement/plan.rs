@@ -2,7 +2,7 @@
 //!
 //! [`plan`] is a function of the config and of a node's present knowledge ([`ClusterState`]). It
 //! changes nothing. The answer is the final state. On the way there, items may be elsewhere for a
-//! while, because a hook fails, a lease must end first, or a server has not been up for long
+//! while, because a hook fails, a lease must expire first, or a server has not been up for long
 //! enough.
 
 pub(crate) mod stop;
@@ -59,7 +59,7 @@ pub struct ClusterSnapshot {
 /// The condition of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerCondition {
-    /// True if it is up, or if nothing speaks against that.
+    /// True if it is up, or not known to be down.
     pub live: bool,
     /// True if an operator keeps items away from it.
     pub drained: bool,
@@ -83,7 +83,7 @@ impl ServerCondition {
 /// The condition of an item. Servers are given by their positions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ItemCondition {
-    /// Servers whose checks of it, or whose link for it, are not all well.
+    /// Servers whose checks of it, or whose link for it, are not all healthy.
     pub unfit: BTreeMap<usize, Fitness>,
     /// Servers on which its hooks failed too often.
     pub failing: BTreeSet<usize>,
@@ -98,11 +98,12 @@ pub struct ItemCondition {
 pub struct ClusterState {
     /// The servers and items.
     pub present: ClusterSnapshot,
-    /// The time that it is.
+    /// The current time.
     pub now: Time,
-    /// From when on each server may get items. This counts, and not [`ServerCondition::mature`].
+    /// The end of each server's hold-down. It has precedence over [`ServerCondition::mature`].
     pub mature: Vec<Time>,
-    /// False while a server runs a release that deals all items anew with each change.
+    /// False while a server runs a release without sticky placement, which reassigns all items with
+    /// each change.
     pub steady: bool,
 }
 
@@ -134,9 +135,9 @@ impl EligibilitySource for HypotheticalCluster<'_> {
     }
 
     fn hold_down_end(&self, server: usize) -> Option<Time> {
-        let standing = self.state.present.servers.get(server).copied().unwrap_or(ServerCondition::WELL);
+        let condition = self.state.present.servers.get(server).copied().unwrap_or(ServerCondition::WELL);
         let mature = self.state.mature.get(server).copied().unwrap_or(self.state.now);
-        (standing.is_ready() && self.failed_server != Some(server)).then_some(mature)
+        (condition.is_ready() && self.failed_server != Some(server)).then_some(mature)
     }
 
     fn is_any_unfit(&self) -> bool {
@@ -242,8 +243,8 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     let mut after = cluster.clone();
     let mut grown = config.clone();
     let mut notes = Vec::new();
-    for one in &what_if {
-        apply_what_if(one, &mut grown, &mut after, &mut notes)?;
+    for event in &what_if {
+        apply_what_if(event, &mut grown, &mut after, &mut notes)?;
     }
     let before = place_all(config, &cluster);
     let quorum = quorum_after(config, &after.present);
@@ -260,14 +261,14 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     let name = |server: &usize| config.servers[*server].id.clone();
     let mut loads = vec![(0, 0); config.servers.len()];
     for (system, spec) in grown.systems.iter().enumerate() {
-        for (item, each) in spec.items.iter().enumerate() {
+        for (item, item_spec) in spec.items.iter().enumerate() {
             let none = Holders::new();
             let was = before[system].get(item).unwrap_or(&none);
             let is = match answer.quorum.seen {
                 true => placed[system][item].clone(),
-                false => holders_without_quorum(each, was, &placed[system][item], &after.present),
+                false => holders_without_quorum(item_spec, was, &placed[system][item], &after.present),
             };
-            let named = || ItemName { system: spec.name.clone(), item: each.name.clone() };
+            let named = || ItemName { system: spec.name.clone(), item: item_spec.name.clone() };
             was.iter().for_each(|server| loads[*server].0 += 1);
             is.iter().for_each(|server| loads[*server].1 += 1);
             if is.is_empty() {
@@ -327,7 +328,7 @@ pub struct UnprotectedItem {
     pub because: TakeoverBlocker,
 }
 
-/// The reason that keeps all others from taking an item over.
+/// The reason why no other server could take an item over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TakeoverBlocker {
     /// The config gives it to no other server, or lets no quorum outvote a dead one.
@@ -344,27 +345,28 @@ pub enum TakeoverBlocker {
 #[must_use]
 pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
     let state = cluster.into();
-    let mut exposed = Vec::new();
+    let mut unprotected = Vec::new();
     let systems = config.systems.iter().enumerate();
     for (system, spec) in systems.filter(|(_, spec)| spec.kind == SystemKind::Shard && !spec.trial) {
         // The rules without a server, by the server that dies.
         let mut without = BTreeMap::new();
-        for (item, each) in spec.items.iter().enumerate() {
+        for (item, item_spec) in spec.items.iter().enumerate() {
             let live = |server: &&usize| state.present.servers.get(**server).is_none_or(|server| server.live);
-            let mut holders = state.present.items.get(&each.id).into_iter().flat_map(|known| &known.holds);
+            let mut holders =
+                state.present.items.get(&item_spec.id).into_iter().flat_map(|known| &known.holds);
             let Some(holder) = holders.find(live).copied() else { continue };
-            let follows_role = spec.checks.iter().chain(&each.checks).any(Check::looks_for_role);
-            if each.retired || follows_role {
+            let follows_role = spec.checks.iter().chain(&item_spec.checks).any(Check::looks_for_role);
+            if item_spec.retired || follows_role {
                 continue;
             }
             let item = ItemRef { system, item };
             let left = HypotheticalCluster { config, state: &state, failed_server: Some(holder) };
             let rules = without.entry(holder).or_insert_with(|| SystemRules::new(config, system, left));
             let because = takeover_blocker(config, &state.present, (item, holder), rules);
-            exposed.extend(because.map(|because| UnprotectedItem { item, holder, because }));
+            unprotected.extend(because.map(|because| UnprotectedItem { item, holder, because }));
         }
     }
-    exposed
+    unprotected
 }
 
 /// Returns what would keep all others from taking an item if its holder died; none if one could.
@@ -393,7 +395,7 @@ fn takeover_blocker(
 }
 
 fn apply_what_if(
-    one: &WhatIf,
+    event: &WhatIf,
     config: &mut Config,
     state: &mut ClusterState,
     notes: &mut Vec<String>,
@@ -405,11 +407,11 @@ fn apply_what_if(
         })
     };
     let present = &mut state.present;
-    match one {
+    match event {
         WhatIf::Down(id) => {
             let server = find(id)?;
             if !present.servers[server].live {
-                notes.push(format!("{id} is not there now"));
+                notes.push(format!("{id} is already down"));
             }
             present.servers[server].live = false;
             clear_server_facts(present, server);
@@ -417,9 +419,10 @@ fn apply_what_if(
         WhatIf::Up(id) => {
             let server = find(id)?;
             if present.servers[server].live {
-                notes.push(format!("{id} is there now"));
+                notes.push(format!("{id} is already up"));
             } else {
-                // The server starts a new life, in which only an operator's flag still applies.
+                // The server starts a new generation, and only the operator's drain flag carries
+                // over.
                 clear_server_facts(present, server);
                 let drained = present.servers[server].drained;
                 present.servers[server] = ServerCondition { drained, ..ServerCondition::WELL };
@@ -454,7 +457,8 @@ fn apply_what_if(
     Ok(())
 }
 
-/// Removes everything that a server reported about items, because that ends with its life.
+/// Removes everything that a server reported about items, because that is valid for one generation
+/// only.
 fn clear_server_facts(present: &mut ClusterSnapshot, server: usize) {
     for known in present.items.values_mut() {
         known.unfit.remove(&server);

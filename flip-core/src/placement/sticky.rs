@@ -1,17 +1,18 @@
-//! Placement that moves no more than it has to. While a server is away, its items are on others. A
-//! change of one item deals all of them anew, and each move breaks the connections of clients. So
-//! an item stays with its holder for as long as the loads allow it.
+//! Sticky placement, which moves as few items as possible. While a server is down, its items are on
+//! others. With plain placement, adding or removing one item would reassign all of those, and each
+//! move breaks the connections of clients. So an item stays with its holder for as long as the
+//! loads allow it.
 //!
-//! An item has only two places: its holder, and the one that [`place`](super::place) gives it,
-//! which does not depend on who holds what. So nodes that learn of a move at different times never
-//! send one item to two new servers.
+//! An item has only two possible servers: its holder, and the one that [`place`](super::place)
+//! gives it, which does not depend on who holds what. So nodes that learn of a move at different
+//! times never send one item to two new servers.
 
 use std::collections::BTreeMap;
 
 use crate::config::Config;
 use crate::placement::{AntiAffinity, Holders, assign_items, members};
 
-/// An item that stays with its holder, although it would be dealt to `target`.
+/// An item that stays with its holder, although plain placement assigns it to `target`.
 #[derive(Clone, Copy)]
 struct StickyItem {
     item: usize,
@@ -19,9 +20,9 @@ struct StickyItem {
 }
 
 /// Places all items of a system as [`place`](super::place) does, but leaves an item that is not at
-/// home with its holder. If a load then differs from the even share by more than one, items go
-/// where they would be dealt to, one after the other. `holds(server, item)` tells who has an item
-/// or is about to.
+/// home with its holder. If a load then differs from the even share by more than one, items move to
+/// their plain placement, one after the other. `holds(server, item)` returns whether a server has
+/// an item or is about to.
 #[must_use]
 pub fn place_sticky(
     config: &Config,
@@ -39,8 +40,8 @@ pub fn place_sticky(
     let members: Vec<_> = members(config, system).into_iter().filter(able).collect();
     let mut load = vec![0usize; config.servers.len()];
     placed.iter().flatten().for_each(|server| load[*server] += 1);
-    // Limits of items and what is at home may not allow even loads.
-    let dealt = load_spread(&members, &load);
+    // Constraints and homes may make even loads impossible.
+    let plain_spread = load_spread(&members, &load);
 
     let mut kept: BTreeMap<usize, Vec<StickyItem>> = BTreeMap::new();
     for item in orphans {
@@ -59,7 +60,7 @@ pub fn place_sticky(
         }
     }
 
-    while is_uneven(&members, &load) && load_spread(&members, &load) > dealt {
+    while is_uneven(&members, &load) && load_spread(&members, &load) > plain_spread {
         let most = members.iter().map(|server| load[*server]).max();
         let full = kept.iter().filter(|(server, _)| Some(load[**server]) == most);
         let next = full.flat_map(|(server, kept)| (0..kept.len()).map(|at| (*server, at)));
@@ -116,7 +117,7 @@ mod tests {
     #[test]
     fn a_change_of_one_item_moves_hardly_any_other() {
         let mut rng = StdRng::seed_from_u64(1);
-        let (mut dealt_anew, mut moves) = (0, BTreeMap::new());
+        let (mut plain_moves, mut moves) = (0, BTreeMap::new());
         for _ in 0..300 {
             let mut config = testing::config(&SERVERS[..rng.random_range(2..=7)], "a");
             config.systems[0].items = testing::items(rng.random_range(12..40));
@@ -144,16 +145,16 @@ mod tests {
                 let after = place_sticky(&config, 0, is_up, |server, item| left[item].contains(&server));
                 *moves.entry(moved(&held, &after, gone)).or_insert(0) += 1;
                 let loads = loads_of(&after, &up);
-                let dealt = loads_of(&super::super::place(&config, 0, is_up), &up);
+                let plain = loads_of(&super::super::place(&config, 0, is_up), &up);
                 let spread =
                     |loads: &[usize]| loads.iter().max().unwrap_or(&0) - loads.iter().min().unwrap_or(&0);
                 let even = after.len() / up.len();
                 assert!(
                     loads.iter().all(|load| (even.max(1) - 1..=even + 2).contains(load))
-                        || spread(&loads) <= spread(&dealt),
+                        || spread(&loads) <= spread(&plain),
                     "{loads:?}"
                 );
-                dealt_anew += moved(&held, &super::super::place(&config, 0, is_up), gone);
+                plain_moves += moved(&held, &super::super::place(&config, 0, is_up), gone);
                 held = after;
             }
             let back = place_sticky(&config, 0, |_, _| true, |server, item| held[item].contains(&server));
@@ -163,7 +164,7 @@ mod tests {
         let more: usize = moves.range(2..).map(|(_, times)| *times).sum();
         assert!(more * 50 < moves.values().sum() && moves.keys().all(|moved| *moved <= 3), "{moves:?}");
         let all: usize = moves.iter().map(|(moved, times)| moved * times).sum();
-        assert!(dealt_anew > all * 8, "without memory, many more move: {dealt_anew}, and {all} with it");
+        assert!(plain_moves > all * 8, "without memory, many more move: {plain_moves}, and {all} with it");
     }
 
     /// Moves happen one after the other. Whatever has happened so far, the rest stays as planned,
@@ -179,14 +180,14 @@ mod tests {
                 continue;
             }
             let is_up = |server: usize, _: usize| up.contains(&server);
-            let dealt = super::super::place(&config, 0, is_up);
+            let plain = super::super::place(&config, 0, is_up);
             // Somehow, some of the items are held, some by servers that are gone.
             let mut held: Vec<Holders> =
-                dealt.iter().map(|_| (0..7).filter(|_| rng.random_bool(0.15)).collect()).collect();
+                plain.iter().map(|_| (0..7).filter(|_| rng.random_bool(0.15)).collect()).collect();
             for _ in 0..200 {
                 let wanted = place_sticky(&config, 0, is_up, |server, item| held[item].contains(&server));
-                for ((wanted, dealt), held) in wanted.iter().zip(&dealt).zip(&held) {
-                    assert!(wanted == dealt || held.contains(&wanted[0]));
+                for ((wanted, plain), held) in wanted.iter().zip(&plain).zip(&held) {
+                    assert!(wanted == plain || held.contains(&wanted[0]));
                 }
                 let open: Vec<_> = (0..held.len()).filter(|item| held[*item] != wanted[*item]).collect();
                 let Some(&item) = open.choose(&mut rng) else { break };

@@ -1,4 +1,4 @@
-//! Tells whether a check looks for a role that one server has at a time: the key `passes_on`, and the
+//! Whether a check tests for a role that one server has at a time: the key `passes_on`, and the
 //! default for a check without it.
 
 use super::{Check, CheckKind, PostgresRole};
@@ -32,7 +32,7 @@ impl Check {
         self.expected_passes() == Some(PassesOn::One)
     }
 
-    /// Returns which servers should pass it; none if the config does not tell.
+    /// Returns which servers should pass it; none if that is unknown.
     pub(crate) fn expected_passes(&self) -> Option<PassesOn> {
         self.passes_on.or_else(|| match &self.kind {
             _ if self.asks_for_one() => Some(PassesOn::One),
@@ -56,15 +56,15 @@ fn mentions_role(kind: &CheckKind) -> bool {
     }
 }
 
-/// Returns whether a program is called like `is-primary` or `check_master.sh`. Postfix has one that is
-/// called `master`.
+/// Returns whether a program is called like `is-primary` or `check_master.sh`. Postfix has one that
+/// is called `master`.
 fn is_named_for_role(program: &str) -> bool {
     let name = program.rsplit('/').next().unwrap_or(program);
     has_role_word(&normalize_words(name), name != "master")
 }
 
-/// Many processes and units are called "master", so that word counts only in the path of a URL, or in
-/// a question for the role.
+/// Many processes and units are called "master", so that word counts only in the path of a URL, or
+/// in a command that queries the role.
 fn is_role_argument(argument: &str) -> bool {
     let paths = argument.split_whitespace().filter_map(|word| word.split_once("://")?.1.split_once('/'));
     let all = normalize_words(argument);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_question_for_a_role_switches_failback_off() {
+    fn only_a_query_for_a_role_switches_failback_off() {
         for text in [
             "/usr/bin/pgrep,-x,master",
             "/usr/bin/pgrep,-f,nginx: master",

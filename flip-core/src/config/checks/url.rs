@@ -18,13 +18,13 @@ pub(in crate::config) struct CheckUrl {
 /// Returns the remedy.
 pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
     if text.bytes().any(|byte| !byte.is_ascii_graphic()) {
-        return Err("write blanks and other characters than ASCII's as %20 and the like");
+        return Err("percent-encode spaces and non-ASCII characters, as in %20");
     }
     let (scheme, rest) = text.split_once("://").ok_or("write for instance http://127.0.0.1:8080/health")?;
     let tls = match scheme {
         "http" => false,
         "https" => true,
-        _ => return Err("a check speaks http:// or https://"),
+        _ => return Err("a check supports only http:// or https://"),
     };
     if rest.contains('#') {
         return Err("a fragment (#…) is never sent; remove it");
@@ -36,9 +36,8 @@ pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
     }
     let (host, port) = match authority.strip_prefix('[') {
         Some(rest) => {
-            let (host, port) = rest.split_once(']').ok_or("an IPv6 address stands in brackets: [fd00::1]")?;
-            host.parse::<std::net::Ipv6Addr>()
-                .map_err(|_| "an IPv6 address stands in brackets: [fd00::1]")?;
+            let (host, port) = rest.split_once(']').ok_or("put an IPv6 address in brackets: [fd00::1]")?;
+            host.parse::<std::net::Ipv6Addr>().map_err(|_| "put an IPv6 address in brackets: [fd00::1]")?;
             (host, port)
         }
         None => authority.split_at(authority.find(':').unwrap_or(authority.len())),

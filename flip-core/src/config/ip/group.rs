@@ -14,7 +14,7 @@ pub const AUTO: &str = "auto";
 /// An item of an `ip` system: a group of addresses. One server has all of them or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IpItem {
-    /// Its addresses in listed order: at least one, at most `bounds::PARTS`.
+    /// Its addresses in listed order: at least one, at most `bounds::ADDRESSES_PER_ITEM`.
     pub parts: Vec<IpItemAddress>,
 }
 
@@ -25,8 +25,8 @@ pub struct IpItemAddress {
     pub net: IpNet,
     /// The interface on this server that gets the address.
     pub interface: Interface,
-    /// The hardware address of a separate link on that interface. All addresses of an item share
-    /// it, and no two items do. None if the address is on the interface itself.
+    /// The MAC address of a macvlan link on that interface. All addresses of an item share it, and
+    /// no two items do. None if the address is on the interface itself.
     pub mac: Option<[u8; 6]>,
     /// The scope of the address; IPv4 only.
     pub scope: Ipv4Scope,
@@ -124,7 +124,7 @@ pub(super) fn parse_address_and_interface(text: &str) -> Result<(IpNet, Option<I
     let Some((net, interface)) = text.split_once('@') else { return Ok((parse_vip(text)?, None)) };
     let net = parse_vip(net)?;
     if interface.contains('@') || check_interface_name(interface).is_err() {
-        return Err("the name of a network interface behind the @, as in 10.0.0.1/24@eth0".to_owned());
+        return Err("the name of a network interface after the @, as in 10.0.0.1/24@eth0".to_owned());
     }
     Ok((net, Some(Interface::of(interface))))
 }

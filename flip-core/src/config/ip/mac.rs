@@ -1,9 +1,9 @@
-//! Hardware addresses that move with an item: `"mac": "virtual"`.
+//! MAC addresses that move with an item: `"mac": "virtual"`.
 //!
-//! Such an item lives on a separate link, so its neighbours need not learn anything when it moves.
-//! Its address has to be the same on every server and different for every item, so it is computed
-//! from the config alone: 00:00:5e:00:01:XX, the block of VRRP (RFC 9568 §7.3), with XX from the
-//! item's id. If two items get the same number, the later one takes the next free number.
+//! Such an item lives on a macvlan link, so the ARP caches of its neighbours stay valid when it
+//! moves. Its MAC address has to be the same on every server and different for every item, so it is
+//! computed from the config alone: 00:00:5e:00:01:XX, the block of VRRP (RFC 9568 §7.3), with XX
+//! from the item's id. If two items get the same number, the later one takes the next free number.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,7 +29,7 @@ pub(in crate::config) enum ParsedMac {
 /// Reads the value of `mac`.
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac> {
     let expected =
-        "\"virtual\", \"virtual:NUMBER\" with 1 to 255, or a hardware address such as 02:00:5e:00:00:07";
+        "\"virtual\", \"virtual:NUMBER\" with 1 to 255, or a MAC address such as 02:00:5e:00:00:07";
     let text = node.text(expected, problems)?;
     let Some(mac) = parse(&text.value) else {
         node.reject(expected, problems);
@@ -39,7 +39,11 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac
         && (given[0] & 1 != 0 || given == [0; 6])
     {
         let message = format!("found \"{}\", which is not the address of a host", abbreviate(&text.value));
-        problems.error_with_help(&node.at, message, "the first byte must be even; 02:… is for own use");
+        problems.error_with_help(
+            &node.at,
+            message,
+            "the first byte must be even; 02:… is locally administered",
+        );
         return None;
     }
     Some(mac)
@@ -64,14 +68,14 @@ fn parse(text: &str) -> Option<ParsedMac> {
     bytes.next().is_none().then_some(ParsedMac::Explicit(mac))
 }
 
-/// Says that another host has the hardware address of an item.
+/// Returns the message for another host that uses the MAC address of an item.
 #[must_use]
 pub fn describe_mac_conflict(mac: [u8; 6], by: IpAddr) -> String {
-    let (written, other) = match mac {
+    let (value, remedy) = match mac {
         [.., number] if mac == vrrp_mac(number) => (format!("virtual:{number}"), "choose another number"),
         _ => (format_mac(mac), "choose another"),
     };
-    format!("{by} has the same hardware address (\"mac\": \"{written}\"): {other}")
+    format!("{by} has the same MAC address (\"mac\": \"{value}\"): {remedy}")
 }
 
 fn vrrp_mac(number: u8) -> [u8; 6] {
@@ -79,26 +83,26 @@ fn vrrp_mac(number: u8) -> [u8; 6] {
     [a, b, c, d, e, number]
 }
 
-/// Assigns a hardware address to every item that needs one. `written` has the values of the file,
-/// for each system and item.
+/// Assigns a MAC address to every item that needs one. `parsed` has the values of the file, for
+/// each system and item.
 pub(in crate::config) fn assign(
     items: &mut [Vec<Item>],
-    written: &[Vec<Option<LocatedValue<ParsedMac>>>],
+    parsed: &[Vec<Option<LocatedValue<ParsedMac>>>],
     problems: &mut Problems,
 ) {
     let mut taken: BTreeMap<[u8; 6], &SourceLocation> = BTreeMap::new();
-    let mut wishes = Vec::new();
-    for (system, macs) in written.iter().enumerate() {
+    let mut automatic = Vec::new();
+    for (system, macs) in parsed.iter().enumerate() {
         for (item, mac) in macs.iter().enumerate() {
             let Some(mac) = mac else { continue };
             let ParsedMac::Explicit(given) = mac.value else {
-                wishes.push((system, item, &mac.at));
+                automatic.push((system, item, &mac.at));
                 continue;
             };
             if let Some(first) = taken.get(&given) {
                 let message = format!(
-                    "two items have the hardware address {}, the first is {}; each needs its own, because \
-                     they may be on different servers",
+                    "two items have the MAC address {}, the first is {}; each needs its own, because they \
+                     may be on different servers",
                     format_mac(given),
                     policy::describe_location(first, problems),
                 );
@@ -113,12 +117,12 @@ pub(in crate::config) fn assign(
             set_mac(&mut items[system][item], given);
         }
     }
-    for (system, item, at) in wishes {
+    for (system, item, at) in automatic {
         let crate::base::id::ItemId(id) = items[system][item].id;
-        // 1 to 255, because no router has the number 0.
+        // 1 to 255, because 0 is not a valid VRID.
         let mut numbers = (0..255u64).filter_map(|step| u8::try_from((id % 255 + step) % 255 + 1).ok());
         let Some(mac) = numbers.find_map(|n| Some(vrrp_mac(n)).filter(|mac| !taken.contains_key(mac))) else {
-            let message = "found more than 255 items with virtual hardware addresses";
+            let message = "found more than 255 items with virtual MAC addresses";
             problems.error_with_help(at, message, "give the others an address each: \"mac\": \"02:…\"");
             return;
         };
@@ -133,7 +137,7 @@ fn set_mac(item: &mut Item, mac: [u8; 6]) {
     }
 }
 
-/// Formats a hardware address: `02:00:00:00:00:01`.
+/// Formats a MAC address: `02:00:00:00:00:01`.
 pub(crate) fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }

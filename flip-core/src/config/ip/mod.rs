@@ -27,12 +27,12 @@ use super::{
 };
 
 const CONFLICT_HELP: &str = "\"defend\" announces the address again, \"release\" gives the item up";
-const PROBE_HELP: &str = "with 0, flip does not ask whether another host has an address before it takes it";
-const FINISH_HELP: &str = "600000 gives open connections ten minutes to end after a planned move";
+const PROBE_HELP: &str = "with 0, flip does not probe for a duplicate address before it takes one";
+const FINISH_HELP: &str = "600000 gives open connections ten minutes to drain after a planned move";
 
 settings! {
-    /// The keys of a `config` that an `ip` system reads. The rows only check and describe them: like
-    /// any handler, the ip handler gets the merged settings as JSON.
+    /// The keys of a `config` that an `ip` system reads. The rows only check and describe them:
+    /// like any handler, the ip handler gets the merged settings as JSON.
     pub(super) struct IpSettings {
         /// Where addresses are put; required, unless each address names its own. `auto` chooses the
         /// interface that is [in the same network](addresses.md#interfaces).
@@ -47,8 +47,8 @@ settings! {
         /// it gives the item up.
         conflict: &'static str = "conflict", WithHelp(Keyword(&CONFLICT_NAMES), CONFLICT_HELP),
             r#""release""#, default CONFLICT_NAMES[0];
-        /// How long a server asks whether another host has an address, before it takes that in a
-        /// planned move. 0 does not ask.
+        /// How long a server probes for another host that uses an address, before it takes the
+        /// address in a planned move. 0 does not probe.
         probe: Duration = "probe", WithHelp(Millis(bounds::PROBE), PROBE_HELP), "300",
             default Duration::from_millis(DEFAULT_PROBE_MS);
         /// Resets the [TCP connections](network.md#connections) to an address before it leaves in a
@@ -57,8 +57,8 @@ settings! {
         /// Lets clients notice that an address has a new holder, so that they [connect
         /// again](network.md#connections) at once.
         tickle: bool = "tickle", TrueOrFalse, "true";
-        /// How long the old server may go on serving the open connections of an address after a
-        /// [planned move](network.md#moves-that-break-no-connection). 0 ends them with the move.
+        /// How long the old server keeps serving the open connections of an address after a
+        /// [planned move](network.md#moves-that-break-no-connection). 0 drops them with the move.
         finish: Duration = "finish", WithHelp(Millis(bounds::FINISH), FINISH_HELP), "600000";
         /// The scope of IPv4 addresses without a prefix. With `host`, the server never uses them
         /// for its own connections.
@@ -85,18 +85,18 @@ pub fn parse_vip(text: &str) -> Result<IpNet, String> {
         return Err(format!("the address of a host, and this is {why}"));
     }
     let most = if address.is_ipv4() { 32 } else { 128 };
-    let refused = || format!("a prefix length from 1 to {most}");
+    let invalid = || format!("a prefix length from 1 to {most}");
     let length = match prefix {
         None => most,
         Some(digits) if digits.bytes().all(|b| b.is_ascii_digit()) => {
-            digits.parse().map_err(|_| refused())?
+            digits.parse().map_err(|_| invalid())?
         }
-        Some(_) => return Err(refused()),
+        Some(_) => return Err(invalid()),
     };
     if length == 0 {
-        return Err(refused());
+        return Err(invalid());
     }
-    IpNet::new(address, length).map_err(|_| refused())
+    IpNet::new(address, length).map_err(|_| invalid())
 }
 
 /// Reads the address of a server, which is not a host name.
@@ -128,14 +128,14 @@ pub(super) fn read_ping_address(node: &JsonNode, problems: &mut Problems) -> Opt
     const HINTS: AddressHints = AddressHints {
         port: "an echo request goes to no port; give the address alone",
         prefix: "the address of a host has no prefix",
-        link_local: "a link-local address means another host on every interface; use a global one",
+        link_local: "a link-local address is ambiguous without an interface; use a global one",
         expected: "the address of one host",
         help: "name the host that has to answer",
     };
     read_host_address(node, &HINTS, problems)
 }
 
-/// The words of messages about an address of a host.
+/// The parts of error messages about a host address that depend on its purpose.
 struct AddressHints {
     port: &'static str,
     prefix: &'static str,
@@ -146,18 +146,18 @@ struct AddressHints {
 
 fn read_host_address(
     node: &JsonNode,
-    role: &AddressHints,
+    hints: &AddressHints,
     problems: &mut Problems,
 ) -> Option<LocatedValue<IpAddr>> {
     let expected = "an IP address such as 10.0.0.1";
     let text = node.text(expected, problems)?;
     let Ok(address) = text.value.parse::<IpAddr>() else {
         let help = if text.value.parse::<std::net::SocketAddr>().is_ok() {
-            role.port
+            hints.port
         } else if text.value.contains('/') {
-            role.prefix
+            hints.prefix
         } else if text.value.contains('%') {
-            role.link_local
+            hints.link_local
         } else if is_host_name(&text.value) {
             "host names are not looked up here; give the address"
         } else if text.value.contains(|c: char| c.is_ascii_alphabetic()) && !text.value.contains(':') {
@@ -171,8 +171,8 @@ fn read_host_address(
     let link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let why = unusable_reason(address).or(link_local.then_some("a link-local address"));
     if let Some(why) = why {
-        let message = format!("found \"{address}\", which is {why}, expected {}", role.expected);
-        problems.error_with_help(&node.at, message, role.help);
+        let message = format!("found \"{address}\", which is {why}, expected {}", hints.expected);
+        problems.error_with_help(&node.at, message, hints.help);
         return None;
     }
     Some(node.spanned(address))
@@ -197,17 +197,17 @@ pub(super) fn is_ip(system: &ParsedSystem) -> bool {
 }
 
 /// Checks all settings that an `ip` system reads, and that every server has an interface for it.
-pub(super) fn check_settings(root: &JsonNode, written: &ParsedConfig, problems: &mut Problems) {
-    let systems = &written.cluster.systems;
+pub(super) fn check_settings(root: &JsonNode, parsed: &ParsedConfig, problems: &mut Problems) {
+    let systems = &parsed.cluster.systems;
     if systems.iter().any(is_ip) {
         check_config(root, &["cluster", "config"], systems.iter().all(is_ip), problems);
     }
     for system in systems.iter().filter(|system| is_ip(system)) {
         check_config(root, &["cluster", "system", &system.name.value, "config"], true, problems);
         finish::check_system(system, problems);
-        check_has_interface(written, system, problems);
+        check_has_interface(parsed, system, problems);
     }
-    for server in written.servers.iter().filter(|server| !server.config.is_empty()) {
+    for server in parsed.servers.iter().filter(|server| !server.config.is_empty()) {
         let own = || systems.iter().filter(|system| takes_part(server, system));
         if own().any(is_ip) {
             check_config(root, &["servers", &server.id.value, "config"], own().all(is_ip), problems);
@@ -273,27 +273,28 @@ fn read_interface(node: &JsonNode, problems: &mut Problems) -> Option<Interface>
 /// Checks the name of an interface. The error is true if the length is wrong, and false if a
 /// character is.
 fn check_interface_name(name: &str) -> Result<(), bool> {
-    let refused = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
+    let invalid = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
     if name.is_empty() || name.len() > bounds::INTERFACE || [".", ".."].contains(&name) {
         return Err(true);
     }
-    if name.contains(refused) { Err(false) } else { Ok(()) }
+    if name.contains(invalid) { Err(false) } else { Ok(()) }
 }
 
-fn check_has_interface(written: &ParsedConfig, system: &ParsedSystem, problems: &mut Problems) {
+fn check_has_interface(parsed: &ParsedConfig, system: &ParsedSystem, problems: &mut Problems) {
     // A misspelt key has been reported already.
     let is_interface = |key: &str| key == "interface" || nearest(key, ["interface"]).is_some();
-    let says = |settings: &[ParsedSetting]| settings.iter().any(|setting| is_interface(&setting.key.value));
-    let all_say = !system.items.is_empty()
+    let has_interface =
+        |settings: &[ParsedSetting]| settings.iter().any(|setting| is_interface(&setting.key.value));
+    let all_have_one = !system.items.is_empty()
         && system.items.iter().flat_map(|item| &item.addresses).all(|part| part.interface.is_some());
-    if all_say || says(&written.cluster.config) || says(&system.config) {
+    if all_have_one || has_interface(&parsed.cluster.config) || has_interface(&system.config) {
         return;
     }
     let name = abbreviate(&system.name.value);
-    let without: Vec<_> = written
+    let without: Vec<_> = parsed
         .servers
         .iter()
-        .filter(|server| takes_part(server, system) && !says(&server.config))
+        .filter(|server| takes_part(server, system) && !has_interface(&server.config))
         .map(|server| server.id.value.as_str())
         .collect();
     let Some(first) = without.first() else { return };
@@ -313,19 +314,20 @@ fn check_has_interface(written: &ParsedConfig, system: &ParsedSystem, problems: 
 fn reject_server_address(
     address: IpAddr,
     at: &SourceLocation,
-    written: &ParsedConfig,
+    parsed: &ParsedConfig,
     problems: &mut Problems,
 ) {
-    let is_it = |ip: &LocatedValue<IpAddr>| ip.value == address.to_canonical();
-    let owns = |server: &&ParsedServer| server.address.ip.iter().chain(&server.address.extra_ips).any(is_it);
-    let Some(server) = written.servers.iter().find(owns) else { return };
+    let is_same = |ip: &LocatedValue<IpAddr>| ip.value == address.to_canonical();
+    let owns =
+        |server: &&ParsedServer| server.address.ip.iter().chain(&server.address.extra_ips).any(is_same);
+    let Some(server) = parsed.servers.iter().find(owns) else { return };
     let id = abbreviate(&server.id.value);
     let message = format!("found {address}, the address of server `{id}` itself, expected one that may move");
     let help = format!("remove it from `data`, or correct `ip` of `{id}`");
-    if server.address.ip.iter().any(is_it) {
+    if server.address.ip.iter().any(is_same) {
         problems.error_with_help(at, message, help);
     } else {
-        // Edits are refused for it, but a released config that has it stays valid.
+        // Edits that add it are rejected, but a released config that has it stays valid.
         problems.dangling_reference(at, message, help);
     }
 }

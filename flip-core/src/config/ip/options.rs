@@ -20,8 +20,8 @@ settings! {
     /// A route that exists while its address does. The default route is to `0.0.0.0/0` or `::/0`.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct IpRoute {
-        /// Where it leads.
-        to: IpNet = "to", NETWORK, r#""10.1.0.0/16""#, required "where the route leads",
+        /// The destination.
+        to: IpNet = "to", NETWORK, r#""10.1.0.0/16""#, required "the destination of the route",
             help r#"write for instance {"to": "default", "via": "10.0.0.254", "table": 100}"#;
         /// The next hop.
         via: Option<IpAddr> = "via", Deferred("an IP address"), r#""10.0.0.254""#,
@@ -60,7 +60,7 @@ settings! {
             default_text "the address itself, unless there is a `to`";
         /// The destination of the packets.
         to: Option<IpNet> = "to", NETWORK, r#""10.1.0.0/16""#, default_text "anywhere";
-        /// The rule with the lowest number is asked first.
+        /// The rule with the lowest number is evaluated first.
         priority: Option<u32> = "priority", Optional(ROUTE_NUMBER), "1000",
             default_text "the kernel's choice";
     }
@@ -70,7 +70,7 @@ settings! {
 pub(super) fn reject_in_group(fields: &Fields, problems: &mut Problems) {
     for key in ["routes", "rules"] {
         if let Some(node) = fields.get(key) {
-            let message = format!("`{key}` concerns one address, and here is a group");
+            let message = format!("`{key}` applies to one address, but this is a group");
             let help = format!("write {{\"ip\": …, \"{key}\": …}} within the group");
             problems.error_with_help(&node.at, message, help);
         }
@@ -84,14 +84,14 @@ pub(super) fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems:
     match net {
         IpNet::V6(_) => {
             let message = format!("found a scope for {net}, expected one for IPv4 addresses only");
-            let help =
-                "remove it: an IPv6 address says its scope itself, and flip's are never a source address";
+            let help = "remove it: the scope of an IPv6 address is implied, and flip's are never a source \
+                 address";
             problems.error_with_help(&scope.at, message, help);
         }
         IpNet::V4(v4) if v4.prefix_len() < 32 => {
             let message = format!(
-                "{net} has a prefix and a scope: the kernel refuses it, or the host's own address, where both are \
-                 of one network"
+                "{net} has a prefix and a scope: the kernel rejects it, or the host's own address, if \
+                 both are in the same subnet"
             );
             problems.warning(&scope.at, message, "remove the prefix, or the scope");
         }

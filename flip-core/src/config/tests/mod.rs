@@ -1,4 +1,4 @@
-//! Tests with whole files: the results are working types, or rendered problems.
+//! Tests with whole files: the results are configs, or rendered problems.
 
 mod original;
 mod privileges;

@@ -88,7 +88,7 @@ fn no_changed_byte_panics() {
     }
 }
 
-/// Checks that the answer to a change at `at` names places that exist. It must not show the key,
+/// Checks that the answer to a change at `at` names locations that exist. It must not show the key,
 /// unless the change renamed it.
 fn check_sane(text: &str, at: usize, overrides: &ConfigOverrides) {
     let name = ORIGINAL.find("\"key\"").expect("there");

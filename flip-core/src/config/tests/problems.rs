@@ -23,26 +23,26 @@ const SHORT: [(&str, &str); 3] = [
 /// A case is a line `## name, options`, the file, a line `----` and the problems. Without options
 /// the node is `a`. `--id`, `--host` and `--key-file` set one override instead.
 #[test]
-fn every_problem_is_told_well() {
+fn every_problem_is_reported_as_in_the_table() {
     let (preface, cases) = TABLE.split_once("\n## ").expect("cases");
-    let mut written = preface.to_owned();
+    let mut rendered = preface.to_owned();
     for case in cases.split("\n## ") {
         let (head, rest) = case.split_once('\n').expect("a head line");
         let (input, _) = rest.split_once("\n----\n").expect("a separator");
-        let said = say(head, input);
-        write!(written, "\n## {head}\n{input}\n----\n{said}").expect("a string");
+        let problems = render_case(head, input);
+        write!(rendered, "\n## {head}\n{input}\n----\n{problems}").expect("a string");
     }
     if std::env::var_os("FLIP_BLESS").is_some() {
-        std::fs::write(PATH, &written).expect("writable");
+        std::fs::write(PATH, &rendered).expect("writable");
         return;
     }
-    for (line, (is, should)) in written.lines().zip(TABLE.lines()).enumerate() {
+    for (line, (is, should)) in rendered.lines().zip(TABLE.lines()).enumerate() {
         assert_eq!(is, should, "{PATH}:{}", line + 1);
     }
-    assert_eq!(written, TABLE);
+    assert_eq!(rendered, TABLE);
 }
 
-fn say(head: &str, input: &str) -> String {
+fn render_case(head: &str, input: &str) -> String {
     let (name, option) = head.split_once(" --").unwrap_or((head, "id a"));
     let (option, value) = option.split_once(' ').unwrap_or((option, ""));
     let overrides = match option {

@@ -34,7 +34,7 @@ fn only_defaults_need_another_digest_for_a7e94e9() {
     }
 }
 
-/// Scripts had settings with these names before flip had keys of the same names.
+/// Earlier releases passed keys with these names to scripts as settings.
 #[test]
 fn settings_of_scripts_keep_their_names() {
     let config = |system: &str, settings: &str| {

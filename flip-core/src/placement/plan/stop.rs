@@ -1,4 +1,4 @@
-//! Whether a server may stop: what no server would have then.
+//! Whether a server may stop: finds the items that would be left without a holder.
 
 use super::{ClusterState, clear_server_facts, holders_without_quorum, place_all, quorum_after};
 use crate::base::id::ItemRef;
@@ -12,7 +12,7 @@ pub(crate) struct StopImpact {
     pub(crate) lost_items: Vec<ItemRef>,
     /// The servers that would be gone by then.
     pub(crate) stopped_servers: Vec<usize>,
-    /// True if those that are left are a quorum.
+    /// True if the remaining voters are a quorum.
     pub(crate) has_quorum: bool,
 }
 
@@ -25,8 +25,8 @@ pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: us
     let present = &cluster.present;
     let has_items = |server: usize| present.items.values().any(|known| known.holds.contains(&server));
     let is_gone = |other: usize| {
-        let standing = present.servers[other];
-        other == server || !standing.live || standing.drained && !has_items(other)
+        let condition = present.servers[other];
+        other == server || !condition.live || condition.drained && !has_items(other)
     };
     let gone: Vec<_> = (0..config.servers.len()).filter(|other| is_gone(*other)).collect();
     if !present.servers[server].live {

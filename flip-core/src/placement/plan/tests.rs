@@ -62,7 +62,7 @@ fn a_table_of_what_ifs() {
     let back = ask("up a", &present).unwrap();
     let home: Vec<_> = back.moves.iter().filter(|m| m.to == ["a"]).map(|m| m.item.item.as_str()).collect();
     assert!(home.starts_with(&["0", "5"]), "{:?}", moves(&back));
-    // The items of c are dealt again to the other servers, which have two each.
+    // The items of c are reassigned to the other servers, which have two each.
     let mut loads: Vec<_> = back.loads.iter().map(|load| load.after).collect();
     loads.sort_unstable();
     assert_eq!(loads, [0, 2, 2, 3, 3], "{:?}", moves(&back));
@@ -71,7 +71,7 @@ fn a_table_of_what_ifs() {
     let add = ask("add x", &well(&config)).unwrap();
     assert_eq!(moves(&add), ["x:  > a"], "the eleventh item of five servers is dealt to the first");
     let gone = ask("down a", &present).unwrap();
-    assert!(gone.moves.is_empty() && gone.notes == ["a is not there now"], "{gone:?}");
+    assert!(gone.moves.is_empty() && gone.notes == ["a is already down"], "{gone:?}");
     for (text, names) in [
         ("down z", vec!["there is no server z", "a, b, c, d, e"]),
         ("add 3", vec!["3 is an item of test already"]),

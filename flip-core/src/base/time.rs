@@ -45,6 +45,28 @@ pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Formats a duration for operators: `580 ms`, `1.5 s`, `8 s`, `2 min 5 s`, `24 h`, `3 d 4 h`.
+///
+/// Seconds are rounded to tenths. From a minute on, it shows the two largest units, and omits the
+/// second one if it is zero. A caller that wants less precision rounds `span` first.
+#[doc(hidden)]
+#[must_use]
+pub fn format_duration(span: Duration) -> String {
+    let seconds = span.as_secs();
+    let (large, large_unit, small, small_unit) = match seconds {
+        0 => return format!("{} ms", span.as_millis()),
+        1..60 => return format!("{} s", ((millis(span) + 50) / 100) as f64 / 10.0),
+        60..3600 => (seconds / 60, "min", seconds % 60, "s"),
+        3600..172_800 => (seconds / 3600, "h", seconds / 60 % 60, "min"),
+        _ => (seconds / 86_400, "d", seconds / 3600 % 24, "h"),
+    };
+    if small == 0 {
+        format!("{large} {large_unit}")
+    } else {
+        format!("{large} {large_unit} {small} {small_unit}")
+    }
+}
+
 impl Add<Duration> for Time {
     type Output = Self;
     fn add(self, rhs: Duration) -> Self {
@@ -68,5 +90,29 @@ impl Sub<Duration> for Time {
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{:06}", self.0 / 1_000_000_000, self.0 / 1_000 % 1_000_000)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_have_at_most_two_units() {
+        for (ms, expected) in [
+            (0, "0 ms"),
+            (999, "999 ms"),
+            (1_000, "1 s"),
+            (1_250, "1.3 s"),
+            (59_900, "59.9 s"),
+            (60_000, "1 min"),
+            (125_900, "2 min 5 s"),
+            (3_659_000, "1 h"),
+            (5_400_000, "1 h 30 min"),
+            (86_400_000, "24 h"),
+            (180_000_000, "2 d 2 h"),
+        ] {
+            assert_eq!(format_duration(Duration::from_millis(ms)), expected);
+        }
     }
 }

@@ -6,9 +6,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 pub use crate::aliases::report_hint::*;
-use crate::base::time::millis;
+use crate::base::time::{format_duration, millis};
 use crate::catalog::Edit;
 use crate::io::Command;
+#[doc(hidden)]
+pub use crate::report::shell::shell_quote;
 use crate::report::status::{HintDetail, Status, StepDetail};
 
 /// A problem and its remedy.
@@ -169,12 +171,12 @@ impl fmt::Display for OperatorHint {
         if let Some(cost) = &self.cost {
             write!(f, ". {cost}")?;
         }
-        // Round up coarsely, because every change of a hint is sent to the watchers of the status.
-        match self.ends.map(|ends| ends.as_secs().div_ceil(60)) {
-            None => Ok(()),
-            Some(minutes @ 0..60) => write!(f, ". It ends by itself within {} min", minutes.max(1)),
-            Some(minutes) => write!(f, ". It ends by itself within {} h", minutes.div_ceil(60)),
-        }
+        let Some(ends) = self.ends else { return Ok(()) };
+        // Round up to minutes or hours, because every change of a hint is sent to the watchers of
+        // the status.
+        let unit = if ends.as_secs() > 3600 { 3600 } else { 60 };
+        let rounded = Duration::from_secs(ends.as_secs().div_ceil(unit).max(1).saturating_mul(unit));
+        write!(f, ". It ends by itself within {}", format_duration(rounded))
     }
 }
 

@@ -439,7 +439,7 @@ mod tests {
                        b: watched 0-1000, has 101-1000";
         assert_eq!(judged(stopped, false), []);
         let saw = &outages(&records(killed), &[("ip/x".to_owned(), false)], 0, 100_000)[0].saw;
-        assert_eq!(saw, &["the daemon of a did not run for 8.0 s"]);
+        assert_eq!(saw, &["the daemon of a did not run for 8 s"]);
         // The daemon of a has no processor time for a moment.
         let busy = "a: watched 0-1000, has 0-1000, blind 100-105\n b: watched 0-1000";
         assert_eq!(judged(busy, false), []);
@@ -514,7 +514,7 @@ mod tests {
             (
                 "back with it",
                 "a: watched 0-495, has 0-495, watched 700-1000\n b: watched 0-1000, lost 500-701, has 507-1000",
-                "nobody 7 (a recorded nothing for 20.0 s)",
+                "nobody 7 (a recorded nothing for 20 s)",
             ),
             (
                 "a fast profile",
@@ -590,7 +590,7 @@ mod tests {
         // The cable of the master is out, and keepalived gives up the address.
         let master = "a: watched 0-1000, has 0-100, flip 0-100, blind 100-350, asks 0-1000, silent 100-350\n \
                       b: watched 0-1000, blind 100-350, asks 0-1000, silent 100-130, has 130-1000, flip 106-1000";
-        assert_eq!(report_text(master, true), format!("nobody 30 flip 6 {} unknown 130-350", both("25.0 s")));
+        assert_eq!(report_text(master, true), format!("nobody 30 flip 6 {} unknown 130-350", both("25 s")));
         let standby = "a: watched 0-1000, has 0-1000, flip 0-1000, blind 100-350\n \
                        b: watched 0-1000, blind 100-350, asks 0-1000, silent 100-350";
         assert_eq!(report_text(standby, true), "unknown 100-350");
@@ -605,7 +605,7 @@ mod tests {
         assert_eq!(report_text(dead, false), "unknown 0-1000", "b may be the one that is cut off");
         assert_eq!(
             report_text(&format!("{dead}, has 507-1000"), false),
-            "nobody 7 (a has no record of that time; b saw no quorum or was stalled for 50.0 s) unknown 0-500"
+            "nobody 7 (a has no record of that time; b saw no quorum or was stalled for 50 s) unknown 0-500"
         );
         let rebooted =
             "a: watched 0-500, has 0-500, watched 800-1000, has 810-1000\n b: watched 0-1000, blind 500-802";

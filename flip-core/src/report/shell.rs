@@ -1,7 +1,6 @@
 //! Renders commands as shell command lines. Hints and refusals name their remedies in this form,
 //! and a test reads each line with the parser of the command line.
 
-use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -144,18 +143,14 @@ fn setting_arg(key: &str, value: &Value) -> String {
     }
 }
 
-/// Returns a word as a shell needs it.
-fn shell_quote(word: &str) -> String {
+/// Quotes a word for a POSIX shell, unless it has only characters that need no quotes.
+#[must_use]
+pub fn shell_quote(word: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-/:=,@%+".contains(letter);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
     }
-    let mut text = String::from("'");
-    for letter in word.chars() {
-        // Writing to a string does not fail.
-        let _ = if letter == '\'' { write!(text, "'\\''") } else { write!(text, "{letter}") };
-    }
-    text + "'"
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

@@ -2,11 +2,13 @@
 //! in which a daemon could not record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::{
     CORRELATION_WINDOW_MS, HOST_ONLY_SUBJECT, ORPHAN_TTL_MS, ObservedSpan, PeerObservation, ServerSpans,
     SpanKind,
 };
+use crate::base::time::format_duration;
 
 /// What holds for a server during an [`EvidenceSpan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -239,10 +241,11 @@ impl<'a> OutageEvidence<'a> {
     /// Returns what happened to servers near an outage, in a report that ends at `report_end`.
     pub(super) fn causes(&self, from: u64, to: u64, report_end: u64) -> Vec<String> {
         let near = |at: u64| at + CORRELATION_WINDOW_MS >= from && at <= to + CORRELATION_WINDOW_MS;
-        let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1000.0);
+        let between = |from: u64, to: u64| format_duration(Duration::from_millis(to - from));
         let mut causes = BTreeSet::new();
         for span in &self.server_spans {
-            let (server, length) = (span.server, seconds(span.to - span.from));
+            let server = span.server;
+            let length = between(span.from, span.to);
             let is_also = |kind, at| self.of_kind_for_server(kind, server).any(|other| other.from == at);
             let concerns = near(span.from) || span.overlaps(from, to);
             let text = match span.kind {
@@ -263,7 +266,7 @@ impl<'a> OutageEvidence<'a> {
                     let runs = self.of_kind_for_server(EvidenceKind::Recording, server).map(|next| next.from);
                     match runs.filter(|next| *next >= span.to).min() {
                         Some(back) if back == span.to => continue,
-                        Some(back) => format!("{server} recorded nothing for {}", seconds(back - span.to)),
+                        Some(back) => format!("{server} recorded nothing for {}", between(span.to, back)),
                         None => format!("{server} has recorded nothing since"),
                     }
                 }

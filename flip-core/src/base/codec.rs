@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bincode::{Decode, Encode};
 use bytes::{Buf, BufMut};
-use foca::{Header, Member, Message as SwimMessage, State};
+use foca::{Header, Member, Message as Swim, State};
 
 use crate::base::id::{Peer, ShortId};
 use crate::base::limits;
@@ -176,25 +176,19 @@ impl foca::Codec<Peer> for SwimCodec {
 
     fn encode_header(&mut self, header: &Header<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {
         let (kind, number, other) = match &header.message {
-            SwimMessage::Ping(number) => (0, *number, None),
-            SwimMessage::Ack(number) => (1, *number, None),
-            SwimMessage::PingReq { target, probe_number } => (2, *probe_number, Some(peer_to_wire(target))),
-            SwimMessage::IndirectPing { origin, probe_number } => {
-                (3, *probe_number, Some(peer_to_wire(origin)))
-            }
-            SwimMessage::IndirectAck { target, probe_number } => {
-                (4, *probe_number, Some(peer_to_wire(target)))
-            }
-            SwimMessage::ForwardedAck { origin, probe_number } => {
-                (5, *probe_number, Some(peer_to_wire(origin)))
-            }
-            SwimMessage::Announce => (6, 0, None),
-            SwimMessage::Feed => (7, 0, None),
-            SwimMessage::Gossip => (8, 0, None),
-            SwimMessage::Broadcast => (9, 0, None),
+            Swim::Ping(number) => (0, *number, None),
+            Swim::Ack(number) => (1, *number, None),
+            Swim::PingReq { target, probe_number } => (2, *probe_number, Some(peer_to_wire(target))),
+            Swim::IndirectPing { origin, probe_number } => (3, *probe_number, Some(peer_to_wire(origin))),
+            Swim::IndirectAck { target, probe_number } => (4, *probe_number, Some(peer_to_wire(target))),
+            Swim::ForwardedAck { origin, probe_number } => (5, *probe_number, Some(peer_to_wire(origin))),
+            Swim::Announce => (6, 0, None),
+            Swim::Feed => (7, 0, None),
+            Swim::Gossip => (8, 0, None),
+            Swim::Broadcast => (9, 0, None),
             // This is never sent, because the gate keeps foca from telling a member that it is
             // dead.
-            SwimMessage::TurnUndead => return Err(DecodeError),
+            Swim::TurnUndead => return Err(DecodeError),
         };
         let wire = WireHeader {
             src: peer_to_wire(&header.src),
@@ -211,22 +205,16 @@ impl foca::Codec<Peer> for SwimCodec {
         let wire: WireHeader = Self::read(buf)?;
         let number = wire.number;
         let message = match (wire.kind, wire.other) {
-            (0, None) => SwimMessage::Ping(number),
-            (1, None) => SwimMessage::Ack(number),
-            (2, Some(other)) => SwimMessage::PingReq { target: peer_from_wire(other), probe_number: number },
-            (3, Some(other)) => {
-                SwimMessage::IndirectPing { origin: peer_from_wire(other), probe_number: number }
-            }
-            (4, Some(other)) => {
-                SwimMessage::IndirectAck { target: peer_from_wire(other), probe_number: number }
-            }
-            (5, Some(other)) => {
-                SwimMessage::ForwardedAck { origin: peer_from_wire(other), probe_number: number }
-            }
-            (6, None) => SwimMessage::Announce,
-            (7, None) => SwimMessage::Feed,
-            (8, None) => SwimMessage::Gossip,
-            (9, None) => SwimMessage::Broadcast,
+            (0, None) => Swim::Ping(number),
+            (1, None) => Swim::Ack(number),
+            (2, Some(other)) => Swim::PingReq { target: peer_from_wire(other), probe_number: number },
+            (3, Some(other)) => Swim::IndirectPing { origin: peer_from_wire(other), probe_number: number },
+            (4, Some(other)) => Swim::IndirectAck { target: peer_from_wire(other), probe_number: number },
+            (5, Some(other)) => Swim::ForwardedAck { origin: peer_from_wire(other), probe_number: number },
+            (6, None) => Swim::Announce,
+            (7, None) => Swim::Feed,
+            (8, None) => Swim::Gossip,
+            (9, None) => Swim::Broadcast,
             _ => return Err(DecodeError),
         };
         Ok(Header {

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::forms::{Custom, Optional, ValueForm};
-use super::nearest::nearest;
+use super::nearest::suggest;
 use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
-use super::raw::{JsonNode, abbreviate, format_names};
+use super::raw::{JsonNode, abbreviate};
 use super::reference::Values;
 use super::rows::settings;
 use super::source::LocatedValue;
@@ -90,6 +90,13 @@ pub(super) fn read_names(
     Some(elements.iter().filter_map(|element| element.text(what, problems)).collect())
 }
 
+/// The reason why an item names a server.
+#[derive(Clone, Copy)]
+enum ServerRole {
+    Home,
+    Allowed,
+}
+
 /// Finds the servers and items that the items of one system name.
 pub(super) struct ConstraintResolver<'p> {
     parsed: &'p ParsedConfig,
@@ -125,7 +132,7 @@ impl<'p> ConstraintResolver<'p> {
         problems: &mut Problems,
     ) -> (Option<usize>, Option<Arc<PlacementConstraints>>) {
         let given = &item.constraints;
-        let own = given.servers.as_ref().filter(|_| self.is_server_constrained(item));
+        let own = if self.is_server_constrained(item) { given.servers.as_ref() } else { None };
         if let (Some(ids), None) = (&given.servers, own)
             && ids.iter().all(|id| self.is_server(id))
         {
@@ -138,11 +145,11 @@ impl<'p> ConstraintResolver<'p> {
             Some(ids) => Some(self.resolve_servers(ids, problems)),
             None => self.system_constraints.as_ref().and_then(|placing| placing.servers.clone()),
         };
-        let allowed = |server: &usize| servers.as_ref().is_none_or(|servers| servers.contains(server));
+
         let mut prefer = Vec::new();
         for id in &given.prefer {
-            let Some(server) = self.resolve_member(id, "that is its home", problems) else { continue };
-            if !allowed(&server) {
+            let Some(server) = self.resolve_member(id, ServerRole::Home, problems) else { continue };
+            if servers.as_ref().is_some_and(|servers| !servers.contains(&server)) {
                 let message =
                     format!("server `{}` is preferred, and is not in `servers`", abbreviate(&id.value));
                 problems.dangling_reference(&id.at, message, "add it there, or prefer another one");
@@ -150,7 +157,9 @@ impl<'p> ConstraintResolver<'p> {
                 prefer.push(server);
             }
         }
-        if let Some(first) = given.prefer.first().filter(|_| self.system.kind == SystemKind::Replicate) {
+        if let Some(first) = given.prefer.first()
+            && self.system.kind == SystemKind::Replicate
+        {
             let name = abbreviate(&self.system.name.value);
             let message = format!("a home has no effect in system `{name}`: every server holds every item");
             problems.warning(&first.at, message, "remove it, or set `type` to \"shard\"");
@@ -158,9 +167,10 @@ impl<'p> ConstraintResolver<'p> {
         let home = prefer.first().copied();
         let next = prefer.split_off(prefer.len().min(1));
         let apart = self.resolve_anti_affinity(item, problems);
-        let constraints = match (&own, next.is_empty() && apart.is_empty()) {
-            (None, true) => self.system_constraints.clone(),
-            (..) => Some(Arc::new(PlacementConstraints { servers, next, apart })),
+        let constraints = if own.is_none() && next.is_empty() && apart.is_empty() {
+            self.system_constraints.clone()
+        } else {
+            Some(Arc::new(PlacementConstraints { servers, next, apart }))
         };
         (home, constraints)
     }
@@ -176,12 +186,12 @@ impl<'p> ConstraintResolver<'p> {
     }
 
     fn is_server(&self, id: &LocatedValue<String>) -> bool {
-        self.parsed.servers.iter().any(|server| server.id.value == id.value)
+        self.parsed.server_ids().any(|known| known == id.value)
     }
 
     fn resolve_servers(&self, ids: &[LocatedValue<String>], problems: &mut Problems) -> Vec<usize> {
         let mut servers: Vec<_> =
-            ids.iter().filter_map(|id| self.resolve_member(id, "that may hold it", problems)).collect();
+            ids.iter().filter_map(|id| self.resolve_member(id, ServerRole::Allowed, problems)).collect();
         servers.sort_unstable();
         servers.dedup();
         servers
@@ -191,22 +201,23 @@ impl<'p> ConstraintResolver<'p> {
     fn resolve_member(
         &self,
         id: &LocatedValue<String>,
-        role: &str,
+        role: ServerRole,
         problems: &mut Problems,
     ) -> Option<usize> {
-        let known = || self.parsed.servers.iter().map(|server| server.id.value.as_str());
-        let Some(index) = known().position(|known| known == id.value) else {
+        let (purpose, verb) = match role {
+            ServerRole::Home => ("that is its home", "is preferred"),
+            ServerRole::Allowed => ("that may hold it", "is in `servers`"),
+        };
+        let Some(index) = self.parsed.server_ids().position(|known| known == id.value) else {
+            // True for the first element of an item in array form: ["node2", "10.0.0.1"].
             let in_list = ip::is_ip(self.system)
                 && id.at.path.ends_with(']')
                 && id.at.path.contains(".data[")
                 && !id.at.path.contains(".prefer")
                 && !id.at.path.contains(".servers");
             let what = if in_list { "an address, or the id of the server" } else { "the id of the server" };
-            let help = match nearest(&id.value, known()) {
-                Some(near) => format!("did you mean \"{near}\"?"),
-                None => format!("the servers are {}", format_names(known())),
-            };
-            let message = format!("found \"{}\", expected {what} {role}", abbreviate(&id.value));
+            let help = suggest(&id.value, "servers", self.parsed.server_ids());
+            let message = format!("found \"{}\", expected {what} {purpose}", abbreviate(&id.value));
             if in_list {
                 // It may be a mistyped address.
                 problems.error_with_help(&id.at, message, help);
@@ -217,7 +228,6 @@ impl<'p> ConstraintResolver<'p> {
         };
         if !self.members.get(index).is_some_and(|member| *member) {
             let name = abbreviate(&self.system.name.value);
-            let verb = if role.ends_with("home") { "is preferred" } else { "is in `servers`" };
             let message =
                 format!("server `{}` {verb}, and takes no part in system `{name}`", abbreviate(&id.value));
             let help = format!("add \"{name}\" to its `systems`, or name a server that has it");

@@ -67,8 +67,9 @@ pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
     for system in parsed.cluster.systems.iter_mut().filter(|system| system.kind == SystemKind::Shard) {
         let is_set_by_system = system.given_keys.at("isolated").is_some();
         for item in &mut system.items {
-            if let (Some(first), None, false) =
-                (&item.ip_keys.first, item.given_keys.at("isolated"), is_set_by_system)
+            let is_explicit = is_set_by_system || item.given_keys.at("isolated").is_some();
+            if let Some(first) = &item.ip_keys.first
+                && !is_explicit
             {
                 item.policy.isolated = IsolationPolicy::Drop;
                 item.given_keys.add("isolated", first.at.clone());

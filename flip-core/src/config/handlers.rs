@@ -30,6 +30,11 @@ pub(crate) fn is_user_defined(alive: &str) -> bool {
     HANDLERS.iter().chain([&SITE_HANDLERS]).all(|(native, _)| *native != alive)
 }
 
+/// Returns whether a name is that of a built-in handler, for `alive` or for `down`.
+pub(super) fn is_native(name: &str) -> bool {
+    HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name))
+}
+
 /// Returns whether `alive` is the handler of `flip run`. A script of that name has precedence,
 /// because configs that are older than the handler may use one.
 pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
@@ -64,13 +69,14 @@ pub(super) fn is_known(alive: &str, scripts: &[NamedScript]) -> bool {
 /// Returns the scripts that systems name and this server does not have.
 pub(super) fn missing_scripts(systems: &[ParsedSystem], scripts: &[NamedScript]) -> Vec<String> {
     let names = systems.iter().flat_map(|system| [alive_name(system), down_name(system)]);
-    let is_native = |name: &str| HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name));
+
     names.filter(|name| !is_program(name) && !is_native(name) && !is_script(name, scripts)).collect()
 }
 
 /// Checks that both handlers are known and belong together: a pair of native ones, or scripts.
 pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
-    let (alive, down) = (alive_name(system), down_name(system));
+    let alive = alive_name(system);
+    let down = down_name(system);
     if is_program(&alive) {
         return check_program(system, &down, problems);
     }
@@ -210,7 +216,7 @@ fn report_missing_down_script(
         Some(handler) => {
             let message =
                 format!("found \"{}\", expected a script, as under `alive`{path_hint}", abbreviate(name));
-            if HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name)) {
+            if is_native(name) {
                 return problems.error(&handler.at, message);
             }
             problems.dangling_reference(&handler.at, message, "write it, and run `flip reload`");
@@ -252,7 +258,7 @@ fn reject_handler<'k>(
         (None, _) if found.contains('/') => {
             problems.error_with_help(at, message, "write the whole path of a program: it begins with /");
         }
-        (None, None) if !HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&found)) => {
+        (None, None) if !is_native(found) => {
             let help = format!("a script `{}` is known once `flip reload` has read it", abbreviate(found));
             problems.dangling_reference(at, message, help);
         }

@@ -146,7 +146,9 @@ impl ResolvedHosts {
     /// Stores the addresses of a name. Returns false if they are unchanged, or if there are none.
     /// The order in which a resolver returns them does not count, because it may change each time.
     pub fn set(&mut self, name: &str, mut found: Vec<IpAddr>) -> bool {
-        found.iter_mut().for_each(|ip| *ip = ip.to_canonical());
+        for ip in &mut found {
+            *ip = ip.to_canonical();
+        }
         found.sort_unstable();
         found.dedup();
         found.truncate(MAX_ADDRESSES_PER_NAME);
@@ -180,7 +182,7 @@ impl ResolvedHosts {
         let own = config.servers.get(config.me).and_then(|me| Some(Arc::clone(&me.host.as_ref()?.name)));
         for server in config.servers.iter_mut() {
             let Some(host) = &mut server.host else { continue };
-            let local_ip = self.local_ip.filter(|_| own.as_ref() == Some(&host.name));
+            let local_ip = if own.as_ref() == Some(&host.name) { self.local_ip } else { None };
             let found = local_ip.as_ref().map_or_else(|| self.of(&host.name), std::slice::from_ref);
             let is_usable = |ip: &IpAddr| is_routable(ip) && !items.contains_key(ip);
             let mut usable: Vec<_> = found.iter().copied().filter(is_usable).collect();
@@ -199,9 +201,13 @@ impl ResolvedHosts {
     /// server has an address, or if there is no answer.
     #[must_use]
     pub fn problem(&self, config: &Config, server: usize) -> Option<(String, String)> {
-        let (spec, found) = (&config.servers[server], &config.servers[server].host.as_ref()?.name);
+        let spec = &config.servers[server];
+        let found = &spec.host.as_ref()?.name;
+        if spec.is_resolved() {
+            return None;
+        }
         let answer = self.of(found);
-        let first = answer.first().filter(|_| !spec.is_resolved())?;
+        let first = answer.first()?;
         let items = item_addresses(config);
         if let Some((ip, item)) = answer.iter().find_map(|ip| Some((ip, items.get(ip)?))) {
             return Some((

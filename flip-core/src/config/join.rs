@@ -14,7 +14,7 @@ use super::parsed::{self, MemberKeys, ParsedConfig, ParsedServer, ServerAddress}
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{self, JsonNode};
 use super::read::{ConfigOverrides, read_source};
-use super::resolve::{self, ClusterKeyOrigin, DeriveKeyFn};
+use super::resolve::{self, ClusterKeyOrigin};
 use super::rows::{Settings, settings};
 use super::source::{ConfigSource, LocatedValue};
 use super::{ClusterKey, Config, DEFAULT_PORT, bounds};
@@ -91,8 +91,7 @@ impl FromStr for SeedAddress {
 /// Returns whether a text is a file for joining: it has `bind` and no `servers`.
 #[must_use]
 pub fn is_join_config(text: &str) -> bool {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let Ok(Some(root)) = raw::parse(text) else { return false };
+    let Some(root) = raw::try_parse(text) else { return false };
     let root = JsonNode::root(&root);
     root.child(BIND).is_some() && root.child("servers").is_none()
 }
@@ -105,7 +104,7 @@ pub fn load_join_config(
     source: &ConfigSource,
     overrides: &ConfigOverrides,
 ) -> Result<JoinConfig, Vec<ConfigProblem>> {
-    load(source, overrides, ClusterKeyOrigin::Derive(key::derive as DeriveKeyFn))
+    load(source, overrides, ClusterKeyOrigin::Derive(key::derive))
 }
 
 /// Like [`load_join_config`], for a server whose key is known.
@@ -122,12 +121,13 @@ fn load(
     overrides: &ConfigOverrides,
     key_origin: ClusterKeyOrigin<'_>,
 ) -> Result<JoinConfig, Vec<ConfigProblem>> {
-    let read = |root: &JsonNode, problems: &mut Problems| read(root, overrides, key_origin, problems);
-    let ((config, entry, members), warnings) = read_source(source, bounds::FILE_BYTES, BIND, read)?;
+    let (mut joining, warnings) = read_source(source, bounds::FILE_BYTES, BIND, |root, problems| {
+        read(root, overrides, key_origin, problems)
+    })?;
     // Warnings about the list of servers do not apply, because the other servers are not in this
     // file.
-    let warnings = warnings.into_iter().filter(|problem| problem.path != "servers").collect();
-    Ok(JoinConfig { config, entry, members, warnings })
+    joining.warnings = warnings.into_iter().filter(|problem| problem.path != "servers").collect();
+    Ok(joining)
 }
 
 fn read(
@@ -135,7 +135,7 @@ fn read(
     overrides: &ConfigOverrides,
     key_origin: ClusterKeyOrigin<'_>,
     problems: &mut Problems,
-) -> Option<(Config, Map<String, Value>, Vec<SeedAddress>)> {
+) -> Option<JoinConfig> {
     problems.text.redact(raw::secret_spans(root.value));
     let fields = root.fields("an object with the keys `id` and `bind`", &["joining", "local"], problems)?;
     let named = fields.get("id").and_then(|node| node.text("the id of this server", problems));
@@ -181,7 +181,8 @@ fn read(
     // The server is `id`, even if the file names another one.
     parsed.local.id = None;
     let overrides = ConfigOverrides { id: Some(&id.value), ..*overrides };
-    Some((resolve::resolve(root, &parsed, &overrides, key_origin, problems)?, entry, seeds))
+    let config = resolve::resolve(root, &parsed, &overrides, key_origin, problems)?;
+    Some(JoinConfig { config, entry, members: seeds, warnings: Vec::new() })
 }
 
 fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {

@@ -1,5 +1,7 @@
 //! "Did you mean": finds the known name that is most similar to an unknown one.
 
+use super::raw::format_names;
+
 /// Returns the name in `known` that is nearest to `word`, unless all are too different for a typing
 /// error.
 pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
@@ -20,6 +22,15 @@ pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) 
         }
     }
     best.map(|(_, name)| name)
+}
+
+/// Returns the help text for an unknown name: the nearest known one, or else all of them. `what`
+/// names them in the plural.
+pub(super) fn suggest<'k>(word: &str, what: &str, known: impl Iterator<Item = &'k str> + Clone) -> String {
+    match nearest(word, known.clone()) {
+        Some(near) => format!("did you mean \"{near}\"?"),
+        None => format!("the {what} are {}", format_names(known)),
+    }
 }
 
 /// Keys of similar programs, each with the corresponding key of flip and the way to write it.

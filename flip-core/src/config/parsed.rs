@@ -318,6 +318,10 @@ pub(super) fn read(root: &JsonNode, problems: &mut Problems) -> Option<ParsedCon
 }
 
 impl ParsedConfig {
+    pub(super) fn server_ids(&self) -> impl Iterator<Item = &str> + Clone {
+        self.servers.iter().map(|server| server.id.value.as_str())
+    }
+
     /// Reads the rest of the top level, once `servers` is set.
     pub(super) fn read_timings_and_local_keys(
         &mut self,

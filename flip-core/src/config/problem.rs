@@ -203,9 +203,11 @@ impl<'a> Problems<'a> {
         let failed = self.has_errors();
         let mut all: Vec<(usize, ConfigProblem)> = Vec::new();
         for (problems, what) in [(self.errors, "errors"), (self.warnings, "warnings")] {
-            let ProblemList { mut list, omitted: more } = problems;
-            if let (Some((offset, last)), true) = (list.last(), more > 0) {
-                let message = format!("{more} more {what} are not shown");
+            let ProblemList { mut list, omitted } = problems;
+            if let Some((offset, last)) = list.last()
+                && omitted > 0
+            {
+                let message = format!("{omitted} more {what} are not shown");
                 list.push((*offset, ConfigProblem { message, help: None, ..last.clone() }));
             }
             all.extend(list);

@@ -34,6 +34,16 @@ pub(super) fn parse(text: &str) -> Result<Option<Value<'_>>, ParseError> {
     Ok(parse_to_ast(text, &CollectOptions::default(), &PARSE_OPTIONS)?.value)
 }
 
+/// Parses a file that may begin with a byte order mark. None if it is empty or not JSON.
+pub(super) fn try_parse(text: &str) -> Option<Value<'_>> {
+    parse(without_bom(text)).ok()?
+}
+
+/// Removes the byte order mark that some editors on Windows put first.
+pub(super) fn without_bom(text: &str) -> &str {
+    text.strip_prefix('\u{feff}').unwrap_or(text)
+}
+
 /// A value of the file, with its location.
 #[derive(Clone, Debug)]
 pub(super) struct JsonNode<'t> {

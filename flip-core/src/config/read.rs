@@ -42,8 +42,7 @@ pub fn key_file_path(source: &ConfigSource) -> Option<String> {
     if source.text.len() > bounds::FILE_BYTES {
         return None;
     }
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
-    let root = raw::parse(text).ok()??;
+    let root = raw::try_parse(source.text)?;
     let node = JsonNode::root(&root).child("key_file")?;
     node.value.as_string_lit().map(|path| path.value.clone().into_owned())
 }
@@ -56,14 +55,13 @@ pub fn fallback_server_id(source: &ConfigSource, host_name: &str) -> Option<Stri
     if source.text.len() > bounds::FILE_BYTES {
         return None;
     }
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
-    let root = raw::parse(text).ok()??;
+    let root = raw::try_parse(source.text)?;
     let root = JsonNode::root(&root);
     let Value::Object(servers) = root.child("servers")?.value else { return None };
     let mut ids = servers.properties.iter().map(|server| server.name.as_str());
     let first = ids.clone().next()?;
-    let is_host = |id| [host_name, resolve::first_label(host_name)].contains(&id);
-    (root.child("id").is_none() && !ids.any(is_host)).then(|| first.to_owned())
+    let is_named = ids.any(|id| id == host_name || id == resolve::first_label(host_name));
+    (root.child("id").is_none() && !is_named).then(|| first.to_owned())
 }
 
 /// Returns the id of the only server whose address `is_here`, for a host whose name is none of the
@@ -76,8 +74,7 @@ pub fn find_local_server(
     is_here: impl Fn(IpAddr) -> bool,
 ) -> Option<String> {
     fallback_server_id(source, host_name)?;
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
-    let root = raw::parse(text).ok()??;
+    let root = raw::try_parse(source.text)?;
     let servers = JsonNode::root(&root).child("servers")?;
     let Value::Object(listed) = servers.value else { return None };
     let mut here = listed.properties.iter().filter(|server| {
@@ -95,8 +92,7 @@ pub fn find_local_server(
 /// [`ConfigProblem::at`].
 #[must_use]
 pub fn has_key(source: &ConfigSource, path: &[&str]) -> bool {
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
-    let Ok(Some(root)) = raw::parse(text) else { return false };
+    let Some(root) = raw::try_parse(source.text) else { return false };
     JsonNode::root(&root).descendant(path).is_some()
 }
 
@@ -124,7 +120,7 @@ pub(crate) fn load_with_key(
 
 /// Parses a text as JSON. If a key is there twice, the first one counts.
 pub fn to_json(text: &str) -> Option<serde_json::Value> {
-    let source = ConfigSource { file: "", text: text.strip_prefix('\u{feff}').unwrap_or(text) };
+    let source = ConfigSource { file: "", text: raw::without_bom(text) };
     let root = raw::parse(source.text).ok()??;
     JsonNode::root(&root).json(&mut Problems::new(&source))
 }
@@ -141,17 +137,16 @@ pub(super) fn load_with(
     overrides: &ConfigOverrides,
     key_origin: ClusterKeyOrigin<'_>,
 ) -> Result<LoadedConfig, Vec<ConfigProblem>> {
-    let read = |root: &JsonNode, problems: &mut Problems| {
-        let mut parsed = parsed::read(root, problems)?;
-        handlers::apply_default_isolation(&mut parsed, overrides.scripts);
-        first::apply_default_isolation(&mut parsed);
-        resolve::resolve(root, &parsed, overrides, key_origin, problems)
-    };
     let max_bytes = match key_origin {
         ClusterKeyOrigin::Derive(_) => bounds::FILE_BYTES,
         ClusterKeyOrigin::Known(_) => bounds::CATALOG_BYTES,
     };
-    let (config, warnings) = read_source(source, max_bytes, "servers", read)?;
+    let (config, warnings) = read_source(source, max_bytes, "servers", |root, problems| {
+        let mut parsed = parsed::read(root, problems)?;
+        handlers::apply_default_isolation(&mut parsed, overrides.scripts);
+        first::apply_default_isolation(&mut parsed);
+        resolve::resolve(root, &parsed, overrides, key_origin, problems)
+    })?;
     Ok(LoadedConfig { config, warnings })
 }
 

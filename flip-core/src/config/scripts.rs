@@ -3,14 +3,15 @@
 
 use jsonc_parser::ast::Value;
 
+use super::bounds;
 use super::forms::{Custom, Located, Optional, Text, TrueOrFalse, ValueForm, WholeNumber};
+use super::handlers::is_native;
 use super::problem::Problems;
 use super::programs::is_program;
 use super::raw::{self, JsonNode, abbreviate};
 use super::reference::Values;
 use super::rows::settings;
 use super::source::{ConfigSource, LocatedValue};
-use super::{HANDLERS, bounds};
 
 /// The default of `lua_memory`, in MiB.
 pub const DEFAULT_LUA_MEMORY_MIB: u32 = 64;
@@ -76,14 +77,12 @@ pub fn script_names(source: &ConfigSource) -> ScriptNames {
 
 /// Like [`script_names`], for a text of any length.
 pub(crate) fn script_names_in(text: &str) -> ScriptNames {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let Ok(Some(root)) = raw::parse(text) else { return ScriptNames::default() };
+    let Some(root) = raw::try_parse(text) else { return ScriptNames::default() };
     let root = JsonNode::root(&root);
     let text_of = |node: JsonNode| node.value.as_string_lit().map(|text| text.value.clone().into_owned());
     let mut names = ScriptNames { dir: root.child("scripts_dir").and_then(text_of), names: Vec::new() };
     let mut add = |name: String| {
-        let native = HANDLERS.iter().any(|(alive, down)| *alive == name || *down == name);
-        if !native && !is_program(&name) && !names.names.contains(&name) {
+        if !is_native(&name) && !is_program(&name) && !names.names.contains(&name) {
             names.names.push(name);
         }
     };
@@ -102,7 +101,9 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
             add(given("down").unwrap_or_else(|| format!("{name}_down")));
         }
     }
-    find_uses(&root).into_iter().for_each(|used| add(used.name.value));
+    for used in find_uses(&root) {
+        add(used.name.value);
+    }
     if let Some(Value::Array(plugins)) = root.child("plugins").map(|node| node.value) {
         for plugin in &plugins.elements {
             if let Some(name) = text_of(JsonNode::root(plugin)) {
@@ -202,8 +203,8 @@ fn push_checks(uses: &mut Vec<ScriptUse>, of: &JsonNode) {
     let Some(checks) = of.child("checks") else { return };
     let Value::Array(elements) = checks.value else { return };
     for check in (0..elements.elements.len()).filter_map(|at| checks.child(&at.to_string())) {
-        let is_lua = |node: &JsonNode| node.value.as_string_lit().is_some_and(|text| text.value == "lua");
-        if check.child("type").as_ref().is_some_and(is_lua) {
+        let kind = check.child("type").and_then(|node| node.value.as_string_lit());
+        if kind.is_some_and(|kind| kind.value == "lua") {
             push_use(uses, check.child("script"), "check");
         }
     }

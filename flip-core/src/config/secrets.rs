@@ -26,7 +26,7 @@ const SECRET_SUFFIXES: [&str; 10] = [
 /// Returns the key paths of the values in a config that are secrets, in the order of the file.
 #[must_use]
 pub fn secret_paths(source: &ConfigSource) -> Vec<Vec<String>> {
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
+    let text = raw::without_bom(source.text);
     let Ok(Some(root)) = raw::parse(text) else { return Vec::new() };
     find(&root)
         .into_iter()

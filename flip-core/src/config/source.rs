@@ -1,8 +1,8 @@
 //! Locations in a config file: turns byte offsets into lines, columns and excerpts that hide
 //! secrets.
 
-use super::nearest;
 use super::problem::{ConfigProblem, Severity};
+use super::{nearest, raw};
 
 /// The text of a config file.
 #[derive(Clone, Copy, Debug)]
@@ -56,9 +56,7 @@ pub(super) struct SourceText<'a> {
 
 impl<'a> SourceText<'a> {
     pub(super) fn new(source: &ConfigSource<'a>) -> Self {
-        // Some editors on Windows put a byte order mark first. It does not belong to the first
-        // line.
-        let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
+        let text = raw::without_bom(source.text);
         let line_starts = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
         Self { file: source.file, text, line_starts, secrets: Vec::new() }
     }

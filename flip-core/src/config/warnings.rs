@@ -112,17 +112,21 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
 
 fn warn_duplicate_addresses(parsed: &ParsedConfig, problems: &mut Problems) {
     let mut seen: BTreeMap<SocketAddr, &str> = BTreeMap::new();
-    for (server, ip) in parsed.servers.iter().flat_map(|server| {
-        let all = server.address.ip.iter().chain(&server.address.extra_ips);
-        all.map(move |ip| (server, ip))
-    }) {
-        let address = SocketAddr::new(ip.value.to_canonical(), server.member.port);
-        if let Some(first) = seen.get(&address) {
-            let id = abbreviate(&server.id.value);
-            let message = format!("server `{id}` has the same address {address} as `{}`", abbreviate(first));
-            problems.warning(&ip.at, message, "give each server its own `ip`, or on one host its own `port`");
-        } else {
-            seen.insert(address, &server.id.value);
+    for server in &parsed.servers {
+        for ip in server.address.ip.iter().chain(&server.address.extra_ips) {
+            let address = SocketAddr::new(ip.value.to_canonical(), server.member.port);
+            if let Some(first) = seen.get(&address) {
+                let id = abbreviate(&server.id.value);
+                let message =
+                    format!("server `{id}` has the same address {address} as `{}`", abbreviate(first));
+                problems.warning(
+                    &ip.at,
+                    message,
+                    "give each server its own `ip`, or on one host its own `port`",
+                );
+            } else {
+                seen.insert(address, &server.id.value);
+            }
         }
     }
 }
@@ -148,7 +152,8 @@ fn warn_partial_networks(parsed: &ParsedConfig, problems: &mut Problems) {
 fn warn_unreachable_servers(parsed: &ParsedConfig, problems: &mut Problems) {
     let given = || parsed.servers.iter().filter_map(|server| Some((server, server.address.ip.as_ref()?)));
     let Some((first, ip)) = given().next() else { return };
-    let (id, address) = (abbreviate(&first.id.value), ip.value.to_canonical());
+    let id = abbreviate(&first.id.value);
+    let address = ip.value.to_canonical();
     let other = |apart: &dyn Fn(IpAddr) -> bool| given().find(|(_, ip)| apart(ip.value.to_canonical()));
     if let Some((server, ip)) = other(&|other| other.is_ipv4() != address.is_ipv4()) {
         let message = format!(

@@ -46,10 +46,11 @@ pub(crate) struct SystemRules<'a, L> {
 impl<'a, L: EligibilitySource> SystemRules<'a, L> {
     pub(crate) fn new(config: &'a Config, system: usize, cluster: L) -> Self {
         let spec = &config.systems[system];
-        let member = |server: usize| config.takes_part(server, system);
-        let servers = 0..config.servers.len();
-        let hold_down_ends: Vec<_> =
-            servers.map(|server| cluster.hold_down_end(server).filter(|_| member(server))).collect();
+        let hold_down_ends: Vec<_> = (0..config.servers.len())
+            .map(
+                |server| if config.takes_part(server, system) { cluster.hold_down_end(server) } else { None },
+            )
+            .collect();
         let ready: Vec<_> = hold_down_ends.iter().map(Option::is_some).collect();
         // The hold-down avoids moves. A replicated item does not move: it would only be missing for
         // a while.

@@ -39,7 +39,9 @@ pub fn homes(config: &Config, system: usize) -> Vec<usize> {
         let mut members = members(config, system);
         members.sort_by_key(|member| loads[*member]);
         homes = assign_homes(config, system, members);
-        homes.iter().for_each(|home| loads[*home] += 1);
+        for home in &homes {
+            loads[*home] += 1;
+        }
     }
     homes
 }
@@ -83,17 +85,19 @@ fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usiz
             .min_by_key(fewest)
             .or_else(|| (0..members.len()).filter(may).min_by_key(fewest));
         homes[at] = home;
-        home.into_iter().for_each(|member| load[member] += 1);
+        if let Some(member) = home {
+            load[member] += 1;
+        }
     }
     let mut fewest: BinaryHeap<_> =
         load.into_iter().enumerate().map(|(member, load)| Reverse((load, member))).collect();
-    let mut next_least_loaded = || {
-        let mut next = fewest.peek_mut()?;
-        let Reverse((load, member)) = &mut *next;
+    for home in homes.iter_mut().filter(|home| home.is_none()) {
+        let Some(mut least_loaded) = fewest.peek_mut() else { break };
+        let Reverse((load, member)) = &mut *least_loaded;
         *load += 1;
-        Some(*member)
-    };
-    homes.into_iter().filter_map(|home| home.or_else(&mut next_least_loaded)).map(|at| members[at]).collect()
+        *home = Some(*member);
+    }
+    homes.into_iter().flatten().map(|at| members[at]).collect()
 }
 
 /// Returns the server with the most items, if `spread_systems` would give it fewer.
@@ -101,8 +105,9 @@ fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usiz
 pub fn overloaded_server(config: &Config) -> Option<usize> {
     let most = |config: &Config| {
         let mut loads = vec![0usize; config.servers.len()];
-        let systems = 0..config.systems.len();
-        systems.flat_map(|system| homes(config, system)).for_each(|home| loads[home] += 1);
+        for home in (0..config.systems.len()).flat_map(|system| homes(config, system)) {
+            loads[home] += 1;
+        }
         let (load, Reverse(server)) =
             loads.into_iter().enumerate().map(|(server, load)| (load, Reverse(server))).max()?;
         Some((load, server))

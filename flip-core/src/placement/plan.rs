@@ -259,7 +259,9 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
         against: Vec::new(),
     };
     let name = |server: &usize| config.servers[*server].id.clone();
-    let mut loads = vec![(0, 0); config.servers.len()];
+    answer.loads = (0..config.servers.len())
+        .map(|server| ServerLoad { server: name(&server), before: 0, after: 0 })
+        .collect();
     for (system, spec) in grown.systems.iter().enumerate() {
         for (item, item_spec) in spec.items.iter().enumerate() {
             let none = Holders::new();
@@ -269,14 +271,19 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
                 false => holders_without_quorum(item_spec, was, &placed[system][item], &after.present),
             };
             let named = || ItemName { system: spec.name.clone(), item: item_spec.name.clone() };
-            was.iter().for_each(|server| loads[*server].0 += 1);
-            is.iter().for_each(|server| loads[*server].1 += 1);
+            for server in was {
+                answer.loads[*server].before += 1;
+            }
+            for server in &is {
+                answer.loads[*server].after += 1;
+            }
             if is.is_empty() {
                 answer.unheld.push(named());
             }
             let set = |holders: &Holders| holders.iter().copied().collect::<BTreeSet<_>>();
             if set(was) != set(&is) {
-                let (from, to) = (was.iter().map(name).collect(), is.iter().map(name).collect());
+                let from = was.iter().map(name).collect();
+                let to = is.iter().map(name).collect();
                 answer.moves.push(PlannedMove { item: named(), from, to });
             }
         }
@@ -288,12 +295,6 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
              \"isolated\": keep stays where it is, take goes to a server that is left, drop is released"
         ));
     }
-    let load = |(server, (before, after)): (usize, (usize, usize))| ServerLoad {
-        server: name(&server),
-        before,
-        after,
-    };
-    answer.loads = loads.into_iter().enumerate().map(load).collect();
     Ok(answer)
 }
 
@@ -362,7 +363,7 @@ pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> V
             let item = ItemRef { system, item };
             let left = HypotheticalCluster { config, state: &state, failed_server: Some(holder) };
             let rules = without.entry(holder).or_insert_with(|| SystemRules::new(config, system, left));
-            let because = takeover_blocker(config, &state.present, (item, holder), rules);
+            let because = takeover_blocker(config, &state.present, item, holder, rules);
             unprotected.extend(because.map(|because| UnprotectedItem { item, holder, because }));
         }
     }
@@ -374,7 +375,8 @@ pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> V
 fn takeover_blocker(
     config: &Config,
     present: &ClusterSnapshot,
-    (at, holder): (ItemRef, usize),
+    at: ItemRef,
+    holder: usize,
     rules: &SystemRules<HypotheticalCluster>,
 ) -> Option<TakeoverBlocker> {
     let item = &config.systems[at.system].items[at.item];

@@ -39,7 +39,9 @@ pub fn place_sticky(
     let able = |server: &usize| (0..items.len()).any(|item| !items[item].retired && eligible(*server, item));
     let members: Vec<_> = members(config, system).into_iter().filter(able).collect();
     let mut load = vec![0usize; config.servers.len()];
-    placed.iter().flatten().for_each(|server| load[*server] += 1);
+    for server in placed.iter().flatten() {
+        load[*server] += 1;
+    }
     // Constraints and homes may make even loads impossible.
     let plain_spread = load_spread(&members, &load);
 

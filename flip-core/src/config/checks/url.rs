@@ -46,13 +46,8 @@ pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
         return Err("name a host, for instance http://127.0.0.1/");
     }
     let port = match port.strip_prefix(':') {
-        None if port.is_empty() => {
-            if tls {
-                443
-            } else {
-                80
-            }
-        }
+        None if port.is_empty() && tls => 443,
+        None if port.is_empty() => 80,
         Some(digits) if digits.bytes().all(|byte| byte.is_ascii_digit()) => match digits.parse() {
             Ok(port) if port > 0 => port,
             Ok(_) | Err(_) => return Err("a port is a number from 1 to 65535"),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::options::{IpRoute, IpRule};
-use super::{check_interface_name, parse_vip};
+use super::{is_interface_name, parse_vip};
 
 /// The name that lets the server choose an interface.
 pub const AUTO: &str = "auto";
@@ -123,7 +123,7 @@ impl fmt::Display for Interface {
 pub(super) fn parse_address_and_interface(text: &str) -> Result<(IpNet, Option<Interface>), String> {
     let Some((net, interface)) = text.split_once('@') else { return Ok((parse_vip(text)?, None)) };
     let net = parse_vip(net)?;
-    if interface.contains('@') || check_interface_name(interface).is_err() {
+    if interface.contains('@') || !is_interface_name(interface) {
         return Err("the name of a network interface after the @, as in 10.0.0.1/24@eth0".to_owned());
     }
     Ok((net, Some(Interface::of(interface))))

@@ -251,33 +251,36 @@ fn parse_scope(value: &serde_json::Value) -> Option<Ipv4Scope> {
 fn read_interface(node: &JsonNode, problems: &mut Problems) -> Option<Interface> {
     const EXPECTED_INTERFACE: &str = "the name of a network interface such as \"eth0\"";
     let name = node.text(EXPECTED_INTERFACE, problems)?;
-    let Err(long) = check_interface_name(&name.value) else { return Some(Interface::of(&name.value)) };
-    let mut message = format!("found \"{}\", expected {EXPECTED_INTERFACE}", abbreviate(&name.value));
-    if long {
-        message = format!(
-            "found \"{}\" ({} bytes), expected {EXPECTED_INTERFACE} of 1 to {} bytes",
-            abbreviate(&name.value),
-            name.value.len(),
-            bounds::INTERFACE
-        );
+    if is_interface_name(&name.value) {
+        return Some(Interface::of(&name.value));
     }
-    let help = if !long && name.value.contains(':') {
-        "name the interface itself: addresses need no alias like eth0:1"
+    let found = abbreviate(&name.value);
+    let mut help = "`ip link` lists the interfaces";
+    let message = if has_interface_length(&name.value) {
+        if name.value.contains(':') {
+            help = "name the interface itself: addresses need no alias like eth0:1";
+        }
+        format!("found \"{found}\", expected {EXPECTED_INTERFACE}")
     } else {
-        "`ip link` lists the interfaces"
+        let bytes = name.value.len();
+        format!(
+            "found \"{found}\" ({bytes} bytes), expected {EXPECTED_INTERFACE} of 1 to {} bytes",
+            bounds::INTERFACE
+        )
     };
     problems.error_with_help(&name.at, message, help);
     None
 }
 
-/// Checks the name of an interface. The error is true if the length is wrong, and false if a
-/// character is.
-fn check_interface_name(name: &str) -> Result<(), bool> {
-    let invalid = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-    if name.is_empty() || name.len() > bounds::INTERFACE || [".", ".."].contains(&name) {
-        return Err(true);
-    }
-    if name.contains(invalid) { Err(false) } else { Ok(()) }
+/// Returns whether the kernel accepts this name for an interface (`dev_valid_name`).
+fn is_interface_name(name: &str) -> bool {
+    has_interface_length(name)
+        && !name.contains(|c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control())
+}
+
+/// `.` and `..` count as empty.
+fn has_interface_length(name: &str) -> bool {
+    (1..=bounds::INTERFACE).contains(&name.len()) && ![".", ".."].contains(&name)
 }
 
 fn check_has_interface(parsed: &ParsedConfig, system: &ParsedSystem, problems: &mut Problems) {

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::forms::{Custom, FILE_PATH, Located, PORT};
+use super::forms::{Custom, FILE_PATH, PORT, WithLocation};
 use super::parsed::{self, ParsedConfig};
 use super::problem::Problems;
 use super::raw::JsonNode;
@@ -31,7 +31,8 @@ settings! {
             required "the name of this site";
         /// The address at which the other sites reach this one. It must be an item of this cluster:
         /// the server that holds it represents the site.
-        ip: Option<LocatedValue<IpAddr>> = "ip", Located(Custom("an IP address", read_ip)), r#""10.0.0.100""#,
+        ip: Option<LocatedValue<IpAddr>> = "ip", WithLocation(Custom("an IP address", read_ip)),
+            r#""10.0.0.100""#,
             required "the address of this site";
         /// The port at that address, UDP and TCP.
         port: u16 = "port", PORT, "9611", default 9610;

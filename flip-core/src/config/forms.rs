@@ -164,9 +164,9 @@ impl<D: Display, T> ValueForm<T> for Custom<D, T> {
 
 /// A value whose meaning depends on other keys. The row leaves the field empty, and the reader of
 /// the object fills it in afterwards. The text describes the value in the reference.
-pub(super) struct Deferred<D>(pub D);
+pub(super) struct ReadLater<D>(pub D);
 
-impl<D: Display, T: Default> ValueForm<T> for Deferred<D> {
+impl<D: Display, T: Default> ValueForm<T> for ReadLater<D> {
     fn read(&self, _: &JsonNode, _: &mut Problems) -> Option<T> {
         Some(T::default())
     }
@@ -190,9 +190,9 @@ impl<T, F: ValueForm<T>> ValueForm<Option<T>> for Optional<F> {
 }
 
 /// Like [`Optional`], and the field keeps the location for later messages.
-pub(super) struct Located<F>(pub F);
+pub(super) struct WithLocation<F>(pub F);
 
-impl<T, F: ValueForm<T>> ValueForm<Option<LocatedValue<T>>> for Located<F> {
+impl<T, F: ValueForm<T>> ValueForm<Option<LocatedValue<T>>> for WithLocation<F> {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Option<LocatedValue<T>>> {
         Some(Some(node.spanned(self.0.read(node, problems)?)))
     }

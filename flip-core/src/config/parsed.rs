@@ -9,7 +9,7 @@ use jsonc_parser::ast::Value;
 use super::admin::{self, AdminConfig};
 use super::constraints::{self, ParsedConstraints};
 use super::federation::{self, FederationConfig};
-use super::forms::{Custom, Deferred, FILE_PATH, Located, OneOf, Optional, PORT, Text, WholeNumber};
+use super::forms::{Custom, FILE_PATH, OneOf, Optional, PORT, ReadLater, Text, WholeNumber, WithLocation};
 use super::hooks::{self, CleanupKeys, ParsedHooks};
 use super::ip::item::{IpItemKeys, ParsedAddress};
 use super::pool::{self, EtcdPool};
@@ -61,7 +61,7 @@ settings! {
         version: u64 = "version", Custom("a whole number", read_version), "7", default_json 0;
         /// The servers that [vote](failover.md#voters) on whether a silent server is down.
         voters: Option<LocatedValue<Vec<LocatedValue<String>>>> = "voters",
-            Located(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
+            WithLocation(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
             default_text "all servers; {LARGE_CLUSTER_VOTERS} of them if there are more than \
                 {MAX_ALL_VOTING_SERVERS}";
         /// How many voters must find a server silent before it counts as down. With a lower number
@@ -86,7 +86,7 @@ settings! {
     /// The top-level keys for timings.
     pub(super) struct ParsedTimings {
         /// Sets all timings at once. `turbo` is for up to {MAX_TURBO_SERVERS} servers on one LAN.
-        profile: Option<LocatedValue<Profile>> = "profile", Located(OneOf(&Profile::NAMES)), r#""fast""#,
+        profile: Option<LocatedValue<Profile>> = "profile", WithLocation(OneOf(&Profile::NAMES)), r#""fast""#,
             default_json "balanced";
         timing: Timing => flatten(Profile::Balanced.timing(3));
         rules: ClusterRules => flatten(ClusterRules::default());
@@ -94,7 +94,7 @@ settings! {
         /// allow it again. When the server dies, the item [waits for this
         /// long](failover.md#leases). The default is 1.6 times `ping_timeout`. Where scripts
         /// release such items, it is {DEFAULT_LEASE_TTL}, and the least is {MIN_HOOK_LEASE_MS}.
-        lease: Option<LocatedValue<Duration>> = "lease", Located(policy::LeaseForm), "2000",
+        lease: Option<LocatedValue<Duration>> = "lease", WithLocation(policy::LeaseForm), "2000",
             default_json (Profile::Balanced.timing(3).lease().as_millis() as u64);
     }
 }
@@ -104,12 +104,12 @@ settings! {
     pub(super) struct LocalKeys {
         /// Which server this is. `--id` overrides it.
         id: Option<LocatedValue<String>> = "id",
-            Located(Text("the id of one of the servers", "one of the ids in `servers`")), r#""web1""#,
+            WithLocation(Text("the id of one of the servers", "one of the ids in `servers`")), r#""web1""#,
             default_text "the host name, with or without its domain";
         /// The file with the key that all servers share; `flip keygen --out FILE` makes it. Without
         /// a key, anybody on the network can forge messages. `flip key` [changes
         /// it](operating.md#rotate-the-key) while the cluster runs.
-        key_file: Option<LocatedValue<String>> = "key_file", Located(FILE_PATH), r#""/etc/flip/key""#;
+        key_file: Option<LocatedValue<String>> = "key_file", WithLocation(FILE_PATH), r#""/etc/flip/key""#;
         /// The key itself, instead of a file. Any other text is taken as a passphrase, which
         /// somebody who records the traffic can try to guess.
         key: Option<LocatedValue<String>> = "key", Optional(Custom("64 hexadecimal digits", read_key)),
@@ -200,7 +200,7 @@ settings! {
     pub(super) struct ParsedSystem {
         name: LocatedValue<String>;
         /// Its [items](#items), at most {ITEMS}. They are assigned to the servers in this order.
-        items: Vec<ParsedItem> = "data", Deferred("an array"),
+        items: Vec<ParsedItem> = "data", ReadLater("an array"),
             r#"["10.0.0.100", {"ip": "10.0.0.101", "prefer": "web2"}]"#, default_json [];
         /// [Settings](#settings) for this system.
         config: Vec<ParsedSetting> = "config", Custom("an object", read_config), r#"{"interface": "eth0"}"#,
@@ -225,7 +225,7 @@ settings! {
             r#"["web1", "web2"]"#, default_text "all that have it in their `systems`";
         /// More addresses, which [etcd lists](addresses.md#addresses-from-etcd). They come and go
         /// with their entries there.
-        pool: Option<LocatedValue<EtcdPool>> = "pool", Located(Custom("an object", pool::read)),
+        pool: Option<LocatedValue<EtcdPool>> = "pool", WithLocation(Custom("an object", pool::read)),
             r#"{"etcd": ["http://10.0.0.5:2379"]}"#;
         /// [Health checks](#checks). A server that fails one of them holds no item of the system.
         checks: Vec<Check> = "checks",

@@ -4,7 +4,7 @@
 use jsonc_parser::ast::Value;
 
 use super::bounds;
-use super::forms::{Custom, Located, Optional, Text, TrueOrFalse, ValueForm, WholeNumber};
+use super::forms::{Custom, Optional, Text, TrueOrFalse, ValueForm, WholeNumber, WithLocation};
 use super::handlers::is_native;
 use super::problem::Problems;
 use super::programs::is_program;
@@ -133,7 +133,7 @@ settings! {
             "1000000000", default_json DEFAULT_LUA_STEPS;
         /// Gives scripts the whole library of Luau, also `require`, `loadstring` and `debug`, and
         /// lets them change it.
-        unsafe_lua: Option<LocatedValue<bool>> = "unsafe_lua", Located(TrueOrFalse), "true",
+        unsafe_lua: Option<LocatedValue<bool>> = "unsafe_lua", WithLocation(TrueOrFalse), "true",
             default_json false;
     }
 }

@@ -47,9 +47,7 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
     pub(crate) fn new(config: &'a Config, system: usize, cluster: L) -> Self {
         let spec = &config.systems[system];
         let hold_down_ends: Vec<_> = (0..config.servers.len())
-            .map(
-                |server| if config.takes_part(server, system) { cluster.hold_down_end(server) } else { None },
-            )
+            .map(|server| config.takes_part(server, system).then(|| cluster.hold_down_end(server))?)
             .collect();
         let ready: Vec<_> = hold_down_ends.iter().map(Option::is_some).collect();
         // The hold-down avoids moves. A replicated item does not move: it would only be missing for

@@ -7,13 +7,13 @@ use ipnet::IpNet;
 
 use super::Ipv4Scope;
 use crate::config::bounds;
-use crate::config::forms::{Deferred, Optional, WholeNumber};
+use crate::config::forms::{Optional, ReadLater, WholeNumber};
 use crate::config::problem::Problems;
 use crate::config::raw::{Fields, JsonNode, abbreviate};
 use crate::config::rows::{Settings, settings};
 use crate::config::source::LocatedValue;
 
-const NETWORK: Deferred<&str> = Deferred("a network, an address or `\"default\"`");
+const NETWORK: ReadLater<&str> = ReadLater("a network, an address or `\"default\"`");
 const ROUTE_NUMBER: WholeNumber = WholeNumber("a whole number", bounds::ROUTE_NUMBER);
 
 settings! {
@@ -24,10 +24,10 @@ settings! {
         to: IpNet = "to", NETWORK, r#""10.1.0.0/16""#, required "the destination of the route",
             help r#"write for instance {"to": "default", "via": "10.0.0.254", "table": 100}"#;
         /// The next hop.
-        via: Option<IpAddr> = "via", Deferred("an IP address"), r#""10.0.0.254""#,
+        via: Option<IpAddr> = "via", ReadLater("an IP address"), r#""10.0.0.254""#,
             default_text "the link itself";
         /// The source address of the host's own connections that take it.
-        src: Option<IpAddr> = "src", Deferred("an IP address"), r#""10.0.0.100""#,
+        src: Option<IpAddr> = "src", ReadLater("an IP address"), r#""10.0.0.100""#,
             default_text "the kernel's choice";
         /// Its routing table.
         table: Option<u32> = "table", Optional(ROUTE_NUMBER), "100", default_text "the main table";

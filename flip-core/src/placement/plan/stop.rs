@@ -19,7 +19,7 @@ pub(crate) struct StopImpact {
 /// Returns what would be missing if a server stopped. Items that are on no server already do not
 /// count, unless the quorum is missing, because then this server is needed.
 ///
-/// A drained server without items was told that it may stop, so it counts as gone. Otherwise all
+/// A drained server without items was already allowed to stop, so it counts as gone. Otherwise all
 /// servers could ask at the same time, and all of them would stop.
 pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: usize) -> StopImpact {
     let present = &cluster.present;

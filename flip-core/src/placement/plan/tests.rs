@@ -69,7 +69,7 @@ fn a_table_of_what_ifs() {
     let both = ask("up a; undrain c", &present).unwrap();
     assert_eq!(both.loads.iter().map(|load| load.after).collect::<Vec<_>>(), [2; 5]);
     let add = ask("add x", &well(&config)).unwrap();
-    assert_eq!(moves(&add), ["x:  > a"], "the eleventh item of five servers is dealt to the first");
+    assert_eq!(moves(&add), ["x:  > a"], "the eleventh item of five servers is assigned to the first");
     let gone = ask("down a", &present).unwrap();
     assert!(gone.moves.is_empty() && gone.notes == ["a is already down"], "{gone:?}");
     for (text, names) in [
@@ -174,7 +174,7 @@ fn who_could_take_an_item_if_its_holder_died() {
         }),
         ("all are well", None, |_, _| {}),
         ("b is drained", None, |_, now| now.servers[1].drained = true),
-        ("b is drained, and c says that it is not fit", Some(TakeoverBlocker::Servers), |_, now| {
+        ("b is drained, and c reports that it is not fit", Some(TakeoverBlocker::Servers), |_, now| {
             (now.servers[1].drained, now.servers[2].inactive) = (true, true);
         }),
         ("no link on b and c", Some(TakeoverBlocker::Servers), |config, now| {

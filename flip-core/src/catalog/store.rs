@@ -153,6 +153,7 @@ impl Catalog {
     /// Returns the stamp for this server's next edit.
     #[must_use]
     pub const fn next_stamp(&self, writer: u16) -> LamportStamp {
+        debug_assert!(self.floor <= self.count, "a new stamp must be above the floor");
         LamportStamp { count: self.count + 1, writer }
     }
 
@@ -382,6 +383,11 @@ impl Catalog {
     /// Replaces the file layer by that of this server's own file. If the versions are equal, the
     /// operator's own file wins here.
     pub fn set_file(&mut self, file: FileLayer) {
+        debug_assert_eq!(
+            self.sums.iter().copied().fold(0, u64::wrapping_add),
+            self.records().map(|(key, record)| record.hash(key.hash())).fold(0, u64::wrapping_add),
+            "the bucket sums must match the records"
+        );
         self.file = file;
         self.file_conflicts.clear();
         let tombstones = self.records.values().filter(|record| self.is_tombstone(record));

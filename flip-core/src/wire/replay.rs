@@ -33,7 +33,7 @@ impl ReplayWindow {
 
     /// Remembers `counter`, which must be new.
     pub fn mark(&mut self, counter: u64) {
-        debug_assert!(self.is_new(counter));
+        debug_assert!(self.is_new(counter), "counter {counter} must pass the replay check first");
         if counter > self.newest {
             let steps = (counter - self.newest).min(WINDOW_BITS);
             for step in 1..=steps {

@@ -91,7 +91,9 @@ impl KeyRing {
             hasher.update(&key.0);
         }
         let stamp = RingStamp { version, hash: (finalize_u64(&hasher) >> 32) as u32 };
-        let ids = keys.iter().map(key_id).collect();
+        let ids: Vec<_> = keys.iter().map(key_id).collect();
+        debug_assert!(ids.contains(&active), "a ring must contain its active key");
+        debug_assert!(keys.len() <= limits::MAX_RING_KEYS, "a ring of {} keys", keys.len());
         Self { version, keys, ids, active, stamp }
     }
 

@@ -275,6 +275,7 @@ impl PacketSealer {
         let find =
             |wire, key| self.keys.iter().position(|material| material.wire == wire && material.id == key);
         let active = self.ring.active();
+        debug_assert!(find(WIRE_VERSION, active).is_some(), "the active key must be able to seal");
         find(wire, key).or_else(|| find(wire, active)).or_else(|| find(WIRE_VERSION, active)).unwrap_or(0)
     }
 

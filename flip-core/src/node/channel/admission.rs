@@ -138,6 +138,7 @@ impl Ctx {
             self.channel.sessions.charge(&header, expected, self.now)?;
         }
         let mut body = self.channel.outbox.buffer();
+        debug_assert!(body.is_empty(), "a recycled buffer must be empty");
         self.channel.seals.open(&header, data, &mut body)?;
         // This node never sends to itself: another daemon uses its id, and knows the key.
         if header.server == self.config.me {

@@ -351,6 +351,7 @@ impl Ctx {
         if buffer.insert(at, fragment.data) {
             (buffer.tries, buffer.due) = (0, self.now + limits::INITIAL_FRAGMENT_TIMEOUT);
         }
+        debug_assert!(buffer.data.len() <= len, "a reassembled message must not exceed its length");
         if buffer.data.len() >= len {
             return self.finish_reassembly(buffer);
         }

@@ -71,12 +71,11 @@ impl Channel {
         config: &Arc<Config>,
         is_heard: impl Fn(usize) -> bool,
     ) {
-        // The outbox was emptied before.
         let Self {
             seals,
             sessions,
             keys,
-            outbox: _,
+            outbox,
             refused,
             nat,
             long_messages,
@@ -85,6 +84,7 @@ impl Channel {
             paths,
             sent: _,
         } = self;
+        debug_assert!(outbox.is_empty(), "the outbox must be flushed before positions change");
         addresses.reindex(to, old, config, is_heard);
         *paths = PathTable::new(config, std::mem::take(paths));
         seals.reindex(to, Arc::clone(config));

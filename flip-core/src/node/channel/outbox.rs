@@ -28,6 +28,10 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
+    pub(super) fn is_empty(&self) -> bool {
+        self.bodies.is_empty()
+    }
+
     pub(crate) fn has(&self, to: usize) -> bool {
         self.bodies.binary_search_by_key(&to, |(to, _)| *to).is_ok()
     }

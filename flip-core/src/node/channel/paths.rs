@@ -177,6 +177,7 @@ impl PathTable {
                 && best.is_alive(now);
             if works && !best.target.by_stream && peer.suspected_since.is_none() {
                 peer.paths.retain(|path| !path.target.by_stream);
+                debug_assert!(peer.best < peer.paths.len(), "the TCP path must have been the last one");
             }
         }
         self.servers.retain(|_, peer| peer.paths.len() > 1);

@@ -281,6 +281,10 @@ impl Sessions {
         let window = ReplayWindow::after(header.counter);
         let session = ProvenSession { id: header.session, window, since: now, last_heard: now, from };
         peer.former = peer.live.replace(session).map(Box::new);
+        debug_assert!(
+            peer.former.as_ref().is_none_or(|former| former.id != header.session),
+            "a session must have only one replay window"
+        );
         peer.duplicate = None;
         ProofOutcome::NewSession
     }

@@ -106,7 +106,8 @@ impl ReplicaManager {
         debug_assert!(
             cx.changes.fact_changes.is_empty()
                 && cx.changes.confirmed.is_empty()
-                && cx.changes.servers_down.is_empty()
+                && cx.changes.servers_down.is_empty(),
+            "pending changes must be applied before positions change"
         );
         let old_voters_hash = std::mem::replace(&mut cx.voters_hash, self.adoption.wanted.voters_hash());
         cx.content_hash = self.adoption.wanted.content_hash();

@@ -166,6 +166,7 @@ impl ReplicaManager {
             attempts: 0,
             retransmit_at: base.cx.now,
         };
+        debug_assert!(!replica.pushes.contains_key(&id), "push {id} must have an id of its own");
         replica.pushes.insert(id, push);
         self.check_push(base, id);
         self.retransmit_pushes(base);
@@ -354,6 +355,7 @@ fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> 
 impl Replica {
     /// Begins a batch with everything that waits. Returns answers to the requests that are refused.
     pub(crate) fn start_batch(&mut self, running: &Config) -> EditResults {
+        debug_assert!(self.storing.is_none(), "only one batch may be written at a time");
         let queued = std::mem::take(&mut self.queued);
         let mut answers = EditResults::new();
         let nothing = queued.entries.is_empty() && queued.file.is_none() && queued.requests.is_empty();
@@ -362,6 +364,7 @@ impl Replica {
             self.record_synced_from(queued.synced_from, running);
             return answers;
         }
+        let digest = self.catalog.digest();
         let file_before = self.catalog.file().clone();
         let (count, max_tombstone_count) = self.catalog.counters();
         let mut changes = CatalogTransaction::default();
@@ -411,6 +414,7 @@ impl Replica {
         changes.rollback_to(&mut self.catalog, 0);
         self.catalog.set_file_tentatively(file_before);
         self.catalog.set_counters(count, max_tombstone_count);
+        debug_assert_eq!(self.catalog.digest(), digest, "no change may take effect before it is stored");
         batch.waiters = accepted;
         let is_empty = batch.entries.is_empty()
             && batch.file.is_none()

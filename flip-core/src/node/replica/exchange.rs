@@ -282,6 +282,7 @@ impl ReplicaManager {
         full: Option<FullSyncProgress>,
     ) {
         let Some(Replica { pulls, .. }) = &mut self.replica else { return };
+        debug_assert!(pulls.in_flight.is_none(), "only one pull may be in flight");
         pulls.request_count += 1;
         // The session is random, so no response to an earlier run matches.
         let id = base.cx.channel.seals.session().wrapping_add(pulls.request_count);
@@ -471,6 +472,7 @@ impl Replica {
 
     /// Returns the records that the requester does not have, up to the length of a page.
     pub(crate) fn build_page(&self, request: &CatalogExchange) -> CatalogExchange {
+        debug_assert_eq!(request.sums.len(), BUCKETS, "the caller must check the number of sums");
         let file = self.catalog.file();
         let theirs = &request.brief;
         // With a file of the same version, the requester only shows its operator how the two

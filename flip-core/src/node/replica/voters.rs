@@ -104,6 +104,7 @@ impl VoterChanges {
 
     /// Keeps a request until the voters have agreed to it.
     pub(crate) fn start_proposal(&mut self, request: EditRequest) {
+        debug_assert!(self.proposal.is_none(), "only one change of the voters may be proposed at a time");
         self.last_id += 1;
         self.proposal = Some(VoterProposal {
             id: self.last_id,

@@ -74,20 +74,17 @@ impl CatalogTransaction {
 /// Returns the entries that may name servers or systems.
 fn entries_with_references(effective: &EffectiveEntries) -> Vec<(CatalogKey, String)> {
     let mut all = vec![(CatalogKey::Cluster, effective.cluster.to_string())];
-    all.extend(
-        effective.servers.iter().map(|(id, value)| (CatalogKey::Server(id.clone()), value.to_string())),
-    );
+    for (id, value) in &effective.servers {
+        all.push((CatalogKey::Server(id.clone()), value.to_string()));
+    }
     for system in &effective.systems {
         all.push((CatalogKey::System(system.name.clone()), system.value.to_string()));
         let has_references = |value: &str| {
             value.starts_with('[') || value.contains("\"prefer\"") || value.contains("\"servers\"")
         };
-        let items = system.items.iter().filter(|(_, value)| has_references(value));
-        all.extend(
-            items.map(|(name, value)| {
-                (CatalogKey::Item(system.name.clone(), name.clone()), value.to_string())
-            }),
-        );
+        for (name, value) in system.items.iter().filter(|(_, value)| has_references(value)) {
+            all.push((CatalogKey::Item(system.name.clone(), name.clone()), value.to_string()));
+        }
     }
     all
 }

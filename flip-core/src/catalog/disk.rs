@@ -100,19 +100,15 @@ fn frame_checksum(content: &[u8]) -> [u8; 16] {
 /// # Errors
 /// If the file has another format, or is damaged elsewhere than at its end.
 pub fn read(bytes: &[u8]) -> Result<(Catalog, bool), CorruptFile> {
-    let mut rest = bytes.strip_prefix(MAGIC).ok_or(CorruptFile)?;
+    let frames = bytes.strip_prefix(MAGIC).ok_or(CorruptFile)?;
     let mut catalog = Catalog::default();
-    let mut first = true;
+    // The first frame cannot be torn, because it was complete before the file got its name.
+    let mut rest = read_frame(frames, &mut catalog)?.ok_or(CorruptFile)?;
     while !rest.is_empty() {
-        let Some(after) = read_frame(rest, &mut catalog)? else {
-            // Only the frame that was being written may be incomplete. The first frame cannot be,
-            // because it was complete before the file got its name.
-            return if first { Err(CorruptFile) } else { Ok((catalog, true)) };
-        };
+        let Some(after) = read_frame(rest, &mut catalog)? else { return Ok((catalog, true)) };
         rest = after;
-        first = false;
     }
-    if first { Err(CorruptFile) } else { Ok((catalog, false)) }
+    Ok((catalog, false))
 }
 
 /// Reads one frame. Returns none if it is the last one and incomplete.

@@ -414,13 +414,8 @@ impl Catalog {
     }
 
     fn purge_tombstones(&mut self) {
-        let purgeable: Vec<_> = self
-            .records
-            .iter()
-            .filter(|(_, record)| self.is_purgeable(record))
-            .map(|(key, _)| key.1.clone())
-            .collect();
-        for key in purgeable {
+        let purgeable = self.records().filter(|(_, record)| self.is_purgeable(record));
+        for key in purgeable.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.put(key, None);
         }
     }

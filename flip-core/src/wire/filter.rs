@@ -63,13 +63,8 @@ impl HeaderFilter {
         }
         let sender = ShortId(u16::from_be_bytes([head[2], head[3]]));
         let server = self.config.server_index(sender).ok_or(Refusal::Sender)?;
-        Ok(PacketHeader {
-            wire,
-            key: head[1],
-            server,
-            session: be64(&head[8..16]),
-            counter: be64(&head[16..24]),
-        })
+        let u64_at = |start: usize| u64::from_be_bytes(std::array::from_fn(|at| head[start + at]));
+        Ok(PacketHeader { wire, key: head[1], server, session: u64_at(8), counter: u64_at(16) })
     }
 
     /// Checks the length and the header of a frame that starts an exchange, either from a member or
@@ -123,12 +118,6 @@ impl HeaderFilter {
     pub fn servers_at(&self, ip: IpAddr) -> usize {
         self.config.servers.iter().filter(|server| server.ips().any(|own| own == ip)).count()
     }
-}
-
-fn be64(bytes: &[u8]) -> u64 {
-    let mut word = [0; 8];
-    word.copy_from_slice(bytes);
-    u64::from_be_bytes(word)
 }
 
 #[cfg(test)]

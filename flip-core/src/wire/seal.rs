@@ -337,8 +337,7 @@ pub(super) fn cluster_tag(key: &ClusterKey, cluster_id: &str) -> [u8; 4] {
     hasher.update(&key.0);
     hasher.update(cluster_id.as_bytes());
     let hash = hasher.finalize();
-    let hash = hash.as_bytes();
-    [hash[0], hash[1], hash[2], hash[3]]
+    std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
 /// Computes the header MACs.

@@ -137,12 +137,8 @@ impl StoredFlags {
                 "-" => None,
                 item => Some(u64::from_str_radix(item, 16).ok()?),
             };
-            Some(Flag {
-                server,
-                item,
-                version: words.next()?.parse().ok()?,
-                set: words.next()?.parse().ok()?,
-            })
+            let version = words.next()?.parse().ok()?;
+            Some(Flag { server, item, version, set: words.next()?.parse().ok()? })
         };
         lines.map(parse_flag).collect::<Option<_>>().map(Self).ok_or(CorruptFile)
     }

@@ -178,11 +178,8 @@ impl Ctx {
 
     /// Returns all items of the config, in listed order.
     pub(crate) fn item_refs(&self) -> impl Iterator<Item = ItemRef> {
-        self.config
-            .systems
-            .iter()
-            .enumerate()
-            .flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }))
+        let systems = self.config.systems.iter().enumerate();
+        systems.flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }))
     }
 
     pub(crate) fn server_name(&self, server: usize) -> String {

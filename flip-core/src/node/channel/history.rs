@@ -62,20 +62,16 @@ impl OperatorHistory {
         refuses: Option<Duration>,
         now: Time,
     ) {
-        match refuses {
-            None => {
-                self.refused_leases.remove(&(item, voter));
-            }
-            Some(wait) => {
-                if self.refused_leases.len() >= limits::LEASE_REFUSAL_HISTORY_LEN {
-                    self.refused_leases.retain(|_, until| *until > now);
-                }
-                if self.refused_leases.len() < limits::LEASE_REFUSAL_HISTORY_LEN
-                    || self.refused_leases.contains_key(&(item, voter))
-                {
-                    self.refused_leases.insert((item, voter), now + wait);
-                }
-            }
+        let Some(wait) = refuses else {
+            self.refused_leases.remove(&(item, voter));
+            return;
+        };
+        if self.refused_leases.len() >= limits::LEASE_REFUSAL_HISTORY_LEN {
+            self.refused_leases.retain(|_, until| *until > now);
+        }
+        let has_room = self.refused_leases.len() < limits::LEASE_REFUSAL_HISTORY_LEN;
+        if has_room || self.refused_leases.contains_key(&(item, voter)) {
+            self.refused_leases.insert((item, voter), now + wait);
         }
     }
 

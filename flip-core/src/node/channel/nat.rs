@@ -145,12 +145,8 @@ impl Ctx {
     /// Returns a hint for each server whose messages are accepted though they come from another
     /// address than the configured one.
     pub(crate) fn nat_hints(&self, now: Time) -> Vec<OperatorHint> {
-        let recent = self
-            .channel
-            .nat
-            .rewritten_sources
-            .iter()
-            .filter(|(_, (_, at))| now.since(*at) <= limits::HINT_TTL);
+        let sources = self.channel.nat.rewritten_sources.iter();
+        let recent = sources.filter(|(_, (_, at))| now.since(*at) <= limits::HINT_TTL);
         let hint = |(server, (from, _)): (&usize, &(SocketAddr, Time))| {
             let (id, addr) = (&self.config.servers[*server].id, self.addr_of(*server));
             let port = addr.port();

@@ -122,18 +122,13 @@ impl ReplicaManager {
         lookup.in_flight = false;
         lookup.next_at = base.cx.now + lookup.backoff;
         lookup.backoff = (lookup.backoff * 2).min(limits::MAX_LOOKUP_BACKOFF);
-        let found = match result {
+        let result = match result {
             Ok(found) if found.is_empty() => Err("it has no address".to_owned()),
             result => result,
         };
-        let found = match found {
-            Ok(found) => found,
-            Err(why) => {
-                lookup.last_error = Some(why);
-                return None;
-            }
-        };
-        (lookup.resolved, lookup.last_error) = (true, None);
+        lookup.last_error = result.as_ref().err().cloned();
+        let found = result.ok()?;
+        lookup.resolved = true;
         if !answers.set(name, found) {
             return None;
         }
@@ -178,11 +173,10 @@ impl ReplicaManager {
                 String::new()
             };
             let hint = OperatorHint::new(what + &consequence).act(help);
-            Some(if is_up {
-                hint
-            } else {
-                hint.with_removal_step(std::slice::from_ref(id), !members.has_quorum)
-            })
+            if is_up {
+                return Some(hint);
+            }
+            Some(hint.with_removal_step(std::slice::from_ref(id), !members.has_quorum))
         };
         cx.config.hosts().filter_map(hint).collect()
     }

@@ -380,11 +380,10 @@ impl ReplicaManager {
     ) {
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return };
-        let Some(proposal) =
-            replica.voter_changes.proposal.as_mut().filter(|proposal| proposal.id == response.id)
-        else {
+        let Some(proposal) = &mut replica.voter_changes.proposal else { return };
+        if proposal.id != response.id {
             return;
-        };
+        }
         if response.refused == ACCEPTED {
             proposal.accepted.insert(short);
             self.commit_if_accepted(base);

@@ -1,8 +1,7 @@
 //! The encoding of messages. Only this module uses bincode (2.0.1: finished, unmaintained, pinned).
 //! It also contains foca's codec.
 //!
-//! All input has been authenticated before and is limited in size. A value must use up its input to
-//! the last byte.
+//! All input is already authenticated and limited in size. Trailing bytes are an error.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -50,13 +49,14 @@ pub fn encode(value: &impl Encode, out: &mut Vec<u8>) {
 /// Decodes a value that fills `bytes` exactly.
 ///
 /// # Errors
-/// If the bytes are malformed, or some are left.
+/// If the bytes are malformed, or if there are trailing bytes.
 pub fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
     let (value, used) = bincode::decode_from_slice(bytes, BINCODE_CONFIG).map_err(|_| DecodeError)?;
     if used == bytes.len() { Ok(value) } else { Err(DecodeError) }
 }
 
-/// The verdicts, as far as the gate around foca needs them. The node and foca's codec share it.
+/// Keeps foca from marking a member down before a quorum has agreed. The node and foca's codec
+/// share it.
 ///
 /// foca owns its codec and gives no access to it, so this needs a lock. It is never contended.
 #[derive(Clone, Debug, Default)]
@@ -66,7 +66,7 @@ pub struct VerdictGate(Arc<Mutex<GateState>>);
 struct GateState {
     /// For each server, the newest generation that a quorum declared down or that left.
     down_generations: std::collections::BTreeMap<ShortId, u64>,
-    /// Suspicions from updates, until the node takes them.
+    /// Suspicions from received SWIM updates, until the node collects them.
     suspicions: Vec<Peer>,
 }
 
@@ -74,8 +74,8 @@ impl VerdictGate {
     /// Allows foca to consider `peer` down.
     pub fn agree(&self, peer: Peer) {
         let mut state = self.lock();
-        let over = state.down_generations.entry(peer.id).or_default();
-        *over = peer.generation.max(*over);
+        let newest_down = state.down_generations.entry(peer.id).or_default();
+        *newest_down = peer.generation.max(*newest_down);
     }
 
     /// Returns and clears the suspicions from updates.
@@ -88,7 +88,7 @@ impl VerdictGate {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a member for foca. A `Down` without a quorum becomes a suspicion.
+    /// Converts a received member update for foca. A `Down` without a quorum becomes a suspicion.
     fn filter_member(&self, member: WireMember) -> Member<Peer> {
         let peer = Peer { id: ShortId(member.id), generation: member.generation };
         let state = match member.state {
@@ -100,7 +100,8 @@ impl VerdictGate {
             return Member::new(peer, member.incarnation, State::Alive);
         }
         let mut gate = self.lock();
-        let agreed = gate.down_generations.get(&peer.id).is_some_and(|over| peer.generation <= *over);
+        let agreed =
+            gate.down_generations.get(&peer.id).is_some_and(|newest_down| peer.generation <= *newest_down);
         if state == State::Down && agreed {
             return Member::new(peer, member.incarnation, State::Down);
         }

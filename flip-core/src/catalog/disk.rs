@@ -46,24 +46,23 @@ pub fn file_with_raw_frame(content: &[u8]) -> Vec<u8> {
 /// Returns a frame that adds these changes to a catalog's file.
 #[must_use]
 pub fn frame(file: Option<&FileLayer>, catalog: &Catalog, entries: Vec<CatalogEntry>) -> Vec<u8> {
-    let (floor, complete) = (catalog.floor(), catalog.is_complete());
+    let floor = catalog.floor();
+    let complete = catalog.is_complete();
+    let new_page = |file, entries| DiskPage { file, floor, complete, entries };
     let mut content = Vec::new();
     let file = file.map(|file| (file.version, file.text.to_string()));
-    encode_page(&DiskPage { file, floor, complete, entries: Vec::new() }, &mut content);
+    encode_page(&new_page(file, Vec::new()), &mut content);
     let (mut page, mut size) = (Vec::new(), 0);
     for entry in entries {
         size += size_of_entry(&entry);
         page.push(entry);
         if size > limits::MAX_CATALOG_PAGE_LEN {
-            encode_page(
-                &DiskPage { file: None, floor, complete, entries: std::mem::take(&mut page) },
-                &mut content,
-            );
+            encode_page(&new_page(None, std::mem::take(&mut page)), &mut content);
             size = 0;
         }
     }
     if !page.is_empty() {
-        encode_page(&DiskPage { file: None, floor, complete, entries: page }, &mut content);
+        encode_page(&new_page(None, page), &mut content);
     }
     with_frame_header(&content)
 }
@@ -95,25 +94,21 @@ fn frame_checksum(content: &[u8]) -> [u8; 16] {
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
-/// Reads a file. Also returns whether its last frame was incomplete. It was never acknowledged, and
-/// the file must be replaced before anything is appended.
+/// Reads a file. Also returns whether its last frame was torn. Such a frame was never acknowledged,
+/// and the file must be replaced before anything is appended.
 ///
 /// # Errors
 /// If the file has another format, or is damaged elsewhere than at its end.
 pub fn read(bytes: &[u8]) -> Result<(Catalog, bool), CorruptFile> {
-    let mut rest = bytes.strip_prefix(MAGIC).ok_or(CorruptFile)?;
+    let frames = bytes.strip_prefix(MAGIC).ok_or(CorruptFile)?;
     let mut catalog = Catalog::default();
-    let mut first = true;
+    // The first frame cannot be torn, because it was complete before the file got its name.
+    let mut rest = read_frame(frames, &mut catalog)?.ok_or(CorruptFile)?;
     while !rest.is_empty() {
-        let Some(after) = read_frame(rest, &mut catalog)? else {
-            // Only the frame that was being written may be incomplete. The first frame cannot be,
-            // because it was complete before the file got its name.
-            return if first { Err(CorruptFile) } else { Ok((catalog, true)) };
-        };
+        let Some(after) = read_frame(rest, &mut catalog)? else { return Ok((catalog, true)) };
         rest = after;
-        first = false;
     }
-    if first { Err(CorruptFile) } else { Ok((catalog, false)) }
+    Ok((catalog, false))
 }
 
 /// Reads one frame. Returns none if it is the last one and incomplete.
@@ -121,14 +116,15 @@ fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [
     let Some((head, rest)) = bytes.split_at_checked(FRAME_HEADER_LEN) else { return Ok(None) };
     // After an interrupted write, a file system has the beginning of the data, and maybe zeros
     // after it.
-    let ends = |rest: &[u8]| if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(CorruptFile) };
+    let torn_if_zeros =
+        |rest: &[u8]| if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err(CorruptFile) };
     if frame_checksum(&head[..20])[..4] != head[20..] {
-        return ends(rest);
+        return torn_if_zeros(rest);
     }
     let len = u32::from_be_bytes(std::array::from_fn(|at| head[at])) as usize;
     let Some((content, after)) = rest.split_at_checked(len) else { return Ok(None) };
     if frame_checksum(content) != head[4..20] {
-        return ends(after);
+        return torn_if_zeros(after);
     }
     let mut pages = content;
     while let Some((len, rest)) = pages.split_at_checked(4) {
@@ -182,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_is_read_and_what_is_torn_is_left_out() {
+    fn a_torn_last_frame_is_dropped() {
         let mut catalog = some();
         let mut bytes = encode_file(&catalog);
         let (read_back, torn) = read(&bytes).expect("it is whole");

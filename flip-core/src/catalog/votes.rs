@@ -1,6 +1,8 @@
 //! The key `votes` of a server in an edit. The catalog keeps it in the list `voters` of the
 //! cluster's settings, which every release understands.
 
+use std::sync::Arc;
+
 use serde_json::{Map, Value};
 
 use super::change::CatalogTransaction;
@@ -23,23 +25,19 @@ pub(super) fn take_votes_setting(value: &mut Map<String, Value>) -> Result<Optio
     }
 }
 
-fn parse_settings(text: Option<&str>) -> Map<String, Value> {
-    match text.map(serde_json::from_str) {
-        Some(Ok(Value::Object(settings))) => settings,
-        _ => Map::new(),
-    }
-}
-
-fn listed_voters(settings: &Map<String, Value>) -> Option<Vec<String>> {
-    let voters = settings.get(VOTERS_KEY)?.as_array()?;
-    Some(voters.iter().filter_map(|id| Some(id.as_str()?.to_owned())).collect())
+fn parse_settings(text: Option<Arc<str>>) -> Map<String, Value> {
+    text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
 }
 
 impl Catalog {
-    /// Returns the list of voters that edits made; none if the config file has one.
-    pub(super) fn voters_by_edit(&self) -> Option<Vec<String>> {
-        let voters = listed_voters(&parse_settings(self.value(&CatalogKey::Cluster).as_deref()));
-        voters.filter(|_| !self.file().lists_voters())
+    fn cluster_settings(&self) -> Map<String, Value> {
+        parse_settings(self.value(&CatalogKey::Cluster))
+    }
+
+    /// Returns the list `voters` of the cluster's settings, from the file or from an edit.
+    fn listed_voters(&self) -> Option<Vec<String>> {
+        let voters = self.cluster_settings().remove(VOTERS_KEY)?;
+        Some(voters.as_array()?.iter().filter_map(|id| Some(id.as_str()?.to_owned())).collect())
     }
 }
 
@@ -47,21 +45,22 @@ impl FileLayer {
     /// Returns whether the file names the voters.
     #[must_use]
     pub fn lists_voters(&self) -> bool {
-        parse_settings(self.value(&CatalogKey::Cluster).as_deref()).contains_key(VOTERS_KEY)
+        parse_settings(self.value(&CatalogKey::Cluster)).contains_key(VOTERS_KEY)
     }
 }
 
-/// The servers and their votes before another config file takes effect, which ends all edits of the
-/// settings.
+/// The servers and voters before a new config file takes effect. That discards all edits of the
+/// settings, including the list of voters.
 pub(crate) struct VoterSnapshot {
     servers: Vec<String>,
-    /// None if the file decided it, and the next one does so anew.
+    /// The list of voters that edits made; none if the config file determined the voters.
     voters: Option<Vec<String>>,
 }
 
 impl VoterSnapshot {
     pub(crate) fn of(catalog: &Catalog) -> Self {
-        Self { servers: catalog.server_ids(), voters: catalog.voters_by_edit() }
+        let voters = if catalog.file().lists_voters() { None } else { catalog.listed_voters() };
+        Self { servers: catalog.server_ids(), voters }
     }
 
     pub(crate) fn servers(&self) -> &[String] {
@@ -98,8 +97,8 @@ impl Catalog {
 }
 
 impl CatalogTransaction {
-    /// Enters a server that is new. Until it has stored the catalog it has no vote, so a server that
-    /// never runs costs the others no quorum.
+    /// Sets the voting state of a new server. It has no vote until it has stored the catalog, so a
+    /// server that never starts cannot cost the others their quorum.
     pub(super) fn add_server(
         &mut self,
         catalog: &mut Catalog,
@@ -108,12 +107,12 @@ impl CatalogTransaction {
         stamp: LamportStamp,
     ) -> Result<(), String> {
         let ids = catalog.server_ids();
-        let listed = listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()));
+        let listed = catalog.listed_voters();
+        let has_room = listed.as_ref().map_or(ids.len(), Vec::len) < limits::MAX_ALL_VOTING_SERVERS;
+        let promised = has_room && votes.unwrap_or_else(|| !catalog.file().lists_voters());
         // In a large cluster, flip chooses the voters.
-        let count = listed.as_ref().map_or(ids.len(), Vec::len);
-        let promised =
-            votes.unwrap_or_else(|| !catalog.file().lists_voters()) && count < limits::MAX_ALL_VOTING_SERVERS;
-        if ids.is_empty() || listed.is_none() && count >= limits::MAX_ALL_VOTING_SERVERS {
+        let voters_are_automatic = listed.is_none() && !has_room;
+        if ids.is_empty() || voters_are_automatic {
             return votes.map_or(Ok(()), |votes| self.set_vote(catalog, id, votes, stamp));
         }
         if listed.is_none() {
@@ -134,17 +133,21 @@ impl CatalogTransaction {
         stamp: LamportStamp,
     ) -> Result<(), String> {
         self.remove_promised_vote(catalog, id, stamp);
-        let voters = listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()));
+        let voters = catalog.listed_voters();
         let is_listed = voters.is_some();
         let mut voters = voters.unwrap_or_else(|| {
             let ids = catalog.server_ids();
             let shorts = ShortId::of_all(ids.iter().map(String::as_str));
             quorum::voters(&shorts).into_iter().map(|at| ids[at].clone()).collect()
         });
-        let voted = voters.iter().any(|voter| voter == id);
-        if votes && !is_listed && (voted || voters.len() < limits::MAX_ALL_VOTING_SERVERS)
-            || is_listed && voted == votes
-        {
+        let is_voter = voters.iter().any(|voter| voter == id);
+        let nothing_to_do = if is_listed {
+            is_voter == votes
+        } else {
+            // Without a list, all servers of a small cluster vote.
+            votes && (is_voter || voters.len() < limits::MAX_ALL_VOTING_SERVERS)
+        };
+        if nothing_to_do {
             return Ok(());
         }
         voters.retain(|voter| voter != id);
@@ -163,7 +166,7 @@ impl CatalogTransaction {
     }
 
     fn set_voters(&mut self, catalog: &mut Catalog, voters: Vec<String>, stamp: LamportStamp) {
-        let mut settings = parse_settings(catalog.value(&CatalogKey::Cluster).as_deref());
+        let mut settings = catalog.cluster_settings();
         settings.insert(VOTERS_KEY.into(), voters.into());
         self.set(catalog, CatalogKey::Cluster, file::canonical_json(&Value::Object(settings)).into(), stamp);
     }
@@ -176,13 +179,14 @@ impl CatalogTransaction {
         before: &VoterSnapshot,
         stamp: LamportStamp,
     ) {
-        let said = parse_settings(catalog.value(&CatalogKey::Cluster).as_deref());
+        let settings = catalog.cluster_settings();
         let ids = catalog.server_ids();
-        if said.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
+        if settings.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
             return;
         }
         let voters: Vec<_> = ids.iter().filter(|id| before.was_voter(id)).cloned().collect();
-        // Servers of the very first file vote unheard, and so does a cluster of other servers.
+        // No list is needed if all servers voted before. If none did, this is the first file or an
+        // entirely new set of servers, and all of them vote at once.
         if voters.is_empty() || voters.len() == ids.len() {
             return;
         }
@@ -207,15 +211,14 @@ mod tests {
     }
 
     fn voters(catalog: &Catalog) -> Option<String> {
-        listed_voters(&parse_settings(catalog.value(&CatalogKey::Cluster).as_deref()))
-            .map(|voters| voters.concat())
+        catalog.listed_voters().map(|voters| voters.concat())
     }
 
     const THREE: &str = r#"{"profile": "fast", "servers": {"a": {"ip": "10.0.0.1"}, "b": {"ip": "10.0.0.2"},
         "c": {"ip": "10.0.0.3"}}}"#;
 
     #[test]
-    fn a_vote_is_said_in_the_list_of_voters() {
+    fn votes_are_stored_in_the_list_of_voters() {
         let mut all = catalog(THREE);
         let server = |id: &str, votes: &str| {
             format!(
@@ -226,7 +229,7 @@ mod tests {
             [("d", r#", "votes": true"#, true), ("e", r#", "votes": false"#, false), ("f", "", true)]
         {
             edit(&mut all, &server(id, votes)).expect("it is new");
-            assert_eq!(voters(&all).as_deref(), Some("abc"), "{id} was never heard");
+            assert_eq!(voters(&all).as_deref(), Some("abc"), "{id} has never connected");
             assert_eq!(all.promises_vote(id), promised, "{id}");
             assert!(!all.value(&CatalogKey::Server(id.into())).expect("it is there").contains("votes"));
         }
@@ -253,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_servers_of_the_first_file_vote_unheard() {
+    fn only_servers_of_the_first_file_vote_at_once() {
         let of = |ids: &str| -> FileLayer {
             let servers: Vec<_> = ids.chars().map(|id| format!(r#""{id}": {{"ip": "10.0.0.1"}}"#)).collect();
             let text = format!(r#"{{"servers": {{{}}}}}"#, servers.join(", "));

@@ -1,20 +1,21 @@
-//! The limits for the placement of an item: the keys `prefer`, `servers` and `apart`.
+//! The constraints on the placement of an item: the keys `prefer`, `servers` and `apart`.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jsonc_parser::ast::Value;
-
-use super::nearest::nearest;
+use super::forms::{Custom, Optional, ValueForm};
+use super::nearest::suggest;
 use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
-use super::raw::{Fields, JsonNode, abbreviate, format_names};
+use super::raw::{JsonNode, abbreviate};
+use super::reference::Values;
+use super::rows::settings;
 use super::source::LocatedValue;
 use super::{Item, SystemKind, bounds, handlers, ip, parse_vip};
 use crate::base::id::ItemId;
 
-/// The limits for the placement of an item, beside its home.
+/// The constraints on the placement of an item, other than its home.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementConstraints {
     /// Positions of the servers that may hold it (`servers`), ascending; none for all servers of
@@ -35,84 +36,88 @@ impl Item {
         servers.is_none_or(|servers| servers.binary_search(&server).is_ok())
     }
 
-    /// Returns these servers without those that may not hold the item. The position of a server is
-    /// its place in the row.
+    /// Takes a flag for each server, and clears those of the servers that may not hold the item.
     pub(crate) fn filter_allowed(&self, servers: &[bool]) -> Vec<bool> {
         servers.iter().enumerate().map(|(server, is_in)| *is_in && self.may_be_on(server)).collect()
     }
 }
 
-/// The keys as written.
-#[derive(Debug, Default)]
-pub(super) struct ParsedConstraints {
-    /// Ids of servers. The first one is the home.
-    pub(in crate::config) prefer: Vec<LocatedValue<String>>,
-    pub(in crate::config) servers: Option<Vec<LocatedValue<String>>>,
-    pub(in crate::config) apart: Vec<LocatedValue<String>>,
-}
-
-/// Reads the keys of an item with addresses.
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> ParsedConstraints {
-    let apart = fields.get("apart").map(|node| read_names(node, "the name of an item", problems));
-    ParsedConstraints {
-        prefer: read_prefer(fields, problems),
-        servers: fields.get("servers").map(|node| read_names(node, "the id of a server", problems)),
-        apart: apart.unwrap_or_default(),
+settings! {
+    /// The keys of an item that constrain its placement.
+    pub(super) struct ParsedConstraints {
+        /// Its home: the server that holds it when all are well. The next ones in an array follow
+        /// when those before may not have it.
+        prefer: Vec<LocatedValue<String>> = "prefer", ServerIds, r#"["web2", "web1"]"#,
+            default_text "assigned in the order of the file";
+        /// The servers that may hold it. In a system with scripts it is a setting for them, unless
+        /// the system has `servers` too.
+        servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(ServerIds), r#"["web1", "web2"]"#,
+            default_text "as its system";
+        /// Items that are never on one server with it, even if it is then nowhere. During a planned
+        /// move they may meet for a moment.
+        apart: Vec<LocatedValue<String>> = "apart",
+            Custom(format_args!("the name of an item of its system, or an array of up to {}",
+                bounds::NAMES_PER_KEY), read_item_names),
+            r#"["10.0.0.101"]"#, default_json [];
     }
 }
 
-/// Reads the keys of an item without addresses. Earlier releases passed `servers` and `apart` to
-/// its hooks, with any value.
-pub(super) fn read_for_named_item(fields: &Fields, problems: &mut Problems) -> ParsedConstraints {
-    let is_text = |value: &Value| matches!(value, Value::StringLit(_));
-    let is_list = |node: &&JsonNode| match node.value {
-        Value::Array(array) => !array.elements.is_empty() && array.elements.iter().all(is_text),
-        value => is_text(value),
-    };
-    let mut texts = |key| Some(read_names(fields.get(key).filter(is_list)?, "a text", problems));
-    let (servers, apart) = (texts("servers"), texts("apart").unwrap_or_default());
-    ParsedConstraints { prefer: read_prefer(fields, problems), servers, apart }
+/// The id of one server, or an array of them.
+pub(super) struct ServerIds;
+
+impl ValueForm<Vec<LocatedValue<String>>> for ServerIds {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+        read_names(node, "the id of a server", problems)
+    }
+
+    fn values(&self) -> Values {
+        Values::Text(format!("a server id, or an array of up to {}", bounds::NAMES_PER_KEY).into())
+    }
 }
 
-fn read_prefer(fields: &Fields, problems: &mut Problems) -> Vec<LocatedValue<String>> {
-    fields.get("prefer").map(|node| read_names(node, "the id of a server", problems)).unwrap_or_default()
+fn read_item_names(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+    read_names(node, "the name of an item", problems)
 }
 
 /// Reads one name, or an array of them.
-pub(super) fn read_names(node: &JsonNode, what: &str, problems: &mut Problems) -> Vec<LocatedValue<String>> {
-    let elements = match node.value {
-        Value::Array(_) => node.elements(what, problems).unwrap_or_default(),
-        _ => vec![node.clone()],
-    };
-    if elements.len() > bounds::NAMES_PER_KEY {
-        let message = format!("found {} names, expected at most {}", elements.len(), bounds::NAMES_PER_KEY);
-        problems.error(&node.at, message);
-        return Vec::new();
-    }
-    elements.iter().filter_map(|element| element.text(what, problems)).collect()
+pub(super) fn read_names(
+    node: &JsonNode,
+    what: &str,
+    problems: &mut Problems,
+) -> Option<Vec<LocatedValue<String>>> {
+    let elements = node.one_or_many(problems);
+    node.at_most(elements.len(), bounds::NAMES_PER_KEY, "names", problems)?;
+    Some(elements.iter().filter_map(|element| element.text(what, problems)).collect())
+}
+
+/// The reason why an item names a server.
+#[derive(Clone, Copy)]
+enum ServerRole {
+    Home,
+    Allowed,
 }
 
 /// Finds the servers and items that the items of one system name.
-pub(super) struct ConstraintResolver<'w> {
-    written: &'w ParsedConfig,
-    system: &'w ParsedSystem,
+pub(super) struct ConstraintResolver<'p> {
+    parsed: &'p ParsedConfig,
+    system: &'p ParsedSystem,
     /// For each server, whether it takes part in the system.
-    members: &'w [bool],
-    /// The limits that the system sets for items without limits of their own.
+    members: &'p [bool],
+    /// The system's constraints, for items without their own.
     system_constraints: Option<Arc<PlacementConstraints>>,
     /// The names of the items, by name and address.
-    item_names: OnceCell<BTreeMap<String, &'w str>>,
+    item_names: OnceCell<BTreeMap<String, &'p str>>,
 }
 
-impl<'w> ConstraintResolver<'w> {
+impl<'p> ConstraintResolver<'p> {
     pub(super) fn new(
-        written: &'w ParsedConfig,
-        system: &'w ParsedSystem,
-        members: &'w [bool],
+        parsed: &'p ParsedConfig,
+        system: &'p ParsedSystem,
+        members: &'p [bool],
         problems: &mut Problems,
     ) -> Self {
         let mut resolver =
-            Self { written, system, members, system_constraints: None, item_names: OnceCell::new() };
+            Self { parsed, system, members, system_constraints: None, item_names: OnceCell::new() };
         let servers = system.servers.as_ref().map(|ids| resolver.resolve_servers(ids, problems));
         resolver.system_constraints = servers.map(|servers| {
             Arc::new(PlacementConstraints { servers: Some(servers), ..PlacementConstraints::default() })
@@ -120,14 +125,14 @@ impl<'w> ConstraintResolver<'w> {
         resolver
     }
 
-    /// Returns the home that an item names, and its limits.
+    /// Returns the home that an item names, and its constraints.
     pub(super) fn resolve(
         &self,
         item: &ParsedItem,
         problems: &mut Problems,
     ) -> (Option<usize>, Option<Arc<PlacementConstraints>>) {
         let given = &item.constraints;
-        let own = given.servers.as_ref().filter(|_| self.is_server_constrained(item));
+        let own = if self.is_server_constrained(item) { given.servers.as_ref() } else { None };
         if let (Some(ids), None) = (&given.servers, own)
             && ids.iter().all(|id| self.is_server(id))
         {
@@ -140,11 +145,11 @@ impl<'w> ConstraintResolver<'w> {
             Some(ids) => Some(self.resolve_servers(ids, problems)),
             None => self.system_constraints.as_ref().and_then(|placing| placing.servers.clone()),
         };
-        let allowed = |server: &usize| servers.as_ref().is_none_or(|servers| servers.contains(server));
+
         let mut prefer = Vec::new();
         for id in &given.prefer {
-            let Some(server) = self.resolve_member(id, "that is its home", problems) else { continue };
-            if !allowed(&server) {
+            let Some(server) = self.resolve_member(id, ServerRole::Home, problems) else { continue };
+            if servers.as_ref().is_some_and(|servers| !servers.contains(&server)) {
                 let message =
                     format!("server `{}` is preferred, and is not in `servers`", abbreviate(&id.value));
                 problems.dangling_reference(&id.at, message, "add it there, or prefer another one");
@@ -152,7 +157,9 @@ impl<'w> ConstraintResolver<'w> {
                 prefer.push(server);
             }
         }
-        if let Some(first) = given.prefer.first().filter(|_| self.system.kind == SystemKind::Replicate) {
+        if let Some(first) = given.prefer.first()
+            && self.system.kind == SystemKind::Replicate
+        {
             let name = abbreviate(&self.system.name.value);
             let message = format!("a home has no effect in system `{name}`: every server holds every item");
             problems.warning(&first.at, message, "remove it, or set `type` to \"shard\"");
@@ -160,15 +167,17 @@ impl<'w> ConstraintResolver<'w> {
         let home = prefer.first().copied();
         let next = prefer.split_off(prefer.len().min(1));
         let apart = self.resolve_anti_affinity(item, problems);
-        let limits = match (&own, next.is_empty() && apart.is_empty()) {
-            (None, true) => self.system_constraints.clone(),
-            (..) => Some(Arc::new(PlacementConstraints { servers, next, apart })),
+        let constraints = if own.is_none() && next.is_empty() && apart.is_empty() {
+            self.system_constraints.clone()
+        } else {
+            Some(Arc::new(PlacementConstraints { servers, next, apart }))
         };
-        (home, limits)
+        (home, constraints)
     }
 
-    /// Returns whether the key `servers` of an item says where it may be. Scripts had settings of that
-    /// name before flip had the key, so there it counts only if their system has the key too.
+    /// Returns whether the key `servers` of an item constrains its placement. Earlier releases
+    /// passed it to scripts as a setting, so with scripts it counts only if the system has the key
+    /// too.
     pub(super) fn is_server_constrained(&self, item: &ParsedItem) -> bool {
         let Some(ids) = &item.constraints.servers else { return false };
         let is_asked_for =
@@ -177,12 +186,12 @@ impl<'w> ConstraintResolver<'w> {
     }
 
     fn is_server(&self, id: &LocatedValue<String>) -> bool {
-        self.written.servers.iter().any(|server| server.id.value == id.value)
+        self.parsed.server_ids().any(|known| known == id.value)
     }
 
     fn resolve_servers(&self, ids: &[LocatedValue<String>], problems: &mut Problems) -> Vec<usize> {
         let mut servers: Vec<_> =
-            ids.iter().filter_map(|id| self.resolve_member(id, "that may hold it", problems)).collect();
+            ids.iter().filter_map(|id| self.resolve_member(id, ServerRole::Allowed, problems)).collect();
         servers.sort_unstable();
         servers.dedup();
         servers
@@ -192,24 +201,25 @@ impl<'w> ConstraintResolver<'w> {
     fn resolve_member(
         &self,
         id: &LocatedValue<String>,
-        role: &str,
+        role: ServerRole,
         problems: &mut Problems,
     ) -> Option<usize> {
-        let known = || self.written.servers.iter().map(|server| server.id.value.as_str());
-        let Some(index) = known().position(|known| known == id.value) else {
+        let (purpose, verb) = match role {
+            ServerRole::Home => ("that is its home", "is preferred"),
+            ServerRole::Allowed => ("that may hold it", "is in `servers`"),
+        };
+        let Some(index) = self.parsed.server_ids().position(|known| known == id.value) else {
+            // True for the first element of an item in array form: ["node2", "10.0.0.1"].
             let in_list = ip::is_ip(self.system)
                 && id.at.path.ends_with(']')
                 && id.at.path.contains(".data[")
                 && !id.at.path.contains(".prefer")
                 && !id.at.path.contains(".servers");
             let what = if in_list { "an address, or the id of the server" } else { "the id of the server" };
-            let help = match nearest(&id.value, known()) {
-                Some(near) => format!("did you mean \"{near}\"?"),
-                None => format!("the servers are {}", format_names(known())),
-            };
-            let message = format!("found \"{}\", expected {what} {role}", abbreviate(&id.value));
+            let help = suggest(&id.value, "servers", self.parsed.server_ids());
+            let message = format!("found \"{}\", expected {what} {purpose}", abbreviate(&id.value));
             if in_list {
-                // It may be an address with a slip.
+                // It may be a mistyped address.
                 problems.error_with_help(&id.at, message, help);
             } else {
                 problems.dangling_reference(&id.at, message, help);
@@ -218,7 +228,6 @@ impl<'w> ConstraintResolver<'w> {
         };
         if !self.members.get(index).is_some_and(|member| *member) {
             let name = abbreviate(&self.system.name.value);
-            let verb = if role.ends_with("home") { "is preferred" } else { "is in `servers`" };
             let message =
                 format!("server `{}` {verb}, and takes no part in system `{name}`", abbreviate(&id.value));
             let help = format!("add \"{name}\" to its `systems`, or name a server that has it");
@@ -244,7 +253,7 @@ impl<'w> ConstraintResolver<'w> {
                 );
                 problems.warning(&name.at, message, "name an item of the same system as in `flip status`");
             } else if known.is_some_and(|known| *known == item.name.value) {
-                let message = "the item is to be apart from itself; expected another item";
+                let message = "the item names itself in `apart`; expected another item";
                 problems.dangling_reference(&name.at, message, "remove it");
                 continue;
             }

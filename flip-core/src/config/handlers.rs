@@ -3,43 +3,48 @@
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedSystem};
 use super::problem::Problems;
-use super::programs::is_program;
+use super::programs::{ParsedHandler, is_program};
 use super::raw::{abbreviate, format_names};
 use super::scripts::{self, NamedScript, ScriptFileStatus};
-use super::source::{LocatedValue, SourceLocation};
+use super::source::SourceLocation;
 use super::{HANDLERS, IsolationPolicy, RUN_HANDLERS, SITE_HANDLERS};
 
 /// Returns the name of the handler that brings an item up; by default `<name>_up`.
 pub(super) fn alive_name(system: &ParsedSystem) -> String {
-    alive_name_or_default(&system.name.value, system.alive.as_ref().map(|alive| alive.value.as_str()))
+    alive_name_or_default(&system.name.value, system.alive.as_ref().map(|alive| alive.name.as_str()))
 }
 
-/// Returns the same for a system with this name and this value of `alive`.
+/// Returns `alive` if it is given, else the default for a system with this name.
 pub(crate) fn alive_name_or_default(name: &str, alive: Option<&str>) -> String {
     alive.map_or_else(|| format!("{name}_up"), str::to_owned)
 }
 
 /// Returns the name of the handler that takes an item down; by default `<name>_down`.
 pub(super) fn down_name(system: &ParsedSystem) -> String {
-    system.down.as_ref().map_or_else(|| format!("{}_down", system.name.value), |down| down.value.clone())
+    system.down.as_ref().map_or_else(|| format!("{}_down", system.name.value), |down| down.name.clone())
 }
 
-/// Returns whether this handler is a script or a program of users. Its items may have settings with
-/// any name.
+/// Returns whether this handler is a user's script or program. Its items may have settings with any
+/// name.
 pub(crate) fn is_user_defined(alive: &str) -> bool {
     HANDLERS.iter().chain([&SITE_HANDLERS]).all(|(native, _)| *native != alive)
 }
 
-/// Returns whether `alive` is the handler of `flip run`. Scripts could have its name before flip
-/// had the handler, so a script of that name has precedence.
+/// Returns whether a name is that of a built-in handler, for `alive` or for `down`.
+pub(super) fn is_native(name: &str) -> bool {
+    HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name))
+}
+
+/// Returns whether `alive` is the handler of `flip run`. A script of that name has precedence,
+/// because configs that are older than the handler may use one.
 pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
     alive == RUN_HANDLERS.0 && !is_script(alive, scripts)
 }
 
 /// Makes the items of `flip run` `drop`, unless the config says otherwise: a command that runs on
 /// one server at most is what they are for.
-pub(super) fn apply_default_isolation(written: &mut ParsedConfig, scripts: &[NamedScript]) {
-    for system in &mut written.systems {
+pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[NamedScript]) {
+    for system in &mut parsed.cluster.systems {
         if system.given_keys.at("isolated").is_some() || !is_run_handler(&alive_name(system), scripts) {
             continue;
         }
@@ -64,13 +69,14 @@ pub(super) fn is_known(alive: &str, scripts: &[NamedScript]) -> bool {
 /// Returns the scripts that systems name and this server does not have.
 pub(super) fn missing_scripts(systems: &[ParsedSystem], scripts: &[NamedScript]) -> Vec<String> {
     let names = systems.iter().flat_map(|system| [alive_name(system), down_name(system)]);
-    let is_native = |name: &str| HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name));
+
     names.filter(|name| !is_program(name) && !is_native(name) && !is_script(name, scripts)).collect()
 }
 
 /// Checks that both handlers are known and belong together: a pair of native ones, or scripts.
 pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
-    let (alive, down) = (alive_name(system), down_name(system));
+    let alive = alive_name(system);
+    let down = down_name(system);
     if is_program(&alive) {
         return check_program(system, &down, problems);
     }
@@ -87,12 +93,12 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
         return;
     }
     match &system.down {
-        Some(at) => {
+        Some(handler) => {
             let message = format!(
                 "found \"{}\", expected \"{partner}\", which belongs to `{alive}`",
-                abbreviate(&at.value)
+                abbreviate(&handler.name)
             );
-            problems.error(&at.at, message);
+            problems.error(&handler.at, message);
         }
         None => reject_default_handler(system, "down", &down, [*partner], problems),
     }
@@ -102,10 +108,10 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
 fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
     match &system.down {
         Some(_) if is_program(down) => {}
-        Some(at) => {
+        Some(handler) => {
             let message =
                 format!("found \"{}\", expected the path of a program, as under `alive`", abbreviate(down));
-            problems.error(&at.at, message);
+            problems.error(&handler.at, message);
         }
         None => {
             let message = format!("system `{}` has no `down`", abbreviate(&system.name.value));
@@ -129,25 +135,27 @@ fn report_unknown_handler(
     problems: &mut Problems,
 ) {
     let known = HANDLERS.iter().map(|(up, _)| *up);
-    if let (Some(at), Some(down)) = (&system.alive, &system.down)
-        && is_program(&down.value)
+    if let (Some(handler), Some(down)) = (&system.alive, &system.down)
+        && is_program(&down.name)
     {
-        let message =
-            format!("found \"{}\", expected the path of a program, as under `down`", abbreviate(&at.value));
+        let message = format!(
+            "found \"{}\", expected the path of a program, as under `down`",
+            abbreviate(&handler.name)
+        );
         return problems.error_with_help(
-            &at.at,
+            &handler.at,
             message,
             "write the whole path, for instance \"/etc/flip/up.sh\"",
         );
     }
     match &system.alive {
-        Some(at) => reject_handler(&at.at, "alive", &at.value, known, scripts, problems),
+        Some(handler) => reject_handler(&handler.at, "alive", &handler.name, known, scripts, problems),
         None => reject_default_handler(system, "alive", alive, known, problems),
     }
-    if let Some(at) = &system.down {
+    if let Some(handler) = &system.down {
         let known = || HANDLERS.iter().map(|(_, down)| *down);
-        if !known().any(|name| name == at.value) && !is_script(&at.value, scripts) {
-            reject_handler(&at.at, "down", &at.value, known(), scripts, problems);
+        if !known().any(|name| name == handler.name) && !is_script(&handler.name, scripts) {
+            reject_handler(&handler.at, "down", &handler.name, known(), scripts, problems);
         }
     }
 }
@@ -185,7 +193,7 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
 fn report_missing_down_script(
     system: &ParsedSystem,
     name: &str,
-    given: Option<&LocatedValue<String>>,
+    given: Option<&ParsedHandler>,
     scripts: &[NamedScript],
     problems: &mut Problems,
 ) {
@@ -200,22 +208,22 @@ fn report_missing_down_script(
             format!("add \"down\": \"{}\": that script has the function `down` too", abbreviate(&alive));
         return problems.error_with_help(&system.name.at, message, help);
     }
-    let place = match scripts::find(name, scripts) {
+    let path_hint = match scripts::find(name, scripts) {
         Some(ScriptFileStatus::Missing(path)) => format!("; there is no {path}"),
         _ => String::new(),
     };
     match given {
-        Some(at) => {
+        Some(handler) => {
             let message =
-                format!("found \"{}\", expected a script, as under `alive`{place}", abbreviate(name));
-            if HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name)) {
-                return problems.error(&at.at, message);
+                format!("found \"{}\", expected a script, as under `alive`{path_hint}", abbreviate(name));
+            if is_native(name) {
+                return problems.error(&handler.at, message);
             }
-            problems.dangling_reference(&at.at, message, "write it, and run `flip reload`");
+            problems.dangling_reference(&handler.at, message, "write it, and run `flip reload`");
         }
         None => {
             let message = format!(
-                "system `{}` has no `down`, and the default `{}` is not a script{place}",
+                "system `{}` has no `down`, and the default `{}` is not a script{path_hint}",
                 abbreviate(&system.name.value),
                 abbreviate(name)
             );
@@ -250,7 +258,7 @@ fn reject_handler<'k>(
         (None, _) if found.contains('/') => {
             problems.error_with_help(at, message, "write the whole path of a program: it begins with /");
         }
-        (None, None) if !HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&found)) => {
+        (None, None) if !is_native(found) => {
             let help = format!("a script `{}` is known once `flip reload` has read it", abbreviate(found));
             problems.dangling_reference(at, message, help);
         }

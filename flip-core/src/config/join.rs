@@ -8,20 +8,41 @@ use std::str::FromStr;
 use serde_json::{Map, Value, json};
 
 use super::VOTES;
+use super::forms::{Custom, Optional, Text, TrueOrFalse};
 use super::key;
-use super::parsed::{self, ParsedServer};
+use super::parsed::{self, MemberKeys, ParsedConfig, ParsedServer, ServerAddress};
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{self, JsonNode};
 use super::read::{ConfigOverrides, read_source};
-use super::resolve::{self, ClusterKeyOrigin, DeriveKeyFn};
+use super::resolve::{self, ClusterKeyOrigin};
+use super::rows::{Settings, settings};
 use super::source::{ConfigSource, LocatedValue};
 use super::{ClusterKey, Config, DEFAULT_PORT, bounds};
 
 /// The address at which the others reach the server. A file with this key is a file for joining.
 pub const BIND: &str = "bind";
 
-/// The members to ask, as with `--join`.
-const JOIN: &str = "join";
+settings! {
+    /// The keys of a file for joining, beside those for one server alone.
+    pub(super) struct JoinKeys {
+        /// The address at which the other servers reach this one.
+        address: ServerAddress = "bind", Custom("an IP address", parsed::read_addresses), r#""10.0.0.4""#,
+            required "the address at which the others reach this server";
+        /// Members of the cluster, of which one has to answer. A host name may resolve to several,
+        /// and each is tried. `--join` overrides it.
+        seeds: Vec<SeedAddress> = "join",
+            Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of them", read_seeds),
+            r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`";
+        member: MemberKeys => flatten(MemberKeys::defaults());
+        /// Where this server puts addresses that name no interface.
+        interface: Option<String> = "interface",
+            Optional(Text("the name of an interface", "the name of an interface")), r#""eth1""#,
+            default_text "that of the systems";
+        /// Whether it [votes](failover.md#voters).
+        votes: Option<bool> = "votes", Optional(TrueOrFalse), "true",
+            default_text "`true` while fewer than three servers vote";
+    }
+}
 
 /// A valid file for joining.
 #[derive(Clone, Debug)]
@@ -67,12 +88,10 @@ impl FromStr for SeedAddress {
     }
 }
 
-/// Returns whether a text is a file for joining: it says where its server listens, and names no
-/// servers.
+/// Returns whether a text is a file for joining: it has `bind` and no `servers`.
 #[must_use]
 pub fn is_join_config(text: &str) -> bool {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let Ok(Some(root)) = raw::parse(text) else { return false };
+    let Some(root) = raw::try_parse(text) else { return false };
     let root = JsonNode::root(&root);
     root.child(BIND).is_some() && root.child("servers").is_none()
 }
@@ -85,7 +104,7 @@ pub fn load_join_config(
     source: &ConfigSource,
     overrides: &ConfigOverrides,
 ) -> Result<JoinConfig, Vec<ConfigProblem>> {
-    load(source, overrides, ClusterKeyOrigin::Derive(key::derive as DeriveKeyFn))
+    load(source, overrides, ClusterKeyOrigin::Derive(key::derive))
 }
 
 /// Like [`load_join_config`], for a server whose key is known.
@@ -100,22 +119,23 @@ pub(crate) fn load_join_config_with_key(
 fn load(
     source: &ConfigSource,
     overrides: &ConfigOverrides,
-    secrets: ClusterKeyOrigin<'_>,
+    key_origin: ClusterKeyOrigin<'_>,
 ) -> Result<JoinConfig, Vec<ConfigProblem>> {
-    let read = |root: &JsonNode, problems: &mut Problems| read(root, overrides, secrets, problems);
-    let ((config, entry, members), warnings) = read_source(source, bounds::FILE_BYTES, BIND, read)?;
+    let (mut joining, warnings) = read_source(source, bounds::FILE_BYTES, BIND, |root, problems| {
+        read(root, overrides, key_origin, problems)
+    })?;
     // Warnings about the list of servers do not apply, because the other servers are not in this
     // file.
-    let warnings = warnings.into_iter().filter(|problem| problem.path != "servers").collect();
-    Ok(JoinConfig { config, entry, members, warnings })
+    joining.warnings = warnings.into_iter().filter(|problem| problem.path != "servers").collect();
+    Ok(joining)
 }
 
 fn read(
     root: &JsonNode,
     overrides: &ConfigOverrides,
-    secrets: ClusterKeyOrigin<'_>,
+    key_origin: ClusterKeyOrigin<'_>,
     problems: &mut Problems,
-) -> Option<(Config, Map<String, Value>, Vec<SeedAddress>)> {
+) -> Option<JoinConfig> {
     problems.text.redact(raw::secret_spans(root.value));
     let fields = root.fields("an object with the keys `id` and `bind`", &["joining", "local"], problems)?;
     let named = fields.get("id").and_then(|node| node.text("the id of this server", problems));
@@ -132,49 +152,43 @@ fn read(
             return None;
         }
     };
-    let mut server = ParsedServer::new(id.clone(), problems);
-    match fields.get(BIND) {
-        Some(node) => server.read_addresses(node, problems),
-        None => problems.error_with_help(
-            &root.at,
-            "found no key `bind`, expected the address at which the others reach this server",
-            "add for instance \"bind\": \"10.0.0.3\"",
-        ),
-    }
-    server.read_common(&fields, problems);
-    let interface = fields.get("interface").and_then(|node| node.text("the name of an interface", problems));
-    let votes = fields.get(VOTES).and_then(|node| Some(node.boolean(problems)?.value));
-    let members = fields.get(JOIN).map(|node| read_seeds(node, problems)).unwrap_or_default();
+    parsed::check_name(&id, "the id of a server", problems);
+    let (JoinKeys { address, seeds, member, interface, votes }, _) = JoinKeys::parse(&fields, problems);
+    let mut server = ParsedServer { id: id.clone(), address, member, config: Vec::new() };
     let mut entry = Map::new();
-    let first = server.ip.as_ref()?.value;
-    let all: Vec<_> = std::iter::once(first).chain(server.extra_ips.iter().map(|ip| ip.value)).collect();
+    let first = server.address.ip.as_ref()?.value;
+    let all: Vec<_> =
+        std::iter::once(first).chain(server.address.extra_ips.iter().map(|ip| ip.value)).collect();
     entry.insert("ip".into(), if all.len() == 1 { json!(first) } else { json!(all) });
-    entry.insert("port".into(), json!(server.port));
+    entry.insert("port".into(), json!(server.member.port));
     // The cluster checks whether these systems exist.
-    let systems: Vec<_> = std::mem::take(&mut server.systems).into_iter().map(|name| name.value).collect();
+    let systems: Vec<_> =
+        std::mem::take(&mut server.member.systems).into_iter().map(|name| name.value).collect();
     if !systems.is_empty() {
         entry.insert("systems".into(), json!(systems));
     }
     if fields.get("priority").is_some() {
-        entry.insert("priority".into(), json!(server.priority));
+        entry.insert("priority".into(), json!(server.member.priority));
     }
     if let Some(votes) = votes {
         entry.insert(VOTES.into(), json!(votes));
     }
     if let Some(interface) = interface {
-        entry.insert("config".into(), json!({ "interface": interface.value }));
+        entry.insert("config".into(), json!({ "interface": interface }));
     }
-    let mut written = parsed::read_with_servers(root, &fields, vec![server], problems);
+    let mut parsed = ParsedConfig { servers: vec![server], ..ParsedConfig::defaults() };
+    parsed.read_timings_and_local_keys(root, &fields, problems);
     // The server is `id`, even if the file names another one.
-    written.id = None;
+    parsed.local.id = None;
     let overrides = ConfigOverrides { id: Some(&id.value), ..*overrides };
-    Some((resolve::resolve(&written, &overrides, secrets, problems)?, entry, members))
+    let config = resolve::resolve(root, &parsed, &overrides, key_origin, problems)?;
+    Some(JoinConfig { config, entry, members: seeds, warnings: Vec::new() })
 }
 
-fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Vec<SeedAddress> {
+fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {
     let elements = match node.value {
         jsonc_parser::ast::Value::StringLit(_) => vec![node.clone()],
-        _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems).unwrap_or_default(),
+        _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems)?,
     };
     let mut members = Vec::new();
     for element in elements {
@@ -184,7 +198,7 @@ fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Vec<SeedAddress> {
             Err(why) => problems.error(&text.at, &why),
         }
     }
-    members
+    Some(members)
 }
 
 #[cfg(test)]
@@ -224,10 +238,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_its_place() {
+    fn invalid_files_are_reported() {
         for (wrong, expected) in [
             ("", "expected an object with the key `bind`"),
-            (r#"{"id": "c"}"#, "found no key `bind`"),
+            (r#"{"id": "c"}"#, "found no `bind`"),
             (r#"{"bind": "10.0.0.3"}"#, "found neither `id` nor --id"),
             (r#"{"id": "c d", "bind": "10.0.0.3"}"#, "expected the id of a server"),
             (r#"{"id": "c", "bind": "10.0.0.3:2200"}"#, "10.0.0.3:2200"),
@@ -238,8 +252,8 @@ mod tests {
             (r#"{"id": "c", "bind": "10.0.0.3", "interface": 1}"#, "expected the name of an interface"),
         ] {
             let problems = text(wrong).expect_err(wrong);
-            let said: Vec<_> = problems.iter().map(|problem| problem.message.as_str()).collect();
-            assert!(said.iter().any(|message| message.contains(expected)), "{wrong}: {said:?}");
+            let messages: Vec<_> = problems.iter().map(|problem| problem.message.as_str()).collect();
+            assert!(messages.iter().any(|message| message.contains(expected)), "{wrong}: {messages:?}");
         }
     }
 

@@ -34,14 +34,24 @@ pub(super) fn parse(text: &str) -> Result<Option<Value<'_>>, ParseError> {
     Ok(parse_to_ast(text, &CollectOptions::default(), &PARSE_OPTIONS)?.value)
 }
 
-/// One value of the file, with its place.
+/// Parses a file that may begin with a byte order mark. None if it is empty or not JSON.
+pub(super) fn try_parse(text: &str) -> Option<Value<'_>> {
+    parse(without_bom(text)).ok()?
+}
+
+/// Removes the byte order mark that some editors on Windows put first.
+pub(super) fn without_bom(text: &str) -> &str {
+    text.strip_prefix('\u{feff}').unwrap_or(text)
+}
+
+/// A value of the file, with its location.
 #[derive(Clone, Debug)]
 pub(super) struct JsonNode<'t> {
     pub value: &'t Value<'t>,
     pub at: SourceLocation,
 }
 
-/// One key of an object, with its place and its value.
+/// One key of an object, with its location and its value.
 #[derive(Clone, Debug)]
 pub(super) struct JsonEntry<'t> {
     pub key: LocatedValue<&'t str>,
@@ -60,7 +70,6 @@ impl<'t> JsonNode<'t> {
     /// Returns the value of a key or, for a number, of an array's element. `system` and `systems`
     /// are the same key.
     pub(super) fn child(&self, key: &str) -> Option<Self> {
-        let path = join_path(&self.at.path, key);
         match self.value {
             Value::Object(object) => {
                 let other = match key {
@@ -69,14 +78,22 @@ impl<'t> JsonNode<'t> {
                     _ => key,
                 };
                 let found = object.get(key).or_else(|| object.get(other))?;
-                Some(self.child_at(&found.value, path))
+                Some(self.child_at(&found.value, join_path(&self.at.path, found.name.as_str())))
             }
-            Value::Array(array) => Some(self.child_at(array.elements.get(key.parse::<usize>().ok()?)?, path)),
+            Value::Array(array) => {
+                let element = array.elements.get(key.parse::<usize>().ok()?)?;
+                Some(self.child_at(element, join_path(&self.at.path, key)))
+            }
             Value::StringLit(_) | Value::NumberLit(_) | Value::BooleanLit(_) | Value::NullKeyword(_) => None,
         }
     }
 
-    /// Returns the words for this value in a message.
+    /// Returns the value at a key path below this one.
+    pub(super) fn descendant(&self, path: &[&str]) -> Option<Self> {
+        path.iter().try_fold(self.clone(), |node, key| node.child(key))
+    }
+
+    /// Describes this value for a message.
     pub(super) fn describe(&self) -> String {
         match self.value {
             Value::StringLit(text) if text.value.is_empty() => "an empty string".into(),
@@ -130,30 +147,28 @@ impl<'t> JsonNode<'t> {
 
     /// Reads an object with any keys.
     pub(super) fn any_fields(&self, expected: &str, problems: &mut Problems) -> Option<Fields<'t>> {
-        Some(Fields { entries: self.entries(expected, problems)? })
+        Some(Fields {
+            at: self.at.clone(),
+            entries: self.entries(expected, problems)?,
+            misspelled: Vec::new(),
+        })
     }
 
-    /// Reads an object that may have the keys of these places of the [`reference`].
+    /// Reads an object that may have the keys of these sections of the [`reference`].
     pub(super) fn fields(
         &self,
         expected: &str,
-        places: &[&str],
+        sections: &[&str],
         problems: &mut Problems,
     ) -> Option<Fields<'t>> {
-        let entries = self.entries(expected, problems)?;
-        let known = reference::keys_at(places);
-        for JsonEntry { key, .. } in &entries {
+        let mut fields = self.any_fields(expected, problems)?;
+        let known = reference::keys_at(sections);
+        for JsonEntry { key, .. } in &fields.entries {
             if !known.contains(&key.value) {
-                let near = nearest(key.value, known.iter().copied());
-                let help = match (help_for_other_tool_key(key.value, &known), near) {
-                    (Some(help), _) => help.to_owned(),
-                    (None, Some(near)) => format!("did you mean `{near}`?"),
-                    (None, None) => format!("the keys here are {}", format_names(known.iter().copied())),
-                };
-                problems.error_with_help(&key.at, format!("unknown key `{}`", abbreviate(key.value)), help);
+                fields.misspelled.extend(report_unknown_key(key, &known, problems));
             }
         }
-        Some(Fields { entries })
+        Some(fields)
     }
 
     pub(super) fn elements(&self, expected: &str, problems: &mut Problems) -> Option<Vec<Self>> {
@@ -167,6 +182,30 @@ impl<'t> JsonNode<'t> {
                 .map(|(index, value)| self.child_at(value, format!("{}[{index}]", self.at.path)))
                 .collect(),
         )
+    }
+
+    /// Returns the elements of an array, or else this value alone.
+    pub(super) fn one_or_many(&self, problems: &mut Problems) -> Vec<Self> {
+        match self.value {
+            Value::Array(_) => self.elements("an array", problems).unwrap_or_default(),
+            _ => vec![self.clone()],
+        }
+    }
+
+    /// Reports that this value has more than `most` entries, and returns none then. `what` names
+    /// the entries in the message.
+    pub(super) fn at_most(
+        &self,
+        found: usize,
+        most: usize,
+        what: &str,
+        problems: &mut Problems,
+    ) -> Option<()> {
+        if found > most {
+            problems.error(&self.at, format!("found {found} {what}, expected at most {most}"));
+            return None;
+        }
+        Some(())
     }
 
     pub(super) fn text(&self, expected: &str, problems: &mut Problems) -> Option<LocatedValue<String>> {
@@ -276,9 +315,28 @@ impl<'t> JsonNode<'t> {
     }
 }
 
-/// The entries of an object with known keys.
+/// Reports a key that is not among `known`. Returns the known key that it is probably a typo of.
+pub(super) fn report_unknown_key(
+    key: &LocatedValue<&str>,
+    known: &[&'static str],
+    problems: &mut Problems,
+) -> Option<&'static str> {
+    let near = nearest(key.value, known.iter().copied());
+    let help = match (help_for_other_tool_key(key.value, known), near) {
+        (Some(help), _) => help.to_owned(),
+        (None, Some(near)) => format!("did you mean `{near}`?"),
+        (None, None) => format!("the keys here are {}", format_names(known.iter().copied())),
+    };
+    problems.error_with_help(&key.at, format!("unknown key `{}`", abbreviate(key.value)), help);
+    near
+}
+
+/// The entries of an object.
 pub(super) struct Fields<'t> {
+    at: SourceLocation,
     entries: Vec<JsonEntry<'t>>,
+    /// The known keys for which a typo has been reported.
+    misspelled: Vec<&'static str>,
 }
 
 impl<'t> Fields<'t> {
@@ -291,13 +349,20 @@ impl<'t> Fields<'t> {
         self.entries.iter().find(|entry| entry.key.value == key).map(|entry| &entry.node)
     }
 
-    /// Takes out a key if its value is so.
+    /// Reports that a required key is missing, unless a typo of it has been reported.
+    pub(super) fn report_missing(&self, key: &str, what: &str, help: String, problems: &mut Problems) {
+        if !self.misspelled.contains(&key) {
+            problems.error_with_help(&self.at, format!("found no `{key}`, expected {what}"), help);
+        }
+    }
+
+    /// Removes a key if its value matches.
     pub(super) fn remove_if(
         &mut self,
         key: &str,
-        is_so: impl Fn(&JsonNode<'t>) -> bool,
+        matches: impl Fn(&JsonNode<'t>) -> bool,
     ) -> Option<JsonNode<'t>> {
-        let at = self.entries.iter().position(|entry| entry.key.value == key && is_so(&entry.node))?;
+        let at = self.entries.iter().position(|entry| entry.key.value == key && matches(&entry.node))?;
         Some(self.entries.remove(at).node)
     }
 
@@ -316,7 +381,7 @@ impl<'t> Fields<'t> {
     }
 }
 
-/// Returns the places of the secrets, and of the cluster's key also under a misspelt name.
+/// Returns the spans of the secrets, and of the cluster's key also under a misspelt name.
 pub(super) fn secret_spans(root: &Value) -> Vec<Span> {
     super::secrets::find(root).into_iter().map(|(_, span)| span).collect()
 }
@@ -340,19 +405,19 @@ fn join_path(path: &str, key: &str) -> String {
 /// Shortens a text from the file for a message: one line, and not too long.
 pub(super) fn abbreviate(text: &str) -> String {
     const MAX_CHARS: usize = 64;
-    let mut clipped = String::new();
+    let mut short = String::new();
     for (count, c) in text.chars().enumerate() {
         if count == MAX_CHARS {
-            clipped.push('…');
+            short.push('…');
             break;
         }
         if c.is_control() {
-            let _infallible = write!(clipped, "{}", c.escape_default());
+            let _infallible = write!(short, "{}", c.escape_default());
         } else {
-            clipped.push(c);
+            short.push(c);
         }
     }
-    clipped
+    short
 }
 
 /// Formats names in backticks, with commas. If there are many, only the first ones are listed.

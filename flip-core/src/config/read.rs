@@ -1,4 +1,4 @@
-//! Reads the text of a config file. The result is the working types, or a list of all errors.
+//! Reads the text of a config file. The result is a [`Config`], or a list of all errors.
 
 use std::net::IpAddr;
 
@@ -42,8 +42,7 @@ pub fn key_file_path(source: &ConfigSource) -> Option<String> {
     if source.text.len() > bounds::FILE_BYTES {
         return None;
     }
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
-    let root = raw::parse(text).ok()??;
+    let root = raw::try_parse(source.text)?;
     let node = JsonNode::root(&root).child("key_file")?;
     node.value.as_string_lit().map(|path| path.value.clone().into_owned())
 }
@@ -56,14 +55,13 @@ pub fn fallback_server_id(source: &ConfigSource, host_name: &str) -> Option<Stri
     if source.text.len() > bounds::FILE_BYTES {
         return None;
     }
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
-    let root = raw::parse(text).ok()??;
+    let root = raw::try_parse(source.text)?;
     let root = JsonNode::root(&root);
     let Value::Object(servers) = root.child("servers")?.value else { return None };
     let mut ids = servers.properties.iter().map(|server| server.name.as_str());
     let first = ids.clone().next()?;
-    let is_host = |id| [host_name, resolve::first_label(host_name)].contains(&id);
-    (root.child("id").is_none() && !ids.any(is_host)).then(|| first.to_owned())
+    let is_named = ids.any(|id| id == host_name || id == resolve::first_label(host_name));
+    (root.child("id").is_none() && !is_named).then(|| first.to_owned())
 }
 
 /// Returns the id of the only server whose address `is_here`, for a host whose name is none of the
@@ -76,8 +74,7 @@ pub fn find_local_server(
     is_here: impl Fn(IpAddr) -> bool,
 ) -> Option<String> {
     fallback_server_id(source, host_name)?;
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
-    let root = raw::parse(text).ok()??;
+    let root = raw::try_parse(source.text)?;
     let servers = JsonNode::root(&root).child("servers")?;
     let Value::Object(listed) = servers.value else { return None };
     let mut here = listed.properties.iter().filter(|server| {
@@ -95,9 +92,8 @@ pub fn find_local_server(
 /// [`ConfigProblem::at`].
 #[must_use]
 pub fn has_key(source: &ConfigSource, path: &[&str]) -> bool {
-    let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
-    let Ok(Some(root)) = raw::parse(text) else { return false };
-    path.iter().try_fold(JsonNode::root(&root), |node, key| node.child(key)).is_some()
+    let Some(root) = raw::try_parse(source.text) else { return false };
+    JsonNode::root(&root).descendant(path).is_some()
 }
 
 /// Reads a config.
@@ -124,7 +120,7 @@ pub(crate) fn load_with_key(
 
 /// Parses a text as JSON. If a key is there twice, the first one counts.
 pub fn to_json(text: &str) -> Option<serde_json::Value> {
-    let source = ConfigSource { file: "", text: text.strip_prefix('\u{feff}').unwrap_or(text) };
+    let source = ConfigSource { file: "", text: raw::without_bom(text) };
     let root = raw::parse(source.text).ok()??;
     JsonNode::root(&root).json(&mut Problems::new(&source))
 }
@@ -139,31 +135,30 @@ pub(crate) fn item_name(text: &str, is_ip: bool) -> Option<String> {
 pub(super) fn load_with(
     source: &ConfigSource,
     overrides: &ConfigOverrides,
-    secrets: ClusterKeyOrigin<'_>,
+    key_origin: ClusterKeyOrigin<'_>,
 ) -> Result<LoadedConfig, Vec<ConfigProblem>> {
-    let read = |root: &JsonNode, problems: &mut Problems| {
-        let mut written = parsed::read(root, problems)?;
-        handlers::apply_default_isolation(&mut written, overrides.scripts);
-        first::apply_default_isolation(&mut written);
-        resolve::resolve(&written, overrides, secrets, problems)
-    };
-    let longest = match secrets {
+    let max_bytes = match key_origin {
         ClusterKeyOrigin::Derive(_) => bounds::FILE_BYTES,
         ClusterKeyOrigin::Known(_) => bounds::CATALOG_BYTES,
     };
-    let (config, warnings) = read_source(source, longest, "servers", read)?;
+    let (config, warnings) = read_source(source, max_bytes, "servers", |root, problems| {
+        let mut parsed = parsed::read(root, problems)?;
+        handlers::apply_default_isolation(&mut parsed, overrides.scripts);
+        first::apply_default_isolation(&mut parsed);
+        resolve::resolve(root, &parsed, overrides, key_origin, problems)
+    })?;
     Ok(LoadedConfig { config, warnings })
 }
 
 /// Reads a text, turns its root value into a result with `read`, and adds the warnings.
 pub(super) fn read_source<T>(
     source: &ConfigSource,
-    longest: usize,
-    needs: &str,
+    max_bytes: usize,
+    required_key: &str,
     read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Result<(T, Vec<ConfigProblem>), Vec<ConfigProblem>> {
     let mut problems = Problems::new(source);
-    let read = read_root(longest, needs, &mut problems, read);
+    let read = read_root(max_bytes, required_key, &mut problems, read);
     let (problems, failed) = problems.finish();
     match read {
         Some(read) if !failed => Ok((read, problems)),
@@ -172,24 +167,25 @@ pub(super) fn read_source<T>(
 }
 
 fn read_root<T>(
-    longest: usize,
-    needs: &str,
+    max_bytes: usize,
+    required_key: &str,
     problems: &mut Problems,
     read: impl FnOnce(&JsonNode, &mut Problems) -> Option<T>,
 ) -> Option<T> {
     let text = problems.text.text();
     let start = SourceLocation { span: Span::new(0, 1), path: String::new() };
-    if text.len() > longest {
-        let mib = longest >> 20;
-        let message = format!("the file has {} bytes, expected at most {longest} ({mib} MiB)", text.len());
-        problems.error_with_help(&start, message, "is this really a config of flip?");
+    if text.len() > max_bytes {
+        let mib = max_bytes >> 20;
+        let message = format!("the file has {} bytes, expected at most {max_bytes} ({mib} MiB)", text.len());
+        problems.error_with_help(&start, message, "is this really a flip config?");
         return None;
     }
     let root = match raw::parse(text) {
         Ok(Some(root)) => root,
         Ok(None) => {
-            let message = format!("found nothing in the file, expected an object with the key `{needs}`");
-            let help = match needs {
+            let message =
+                format!("found nothing in the file, expected an object with the key `{required_key}`");
+            let help = match required_key {
                 "servers" => "write at least {\"servers\": {\"web1\": {\"ip\": \"10.0.0.1\"}}}",
                 _ => "write at least {\"id\": \"web1\", \"bind\": \"10.0.0.1\"}",
             };

@@ -3,11 +3,15 @@
 
 use jsonc_parser::ast::Value;
 
+use super::bounds;
+use super::forms::{Custom, Optional, Text, TrueOrFalse, ValueForm, WholeNumber, WithLocation};
+use super::handlers::is_native;
 use super::problem::Problems;
 use super::programs::is_program;
-use super::raw::{self, Fields, JsonNode, abbreviate};
+use super::raw::{self, JsonNode, abbreviate};
+use super::reference::Values;
+use super::rows::settings;
 use super::source::{ConfigSource, LocatedValue};
-use super::{HANDLERS, bounds};
 
 /// The default of `lua_memory`, in MiB.
 pub const DEFAULT_LUA_MEMORY_MIB: u32 = 64;
@@ -19,14 +23,14 @@ pub const DEFAULT_LUA_STEPS: u64 = 200_000_000;
 pub struct LuaConfig {
     /// Memory of one call's state, in MiB (`lua_memory`).
     pub memory_mib: Option<u32>,
-    /// Number of loop turns and calls in one call (`lua_steps`).
+    /// Number of loop iterations and function calls in one call (`lua_steps`).
     pub steps: Option<u64>,
     /// True if scripts may use the whole standard library (`unsafe_lua`).
     pub unsafe_lua: bool,
     /// Names of the scripts that stay loaded (`plugins`).
     pub plugins: Vec<String>,
-    /// Names of the scripts that bring items up and down and are not on this server. It is fit for
-    /// no item of their systems.
+    /// Names of the scripts that bring items up and down and are not on this server. It cannot hold
+    /// any item of their systems.
     pub missing: Vec<String>,
 }
 
@@ -73,14 +77,12 @@ pub fn script_names(source: &ConfigSource) -> ScriptNames {
 
 /// Like [`script_names`], for a text of any length.
 pub(crate) fn script_names_in(text: &str) -> ScriptNames {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let Ok(Some(root)) = raw::parse(text) else { return ScriptNames::default() };
+    let Some(root) = raw::try_parse(text) else { return ScriptNames::default() };
     let root = JsonNode::root(&root);
     let text_of = |node: JsonNode| node.value.as_string_lit().map(|text| text.value.clone().into_owned());
     let mut names = ScriptNames { dir: root.child("scripts_dir").and_then(text_of), names: Vec::new() };
     let mut add = |name: String| {
-        let native = HANDLERS.iter().any(|(alive, down)| *alive == name || *down == name);
-        if !native && !is_program(&name) && !names.names.contains(&name) {
+        if !is_native(&name) && !is_program(&name) && !names.names.contains(&name) {
             names.names.push(name);
         }
     };
@@ -99,7 +101,9 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
             add(given("down").unwrap_or_else(|| format!("{name}_down")));
         }
     }
-    find_uses(&root).into_iter().for_each(|used| add(used.name.value));
+    for used in find_uses(&root) {
+        add(used.name.value);
+    }
     if let Some(Value::Array(plugins)) = root.child("plugins").map(|node| node.value) {
         for plugin in &plugins.elements {
             if let Some(name) = text_of(JsonNode::root(plugin)) {
@@ -110,71 +114,62 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
     names
 }
 
-/// The keys about scripts, as written.
-#[derive(Debug, Default)]
-pub(super) struct ParsedLua {
-    memory_mib: Option<u64>,
-    steps: Option<u64>,
-    unsafe_lua: bool,
-    plugins: Vec<LocatedValue<String>>,
+settings! {
+    /// The top-level keys for scripts.
+    pub(super) struct ParsedLua {
+        /// The folder of the [Lua scripts](scripts.md).
+        dir: Option<String> = "scripts_dir",
+            Optional(Text("the path of a directory", "the path of a folder")), r#""/etc/flip/scripts""#,
+            default_text "`scripts` beside the config";
+        /// Scripts that run [as long as the daemon](scripts.md#plugins).
+        plugins: Vec<LocatedValue<String>> = "plugins",
+            Custom(format_args!("an array of up to {} names of scripts", bounds::PLUGINS), read_plugins),
+            r#"["watch"]"#, default_json [];
+        /// Memory that one call of a script may use.
+        memory_mib: Option<u32> = "lua_memory", Optional(MemoryForm), "128",
+            default_json DEFAULT_LUA_MEMORY_MIB;
+        /// Loop iterations and function calls that one call of a script may take.
+        steps: Option<u64> = "lua_steps", Optional(WholeNumber("a number of steps", bounds::LUA_STEPS)),
+            "1000000000", default_json DEFAULT_LUA_STEPS;
+        /// Gives scripts the whole library of Luau, also `require`, `loadstring` and `debug`, and
+        /// lets them change it.
+        unsafe_lua: Option<LocatedValue<bool>> = "unsafe_lua", WithLocation(TrueOrFalse), "true",
+            default_json false;
+    }
 }
 
-pub(super) fn read(fields: &Fields, problems: &mut Problems) -> ParsedLua {
-    let whole = |key, what, range, problems: &mut Problems| {
-        fields
-            .get(key)
-            .and_then(|node: &JsonNode| node.integer(what, range, problems))
-            .map(|number| number.value)
-    };
-    if let Some(node) = fields.get("scripts_dir") {
-        // `script_names` reads it; here it is only checked.
-        node.text("the path of a directory", problems);
+/// A number of MiB.
+struct MemoryForm;
+
+impl ValueForm<u32> for MemoryForm {
+    fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<u32> {
+        WholeNumber("a number of MiB", bounds::LUA_MEMORY).read(node, problems)
     }
-    let unsafe_lua = fields.get("unsafe_lua").is_some_and(|node| match node.value {
-        Value::BooleanLit(given) => {
-            if given.value {
-                problems.warning(
-                    &node.at,
-                    "scripts have the whole standard library, which nothing protects from them any more",
-                    "remove it where the functions of `flip` are enough (docs/scripts.md)",
-                );
-            }
-            given.value
-        }
-        _ => {
-            node.reject("true or false", problems);
-            false
-        }
-    });
-    let plugins = fields.get("plugins").and_then(|node| {
-        let names = node.elements("an array of names of scripts", problems)?;
-        if names.len() > bounds::PLUGINS {
-            let message = format!("found {} plugins, expected at most {}", names.len(), bounds::PLUGINS);
-            problems.error(&node.at, message);
-        }
-        Some(names.iter().filter_map(|name| name.text("the name of a script", problems)).collect())
-    });
-    ParsedLua {
-        memory_mib: whole("lua_memory", "a number of MiB", bounds::LUA_MEMORY, problems),
-        steps: whole("lua_steps", "a number of steps", bounds::LUA_STEPS, problems),
-        unsafe_lua,
-        plugins: plugins.unwrap_or_default(),
+
+    fn values(&self) -> Values {
+        Values::Number(bounds::LUA_MEMORY, "MiB")
     }
+}
+
+fn read_plugins(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+    let names = node.elements("an array of names of scripts", problems)?;
+    node.at_most(names.len(), bounds::PLUGINS, "plugins", problems)?;
+    Some(names.iter().filter_map(|name| name.text("the name of a script", problems)).collect())
 }
 
 impl ParsedLua {
     pub(super) fn resolve(&self) -> LuaConfig {
         LuaConfig {
-            memory_mib: self.memory_mib.and_then(|mib| u32::try_from(mib).ok()),
+            memory_mib: self.memory_mib,
             steps: self.steps,
-            unsafe_lua: self.unsafe_lua,
+            unsafe_lua: self.unsafe_lua.as_ref().is_some_and(|given| given.value),
             plugins: self.plugins.iter().map(|name| name.value.clone()).collect(),
             missing: Vec::new(),
         }
     }
 }
 
-/// A script with another job than the hooks of items.
+/// A reference to a script other than `alive` and `down`: a `post` hook or a check.
 #[derive(Debug)]
 pub(super) struct ScriptUse {
     name: LocatedValue<String>,
@@ -208,8 +203,8 @@ fn push_checks(uses: &mut Vec<ScriptUse>, of: &JsonNode) {
     let Some(checks) = of.child("checks") else { return };
     let Value::Array(elements) = checks.value else { return };
     for check in (0..elements.elements.len()).filter_map(|at| checks.child(&at.to_string())) {
-        let is_lua = |node: &JsonNode| node.value.as_string_lit().is_some_and(|text| text.value == "lua");
-        if check.child("type").as_ref().is_some_and(is_lua) {
+        let kind = check.child("type").and_then(|node| node.value.as_string_lit());
+        if kind.is_some_and(|kind| kind.value == "lua") {
             push_use(uses, check.child("script"), "check");
         }
     }
@@ -231,7 +226,7 @@ pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: 
                 if functions.iter().any(|given| given == function) => {}
             Some(ScriptFileStatus::Functions(functions)) => {
                 let message = format!(
-                    "script \"{}\" gives {}, expected a function `{function}`",
+                    "script \"{}\" returns {}, expected a function `{function}`",
                     abbreviate(&name.value),
                     raw::format_names(functions.iter().map(String::as_str)),
                 );
@@ -266,8 +261,12 @@ pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<Script
     scripts.iter().find(|script| script.name == name).map(|script| script.found)
 }
 
-/// Checks that every plugin exists.
-pub(super) fn check_plugins(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut Problems) {
+/// Warns of `unsafe_lua`, and checks that every plugin exists.
+pub(super) fn check_lua(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut Problems) {
+    if let Some(LocatedValue { value: true, at }) = &lua.unsafe_lua {
+        let message = "the sandbox is off: scripts can use and modify the whole standard library";
+        problems.warning(at, message, "remove it where the functions of `flip` are enough (docs/scripts.md)");
+    }
     for (at, name) in lua.plugins.iter().enumerate() {
         if lua.plugins[..at].iter().any(|other| other.value == name.value) {
             let message = format!("plugin \"{}\" is named twice", abbreviate(&name.value));

@@ -1,7 +1,8 @@
-//! Places in a config file: turns byte offsets into lines, columns and excerpts that hide secrets.
+//! Locations in a config file: turns byte offsets into lines, columns and excerpts that hide
+//! secrets.
 
-use super::nearest;
 use super::problem::{ConfigProblem, Severity};
+use super::{nearest, raw};
 
 /// The text of a config file.
 #[derive(Clone, Copy, Debug)]
@@ -13,7 +14,7 @@ pub struct ConfigSource<'a> {
 }
 
 /// A byte range of the text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Span {
     pub start: usize,
     pub end: usize,
@@ -25,16 +26,16 @@ impl Span {
     }
 }
 
-/// A place that a message can point at.
-#[derive(Clone, Debug)]
+/// A location that a message can point at.
+#[derive(Clone, Debug, Default)]
 pub(super) struct SourceLocation {
     pub span: Span,
     /// Key path; empty for the whole file.
     pub path: String,
 }
 
-/// A value and its place.
-#[derive(Clone, Debug)]
+/// A value and its location.
+#[derive(Clone, Debug, Default)]
 pub(super) struct LocatedValue<T> {
     pub value: T,
     pub at: SourceLocation,
@@ -42,7 +43,7 @@ pub(super) struct LocatedValue<T> {
 
 /// Longest excerpt of a line, in characters.
 const MAX_EXCERPT_CHARS: usize = 120;
-/// Number of characters before the marked place in an excerpt of a longer line.
+/// Number of characters before the marked location in an excerpt of a longer line.
 const EXCERPT_CONTEXT_CHARS: usize = 60;
 
 /// The text, with an index of its lines and a list of secrets to keep out of messages.
@@ -55,9 +56,7 @@ pub(super) struct SourceText<'a> {
 
 impl<'a> SourceText<'a> {
     pub(super) fn new(source: &ConfigSource<'a>) -> Self {
-        // Some editors on Windows put a byte order mark first. It does not belong to the first
-        // line.
-        let text = source.text.strip_prefix('\u{feff}').unwrap_or(source.text);
+        let text = raw::without_bom(source.text);
         let line_starts = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
         Self { file: source.file, text, line_starts, secrets: Vec::new() }
     }

@@ -1,7 +1,6 @@
-//! Writes commands as an operator types them. Hints and refusals name their remedies in this form,
+//! Renders commands as shell command lines. Hints and refusals name their remedies in this form,
 //! and a test reads each line with the parser of the command line.
 
-use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -32,10 +31,8 @@ impl Command {
             Self::Undrain { server } => add(&["undrain", server]),
             Self::ConfirmReleased { item } => add(&["confirm-released", item]),
             Self::Retry { item } => add(&["retry", item]),
-            Self::Announce { item } => {
-                add(&["announce"]);
-                item.iter().for_each(|item| add(&[item]));
-            }
+            Self::Announce { item: None } => add(&["announce"]),
+            Self::Announce { item: Some(item) } => add(&["announce", item]),
             Self::KeyAddOwn => add(&["key", "add", "config"]),
             Self::KeyUse { id } => add(&["key", "use", &format!("{id:02x}")]),
             Self::KeyRemove { id } => add(&["key", "remove", &format!("{id:02x}")]),
@@ -60,7 +57,7 @@ impl Command {
     }
 }
 
-/// Returns the words for edits that one command makes together.
+/// Returns the arguments for edits that one command makes together.
 fn edit_args(edits: &[Edit]) -> Option<Vec<String>> {
     let removed = |edit: &Edit| match edit {
         Edit::RemoveServer { id } => Some(id.clone()),
@@ -127,7 +124,7 @@ fn server_option_args(value: &Map<String, Value>) -> Vec<String> {
     rest.flat_map(option).collect()
 }
 
-/// Returns a change as the words `KEY=VALUE`.
+/// Returns a change as `KEY=VALUE` arguments.
 fn setting_args(change: &Map<String, Value>) -> Vec<String> {
     let words = |(key, value): (&String, &Value)| match value {
         Value::Object(config) if key == "config" && !config.is_empty() => {
@@ -146,18 +143,14 @@ fn setting_arg(key: &str, value: &Value) -> String {
     }
 }
 
-/// Returns a word as a shell needs it.
-fn shell_quote(word: &str) -> String {
+/// Quotes a word for a POSIX shell, unless it has only characters that need no quotes.
+#[must_use]
+pub fn shell_quote(word: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-/:=,@%+".contains(letter);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
     }
-    let mut text = String::from("'");
-    for letter in word.chars() {
-        // Writing to a string does not fail.
-        let _ = if letter == '\'' { write!(text, "'\\''") } else { write!(text, "{letter}") };
-    }
-    text + "'"
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The ballots that count: statements of voters that a member does not answer their own pings.
+//! Ballots: each voter's vote on whether a member answers its own pings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,9 +28,8 @@ impl BallotBox {
     /// Keeps a ballot, unless a newer one of the same voter is known. Returns false if it came too
     /// late.
     pub fn record(&mut self, subject: usize, voter: usize, ballot: &Ballot, now: Time) -> bool {
-        let order = |generation, seq| (generation, seq);
         if let Some(old) = self.newest.get(&(subject, voter))
-            && order(old.voter_generation, old.seq) > order(ballot.voter_generation, ballot.seq)
+            && (old.voter_generation, old.seq) > (ballot.voter_generation, ballot.seq)
         {
             reached!("ballot: an old voter's Down came after its Up");
             return false;
@@ -60,7 +59,7 @@ impl BallotBox {
             .map(|(voter, entry)| (voter, entry.voter_generation))
     }
 
-    /// Returns the voters that say that `subject` answers them, by ballots as recent.
+    /// Returns the voters whose unexpired ballots report that `subject` answers them.
     pub fn opposed(
         &self,
         subject: usize,
@@ -95,8 +94,7 @@ impl BallotBox {
         }
     }
 
-    /// Translates the positions to another config. Ballots of or about servers that are gone are
-    /// dropped.
+    /// Remaps the indices for a new config. Ballots of or about servers that are gone are dropped.
     pub fn reindex(&mut self, to: &IndexMap) {
         let Self { newest } = self;
         rekey(newest, |(subject, voter)| Some((to.server(subject)?, to.server(voter)?)));
@@ -108,7 +106,7 @@ impl BallotBox {
         self.newest.len()
     }
 
-    /// Forgets all ballots, because after a stall nothing counts that was heard before.
+    /// Forgets all ballots, because those received before a stall may be stale.
     pub fn clear(&mut self) {
         self.newest.clear();
     }

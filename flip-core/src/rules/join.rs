@@ -1,11 +1,11 @@
-//! The client side of joining: a server that is not in the cluster asks any member to let it in,
-//! and gets the catalog. After that it starts like every other server.
+//! The client side of joining: a server that is not in the cluster asks any member to admit it, and
+//! gets the catalog. After that it starts like every other server.
 //!
 //! ```text
-//!  ask to enter ──► challenge ──► ask with it ──► wait ─┐
+//!  request ──► challenge ──► request with it ──► wait ─┐
 //!                                     ▲  ▲──────────────┤
 //!                    another attempt ─┘                 ├─► refused
-//!                                                       └─► entered ──► page ──► page ──► joined
+//!                                                       └─► admitted ──► page ──► page ──► joined
 //! ```
 //!
 //! It does no I/O. The caller sends [`Joiner::question`] to a member and passes the response to
@@ -19,15 +19,39 @@ use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
 };
 
+/// The state that the requests of one attempt share.
+#[derive(Debug)]
+struct JoinSession {
+    key: ClusterKey,
+    cluster_id: String,
+    attempt: [u8; 16],
+    challenge: [u8; 16],
+}
+
+impl JoinSession {
+    fn new(key: &ClusterKey, cluster_id: &str, attempt: [u8; 16]) -> Self {
+        Self { key: key.clone(), cluster_id: cluster_id.to_owned(), attempt, challenge: [0; 16] }
+    }
+
+    fn seal(&self, request: JoinRequest, random: [u8; 24]) -> Vec<u8> {
+        let frame = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish: request };
+        seal(&self.key, &self.cluster_id, JoinDirection::Question, &frame, random)
+    }
+
+    fn open(&self, frame: &[u8]) -> Result<JoinResponse, InvalidResponse> {
+        match open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame) {
+            Some((_, response)) if response.attempt == self.attempt => Ok(response.said),
+            _ => Err(InvalidResponse),
+        }
+    }
+}
+
 /// An attempt to join.
 #[derive(Debug)]
 pub struct Joiner {
-    key: ClusterKey,
-    cluster_id: String,
+    session: JoinSession,
     id: String,
     entry: String,
-    attempt: [u8; 16],
-    challenge: [u8; 16],
     /// True if the server is in the cluster and only needs the catalog.
     is_member: bool,
     admitted: bool,
@@ -37,12 +61,12 @@ pub struct Joiner {
     complete: Option<bool>,
 }
 
-/// The next step after an answer.
+/// The next step after a response.
 #[derive(Debug)]
 pub enum JoinStep {
-    /// Send the next question at once.
+    /// Send the next request at once.
     Ask,
-    /// Send the same question again in a moment.
+    /// Repeat the request after a short delay.
     Wait,
     /// The request was refused.
     Refused {
@@ -55,23 +79,19 @@ pub enum JoinStep {
     Joined(Box<Catalog>),
 }
 
-/// The frame is not an answer: it was not sealed with the cluster's key, or answers another
-/// question.
+/// The frame was not encrypted with the cluster's key, or responds to another request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidResponse;
 
 impl Joiner {
-    /// Starts an attempt of a server to join. [`config::JoinConfig`](crate::config::JoinConfig) has the
-    /// config and the entry. `attempt` must be random.
+    /// Starts an attempt of a server to join. [`config::JoinConfig`](crate::config::JoinConfig) has
+    /// the config and the entry. `attempt` must be random.
     #[must_use]
     pub fn new(config: &Config, entry: &Map<String, Value>, attempt: [u8; 16]) -> Self {
         Self {
-            key: config.key.clone(),
-            cluster_id: config.cluster_id.clone(),
+            session: JoinSession::new(&config.key, &config.cluster_id, attempt),
             id: config.my().id.clone(),
             entry: Value::from(entry.clone()).to_string(),
-            attempt,
-            challenge: [0; 16],
             is_member: false,
             admitted: false,
             cursor: None,
@@ -80,39 +100,40 @@ impl Joiner {
         }
     }
 
-    /// Starts an attempt of a member to get the present catalog. `attempt` must be random.
+    /// Starts an attempt of a member to fetch the current catalog. `attempt` must be random.
     #[must_use]
     pub fn of_member(config: &Config, attempt: [u8; 16]) -> Self {
         Self { is_member: true, admitted: true, ..Self::new(config, &Map::new(), attempt) }
     }
 
-    /// Starts again after a refusal or a lost answer. `attempt` must be random.
+    /// Starts again after a refusal or a lost response. `attempt` must be random.
     pub fn again(&mut self, attempt: [u8; 16]) {
-        (self.attempt, self.challenge, self.admitted) = (attempt, [0; 16], self.is_member);
-        (self.cursor, self.catalog, self.complete) = (None, Catalog::default(), None);
+        self.session.attempt = attempt;
+        self.session.challenge = [0; 16];
+        self.admitted = self.is_member;
+        self.cursor = None;
+        self.catalog = Catalog::default();
+        self.complete = None;
     }
 
     /// Returns the next frame to send to a member. `random` must be fresh.
     #[must_use]
     pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        let wish = match self.admitted {
+        let request = match self.admitted {
             false => JoinRequest::Enter { id: self.id.clone(), entry: self.entry.clone() },
             true => JoinRequest::Page(self.cursor.clone()),
         };
-        let question = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish };
-        seal(&self.key, &self.cluster_id, JoinDirection::Question, &question, random)
+        self.session.seal(request, random)
     }
 
     /// Processes the frame that a member sent back.
     ///
     /// # Errors
-    /// If the frame is not an answer to the question. Then nothing has changed.
+    /// If the frame is not a response to the request. Then nothing has changed.
     pub fn answer(&mut self, frame: &[u8]) -> Result<JoinStep, InvalidResponse> {
-        let opened = open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame);
-        let answer = opened.map(|(_, answer)| answer).filter(|answer| answer.attempt == self.attempt);
-        Ok(match answer.ok_or(InvalidResponse)?.said {
+        Ok(match self.session.open(frame)? {
             JoinResponse::Challenge(challenge) => {
-                self.challenge = challenge;
+                self.session.challenge = challenge;
                 JoinStep::Ask
             }
             JoinResponse::Wait => JoinStep::Wait,
@@ -151,56 +172,48 @@ impl Joiner {
     }
 }
 
-/// A question to the program that runs a node, from a holder of the cluster's key. Its sender need
+/// A query to the program that embeds a node, from a holder of the cluster's key. Its sender need
 /// not be in the cluster.
 #[derive(Debug)]
 pub struct ProgramQuery {
-    key: ClusterKey,
-    cluster_id: String,
-    attempt: [u8; 16],
-    challenge: [u8; 16],
+    session: JoinSession,
     text: String,
 }
 
-/// The next step after the answer to an [`ProgramQuery`].
+/// The next step after a response to a [`ProgramQuery`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum ProgramQueryStep {
-    /// Send the question again at once.
+    /// Send the query again at once.
     Ask,
     /// Send it again in a moment.
     Wait,
-    /// The answer of the program.
+    /// The program's response.
     Answer(String),
-    /// The node does not pass the question on.
+    /// The node does not pass the query on.
     Refused(String),
 }
 
 impl ProgramQuery {
-    /// Prepares a question. `attempt` must be random.
+    /// Prepares a query. `attempt` must be random.
     #[must_use]
     pub fn new(key: &ClusterKey, cluster_id: &str, text: &str, attempt: [u8; 16]) -> Self {
-        let (key, cluster_id, text) = (key.clone(), cluster_id.to_owned(), text.to_owned());
-        Self { key, cluster_id, attempt, challenge: [0; 16], text }
+        Self { session: JoinSession::new(key, cluster_id, attempt), text: text.to_owned() }
     }
 
     /// Returns the next frame to send. `random` must be fresh.
     #[must_use]
     pub fn question(&self, random: [u8; 24]) -> Vec<u8> {
-        let wish = JoinRequest::Ask(self.text.clone());
-        let question = JoinRequestFrame { attempt: self.attempt, challenge: self.challenge, wish };
-        seal(&self.key, &self.cluster_id, JoinDirection::Question, &question, random)
+        self.session.seal(JoinRequest::Ask(self.text.clone()), random)
     }
 
     /// Processes the frame that came back.
     ///
     /// # Errors
-    /// If the frame is not an answer to this question.
+    /// If the frame is not a response to this query.
     pub fn answer(&mut self, frame: &[u8]) -> Result<ProgramQueryStep, InvalidResponse> {
-        let opened = open::<JoinResponseFrame>([&self.key], &self.cluster_id, JoinDirection::Answer, frame);
-        let answer = opened.map(|(_, answer)| answer).filter(|answer| answer.attempt == self.attempt);
-        match answer.ok_or(InvalidResponse)?.said {
+        match self.session.open(frame)? {
             JoinResponse::Challenge(challenge) => {
-                self.challenge = challenge;
+                self.session.challenge = challenge;
                 Ok(ProgramQueryStep::Ask)
             }
             JoinResponse::Wait => Ok(ProgramQueryStep::Wait),

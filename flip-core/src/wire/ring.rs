@@ -91,7 +91,9 @@ impl KeyRing {
             hasher.update(&key.0);
         }
         let stamp = RingStamp { version, hash: (finalize_u64(&hasher) >> 32) as u32 };
-        let ids = keys.iter().map(key_id).collect();
+        let ids: Vec<_> = keys.iter().map(key_id).collect();
+        debug_assert!(ids.contains(&active), "a ring must contain its active key");
+        debug_assert!(keys.len() <= limits::MAX_RING_KEYS, "a ring of {} keys", keys.len());
         Self { version, keys, ids, active, stamp }
     }
 
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_ring_is_refused() {
+    fn invalid_rings_are_refused() {
         let active = key_id(&key(1));
         assert!(KeyRing::from_parts(1, active, vec![[1; 32]]).is_some());
         assert!(KeyRing::from_parts(1, active, Vec::new()).is_none());

@@ -8,18 +8,65 @@ pub(crate) use mac::format_mac;
 pub(super) mod options;
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 use ipnet::IpNet;
 
 pub use self::group::{AUTO, Interface, IpItem, IpItemAddress, Ipv4Scope};
 pub use self::options::{IpRoute, IpRule};
+use super::forms::{Custom, Keyword, Millis, OneOf, Optional, TrueOrFalse, WithHelp};
 use super::hosts::is_host_name;
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedServer, ParsedSetting, ParsedSystem};
 use super::problem::Problems;
-use super::raw::{JsonNode, abbreviate, format_names};
+use super::raw::{JsonEntry, JsonNode, abbreviate, format_names};
+use super::rows::{Settings, settings};
 use super::source::{LocatedValue, SourceLocation};
-use super::{IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, announce, bounds, conflict, finish, reference};
+use super::{
+    AnnounceSchedule, CONFLICT_NAMES, DEFAULT_PROBE_MS, NotifySettings, announce, bounds, finish, reference,
+};
+
+const CONFLICT_HELP: &str = "\"defend\" announces the address again, \"release\" gives the item up";
+const PROBE_HELP: &str = "with 0, flip does not probe for a duplicate address before it takes one";
+const FINISH_HELP: &str = "600000 gives open connections ten minutes to drain after a planned move";
+
+settings! {
+    /// The keys of a `config` that an `ip` system reads. The rows only check and describe them:
+    /// like any handler, the ip handler gets the merged settings as JSON.
+    pub(super) struct IpSettings {
+        /// Where addresses are put; required, unless each address names its own. `auto` chooses the
+        /// interface that is [in the same network](addresses.md#interfaces).
+        interface: Option<Interface> = "interface",
+            Optional(Custom("the name of an interface, or `\"auto\"`", read_interface)), r#""eth0""#;
+        /// When addresses are [announced](#announce).
+        announce: AnnounceSchedule = "announce", Custom("an object", announce::read_schedule),
+            r#"{"count": 5, "interval": 200}"#, default_json {};
+        notify: NotifySettings => flatten(NotifySettings::default());
+        /// What a server does when a host outside the cluster uses [one of its
+        /// addresses](network.md#conflicts). `defend`: it announces the address again. `release`:
+        /// it gives the item up.
+        conflict: &'static str = "conflict", WithHelp(Keyword(&CONFLICT_NAMES), CONFLICT_HELP),
+            r#""release""#, default CONFLICT_NAMES[0];
+        /// How long a server probes for another host that uses an address, before it takes the
+        /// address in a planned move. 0 does not probe.
+        probe: Duration = "probe", WithHelp(Millis(bounds::PROBE), PROBE_HELP), "300",
+            default Duration::from_millis(DEFAULT_PROBE_MS);
+        /// Resets the [TCP connections](network.md#connections) to an address before it leaves in a
+        /// planned move.
+        kill_connections: bool = "kill_connections", TrueOrFalse, "true";
+        /// Lets clients notice that an address has a new holder, so that they [connect
+        /// again](network.md#connections) at once.
+        tickle: bool = "tickle", TrueOrFalse, "true";
+        /// How long the old server keeps serving the open connections of an address after a
+        /// [planned move](network.md#moves-that-break-no-connection). 0 drops them with the move.
+        finish: Duration = "finish", WithHelp(Millis(bounds::FINISH), FINISH_HELP), "600000";
+        /// The scope of IPv4 addresses without a prefix. With `host`, the server never uses them
+        /// for its own connections.
+        scope: Ipv4Scope = "scope", OneOf(&Ipv4Scope::NAMES), r#""host""#;
+        /// Adds no route to the network of an address with a prefix.
+        noprefixroute: bool = "noprefixroute", TrueOrFalse, "true";
+    }
+}
 
 /// Parses an item of an `ip` system: `address` or `address/prefix`, IPv4 or IPv6. An address
 /// without a prefix gets /32 or /128. The host part is kept: a server holds the `addr()` of the
@@ -38,18 +85,18 @@ pub fn parse_vip(text: &str) -> Result<IpNet, String> {
         return Err(format!("the address of a host, and this is {why}"));
     }
     let most = if address.is_ipv4() { 32 } else { 128 };
-    let refused = || format!("a prefix length from 1 to {most}");
+    let invalid = || format!("a prefix length from 1 to {most}");
     let length = match prefix {
         None => most,
         Some(digits) if digits.bytes().all(|b| b.is_ascii_digit()) => {
-            digits.parse().map_err(|_| refused())?
+            digits.parse().map_err(|_| invalid())?
         }
-        Some(_) => return Err(refused()),
+        Some(_) => return Err(invalid()),
     };
     if length == 0 {
-        return Err(refused());
+        return Err(invalid());
     }
-    IpNet::new(address, length).map_err(|_| refused())
+    IpNet::new(address, length).map_err(|_| invalid())
 }
 
 /// Reads the address of a server, which is not a host name.
@@ -81,14 +128,14 @@ pub(super) fn read_ping_address(node: &JsonNode, problems: &mut Problems) -> Opt
     const HINTS: AddressHints = AddressHints {
         port: "an echo request goes to no port; give the address alone",
         prefix: "the address of a host has no prefix",
-        link_local: "a link-local address means another host on every interface; use a global one",
+        link_local: "a link-local address is ambiguous without an interface; use a global one",
         expected: "the address of one host",
         help: "name the host that has to answer",
     };
     read_host_address(node, &HINTS, problems)
 }
 
-/// The words of messages about an address of a host.
+/// The parts of error messages about a host address that depend on its purpose.
 struct AddressHints {
     port: &'static str,
     prefix: &'static str,
@@ -99,18 +146,18 @@ struct AddressHints {
 
 fn read_host_address(
     node: &JsonNode,
-    role: &AddressHints,
+    hints: &AddressHints,
     problems: &mut Problems,
 ) -> Option<LocatedValue<IpAddr>> {
     let expected = "an IP address such as 10.0.0.1";
     let text = node.text(expected, problems)?;
     let Ok(address) = text.value.parse::<IpAddr>() else {
         let help = if text.value.parse::<std::net::SocketAddr>().is_ok() {
-            role.port
+            hints.port
         } else if text.value.contains('/') {
-            role.prefix
+            hints.prefix
         } else if text.value.contains('%') {
-            role.link_local
+            hints.link_local
         } else if is_host_name(&text.value) {
             "host names are not looked up here; give the address"
         } else if text.value.contains(|c: char| c.is_ascii_alphabetic()) && !text.value.contains(':') {
@@ -124,8 +171,8 @@ fn read_host_address(
     let link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let why = unusable_reason(address).or(link_local.then_some("a link-local address"));
     if let Some(why) = why {
-        let message = format!("found \"{address}\", which is {why}, expected {}", role.expected);
-        problems.error_with_help(&node.at, message, role.help);
+        let message = format!("found \"{address}\", which is {why}, expected {}", hints.expected);
+        problems.error_with_help(&node.at, message, hints.help);
         return None;
     }
     Some(node.spanned(address))
@@ -150,77 +197,49 @@ pub(super) fn is_ip(system: &ParsedSystem) -> bool {
 }
 
 /// Checks all settings that an `ip` system reads, and that every server has an interface for it.
-pub(super) fn check_settings(written: &ParsedConfig, problems: &mut Problems) {
-    let systems = &written.systems;
-    let any = systems.iter().any(is_ip);
-    check_level(&written.config, any, any && systems.iter().all(is_ip), problems);
-    for system in systems.iter().filter(|system| is_ip(system)) {
-        check_level(&system.config, true, true, problems);
-        finish::check_system(system, problems);
-        check_has_interface(written, system, problems);
+pub(super) fn check_settings(root: &JsonNode, parsed: &ParsedConfig, problems: &mut Problems) {
+    let systems = &parsed.cluster.systems;
+    if systems.iter().any(is_ip) {
+        check_config(root, &["cluster", "config"], systems.iter().all(is_ip), problems);
     }
-    for server in &written.servers {
+    for system in systems.iter().filter(|system| is_ip(system)) {
+        check_config(root, &["cluster", "system", &system.name.value, "config"], true, problems);
+        finish::check_system(system, problems);
+        check_has_interface(parsed, system, problems);
+    }
+    for server in parsed.servers.iter().filter(|server| !server.config.is_empty()) {
         let own = || systems.iter().filter(|system| takes_part(server, system));
-        check_level(&server.config, own().any(is_ip), own().any(is_ip) && own().all(is_ip), problems);
+        if own().any(is_ip) {
+            check_config(root, &["servers", &server.id.value, "config"], own().all(is_ip), problems);
+        }
     }
 }
 
 pub(super) fn takes_part(server: &ParsedServer, system: &ParsedSystem) -> bool {
-    server.systems.iter().any(|name| name.value == system.name.value)
+    server.member.systems.iter().any(|name| name.value == system.name.value)
 }
 
-/// Checks one `config`. If only `ip` systems read it, it must not have other keys.
-fn check_level(settings: &[ParsedSetting], read_by_ip: bool, only_by_ip: bool, problems: &mut Problems) {
+/// Checks the `config` at a key path. If only `ip` systems read it, it must not have other keys.
+fn check_config(root: &JsonNode, path: &[&str], only_for_ip: bool, problems: &mut Problems) {
+    let Some(node) = root.descendant(path) else { return };
+    let Some(fields) = node.any_fields("an object of settings", problems) else { return };
+    IpSettings::parse(&fields, problems);
+    if !only_for_ip {
+        return;
+    }
     let known = reference::keys_at(&["settings"]);
-    for ParsedSetting { key, value } in settings {
-        if read_by_ip {
-            announce::check(&key.value, value, problems);
+    for JsonEntry { key, .. } in fields.all().iter().filter(|entry| !known.contains(&entry.key.value)) {
+        let name = abbreviate(key.value);
+        if let Some(near) = nearest(key.value, known.iter().copied()) {
+            problems.error_with_help(
+                &key.at,
+                format!("unknown key `{name}`"),
+                format!("did you mean `{near}`?"),
+            );
+        } else {
+            let help = format!("an ip system reads {}; remove this key", format_names(known.iter().copied()));
+            problems.warning(&key.at, format!("`{name}` has no effect here"), help);
         }
-        if read_by_ip && key.value == "interface" {
-            check_interface_value(value, problems);
-        } else if read_by_ip && [IP_KILL_CONNECTIONS, IP_TICKLE].contains(&key.value.as_str()) {
-            check_bool(value, problems);
-        } else if read_by_ip && key.value == "conflict" {
-            conflict::check_conflict(value, problems);
-        } else if read_by_ip && key.value == "probe" {
-            conflict::check_probe(value, problems);
-        } else if read_by_ip && key.value == IP_FINISH {
-            finish::check(value, problems);
-        } else if read_by_ip && key.value == "scope" {
-            check_scope(value, problems);
-        } else if read_by_ip && key.value == "noprefixroute" {
-            check_bool(value, problems);
-        } else if only_by_ip && !known.contains(&key.value.as_str()) {
-            match nearest(&key.value, known.iter().copied()) {
-                Some(near) => problems.error_with_help(
-                    &key.at,
-                    format!("unknown key `{}`", abbreviate(&key.value)),
-                    format!("did you mean `{near}`?"),
-                ),
-                None => problems.warning(
-                    &key.at,
-                    format!("`{}` has no effect here", abbreviate(&key.value)),
-                    format!("an ip system reads {}; remove this key", format_names(known.iter().copied())),
-                ),
-            }
-        }
-    }
-}
-
-fn check_bool(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
-    match &value.value {
-        serde_json::Value::Bool(_) => {}
-        serde_json::Value::String(text) if ["true", "false"].contains(&text.as_str()) => {
-            problems.error_with_help(&value.at, "expected `true` or `false`", "remove the quotes");
-        }
-        _ => problems.error(&value.at, "expected `true` or `false`"),
-    }
-}
-
-fn check_scope(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
-    if parse_scope(&value.value).is_none() {
-        let expected = format_names(Ipv4Scope::NAMES.iter().map(|(name, _)| *name));
-        problems.error(&value.at, format!("expected one of {expected}, in double quotes"));
     }
 }
 
@@ -229,61 +248,56 @@ fn parse_scope(value: &serde_json::Value) -> Option<Ipv4Scope> {
     Ipv4Scope::NAMES.iter().find(|(name, _)| *name == text).map(|(_, scope)| *scope)
 }
 
-fn check_interface_value(value: &LocatedValue<serde_json::Value>, problems: &mut Problems) {
-    let serde_json::Value::String(name) = &value.value else {
-        problems.error(&value.at, format!("expected {EXPECTED_INTERFACE}, in double quotes"));
-        return;
-    };
-    validate_interface_name(&LocatedValue { value: name.clone(), at: value.at.clone() }, problems);
-}
-
-const EXPECTED_INTERFACE: &str = "the name of a network interface such as \"eth0\"";
-
-/// Reports a name that no interface can have, and returns false for it.
-fn validate_interface_name(name: &LocatedValue<String>, problems: &mut Problems) -> bool {
-    let Err(long) = check_interface_name(&name.value) else { return true };
-    let mut message = format!("found \"{}\", expected {EXPECTED_INTERFACE}", abbreviate(&name.value));
-    if long {
-        message = format!(
-            "found \"{}\" ({} bytes), expected {EXPECTED_INTERFACE} of 1 to {} bytes",
-            abbreviate(&name.value),
-            name.value.len(),
-            bounds::INTERFACE
-        );
+fn read_interface(node: &JsonNode, problems: &mut Problems) -> Option<Interface> {
+    const EXPECTED_INTERFACE: &str = "the name of a network interface such as \"eth0\"";
+    let name = node.text(EXPECTED_INTERFACE, problems)?;
+    if is_interface_name(&name.value) {
+        return Some(Interface::of(&name.value));
     }
-    let help = if !long && name.value.contains(':') {
-        "name the interface itself: addresses need no alias like eth0:1"
+    let found = abbreviate(&name.value);
+    let mut help = "`ip link` lists the interfaces";
+    let message = if has_interface_length(&name.value) {
+        if name.value.contains(':') {
+            help = "name the interface itself: addresses need no alias like eth0:1";
+        }
+        format!("found \"{found}\", expected {EXPECTED_INTERFACE}")
     } else {
-        "`ip link` lists the interfaces"
+        let bytes = name.value.len();
+        format!(
+            "found \"{found}\" ({bytes} bytes), expected {EXPECTED_INTERFACE} of 1 to {} bytes",
+            bounds::INTERFACE
+        )
     };
     problems.error_with_help(&name.at, message, help);
-    false
+    None
 }
 
-/// Checks the name of an interface. The error is true if the length is wrong, and false if a
-/// character is.
-fn check_interface_name(name: &str) -> Result<(), bool> {
-    let refused = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-    if name.is_empty() || name.len() > bounds::INTERFACE || [".", ".."].contains(&name) {
-        return Err(true);
-    }
-    if name.contains(refused) { Err(false) } else { Ok(()) }
+/// Returns whether the kernel accepts this name for an interface (`dev_valid_name`).
+fn is_interface_name(name: &str) -> bool {
+    has_interface_length(name)
+        && !name.contains(|c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control())
 }
 
-fn check_has_interface(written: &ParsedConfig, system: &ParsedSystem, problems: &mut Problems) {
+/// `.` and `..` count as empty.
+fn has_interface_length(name: &str) -> bool {
+    (1..=bounds::INTERFACE).contains(&name.len()) && ![".", ".."].contains(&name)
+}
+
+fn check_has_interface(parsed: &ParsedConfig, system: &ParsedSystem, problems: &mut Problems) {
     // A misspelt key has been reported already.
     let is_interface = |key: &str| key == "interface" || nearest(key, ["interface"]).is_some();
-    let says = |settings: &[ParsedSetting]| settings.iter().any(|setting| is_interface(&setting.key.value));
-    let all_say = !system.items.is_empty()
+    let has_interface =
+        |settings: &[ParsedSetting]| settings.iter().any(|setting| is_interface(&setting.key.value));
+    let all_have_one = !system.items.is_empty()
         && system.items.iter().flat_map(|item| &item.addresses).all(|part| part.interface.is_some());
-    if all_say || says(&written.config) || says(&system.config) {
+    if all_have_one || has_interface(&parsed.cluster.config) || has_interface(&system.config) {
         return;
     }
     let name = abbreviate(&system.name.value);
-    let without: Vec<_> = written
+    let without: Vec<_> = parsed
         .servers
         .iter()
-        .filter(|server| takes_part(server, system) && !says(&server.config))
+        .filter(|server| takes_part(server, system) && !has_interface(&server.config))
         .map(|server| server.id.value.as_str())
         .collect();
     let Some(first) = without.first() else { return };
@@ -303,19 +317,20 @@ fn check_has_interface(written: &ParsedConfig, system: &ParsedSystem, problems: 
 fn reject_server_address(
     address: IpAddr,
     at: &SourceLocation,
-    written: &ParsedConfig,
+    parsed: &ParsedConfig,
     problems: &mut Problems,
 ) {
-    let is_it = |ip: &LocatedValue<IpAddr>| ip.value == address.to_canonical();
-    let owns = |server: &&ParsedServer| server.ip.iter().chain(&server.extra_ips).any(is_it);
-    let Some(server) = written.servers.iter().find(owns) else { return };
+    let is_same = |ip: &LocatedValue<IpAddr>| ip.value == address.to_canonical();
+    let owns =
+        |server: &&ParsedServer| server.address.ip.iter().chain(&server.address.extra_ips).any(is_same);
+    let Some(server) = parsed.servers.iter().find(owns) else { return };
     let id = abbreviate(&server.id.value);
     let message = format!("found {address}, the address of server `{id}` itself, expected one that may move");
     let help = format!("remove it from `data`, or correct `ip` of `{id}`");
-    if server.ip.iter().any(is_it) {
+    if server.address.ip.iter().any(is_same) {
         problems.error_with_help(at, message, help);
     } else {
-        // Edits are refused for it, but a released config that has it stays valid.
+        // Edits that add it are rejected, but a released config that has it stays valid.
         problems.dangling_reference(at, message, help);
     }
 }

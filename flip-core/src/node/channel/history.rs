@@ -10,7 +10,7 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::report::why::MoveKind;
 
-/// The record. It has names instead of positions, because the config may have changed before it is
+/// The history. It has ids instead of positions, because the config may have changed before it is
 /// read.
 #[derive(Debug, Default)]
 pub(crate) struct OperatorHistory {
@@ -53,7 +53,7 @@ impl OperatorHistory {
         last
     }
 
-    /// Notes a voter's answer to a claim. `refuses` is the time for which it refuses; none if it
+    /// Records a voter's answer to a claim. `refuses` is the time for which it refuses; none if it
     /// granted the lease.
     pub(crate) fn record_claim_response(
         &mut self,
@@ -62,24 +62,20 @@ impl OperatorHistory {
         refuses: Option<Duration>,
         now: Time,
     ) {
-        match refuses {
-            None => {
-                self.refused_leases.remove(&(item, voter));
-            }
-            Some(wait) => {
-                if self.refused_leases.len() >= limits::LEASE_REFUSAL_HISTORY_LEN {
-                    self.refused_leases.retain(|_, until| *until > now);
-                }
-                if self.refused_leases.len() < limits::LEASE_REFUSAL_HISTORY_LEN
-                    || self.refused_leases.contains_key(&(item, voter))
-                {
-                    self.refused_leases.insert((item, voter), now + wait);
-                }
-            }
+        let Some(wait) = refuses else {
+            self.refused_leases.remove(&(item, voter));
+            return;
+        };
+        if self.refused_leases.len() >= limits::LEASE_REFUSAL_HISTORY_LEN {
+            self.refused_leases.retain(|_, until| *until > now);
+        }
+        let has_room = self.refused_leases.len() < limits::LEASE_REFUSAL_HISTORY_LEN;
+        if has_room || self.refused_leases.contains_key(&(item, voter)) {
+            self.refused_leases.insert((item, voter), now + wait);
         }
     }
 
-    /// Notes whether a server's digest differs from this node's.
+    /// Records whether a server's digest differs from this node's.
     pub(crate) fn record_digest_comparison(&mut self, server: ShortId, differs: bool, now: Time) {
         if differs {
             self.diverged.entry(server).or_insert(now);

@@ -46,7 +46,6 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
-    /// Creates the channel of a node that has not heard any server yet.
     pub(crate) fn new(seals: PacketSealer, config: &Config) -> Self {
         Self {
             seals,
@@ -63,36 +62,37 @@ impl Channel {
         }
     }
 
-    /// Continues with another config. Long messages are asked for again. A server that `is_heard`
-    /// stays where it is.
+    /// Switches to another config. Long messages are requested again. A server that `is_heard`
+    /// keeps its current address.
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        (old, config): (&Config, &Arc<Config>),
+        old: &Config,
+        config: &Arc<Config>,
         is_heard: impl Fn(usize) -> bool,
     ) {
-        // The outbox was emptied before.
         let Self {
             seals,
             sessions,
             keys,
-            outbox: _,
+            outbox,
             refused,
             nat,
-            long_messages: long,
-            transports: paths,
-            addresses: places,
-            paths: ways,
+            long_messages,
+            transports,
+            addresses,
+            paths,
             sent: _,
         } = self;
-        places.reindex(to, (old, config), is_heard);
-        *ways = PathTable::new(config, std::mem::take(ways));
+        debug_assert!(outbox.is_empty(), "the outbox must be flushed before positions change");
+        addresses.reindex(to, old, config, is_heard);
+        *paths = PathTable::new(config, std::mem::take(paths));
         seals.reindex(to, Arc::clone(config));
         sessions.reindex(to);
         keys.reindex(to);
         refused.reindex(to);
         nat.reindex(to);
-        long.clear();
-        paths.reindex(to);
+        long_messages.clear();
+        transports.reindex(to);
     }
 }

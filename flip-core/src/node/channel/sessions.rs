@@ -11,7 +11,7 @@
 //!
 //! A session is the random number of one process. A datagram that opens proves only that a holder
 //! of the key sealed it at some time. The echo of a random number of this process proves that it
-//! was sealed after that number was drawn. So a recording from before a restart of the receiver
+//! was sealed after that number was drawn. So a replay from before a restart of the receiver
 //! changes nothing, not even this table.
 
 use std::net::SocketAddr;
@@ -47,7 +47,8 @@ struct PeerSessions {
     last_challenged: Option<Time>,
     /// The same two for senders at other addresses than the config's. Their proof makes no session
     /// live.
-    other_address_challenge: (SessionChallenge, Option<Time>),
+    other_address_challenge: SessionChallenge,
+    other_address_challenged: Option<Time>,
     /// True if the next sender at another address is challenged at the address in the config
     /// instead.
     challenge_configured_address: bool,
@@ -62,7 +63,7 @@ struct PeerSessions {
     user_message_bucket: TokenBucket,
     /// Id of the key that the live session used last.
     key: Option<u8>,
-    /// The newest wire version that the server speaks.
+    /// The newest wire version that the server supports.
     wire: Option<u8>,
 }
 
@@ -72,7 +73,7 @@ struct SessionChallenge(Option<(u64, Time)>);
 
 impl SessionChallenge {
     /// Returns the challenge. It stays the same until it is answered or too old, so that nobody can
-    /// void it by asking for another.
+    /// invalidate it by asking for another.
     fn get(&mut self, random: u64, now: Time) -> [u8; 8] {
         let valid = self.0.filter(|(_, since)| now.since(*since) <= limits::CHALLENGE_TTL / 2);
         let (challenge, _) = *self.0.insert(valid.unwrap_or((random.max(1), now)));
@@ -90,12 +91,12 @@ impl SessionChallenge {
 }
 
 /// Returns true if `last` was at least `pause` ago, and then sets it to `now`.
-fn pass_rate_limit(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
-    let is = last.is_none_or(|last| now.since(last) >= pause);
-    if is {
+pub(super) fn pass_rate_limit(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
+    let passes = last.is_none_or(|last| now.since(last) >= pause);
+    if passes {
         *last = Some(now);
     }
-    is
+    passes
 }
 
 /// One process of another server.
@@ -120,7 +121,7 @@ impl TokenBucket {
     /// Takes a token, if there is one. This is the "virtual scheduling" form of the leaky bucket
     /// (ITU-T I.371 annex A).
     pub(crate) fn take(&mut self, rate: u32, burst: u32, now: Time) -> bool {
-        let each = std::time::Duration::from_secs(1) / rate;
+        let each = Duration::from_secs(1) / rate;
         let full = self.full_at.max(now);
         if full.since(now) > each * (burst - 1) {
             return false;
@@ -130,7 +131,7 @@ impl TokenBucket {
     }
 }
 
-/// The standing of the session of an opened datagram.
+/// The status of the session of an opened datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionStatus {
     /// It has proven itself.
@@ -197,11 +198,8 @@ impl Sessions {
 
     /// Takes a token for a message from a system of another server.
     pub(crate) fn charge_user_message(&mut self, server: usize, now: Time) -> Result<(), Refusal> {
-        let taken = self.peer_mut(server).user_message_bucket.take(
-            limits::USER_MESSAGE_RATE,
-            limits::USER_MESSAGE_BURST,
-            now,
-        );
+        let bucket = &mut self.peer_mut(server).user_message_bucket;
+        let taken = bucket.take(limits::USER_MESSAGE_RATE, limits::USER_MESSAGE_BURST, now);
         if taken { Ok(()) } else { Err(Refusal::Budget) }
     }
 
@@ -215,7 +213,7 @@ impl Sessions {
         }
     }
 
-    /// Marks an opened datagram as seen, if its session is known. Returns the standing of the
+    /// Marks an opened datagram as seen, if its session is known. Returns the status of the
     /// session.
     pub(crate) fn mark_received(&mut self, header: &PacketHeader, now: Time) -> SessionStatus {
         let peer = self.peer_mut(header.server);
@@ -283,6 +281,10 @@ impl Sessions {
         let window = ReplayWindow::after(header.counter);
         let session = ProvenSession { id: header.session, window, since: now, last_heard: now, from };
         peer.former = peer.live.replace(session).map(Box::new);
+        debug_assert!(
+            peer.former.as_ref().is_none_or(|former| former.id != header.session),
+            "a session must have only one replay window"
+        );
         peer.duplicate = None;
         ProofOutcome::NewSession
     }
@@ -300,8 +302,9 @@ impl Sessions {
         random: u64,
         now: Time,
     ) -> Option<[u8; 8]> {
-        let (challenge, answered) = &mut self.peer_mut(server).other_address_challenge;
-        pass_rate_limit(answered, limits::MIN_CHALLENGE_INTERVAL, now).then(|| challenge.get(random, now))
+        let peer = self.peer_mut(server);
+        pass_rate_limit(&mut peer.other_address_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
+            .then(|| peer.other_address_challenge.get(random, now))
     }
 
     /// Returns whether a hello proves that a daemon with a server's id runs at another address than
@@ -313,12 +316,12 @@ impl Sessions {
         now: Time,
     ) -> bool {
         let peer = self.peer_mut(header.server);
-        let proves = hello.is_some_and(|hello| peer.other_address_challenge.0.verify(&hello, now));
+        let proves = hello.is_some_and(|hello| peer.other_address_challenge.verify(&hello, now));
         if proves {
             // If there are several, all count as known since the first one came.
             let known = peer.duplicate.map(|(_, since)| since);
-            let lately = known.filter(|since| now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
-            peer.duplicate = Some((header.session, lately.unwrap_or(now)));
+            let recent = known.filter(|since| now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
+            peer.duplicate = Some((header.session, recent.unwrap_or(now)));
         }
         proves
     }
@@ -331,30 +334,24 @@ impl Sessions {
         !*turn
     }
 
-    /// Returns whether a session that has not proven itself may be answered now.
-    pub(crate) fn may_answer(&mut self, server: usize, now: Time) -> bool {
+    /// Applies the rate limit for challenges to unproven sessions. Returns true if one may be sent
+    /// now.
+    pub(crate) fn admit_challenge(&mut self, server: usize, now: Time) -> bool {
         pass_rate_limit(&mut self.peer_mut(server).last_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
     }
 
-    /// Returns whether two daemons with this id may be informed about each other now.
-    pub(crate) fn may_notify_duplicate(&mut self, server: usize, now: Time) -> bool {
-        pass_rate_limit(
-            &mut self.peer_mut(server).duplicate_notified_at,
-            limits::MIN_CHALLENGE_INTERVAL * 10,
-            now,
-        )
+    /// Applies the rate limit for duplicate notices. Returns true if one may be sent now.
+    pub(crate) fn admit_duplicate_notice(&mut self, server: usize, now: Time) -> bool {
+        let last = &mut self.peer_mut(server).duplicate_notified_at;
+        pass_rate_limit(last, limits::MIN_CHALLENGE_INTERVAL * 10, now)
     }
 
     /// Returns the live session of a server and for how long it is known, if it was heard recently
     /// and is not the one in the header.
-    pub(crate) fn other_live_session(
-        &self,
-        header: &PacketHeader,
-        now: Time,
-    ) -> Option<(u64, std::time::Duration)> {
+    pub(crate) fn other_live_session(&self, header: &PacketHeader, now: Time) -> Option<(u64, Duration)> {
         let live = self.get(header.server)?.live.as_ref()?;
-        let lately = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
-        (lately && live.id != header.session).then(|| (live.id, now.since(live.since)))
+        let recent = now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW;
+        (recent && live.id != header.session).then(|| (live.id, now.since(live.since)))
     }
 
     /// Returns true if a session of this server has proven itself.
@@ -383,7 +380,7 @@ impl Sessions {
         self.get(server)?.key
     }
 
-    /// Returns the newest wire version that a server speaks, if it is known.
+    /// Returns the newest wire version that a server supports, if it is known.
     pub(crate) fn wire_version(&self, server: usize) -> Option<u8> {
         self.get(server)?.wire
     }

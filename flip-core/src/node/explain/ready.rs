@@ -1,4 +1,4 @@
-//! The condition of a node, for programs that start and watch it.
+//! Readiness and a summary of a node, for service managers.
 
 use std::time::Duration;
 
@@ -6,57 +6,55 @@ use crate::base::event::ItemState;
 use crate::base::time::Time;
 use crate::config::ReleaseMechanism;
 use crate::node::explain::Observer;
+use crate::node::items::base::LowerLayers;
 use crate::rules::supervise::NodeSummary;
 use crate::rules::view::Liveness;
 
-/// Longest time for which the first hooks may keep a node from being ready, after it has looked for
-/// the other servers.
+/// Longest time for which the first hooks may keep a node from being ready, after peer discovery.
 const STARTUP_HOOKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Observer<'_> {
-    /// Returns this node's condition in a few numbers.
     pub(crate) fn summary(&self, now: Time) -> NodeSummary {
-        let mut seen = NodeSummary {
+        let LowerLayers { cx, members, .. } = self.base;
+        let mut summary = NodeSummary {
             ready: self.is_ready(now),
-            leaving: self.base.members.leaving.is_some(),
-            isolated: !self.base.members.has_quorum,
-            up: (0..self.base.cx.config.servers.len())
-                .filter(|server| self.base.members.view.is_up(*server))
-                .count(),
-            servers: self.base.cx.config.servers.len(),
-            quorum: self.base.cx.config.quorum,
+            leaving: members.leaving.is_some(),
+            isolated: !members.has_quorum,
+            up: (0..cx.config.servers.len()).filter(|server| members.view.is_up(*server)).count(),
+            servers: cx.config.servers.len(),
+            quorum: cx.config.quorum,
             held: 0,
             failing: 0,
         };
         for item in self.items.table.states() {
             match item {
-                ItemState::Active => seen.held += 1,
-                ItemState::Failing | ItemState::Unclean => seen.failing += 1,
+                ItemState::Active => summary.held += 1,
+                ItemState::Failing | ItemState::Unclean => summary.failing += 1,
                 ItemState::Standby | ItemState::Acquiring | ItemState::Releasing => {}
             }
         }
-        seen
+        summary
     }
 
-    /// Returns whether the node has finished its start. It must know of every server whether it is
-    /// up, and the addresses that it gets at once must be here or have been tried. What scripts,
-    /// programs and `first` bring up is not awaited: it may be a service that waits for this start.
+    /// Returns whether the node has finished starting: it knows the state of every server, and has
+    /// acquired or tried the addresses that are initially assigned to it. It does not wait for
+    /// items that scripts, programs or `first` bring up, because those may be services that wait
+    /// for this start.
     ///
     /// Both conditions have a time limit: a cluster in which no other server runs must not keep a
     /// machine from booting.
     pub(crate) fn is_ready(&self, now: Time) -> bool {
-        let timing = &self.base.cx.config.timing;
+        let LowerLayers { cx, members, .. } = self.base;
+        let timing = &cx.config.timing;
         // A server that never appears gets the grace period, then a case of about one window, and
         // then its verdict spreads.
-        let look =
-            self.base.cx.started + self.base.cx.startup_grace() + timing.ping_timeout * 2 + timing.settle;
-        let known =
-            self.base.cx.others().all(|server| self.base.members.view.get(server).life != Liveness::Unknown);
-        let looked = known && self.base.members.has_quorum || now >= look;
-        looked
-            && (!self.base.members.has_quorum
-                || self.addresses_settled()
-                || now >= look + STARTUP_HOOKS_TIMEOUT)
+        let discovery_deadline = cx.started + cx.startup_grace() + timing.ping_timeout * 2 + timing.settle;
+        let known = cx.others().all(|server| members.view.get(server).life != Liveness::Unknown);
+        if !members.has_quorum {
+            return now >= discovery_deadline;
+        }
+        let discovered = known || now >= discovery_deadline;
+        discovered && (self.addresses_settled() || now >= discovery_deadline + STARTUP_HOOKS_TIMEOUT)
     }
 
     fn addresses_settled(&self) -> bool {

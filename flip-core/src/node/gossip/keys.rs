@@ -19,9 +19,10 @@ impl Gossip {
         if keys.ids.len() > limits::MAX_RING_KEYS {
             return;
         }
-        let (older, want) = (keys.stamp < cx.ring_stamp(), keys.want);
+        let is_older = keys.stamp < cx.ring_stamp();
+        let want = keys.want;
         cx.channel.keys.peer_keys.insert(server, keys);
-        if older {
+        if is_older {
             cx.send_ring(server);
         } else if want {
             cx.send(server, &Message::Keys(cx.own_keys(false)));
@@ -84,7 +85,7 @@ impl Gossip {
             | Command::File { .. }
             | Command::ByForce(_) => return,
         };
-        let (what, next) = match plan {
+        let (description, next) = match plan {
             Ok(plan) => plan,
             Err(error) => {
                 let next = match (command, &error) {
@@ -105,7 +106,7 @@ impl Gossip {
                          would split the cluster. If the others are gone for good, use --force";
             return cx.complete_command(asker, Err(error.into()));
         }
-        let mut change = RingChange { requester: asker, description: what, next: Some(next), since: cx.now };
+        let mut change = RingChange { requester: asker, description, next: Some(next), since: cx.now };
         if matches!(command, Command::KeyAdd { .. } | Command::KeyAddOwn)
             && let Some(ring) = change.next.take()
         {
@@ -132,36 +133,31 @@ impl Gossip {
     /// Takes the next step of a change if all servers that are up have the present ring: adopts the
     /// changed ring, or answers the operator if the change is complete.
     pub(crate) fn continue_key_change(&mut self, cx: &mut Ctx, members: &Membership) {
-        let Some(change) = &mut cx.channel.keys.change else { return };
-        let next = change.next.take();
-        if !self.servers_missing_ring(cx, members).is_empty() {
-            if let Some(change) = &mut cx.channel.keys.change {
-                change.next = next;
-            }
+        if cx.channel.keys.change.is_none() || !self.servers_missing_ring(cx, members).is_empty() {
             return;
         }
-        if let Some(ring) = next {
+        if let Some(ring) = cx.channel.keys.change.as_mut().and_then(|change| change.next.take()) {
             cx.adopt_ring(ring);
             self.send_ring_to_all(cx, members);
             return self.continue_key_change(cx, members);
         }
         if let Some(change) = cx.channel.keys.change.take() {
             cx.timers.cancel(NodeTimer::Keys);
-            let away = cx.joined_ids_where(|server| !members.view.is_up(server));
-            let away = if away.is_empty() {
+            let absent = cx.joined_ids_where(|server| !members.view.is_up(server));
+            let absent = if absent.is_empty() {
                 String::new()
             } else {
-                format!("; {away} will learn it on return, if one of its keys is still valid then")
+                format!("; {absent} will learn it on return, if one of its keys is still valid then")
             };
             cx.complete_command(
                 change.requester,
-                Ok(format!("{} on all servers that are up{away}", change.description)),
+                Ok(format!("{} on all servers that are up{absent}", change.description)),
             );
         }
     }
 
-    /// Sends the ring again to servers that have not confirmed it. After [`limits::KEY_CHANGE_TIMEOUT`], the
-    /// change ends with an error.
+    /// Sends the ring again to servers that have not confirmed it. After
+    /// [`limits::KEY_CHANGE_TIMEOUT`], the change ends with an error.
     pub(crate) fn retransmit_ring(&mut self, cx: &mut Ctx, members: &Membership) {
         let Some(change) = &cx.channel.keys.change else { return };
         if cx.now.since(change.since) < limits::KEY_CHANGE_TIMEOUT {

@@ -1,4 +1,4 @@
-//! Whether a server may stop: what no server would have then.
+//! Whether a server may stop: finds the items that would be left without a holder.
 
 use super::{ClusterState, clear_server_facts, holders_without_quorum, place_all, quorum_after};
 use crate::base::id::ItemRef;
@@ -12,21 +12,21 @@ pub(crate) struct StopImpact {
     pub(crate) lost_items: Vec<ItemRef>,
     /// The servers that would be gone by then.
     pub(crate) stopped_servers: Vec<usize>,
-    /// True if those that are left are a quorum.
+    /// True if the remaining voters are a quorum.
     pub(crate) has_quorum: bool,
 }
 
 /// Returns what would be missing if a server stopped. Items that are on no server already do not
 /// count, unless the quorum is missing, because then this server is needed.
 ///
-/// A drained server without items was told that it may stop, so it counts as gone. Otherwise all
+/// A drained server without items was already allowed to stop, so it counts as gone. Otherwise all
 /// servers could ask at the same time, and all of them would stop.
 pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: usize) -> StopImpact {
     let present = &cluster.present;
     let has_items = |server: usize| present.items.values().any(|known| known.holds.contains(&server));
     let is_gone = |other: usize| {
-        let standing = present.servers[other];
-        other == server || !standing.live || standing.drained && !has_items(other)
+        let condition = present.servers[other];
+        other == server || !condition.live || condition.drained && !has_items(other)
     };
     let gone: Vec<_> = (0..config.servers.len()).filter(|other| is_gone(*other)).collect();
     if !present.servers[server].live {

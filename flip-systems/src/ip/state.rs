@@ -175,6 +175,11 @@ impl AddressState {
         self.link_of(part).or_else(|| self.links.get(&parent()?))
     }
 
+    /// Returns the name of a link for messages.
+    pub(crate) fn link_name(&self, ifindex: u32) -> &str {
+        self.links.get(&ifindex).map_or("?", |link| link.name.as_str())
+    }
+
     /// Returns the name of an address's interface for messages.
     pub(crate) fn interface_name_of(&self, part: usize) -> String {
         let part = &self.addresses[part];

@@ -1,5 +1,6 @@
 //! Sockets and their protocols: UDP, TCP, TLS, HTTP, DNS and ICMP.
 
+pub(crate) mod checksum;
 #[cfg(feature = "http")]
 pub mod etcd;
 #[cfg(feature = "http")]

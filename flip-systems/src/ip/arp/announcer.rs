@@ -24,12 +24,12 @@ use ipnet::IpNet;
 use tokio::sync::Notify as Bell;
 use tokio::task::AbortHandle;
 
-use super::duplicate_mac::DuplicateMacProbes;
+use super::duplicate_mac::DuplicateMacProbe;
 use super::frames;
 use super::lan::LanWatches;
 use super::neighbour_cache::{self, ReportedNeighbours};
 use super::pace::{AnnounceKind, Pacer, PacerAction};
-use super::probe::AddressProber;
+use super::probe::{AddressProber, ProbeRequester};
 use super::takeover_check::{TakeoverChecks, decode_request, decode_response};
 use crate::ip::{AddressState, IpManager};
 use crate::linux::clock;
@@ -59,7 +59,8 @@ pub(crate) struct AnnouncerState {
     /// The neighbours that other servers reported.
     pub(crate) reported_neighbours: ReportedNeighbours,
     settings: NotifySettings,
-    pub(crate) duplicate_macs: DuplicateMacProbes,
+    /// The last probe for a duplicate of the virtual MAC of each address.
+    pub(crate) duplicate_macs: BTreeMap<usize, DuplicateMacProbe>,
     /// Addresses with a hardware address of their own, for which another host with that has to be
     /// looked for.
     pending_mac_checks: BTreeSet<usize>,
@@ -138,7 +139,7 @@ impl AnnouncerState {
             lan_watches: LanWatches::default(),
             reported_neighbours: ReportedNeighbours::default(),
             settings,
-            duplicate_macs: DuplicateMacProbes::default(),
+            duplicate_macs: BTreeMap::new(),
             pending_mac_checks: BTreeSet::new(),
             pending_unicast: BTreeSet::new(),
             pending_probes: BTreeSet::new(),
@@ -336,12 +337,7 @@ impl IpManager {
             self.send_takeover_check_requests(state, bus, now);
             more(Some(self.watch_lans(state, bus, now)));
             let work = state.announcer.prober.poll(now);
-            state.announcer.pacer.record_arp_sent(u32::try_from(work.frames.len()).unwrap_or(u32::MAX), now);
-            for (index, frame) in work.frames {
-                if let Err(error) = sys::send_frame(&self.packet_socket, index, &frame) {
-                    tracing::debug!(%error, "cannot ask who has an address");
-                }
-            }
+            self.send_requests(state, &work.requests, now);
             self.send_resolve_responses(bus, work.results);
             let share = (!state.announcer.settings.arp_cache.is_zero())
                 .then_some(state.announcer.next_neighbour_report);
@@ -395,8 +391,9 @@ impl IpManager {
                 state.announcer.reported_neighbours.receive_report(message, &subnets, interval, now);
             }
             topic::RESOLVE => {
-                if let Some((number, addresses)) = decode_request(message) {
-                    self.handle_resolve_request(&mut state, (from, number), &addresses, now);
+                if let Some((request_id, addresses)) = decode_request(message) {
+                    let requester = ProbeRequester { member: from, request_id };
+                    self.handle_resolve_request(&mut state, requester, &addresses, now);
                 }
             }
             topic::RESOLVED => {

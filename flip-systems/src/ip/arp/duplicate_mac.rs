@@ -5,7 +5,6 @@
 //! The neighbours that servers know show such a host. They may be out of date, so it counts only if
 //! it answers.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use flip_core::Time;
 use flip_core::config::describe_mac_conflict;
 
 use super::announcer::is_link_local;
+use super::frame_parser::NeighbourReply;
 use crate::ip::{AddressState, IpManager};
 use crate::linux::clock;
 use crate::linux::interfaces::Mac;
@@ -22,25 +22,13 @@ use crate::system::SystemReport;
 /// The shortest time between two questions about an address. A host has answered by then.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The hosts that were asked, by the part whose hardware address they seem to have.
-#[derive(Debug, Default)]
-pub(crate) struct DuplicateMacProbes(BTreeMap<usize, DuplicateMacProbe>);
-
+/// A request to a host that appears to have an item's MAC address.
 #[derive(Clone, Copy, Debug)]
-struct DuplicateMacProbe {
+pub(crate) struct DuplicateMacProbe {
     mac: Mac,
     host: IpAddr,
     sent_at: Time,
     answered: bool,
-}
-
-impl DuplicateMacProbes {
-    /// Takes a host's answer, and returns the parts whose hardware address it has.
-    fn record_reply(&mut self, host: IpAddr, mac: Mac) -> Vec<usize> {
-        let asked =
-            self.0.iter_mut().filter(|(_, same)| (same.host, same.mac, same.answered) == (host, mac, false));
-        asked.map(|(part, same)| (*part, same.answered = true).0).collect()
-    }
 }
 
 impl IpManager {
@@ -48,42 +36,45 @@ impl IpManager {
     pub(crate) fn probe_duplicate_mac(self: &Arc<Self>, state: &mut AddressState, part: usize) {
         let now = clock::now();
         let Some(mac) = state.addresses[part].macvlan.as_ref().map(|own| own.mac) else { return };
-        let before = state.announcer.duplicate_macs.0.get(&part).copied().filter(|before| before.mac == mac);
+        let before = state.announcer.duplicate_macs.get(&part).copied().filter(|before| before.mac == mac);
         if before.is_some_and(|before| now.since(before.sent_at) < MIN_PROBE_INTERVAL) {
             return;
         }
         if before.is_some_and(|before| !before.answered) {
-            state.announcer.duplicate_macs.0.remove(&part);
+            state.announcer.duplicate_macs.remove(&part);
             self.drift.report(state.items[state.item_of(part)].item_ref, SystemReport::SameMac(None));
         }
         let known = before.filter(|before| before.answered).map(|before| before.host);
         let Some(host) = known.or_else(|| state.neighbour_with_mac(mac, part, now)) else { return };
-        state
-            .announcer
-            .duplicate_macs
-            .0
-            .insert(part, DuplicateMacProbe { mac, host, sent_at: now, answered: false });
-        self.send_resolve_requests(state, part, &[host].into());
+        let probe = DuplicateMacProbe { mac, host, sent_at: now, answered: false };
+        state.announcer.duplicate_macs.insert(part, probe);
+        self.resolve_on_lan(state, part, &[host].into());
     }
 
-    /// Takes a host's answer to a question for its hardware address.
-    pub(crate) fn handle_duplicate_mac_reply(&self, state: &mut AddressState, host: IpAddr, mac: Mac) {
-        // Before an item comes, its hook asks for this.
-        let answered = state.announcer.duplicate_macs.record_reply(host, mac);
-        for part in answered.into_iter().filter(|part| state.addresses[*part].present) {
-            let item = &state.items[state.item_of(part)];
-            self.drift.report(item.item_ref, SystemReport::SameMac(Some(describe_mac_conflict(mac.0, host))));
+    /// Records a reply that confirms a duplicate, and reports it if the item is present.
+    pub(crate) fn handle_duplicate_mac_reply(&self, state: &mut AddressState, reply: &NeighbourReply) {
+        let mut confirmed = Vec::new();
+        for (part, probe) in &mut state.announcer.duplicate_macs {
+            if !probe.answered && probe.host == reply.ip && probe.mac == reply.mac {
+                probe.answered = true;
+                confirmed.push(*part);
+            }
+        }
+        // For an item that is about to be taken, the hook calls `duplicate_mac_error` instead.
+        for part in confirmed.into_iter().filter(|part| state.addresses[*part].present) {
+            let text = describe_mac_conflict(reply.mac.0, reply.ip);
+            self.drift.report(state.items[state.item_of(part)].item_ref, SystemReport::SameMac(Some(text)));
         }
     }
 
     /// Returns the message about another host that has the hardware address of an item.
     pub(crate) fn duplicate_mac_error(&self, item: usize) -> Option<String> {
         let state = self.lock();
-        let mut same = state.items[item]
-            .addresses
-            .clone()
-            .filter_map(|part| state.announcer.duplicate_macs.0.get(&part));
-        same.find(|same| same.answered).map(|same| describe_mac_conflict(same.mac.0, same.host))
+        let parts = state.items[item].addresses.clone();
+        let probe = parts
+            .filter_map(|part| state.announcer.duplicate_macs.get(&part))
+            .find(|probe| probe.answered)?;
+        Some(describe_mac_conflict(probe.mac.0, probe.host))
     }
 }
 

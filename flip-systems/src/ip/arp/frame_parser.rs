@@ -1,12 +1,11 @@
-//! Parses frames that show which host has an address, and builds the frames that ask for it.
-//!
-//! For IPv4 the question is an ARP probe (RFC 5227 §2.1.1), a request without a sender address. For
-//! IPv6 it is a neighbour solicitation from the unspecified address (RFC 4862 §5.4.2). The host
-//! that has the address answers both, and neither changes a neighbour's cache.
+//! Parses received ARP and neighbour discovery (NDP) frames.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::frames::{arp_probe, icmpv6_checksum, solicitation};
+use super::frames::{
+    ARPOP_REPLY, ARPOP_REQUEST, ETH_P_ARP, ETH_P_IPV6, IPPROTO_ICMPV6, ND_HOP_LIMIT, ND_NEIGHBOR_ADVERT,
+    ND_NEIGHBOR_SOLICIT, ND_OPT_SOURCE_LINKADDR, ND_OPT_TARGET_LINKADDR, icmpv6_checksum,
+};
 use crate::linux::interfaces::Mac;
 
 /// The information in one frame.
@@ -28,18 +27,20 @@ pub(crate) enum AddressUse {
     Probe,
 }
 
-const ETH_P_ARP: [u8; 2] = [0x08, 0x06];
-const ETH_P_IPV6: [u8; 2] = [0x86, 0xdd];
-const IPPROTO_ICMPV6: u8 = 58;
-const ND_NEIGHBOR_SOLICIT: u8 = 135;
-const ND_NEIGHBOR_ADVERT: u8 = 136;
-/// The options of both message types (RFC 4861 §4.6.1).
-const ND_OPT_SOURCE_LINKADDR: u8 = 1;
-const ND_OPT_TARGET_LINKADDR: u8 = 2;
+/// A frame in which the host with `mac` states that it has `ip`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NeighbourReply {
+    pub(crate) ip: IpAddr,
+    pub(crate) mac: Mac,
+    /// The destination of the Ethernet frame.
+    pub(crate) to_mac: Mac,
+    /// The address that is replied to. `None` for an ARP request, which also reveals its sender.
+    pub(crate) to_ip: Option<IpAddr>,
+}
 
 /// The content of an ARP or neighbour discovery frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NeighbourMessage {
+enum NeighbourMessage {
     /// An ARP packet, with its sender and the address that it is about.
     Arp { request: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr },
     /// A solicitation or an advertisement about `target`, sent `by` a hardware address; `option` is
@@ -48,12 +49,27 @@ pub(crate) enum NeighbourMessage {
 }
 
 /// Parses a frame; `None` if it is truncated, of another protocol, or must be ignored.
-pub(crate) fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
+fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     match frame.get(12..14)?.try_into().ok()? {
         ETH_P_ARP => parse_arp(frame.get(14..42)?),
         ETH_P_IPV6 => parse_ndp(frame),
         _ => None,
     }
+}
+
+/// Parses an ARP packet that has a sender address, or a neighbour advertisement that names a MAC
+/// address.
+pub(crate) fn parse_reply(frame: &[u8]) -> Option<NeighbourReply> {
+    let (ip, mac, to_ip) = match parse(frame)? {
+        NeighbourMessage::Arp { request, sender: (mac, ip), target } if !ip.is_unspecified() => {
+            (ip.into(), mac, (!request).then_some(target.into()))
+        }
+        NeighbourMessage::Ndp { advertises: true, to, target, option, .. } => {
+            (target.into(), option?, Some(to.into()))
+        }
+        NeighbourMessage::Arp { .. } | NeighbourMessage::Ndp { .. } => return None,
+    };
+    Some(NeighbourReply { ip, mac, to_mac: Mac(*frame.first_chunk()?), to_ip })
 }
 
 /// Returns which host uses an address according to a frame; `None` if the frame does not show that.
@@ -83,12 +99,19 @@ pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
 
 fn parse_arp(packet: &[u8]) -> Option<NeighbourMessage> {
     // The packet must be for Ethernet and IPv4, with addresses of 6 and 4 bytes.
-    if packet[..6] != [0, 1, 8, 0, 6, 4] || packet[6] != 0 || !matches!(packet[7], 1 | 2) {
+    if packet[..6] != [0, 1, 8, 0, 6, 4]
+        || packet[6] != 0
+        || !matches!(packet[7], ARPOP_REQUEST | ARPOP_REPLY)
+    {
         return None;
     }
     let ip = |at: usize| packet.get(at..at + 4).and_then(|b| <[u8; 4]>::try_from(b).ok()).map(Ipv4Addr::from);
     let mac = Mac(packet[8..14].try_into().ok()?);
-    Some(NeighbourMessage::Arp { request: packet[7] == 1, sender: (mac, ip(14)?), target: ip(24)? })
+    Some(NeighbourMessage::Arp {
+        request: packet[7] == ARPOP_REQUEST,
+        sender: (mac, ip(14)?),
+        target: ip(24)?,
+    })
 }
 
 /// Parses a neighbour discovery message. RFC 4861 §7.1 defines the invalid ones.
@@ -98,8 +121,9 @@ fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
     let message = packet.get(40..40 + length)?;
     let ip = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(Ipv6Addr::from);
     let (from, to) = (ip(&packet[8..24])?, ip(&packet[24..40])?);
-    let whole = packet[0] >> 4 == 6 && packet[6] == IPPROTO_ICMPV6 && packet[7] == 255 && message.len() >= 24;
-    if !whole || message[1] != 0 || message.len() % 8 != 0 || icmpv6_checksum(from, to, message) != [0; 2] {
+    let is_valid_header = packet[0] >> 4 == 6 && packet[6] == IPPROTO_ICMPV6 && packet[7] == ND_HOP_LIMIT;
+    let is_valid_message = message.len() >= 24 && message.len() % 8 == 0 && message[1] == 0;
+    if !is_valid_header || !is_valid_message || icmpv6_checksum(from, to, message) != [0; 2] {
         return None;
     }
     let target = ip(&message[8..24])?;
@@ -131,17 +155,10 @@ fn find_link_layer_option(mut options: &[u8], kind: u8) -> Option<&[u8]> {
     None
 }
 
-/// Returns the frame that asks whether any host has `address`.
-pub(crate) fn conflict_probe(address: IpAddr, mac: Mac) -> Vec<u8> {
-    match address {
-        IpAddr::V4(ip) => arp_probe(ip, mac),
-        IpAddr::V6(ip) => solicitation(ip, Ipv6Addr::UNSPECIFIED, mac),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::frames::{announcement, solicited_node};
+    use super::super::frames::{announcement, solicitation, solicited_node, unicast_announcement};
+    use super::super::probe::tests::conflict_probe;
     use super::*;
 
     const MAC: Mac = Mac([0x02, 0x00, 0x5e, 0x0a, 0x0b, 0x0c]);
@@ -200,6 +217,21 @@ mod tests {
             "ffffffffffff 02005e0a0b0c 0806 0001080006040001 02005e0a0b0c c0000209 000000000000 c0000207";
         let own: IpAddr = "192.0.2.9".parse().unwrap();
         assert_eq!(said(&unhex(request)), Some((own, MAC, AddressUse::Claim)));
+    }
+
+    #[test]
+    fn a_reply_names_its_sender_and_its_receiver() {
+        let to_mac = Mac([2, 0, 0, 0, 0, 9]);
+        for (ip, to) in [("192.0.2.7", "192.0.2.9"), ("2001:db8::5", "2001:db8::9")] {
+            let (ip, to): (IpAddr, IpAddr) = (ip.parse().unwrap(), to.parse().unwrap());
+            let mut frames = unicast_announcement(ip, MAC, false, to, to_mac);
+            let reply = NeighbourReply { ip, mac: MAC, to_mac, to_ip: Some(to) };
+            assert_eq!(parse_reply(&frames.pop().unwrap()), Some(reply));
+            for arp_request in frames {
+                assert_eq!(parse_reply(&arp_request), Some(NeighbourReply { to_ip: None, ..reply }));
+            }
+            assert_eq!(parse_reply(&conflict_probe(ip, MAC)), None);
+        }
     }
 
     #[test]

@@ -12,8 +12,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::frame_parser::{self, NeighbourMessage};
+use super::frame_parser;
 use crate::linux::interfaces::Mac;
+use crate::net::checksum::internet_checksum;
 
 /// Returns the frames of one announcement of `address` by `mac`.
 ///
@@ -41,7 +42,7 @@ pub fn unicast_announcement(address: IpAddr, mac: Mac, router: bool, to: IpAddr,
     match (address, to) {
         (IpAddr::V4(ip), IpAddr::V4(to)) => {
             let reply = ArpPacket { operation: ARPOP_REPLY, sender: (mac, ip), target: (at, to) };
-            unicast_arp_request(to.into(), at, address, mac).into_iter().chain([reply.encode(at)]).collect()
+            vec![arp_request(to, ip, mac, at), reply.encode(at)]
         }
         (IpAddr::V6(ip), IpAddr::V6(to)) => vec![advertisement(ip, mac, router, to, at)],
         _ => Vec::new(),
@@ -56,38 +57,15 @@ pub fn unicast_announcement(address: IpAddr, mac: Mac, router: bool, to: IpAddr,
 #[must_use]
 pub fn resolve_request(wanted: IpAddr, asker: IpAddr, mac: Mac) -> Option<Vec<u8>> {
     match (wanted, asker) {
-        (IpAddr::V4(wanted), IpAddr::V4(asker)) => {
-            let arp =
-                ArpPacket { operation: ARPOP_REQUEST, sender: (mac, asker), target: (Mac([0; 6]), wanted) };
-            Some(arp.encode(BROADCAST_MAC))
-        }
+        (IpAddr::V4(wanted), IpAddr::V4(asker)) => Some(arp_request(wanted, asker, mac, BROADCAST_MAC)),
         (IpAddr::V6(wanted), IpAddr::V6(asker)) => Some(solicitation(wanted, asker, mac)),
         _ => None,
     }
 }
 
-/// Returns the same question as a frame that only `wanted` gets, at the hardware address `at`.
-/// `None` unless both addresses are IPv4.
-pub(crate) fn unicast_arp_request(wanted: IpAddr, at: Mac, asker: IpAddr, mac: Mac) -> Option<Vec<u8>> {
-    let (IpAddr::V4(wanted), IpAddr::V4(asker)) = (wanted, asker) else { return None };
-    Some(
-        ArpPacket { operation: ARPOP_REQUEST, sender: (mac, asker), target: (Mac([0; 6]), wanted) }
-            .encode(at),
-    )
-}
-
-/// Returns who asked, who answers, and its hardware address, if a frame is the answer to a
-/// [`resolve_request`].
-pub(crate) fn parse_resolve_reply(frame: &[u8]) -> Option<(IpAddr, IpAddr, Mac)> {
-    match frame_parser::parse(frame)? {
-        NeighbourMessage::Arp { request: false, sender: (mac, ip), target } => {
-            Some((target.into(), ip.into(), mac))
-        }
-        NeighbourMessage::Ndp { advertises: true, to, target, by, option, .. } => {
-            Some((to.into(), target.into(), option.unwrap_or(by)))
-        }
-        NeighbourMessage::Arp { .. } | NeighbourMessage::Ndp { .. } => None,
-    }
+/// Returns an ARP request for `target` in a frame to the MAC address `to`.
+pub(super) fn arp_request(target: Ipv4Addr, sender: Ipv4Addr, mac: Mac, to: Mac) -> Vec<u8> {
+    ArpPacket { operation: ARPOP_REQUEST, sender: (mac, sender), target: (Mac([0; 6]), target) }.encode(to)
 }
 
 /// Returns the address that a received frame is about, and the hardware address that it claims for
@@ -98,25 +76,14 @@ pub(crate) fn parse_resolve_reply(frame: &[u8]) -> Option<(IpAddr, IpAddr, Mac)>
 /// 5227 §1.1).
 #[must_use]
 pub fn parse_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
-    match frame_parser::parse(frame)? {
-        NeighbourMessage::Arp { sender: (mac, ip), .. } => (!ip.is_unspecified()).then_some((ip.into(), mac)),
-        NeighbourMessage::Ndp { advertises: true, target, option, .. } => Some((target.into(), option?)),
-        NeighbourMessage::Ndp { advertises: false, .. } => None,
-    }
-}
-
-/// Returns the ARP probe that asks whether anybody has an address, without a sender address (RFC
-/// 5227 §2.1.1).
-pub(crate) fn arp_probe(ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
-    let (sender, target) = ((mac, Ipv4Addr::UNSPECIFIED), (Mac([0; 6]), ip));
-    ArpPacket { operation: ARPOP_REQUEST, sender, target }.encode(BROADCAST_MAC)
+    frame_parser::parse_reply(frame).map(|reply| (reply.ip, reply.mac))
 }
 
 const BROADCAST_MAC: Mac = Mac([0xff; 6]);
-const ETH_P_ARP: [u8; 2] = [0x08, 0x06];
-const ETH_P_IPV6: [u8; 2] = [0x86, 0xdd];
-const ARPOP_REQUEST: u8 = 1;
-const ARPOP_REPLY: u8 = 2;
+pub(super) const ETH_P_ARP: [u8; 2] = [0x08, 0x06];
+pub(super) const ETH_P_IPV6: [u8; 2] = [0x86, 0xdd];
+pub(super) const ARPOP_REQUEST: u8 = 1;
+pub(super) const ARPOP_REPLY: u8 = 2;
 
 struct ArpPacket {
     operation: u8,
@@ -153,17 +120,17 @@ fn gratuitous_arp(operation: u8, ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);
-const IPPROTO_ICMPV6: u8 = 58;
+pub(super) const IPPROTO_ICMPV6: u8 = 58;
 /// Receivers drop packets with any other value (RFC 4861 §7.1.1 and §7.1.2).
-const ND_HOP_LIMIT: u8 = 255;
-const ND_NEIGHBOR_SOLICIT: u8 = 135;
-const ND_NEIGHBOR_ADVERT: u8 = 136;
+pub(super) const ND_HOP_LIMIT: u8 = 255;
+pub(super) const ND_NEIGHBOR_SOLICIT: u8 = 135;
+pub(super) const ND_NEIGHBOR_ADVERT: u8 = 136;
 const ND_NA_FLAG_ROUTER: u8 = 0x80;
 const ND_NA_FLAG_OVERRIDE: u8 = 0x20;
 /// The options with the hardware address of the packet's source, and of the address that the packet
 /// is about.
-const ND_OPT_SOURCE_LINKADDR: u8 = 1;
-const ND_OPT_TARGET_LINKADDR: u8 = 2;
+pub(super) const ND_OPT_SOURCE_LINKADDR: u8 = 1;
+pub(super) const ND_OPT_TARGET_LINKADDR: u8 = 2;
 
 fn advertisement(ip: Ipv6Addr, mac: Mac, router: bool, to: Ipv6Addr, at: Mac) -> Vec<u8> {
     let flags = ND_NA_FLAG_OVERRIDE | if router { ND_NA_FLAG_ROUTER } else { 0 };
@@ -180,7 +147,7 @@ fn advertisement(ip: Ipv6Addr, mac: Mac, router: bool, to: Ipv6Addr, at: Mac) ->
 /// Returns the solicitation that asks all hosts with the same last three bytes of the address (RFC
 /// 4291 §2.7.1; their frames: RFC 2464 §7) who has it. A host without an address yet asks from the
 /// unspecified one; then the option with its hardware address is missing (RFC 4861 §4.3).
-pub(crate) fn solicitation(wanted: Ipv6Addr, asker: Ipv6Addr, mac: Mac) -> Vec<u8> {
+pub(super) fn solicitation(wanted: Ipv6Addr, asker: Ipv6Addr, mac: Mac) -> Vec<u8> {
     let [.., x, y, z] = wanted.octets();
     let option = (!asker.is_unspecified()).then_some(ND_OPT_SOURCE_LINKADDR);
     NdpPacket { icmp_type: ND_NEIGHBOR_SOLICIT, flags: 0, target: wanted, option_type: option, mac }.encode(
@@ -238,17 +205,9 @@ impl NdpPacket {
 
 /// Returns the Internet checksum over pseudo-header and message (RFC 8200 §8.1). It is zero for a
 /// message that contains its checksum.
-pub(crate) fn icmpv6_checksum(from: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> [u8; 2] {
-    let words = |bytes: &[u8]| -> u32 {
-        let word = |w: &[u8]| u32::from(u16::from_be_bytes([w[0], w.get(1).copied().unwrap_or(0)]));
-        bytes.chunks(2).map(word).sum()
-    };
-    let mut sum = words(&from.octets()) + words(&to.octets()) + words(message);
-    sum += message.len() as u32 + u32::from(IPPROTO_ICMPV6);
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    (!(sum as u16)).to_be_bytes()
+pub(super) fn icmpv6_checksum(from: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> [u8; 2] {
+    let length = (message.len() as u32).to_be_bytes();
+    internet_checksum(&[&from.octets(), &to.octets(), &length, &[0, IPPROTO_ICMPV6], message]).to_be_bytes()
 }
 
 #[cfg(test)]

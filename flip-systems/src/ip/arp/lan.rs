@@ -12,14 +12,14 @@ use flip_core::lan::{LanAddresses, LanProbe, LanProblems, LanWatch};
 use ipnet::IpNet;
 
 use super::announcer::is_link_local;
-use super::frames;
+use super::frame_parser::NeighbourReply;
 use super::neighbour_cache::is_host_of;
+use super::probe::NeighbourRequest;
 use super::takeover_check::{ResolveResult, encode_request};
 use crate::ip::address::plan;
 use crate::ip::item::ItemAddress;
 use crate::ip::{AddressState, IpManager};
 use crate::linux::interfaces::Mac;
-use crate::linux::sys;
 use crate::system::bus::{Bus, topic};
 
 /// How many other servers are asked whether a host answers them.
@@ -45,11 +45,10 @@ pub(crate) struct LanWatches {
 }
 
 impl LanWatches {
-    /// Takes a frame in which a neighbour may answer one of this host's addresses.
-    pub(crate) fn handle_frame(&mut self, frame: &[u8], now: Time) {
-        let Some((asker, neighbour, Mac(mac))) = frames::parse_resolve_reply(frame) else { return };
+    pub(crate) fn handle_reply(&mut self, reply: &NeighbourReply, now: Time) {
+        let Some(asker) = reply.to_ip else { return };
         for (lan, watch) in &mut self.watches {
-            watch.answered(asker, neighbour, mac, now);
+            watch.answered(asker, reply.ip, reply.mac.0, now);
             if self.problems.get(lan).is_some_and(|before| *before != watch.problems()) {
                 self.due = now;
             }
@@ -127,10 +126,9 @@ impl IpManager {
             let work =
                 watch.work(LanAddresses { own, items: &items }, || state.candidate_hosts(lan, now), now);
             lans.due = lans.due.min(watch.due());
-            for question in &work.questions {
-                self.probe_neighbour(state, lan, question);
-                state.announcer.pacer.record_arp_sent(1, now);
-            }
+            let requests: Vec<_> =
+                work.questions.iter().filter_map(|probe| state.lan_request(lan.0, probe)).collect();
+            self.send_requests(state, &requests, now);
             if !work.look_for.is_empty() {
                 lans.last_request_id = lans.last_request_id.wrapping_add(1);
                 let messages = encode_request(lans.last_request_id | LAN_REQUEST_BIT, &work.look_for);
@@ -164,22 +162,19 @@ impl IpManager {
         }
         due
     }
-
-    fn probe_neighbour(&self, state: &AddressState, lan: LinkNetwork, question: &LanProbe) {
-        let LanProbe { asker, neighbour, at } = *question;
-        let part =
-            state.conflicts.indexes_of(asker).map(|part| &state.addresses[part]).find(|part| part.present);
-        let link = part.and_then(|part| state.link_of(part)).or_else(|| state.links.get(&lan.0));
-        let Some((link, mac)) = link.and_then(|link| Some((link, link.mac?))) else { return };
-        let alone = at.and_then(|at| frames::unicast_arp_request(neighbour, Mac(at), asker, mac));
-        let Some(frame) = alone.or_else(|| frames::resolve_request(neighbour, asker, mac)) else { return };
-        if let Err(error) = sys::send_frame(&self.packet_socket, link.index, &frame) {
-            tracing::debug!(%error, interface = link.name, "cannot ask a neighbour");
-        }
-    }
 }
 
 impl AddressState {
+    /// Returns the request for a probe on the link `ifindex`. A probe from an item's address is sent
+    /// on the link that has that address, which may be a macvlan.
+    fn lan_request(&self, ifindex: u32, probe: &LanProbe) -> Option<NeighbourRequest> {
+        let mut parts = self.conflicts.indexes_of(probe.asker).map(|part| &self.addresses[part]);
+        let item_link = parts.find(|part| part.present).and_then(|part| self.link_of(part));
+        let link = item_link.or_else(|| self.links.get(&ifindex))?;
+        let request = NeighbourRequest::new(link.index, link.mac?, probe.asker, probe.neighbour);
+        Some(NeighbourRequest { unicast_to: probe.at.map(Mac), ..request })
+    }
+
     /// Returns the networks of this host's links, each once.
     pub(crate) fn lan_networks(&mut self) -> BTreeSet<LinkNetwork> {
         self.connected_networks().iter().map(|(at, net)| (*at, net.trunc())).collect()

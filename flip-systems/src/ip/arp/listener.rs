@@ -285,8 +285,8 @@ fn nd_filter(addresses: &[u32]) -> Vec<SockFilter> {
 mod tests {
     use std::io::Read;
 
-    use super::super::frame_parser::conflict_probe;
     use super::super::frames::announcement;
+    use super::super::probe::tests::conflict_probe;
     use super::*;
     use crate::linux::interfaces::Mac;
 

@@ -10,4 +10,5 @@ pub(crate) mod listener;
 pub(crate) mod neighbour_cache;
 pub(crate) mod pace;
 pub(crate) mod probe;
+mod probe_io;
 pub(crate) mod takeover_check;

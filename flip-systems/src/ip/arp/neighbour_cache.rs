@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::{Time, limits};
+use flip_core::Time;
 use ipnet::IpNet;
 
 use super::pace::{MAX_UNICAST_TARGETS, UnicastTarget};
+use super::takeover_check::{decode_address, encode_address, pack_messages};
 use crate::linux::interfaces::Mac;
 
 /// How many neighbours one server reports at a time.
@@ -136,30 +137,11 @@ pub(crate) fn is_host_of(subnet: &IpNet, ip: IpAddr) -> bool {
 /// Returns the messages that report these neighbours, at most [`MAX_NEIGHBOURS_PER_REPORT`] of them. Each message fits
 /// on the bus.
 pub(crate) fn encode(neighbours: impl Iterator<Item = (IpAddr, Mac)>) -> Vec<Vec<u8>> {
-    let mut messages = Vec::new();
-    let mut message = vec![FORMAT_VERSION];
-    for (ip, mac) in neighbours.take(MAX_NEIGHBOURS_PER_REPORT) {
-        let before = message.len();
-        match ip {
-            IpAddr::V4(ip) => {
-                message.push(4);
-                message.extend(ip.octets());
-            }
-            IpAddr::V6(ip) => {
-                message.push(6);
-                message.extend(ip.octets());
-            }
-        }
-        message.extend(mac.0);
-        if message.len() > limits::MAX_USER_MESSAGE_LEN {
-            let last = message.split_off(before);
-            messages.push(std::mem::replace(&mut message, vec![FORMAT_VERSION]));
-            message.extend(last);
-        }
-    }
-    if message.len() > 1 {
-        messages.push(message);
-    }
+    let entries = neighbours.take(MAX_NEIGHBOURS_PER_REPORT);
+    let entries = entries.map(|(ip, mac)| [&encode_address(ip)[..], &mac.0].concat());
+    let mut messages = pack_messages(&[FORMAT_VERSION], entries);
+    // Without neighbours, nothing is sent.
+    messages.retain(|message| message.len() > 1);
     messages
 }
 
@@ -167,14 +149,9 @@ pub(crate) fn encode(neighbours: impl Iterator<Item = (IpAddr, Mac)>) -> Vec<Vec
 fn decode(message: &[u8]) -> Vec<(IpAddr, Mac)> {
     let mut found = Vec::new();
     let Some((&FORMAT_VERSION, mut rest)) = message.split_first() else { return found };
-    while let [family, after @ ..] = rest {
-        let ip = match family {
-            4 => after.first_chunk::<4>().map(|ip| (IpAddr::from(*ip), 4)),
-            6 => after.first_chunk::<16>().map(|ip| (IpAddr::from(*ip), 16)),
-            _ => None,
-        };
-        let Some((ip, length)) = ip else { return found };
-        let Some((mac, after)) = after[length..].split_first_chunk::<6>() else { return found };
+    while let Some(ip) = decode_address(&mut rest)
+        && let Some((mac, after)) = rest.split_first_chunk::<6>()
+    {
         rest = after;
         if is_unicast_host(ip, Mac(*mac)) {
             found.push((ip, Mac(*mac)));
@@ -190,6 +167,8 @@ pub(crate) fn is_unicast_host(ip: IpAddr, mac: Mac) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use flip_core::limits;
+
     use super::*;
 
     const AT: Time = Time::from_millis(1_000_000);

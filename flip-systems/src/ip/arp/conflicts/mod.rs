@@ -4,7 +4,7 @@
 mod decision;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,12 +15,11 @@ use flip_core::event::Reason;
 pub(crate) use self::decision::MacOwner;
 use self::decision::{AcdState, ConflictAction, ConflictPolicy, ConflictProbeResult, MemberMacs};
 use super::frame_parser::{self, AddressUse, parse_address_use};
-use super::frames;
 use super::neighbour_cache::is_host_of;
+use super::probe::NeighbourRequest;
 use crate::ip::{AddressState, IpManager, ItemAddress};
 use crate::linux::clock;
 use crate::linux::interfaces::{KernelLink, Mac};
-use crate::linux::sys;
 use crate::system::bus::topic;
 use crate::system::{OpenError, RespondingHost, SystemReport};
 
@@ -372,17 +371,12 @@ impl IpManager {
     }
 
     fn send_probes_locked(&self, state: &mut AddressState, item: usize, now: Time) {
-        let mut frames = 0;
-        for part in &state.addresses[state.items[item].addresses.clone()] {
-            let Some(link) = state.arp_link_of(part).filter(|link| link.has_arp()) else { continue };
-            let Some(mac) = link.mac else { continue };
-            let frame = frame_parser::conflict_probe(part.net.addr(), mac);
-            if let Err(error) = sys::send_frame(&self.packet_socket, link.index, &frame) {
-                tracing::debug!(address = %part.net.addr(), interface = link.name, %error, "probe not sent");
-            }
-            frames += u32::from(part.net.addr().is_ipv4());
-        }
-        state.announcer.pacer.record_arp_sent(frames, now);
+        let requests = state.addresses[state.items[item].addresses.clone()].iter().filter_map(|part| {
+            let link = state.arp_link_of(part).filter(|link| link.has_arp())?;
+            Some(NeighbourRequest::conflict_probe(link.index, link.mac?, part.net.addr()))
+        });
+        let requests: Vec<_> = requests.collect();
+        self.send_requests(state, &requests, now);
     }
 
     /// Returns the message about a foreign host that has one of an item's addresses, and ends its
@@ -451,38 +445,7 @@ impl IpManager {
     ) {
         let text = decision::encode_mac_report(state.macs_to_report(), true);
         self.send_mac_report(None, text);
-        self.send_resolve_requests(state, part, controls);
-    }
-
-    /// Asks which hosts on the network of this part answer for these addresses of others.
-    pub(crate) fn send_resolve_requests(
-        self: &Arc<Self>,
-        state: &mut AddressState,
-        part: usize,
-        controls: &BTreeSet<IpAddr>,
-    ) {
-        let v6 = state.addresses[part].net.addr().is_ipv6();
-        let networks = state.lan_networks();
-        let Some(lan) = state.lan_of(&state.addresses[part], &networks) else { return };
-        let (Some(own), Some(mac)) = (state.source_address(lan), state.links.get(&lan.0).and_then(|l| l.mac))
-        else {
-            return;
-        };
-        if controls.is_empty() || !self.ensure_reply_listener(state, v6) {
-            return;
-        }
-        for control in controls {
-            // In the name of the same address, the question would be an announcement.
-            let asker = if *control == own { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { own };
-            let Some(frame) = frames::resolve_request(*control, asker, mac) else { continue };
-            if let Err(error) = sys::send_frame(&self.packet_socket, lan.0, &frame) {
-                tracing::debug!(address = %control, %error, "cannot ask who answers");
-            }
-        }
-        state
-            .announcer
-            .pacer
-            .record_arp_sent(u32::try_from(controls.len()).unwrap_or(u32::MAX), clock::now());
+        self.resolve_on_lan(state, part, controls);
     }
 
     /// Returns the members that are up and report hardware addresses.

@@ -15,16 +15,13 @@ use flip_core::{AddressResponder, Time};
 
 use self::protocol::TakeoverCheckOutcome;
 pub(crate) use self::protocol::{
-    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_request, decode_response, encode_request,
-    round_up_to_batch,
+    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_address, decode_request, decode_response,
+    encode_address, encode_request, pack_messages, round_up_to_batch,
 };
 use super::announcer::is_link_local;
 use super::conflicts::MacOwner;
-use super::frames;
-use super::listener::FrameListener;
-use super::probe::{self, ProbeRequester};
+use super::probe::{NeighbourRequest, ProbeRequester};
 use crate::ip::{AddressState, IpManager};
-use crate::linux::clock;
 use crate::linux::interfaces::Mac;
 use crate::system::bus::{Bus, TakeoverCheckResult, topic};
 
@@ -56,8 +53,8 @@ impl IpManager {
         for (asker, ip, answer) in found {
             answers.entry(asker).or_default().push((ip, answer));
         }
-        for ((member, number), answers) in answers {
-            for message in protocol::encode_response(number, &answers) {
+        for (ProbeRequester { member, request_id }, answers) in answers {
+            for message in protocol::encode_response(request_id, &answers) {
                 bus.send(Some(member), topic::RESOLVED, message);
             }
         }
@@ -85,13 +82,14 @@ impl IpManager {
                 found.push((asker, ip, ResolveResult::Responders(vec![mac])));
                 continue;
             }
-            let from = state.probe_source_for(ip).filter(|_| self.ensure_reply_listener(state, ip.is_ipv6()));
-            let Some((index, mac, own)) = from else {
+            if let Some(request) = state.request_for(ip)
+                && self.ensure_reply_listener(state, ip.is_ipv6())
+            {
+                // Beyond the limit of pending probes, the requester times out and tries another server.
+                state.announcer.prober.start(request, asker, now);
+            } else {
                 found.push((asker, ip, ResolveResult::NotOnLink));
-                continue;
-            };
-            // A server that asks for too many at once gets no answer, and asks another one.
-            state.announcer.prober.start(ip, probe::ProbeSource { ifindex: index, mac, ip: own }, asker, now);
+            }
         }
         if let Some(bus) = &self.announcer_handle.bus {
             self.send_resolve_responses(bus, found);
@@ -184,66 +182,18 @@ impl IpManager {
         }
         Some(ResolveResult::Responders(hosts))
     }
-
-    /// Makes sure that a listener for answers runs. Returns false if the kernel does not allow it.
-    pub(crate) fn ensure_reply_listener(self: &Arc<Self>, state: &mut AddressState, v6: bool) -> bool {
-        let listens = &mut state.announcer.has_reply_listener[usize::from(v6)];
-        if *listens {
-            return true;
-        }
-        match FrameListener::for_replies(v6) {
-            Ok(ear) => {
-                let heard = |world: &Arc<Self>, index, frame: &[u8]| world.handle_reply_frame(frame, index);
-                let goes_on = move |world: &Self| world.keep_reply_listener(v6);
-                tokio::spawn(ear.run_while("answers", Arc::downgrade(self), heard, goes_on));
-                *listens = true;
-                true
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot listen for answers to ARP and NDP questions");
-                false
-            }
-        }
-    }
-
-    /// Handles a received frame.
-    fn handle_reply_frame(&self, frame: &[u8], index: u32) {
-        let (Some((ip, mac)), Some(to)) = (frames::parse_claim(frame), frame.first_chunk()) else { return };
-        self.on_former_holder_reply(mac);
-        let mut state = self.lock();
-        let now = clock::now();
-        state.announcer.prober.handle_reply((index, Mac(*to)), ip, mac, now);
-        state.announcer.lan_watches.handle_frame(frame, now);
-        self.handle_duplicate_mac_reply(&mut state, ip, mac);
-        if state.conflicts.member_macs.record_proxy_test_reply(mac, ip, now) {
-            let interface = state.links.get(&index).map_or("?", |link| link.name.as_str());
-            tracing::info!("{mac} on {interface} answers for every address (proxy ARP): not a conflict");
-        }
-        self.announcer_handle.wakeup.notify_one();
-    }
-
-    /// Returns whether answers of this family are still awaited. If not, the listener ends.
-    fn keep_reply_listener(&self, v6: bool) -> bool {
-        let mut state = self.lock();
-        let identifies = state.conflicts.member_macs.has_pending_query(clock::now());
-        let goes_on = identifies
-            || state.announcer.prober.awaits_replies(v6)
-            || state.announcer.lan_watches.awaits_replies(v6);
-        state.announcer.has_reply_listener[usize::from(v6)] = goes_on;
-        goes_on
-    }
 }
 
 impl AddressState {
-    /// Returns the interface on whose network an address is, with its hardware address and this
-    /// host's own address there.
-    fn probe_source_for(&mut self, ip: IpAddr) -> Option<(u32, Mac, IpAddr)> {
+    /// Returns a request for `ip` from this host's own address in the most specific network that
+    /// contains it.
+    fn request_for(&mut self, ip: IpAddr) -> Option<NeighbourRequest> {
         let mut all: Vec<_> = self.connected_networks().to_vec();
         all.retain(|(_, net)| net.contains(&ip) && !is_link_local(net.addr()));
         all.sort_by_key(|(_, net)| Reverse(net.prefix_len()));
         all.into_iter().find_map(|(index, net)| {
             let link = self.links.get(&index).filter(|link| link.up && link.carrier && link.has_arp())?;
-            Some((index, link.mac?, net.addr()))
+            Some(NeighbourRequest::new(index, link.mac?, net.addr(), ip))
         })
     }
 }

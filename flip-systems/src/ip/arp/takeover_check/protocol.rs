@@ -207,7 +207,7 @@ pub(crate) fn round_up_to_batch(at: Time) -> Time {
 
 /// Encodes the questions about these addresses.
 pub(crate) fn encode_request(number: u32, addresses: &[IpAddr]) -> Vec<Vec<u8>> {
-    pack_messages(number, addresses.iter().map(|ip| encode_address(*ip)))
+    pack_messages(&encode_header(number), addresses.iter().map(|ip| encode_address(*ip)))
 }
 
 /// Decodes a question.
@@ -234,7 +234,7 @@ pub(super) fn encode_response(number: u32, answers: &[(IpAddr, ResolveResult)]) 
         }
         bytes
     };
-    pack_messages(number, answers.iter().map(one))
+    pack_messages(&encode_header(number), answers.iter().map(one))
 }
 
 /// How many hardware addresses one answer contains; more would give no further information.
@@ -260,13 +260,13 @@ pub(crate) fn decode_response(message: &[u8]) -> Option<(u32, Vec<(IpAddr, Resol
     Some((number, found))
 }
 
-fn pack_messages(number: u32, entries: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
-    let head = || [&[FORMAT_VERSION][..], &number.to_be_bytes()].concat();
+/// Packs entries into as few bus messages as possible, each of which begins with `header`.
+pub(crate) fn pack_messages(header: &[u8], entries: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
     let mut messages = Vec::new();
-    let mut message = head();
+    let mut message = header.to_vec();
     for entry in entries {
         if message.len() + entry.len() > limits::MAX_USER_MESSAGE_LEN {
-            messages.push(std::mem::replace(&mut message, head()));
+            messages.push(std::mem::replace(&mut message, header.to_vec()));
         }
         message.extend(entry);
     }
@@ -274,19 +274,23 @@ fn pack_messages(number: u32, entries: impl Iterator<Item = Vec<u8>>) -> Vec<Vec
     messages
 }
 
+fn encode_header(number: u32) -> Vec<u8> {
+    [&[FORMAT_VERSION][..], &number.to_be_bytes()].concat()
+}
+
 fn decode_header(message: &[u8]) -> Option<(u32, &[u8])> {
     let (number, rest) = message.strip_prefix(&[FORMAT_VERSION])?.split_first_chunk::<4>()?;
     Some((u32::from_be_bytes(*number), rest))
 }
 
-fn encode_address(ip: IpAddr) -> Vec<u8> {
+pub(crate) fn encode_address(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => [&[4][..], &ip.octets()].concat(),
         IpAddr::V6(ip) => [&[6][..], &ip.octets()].concat(),
     }
 }
 
-fn decode_address(rest: &mut &[u8]) -> Option<IpAddr> {
+pub(crate) fn decode_address(rest: &mut &[u8]) -> Option<IpAddr> {
     let (family, after) = rest.split_first()?;
     let (ip, after) = match family {
         4 => after.split_first_chunk::<4>().map(|(ip, after)| (IpAddr::from(*ip), after)),

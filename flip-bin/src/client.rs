@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
+use flip_systems::flip::http_exchange;
 use flip_systems::tls;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
-use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::http::uri::Scheme;
 use hyper::{Method, Request, Response, Uri};
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
@@ -48,6 +47,13 @@ pub const EXIT_PENDING: u8 = 3;
 const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+type ResponseBody = UnsyncBoxBody<Bytes, hyper::Error>;
+
+/// A connection to a daemon: a Unix socket, TCP, or TLS.
+trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 /// The reason why there is no usable answer.
 #[derive(Debug)]
@@ -112,26 +118,25 @@ impl fmt::Display for ApiTarget {
 impl ApiClient {
     /// Returns a client for the daemon that the command line names.
     pub fn from_args(args: &ClientArgs) -> Result<Self, ClientError> {
-        let made = || {
-            let target = match &args.api {
-                Some(url) => ApiTarget::Url(Box::new(TcpTarget::new(url, args)?)),
-                None => ApiTarget::Socket(paths::find_socket(&args.state, args.id.as_deref())?),
-            };
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let base = if args.global { FEDERATION_PREFIX } else { "" };
-            Ok(Self { runtime, target, path_prefix: base })
+        let target = match &args.api {
+            Some(url) => TcpTarget::new(url, args).map(|target| ApiTarget::Url(Box::new(target))),
+            None => paths::find_socket(&args.state, args.id.as_deref()).map(ApiTarget::Socket),
         };
-        made().map_err(ClientError::NoDaemon)
+        Self::new(target.map_err(ClientError::NoDaemon)?, if args.global { FEDERATION_PREFIX } else { "" })
     }
 
-    /// Returns a client of the daemon with this state.
+    /// Returns a client for the daemon that uses this state directory.
     pub fn from_state_dir(state: &StateArgs, server: Option<&str>) -> Result<Self, ClientError> {
-        let made = || {
-            let target = ApiTarget::Socket(paths::find_socket(state, server)?);
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            Ok(Self { runtime, target, path_prefix: "" })
-        };
-        made().map_err(ClientError::NoDaemon)
+        Self::new(ApiTarget::Socket(paths::find_socket(state, server).map_err(ClientError::NoDaemon)?), "")
+    }
+
+    fn new(target: ApiTarget, path_prefix: &'static str) -> Result<Self, ClientError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        Ok(Self {
+            runtime: runtime.map_err(|error| ClientError::NoDaemon(error.into()))?,
+            target,
+            path_prefix,
+        })
     }
 
     /// Returns the content of a path as text.
@@ -234,8 +239,8 @@ impl ApiClient {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> anyhow::Result<Response<Incoming>> {
-        let mut sender = self.connect().await.map_err(ConnectError)?;
+    ) -> anyhow::Result<Response<ResponseBody>> {
+        let connection = self.connect().await.map_err(ConnectError)?;
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.path_prefix));
         request = match &self.target {
             ApiTarget::Socket(_) => request.header(HOST, "localhost"),
@@ -251,26 +256,26 @@ impl ApiClient {
                 serde_json::to_vec(body)?.into()
             }
         };
-        Ok(sender.send_request(request.body(Full::new(body))?).await?)
+        Ok(http_exchange(connection, request.body(Full::new(body))?).await?)
     }
 
-    async fn connect(&self) -> anyhow::Result<SendRequest<Full<Bytes>>> {
+    async fn connect(&self) -> anyhow::Result<Box<dyn Connection>> {
         match &self.target {
             ApiTarget::Socket(path) => {
                 let stream = UnixStream::connect(path).await.with_context(|| no_socket_message(path))?;
-                http_handshake(stream).await
+                Ok(Box::new(stream))
             }
             ApiTarget::Url(url) => {
                 let connect = TcpStream::connect((url.host.as_str(), url.port));
                 let stream = with_timeout(CONNECT_TIMEOUT, async { Ok(connect.await?) }).await;
                 let stream = stream.with_context(|| format!("no daemon at {}", self.target))?;
-                let Some(tls) = &url.tls else { return http_handshake(stream).await };
+                let Some(tls) = &url.tls else { return Ok(Box::new(stream)) };
                 let name = ServerName::try_from(url.host.clone())
                     .with_context(|| format!("{} is not a name that a certificate can have", url.host))?;
                 let shaken = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
                 let shaken = async { shaken.await.map_err(|error| anyhow!(tls::explain(&error))) };
                 let stream = with_timeout(CONNECT_TIMEOUT, shaken).await;
-                http_handshake(stream.with_context(|| format!("no TLS with {}", self.target))?).await
+                Ok(Box::new(stream.with_context(|| format!("no TLS with {}", self.target))?))
             }
         }
     }
@@ -299,16 +304,6 @@ fn no_socket_message(path: &Path) -> String {
     format!("no daemon at {} ({help})", path.display())
 }
 
-async fn http_handshake<S>(stream: S) -> anyhow::Result<SendRequest<Full<Bytes>>>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // The request reports errors of its connection.
-    tokio::spawn(connection);
-    Ok(sender)
-}
-
 async fn with_timeout<T>(
     limit: Duration,
     what: impl Future<Output = anyhow::Result<T>>,
@@ -317,7 +312,7 @@ async fn with_timeout<T>(
 }
 
 /// Returns the daemon's reason for a refusal.
-async fn error_from_response(response: Response<Incoming>) -> ClientError {
+async fn error_from_response(response: Response<ResponseBody>) -> ClientError {
     let status = response.status();
     let body = match response.into_body().collect().await {
         Ok(body) => body.to_bytes(),
@@ -417,7 +412,7 @@ pub struct ServerSentEvent {
 /// A stream of events. Reading it blocks until the next event.
 pub struct SseStream {
     client: ApiClient,
-    body: Incoming,
+    body: ResponseBody,
     /// The bytes after the last complete event.
     buffer: Vec<u8>,
     /// The number of bytes in `rest` that have been searched for the end of an event.

@@ -1,40 +1,36 @@
-//! Check by one HTTP/1.1 request on a connection of its own: no pool, no proxy, no redirect.
+//! The HTTP check: one HTTP/1.1 request on a new connection.
 
 use std::sync::Arc;
 
 use flip_core::CheckFault;
 use flip_core::config::checks::{CheckTls, HttpCheck};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1;
-use hyper::header::{HOST, USER_AGENT};
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
+use hyper::Response;
+use hyper::header::{HeaderValue, USER_AGENT};
 use rustls::ClientConfig;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{run_blocking, tcp};
-use crate::net::http::with_content_length;
+use crate::net::http::{self, ResponseBody};
 use crate::net::one_line;
 use crate::net::tls::{self, TrustAnchors};
 
-/// How many bytes of a body are read.
+/// The maximum size of a body that is compared, in bytes.
 const MAX_BODY_LEN: usize = 1 << 20;
-/// How many header fields an answer may have.
-const MAX_HEADERS: usize = 1000;
 
 pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
     let stream = tcp::connect(&check.to).await?;
-    match &check.tls {
-        None => exchange(stream, check).await?,
+    let host = host_header(check);
+    let mut request = http::build_request(&check.method, &check.path, &host, &check.headers, Vec::new())?;
+    request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static("flip health check"));
+    let response = match &check.tls {
+        None => http::exchange(stream, request).await,
         Some(tls) => {
             let settings = tls.clone();
-            let client = run_blocking(move || tls_config(&settings)).await??;
+            let config = run_blocking(move || tls_config(&settings)).await??;
             let name = tls.name.as_deref().unwrap_or(&check.to.host);
-            exchange(tls::handshake(stream, name, Arc::new(client)).await?, check).await?;
+            http::exchange(tls::handshake(stream, name, Arc::new(config)).await?, request).await
         }
-    }
-    Ok(())
+    };
+    Ok(verify_response(check, response.map_err(http::describe_error)?).await?)
 }
 
 fn tls_config(tls: &CheckTls) -> Result<ClientConfig, String> {
@@ -48,56 +44,16 @@ fn tls_config(tls: &CheckTls) -> Result<ClientConfig, String> {
     Ok(client)
 }
 
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    check: &HttpCheck,
-) -> Result<(), String> {
-    // As lenient as browsers: what they take is well.
-    let client = http1::Builder::new()
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .allow_spaces_after_header_name_in_responses(true)
-        .max_headers(MAX_HEADERS)
-        .clone();
-    let (mut sender, connection) =
-        client.handshake(TokioIo::new(stream)).await.map_err(|error| describe_error(&error))?;
-    let request = request(check)?;
-    let answered = async {
-        let response = sender.send_request(request).await.map_err(|error| describe_error(&error))?;
-        verify_response(check, response).await
-    };
-    // Both are dropped together when the run is over, and the connection is closed.
-    tokio::pin!(answered, connection);
-    tokio::select! {
-        biased;
-        result = &mut answered => result,
-        // The whole answer may have arrived already.
-        _ended = &mut connection => answered.await,
-    }
-}
-
-fn request(check: &HttpCheck) -> Result<Request<Empty<Bytes>>, String> {
-    let default = if check.tls.is_some() { 443 } else { 80 };
+fn host_header(check: &HttpCheck) -> String {
+    let default_port = if check.tls.is_some() { 443 } else { 80 };
     let host = match check.to.host.contains(':') {
         true => format!("[{}]", check.to.host),
         false => check.to.host.clone(),
     };
-    let host = if check.to.port == default { host } else { format!("{host}:{}", check.to.port) };
-    let mut request = Request::builder().method(check.method.as_str()).uri(check.path.as_str());
-    let given = |name: &str| check.headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name));
-    if !given("host") {
-        request = request.header(HOST, host);
-    }
-    if !given("user-agent") {
-        request = request.header(USER_AGENT, "flip health check");
-    }
-    for (name, value) in &check.headers {
-        request = request.header(name, value);
-    }
-    let request = request.body(Empty::new());
-    request.map(with_content_length).map_err(|error| format!("cannot make the request: {error}"))
+    if check.to.port == default_port { host } else { format!("{host}:{}", check.to.port) }
 }
 
-async fn verify_response(check: &HttpCheck, response: Response<Incoming>) -> Result<(), String> {
+async fn verify_response(check: &HttpCheck, response: Response<ResponseBody>) -> Result<(), String> {
     let code = response.status().as_u16();
     if !check.status.iter().any(|(from, to)| (*from..=*to).contains(&code)) {
         let range = |(from, to): &(u16, u16)| {
@@ -109,31 +65,20 @@ async fn verify_response(check: &HttpCheck, response: Response<Incoming>) -> Res
     if check.body_equals.is_none() && check.body_contains.is_none() {
         return Ok(());
     }
-    let body = Limited::new(response.into_body(), MAX_BODY_LEN).collect().await;
-    let body = body
-        .map_err(|error| format!("cannot read the body (at most {MAX_BODY_LEN} bytes): {error}"))?
-        .to_bytes();
-    let begins = || {
+    let body = http::read_body(response.into_body(), MAX_BODY_LEN).await?;
+    let body_start = || {
         let text = String::from_utf8_lossy(&body);
         one_line(&text.chars().take(60).collect::<String>())
     };
     if let Some(expected) = &check.body_equals
         && body != expected.as_bytes()
     {
-        return Err(format!("the body is not what was expected; it begins with \"{}\"", begins()));
+        return Err(format!("the body is not what was expected; it begins with \"{}\"", body_start()));
     }
     if let Some(part) = &check.body_contains
         && !body.windows(part.len()).any(|window| window == part.as_bytes())
     {
-        return Err(format!("the body does not contain \"{part}\"; it begins with \"{}\"", begins()));
+        return Err(format!("the body does not contain \"{part}\"; it begins with \"{}\"", body_start()));
     }
     Ok(())
-}
-
-/// Describes an error of hyper by its cause, which says more than the error itself.
-fn describe_error(error: &hyper::Error) -> String {
-    match std::error::Error::source(error) {
-        Some(cause) => format!("no HTTP answer: {error}: {cause}"),
-        None => format!("no HTTP answer: {error}"),
-    }
 }

@@ -61,6 +61,10 @@ use crate::flip::registry::Registry;
 use crate::flip::systems::Systems;
 use crate::linux::clock;
 use crate::lua::{Engine, LuaChecks};
+// For the command line's client.
+#[cfg(feature = "http")]
+#[doc(hidden)]
+pub use crate::net::http::exchange as http_exchange;
 use crate::net::lookup::resolve_host;
 use crate::net::udp::UdpPort;
 use crate::net::udp::is_local_address;

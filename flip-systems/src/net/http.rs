@@ -1,14 +1,20 @@
-//! HTTP requests of scripts and of pools: one connection each, no proxy and no redirects, so that
-//! the answer comes from the requested server.
+//! The HTTP/1.1 client of scripts, etcd pools, health checks and the command line.
+//!
+//! Each request gets its own connection. No proxy is used and no redirect is followed, so the
+//! response comes from the requested server.
 
+use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Bytes;
+use hyper::body::{Body, Bytes, Frame, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue};
-use hyper::{Method, Request, Uri};
+use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -16,7 +22,12 @@ use tokio::net::TcpStream;
 
 use crate::net::tls::{self, TrustAnchors};
 
-/// A request.
+/// The maximum number of header fields in a response.
+const MAX_HEADERS: usize = 1000;
+
+pub(crate) type ResponseBody = UnsyncBoxBody<Bytes, hyper::Error>;
+
+/// A request to a URL, for [`send`].
 pub(crate) struct HttpRequest {
     pub(crate) method: String,
     pub(crate) url: String,
@@ -25,31 +36,31 @@ pub(crate) struct HttpRequest {
     pub(crate) timeout: Duration,
     /// A file of certificates to trust, instead of the host's.
     pub(crate) ca_file: Option<String>,
-    /// The files of a certificate and its key, to show to the server.
+    /// The files of the client certificate and its key.
     pub(crate) identity: Option<[String; 2]>,
-    /// How many bytes the body of the answer may have.
+    /// The maximum size of the response body, in bytes.
     pub(crate) max_response_len: usize,
 }
 
-/// The answer.
+/// A response with its whole body.
 pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) headers: Vec<(String, Vec<u8>)>,
     pub(crate) body: Vec<u8>,
 }
 
-/// Sends a request, and reads the whole answer.
-pub(crate) async fn send(ask: HttpRequest) -> Result<HttpResponse, String> {
-    let (url, timeout) = (origin(&ask.url), ask.timeout);
-    match tokio::time::timeout(timeout, exchange(ask)).await {
-        Ok(Ok(answered)) => Ok(answered),
-        Ok(Err(error)) => Err(format!("http: {url}: {error}")),
+/// Sends a request, and reads the whole response.
+pub(crate) async fn send(request: HttpRequest) -> Result<HttpResponse, String> {
+    let url = origin(&request.url);
+    let timeout = request.timeout;
+    match tokio::time::timeout(timeout, fetch(request)).await {
+        Ok(result) => result.map_err(|error| format!("http: {url}: {error}")),
         Err(_) => Err(format!("http: {url}: no answer within {timeout:?}")),
     }
 }
 
-/// Returns the scheme, host and port of a URL, for errors. All other parts may be secrets, and errors
-/// reach the log and the other servers.
+/// Returns the scheme, host and port of a URL, for errors. All other parts may be secrets, and
+/// errors reach the log and the other servers.
 fn origin(url: &str) -> String {
     let origin = url.parse::<Uri>().ok().and_then(|uri| {
         let port = uri.port().map(|port| format!(":{port}")).unwrap_or_default();
@@ -58,8 +69,9 @@ fn origin(url: &str) -> String {
     origin.unwrap_or_else(|| "`url`".to_owned())
 }
 
-async fn exchange(ask: HttpRequest) -> Result<HttpResponse, String> {
-    let uri: Uri = ask.url.parse().map_err(|error| format!("not a URL: {error}"))?;
+async fn fetch(request: HttpRequest) -> Result<HttpResponse, String> {
+    let HttpRequest { method, url, headers, body, ca_file, identity, max_response_len, .. } = request;
+    let uri: Uri = url.parse().map_err(|error| format!("not a URL: {error}"))?;
     let host = uri.host().ok_or("expected a whole URL, like http://host/path")?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let tls = match uri.scheme_str() {
@@ -68,109 +80,160 @@ async fn exchange(ask: HttpRequest) -> Result<HttpResponse, String> {
         _ => return Err("expected a URL that begins with http:// or https://".to_owned()),
     };
     let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
-    let (request, longest) = (request(&ask, &uri)?, ask.max_response_len);
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    let authority = uri.authority().map_or("", |authority| authority.as_str());
+    let host_and_port = authority.rsplit_once('@').map_or(authority, |(_user, rest)| rest);
+    let request = build_request(&method, path, host_and_port, &headers, body)?;
     let stream =
         TcpStream::connect((host, port)).await.map_err(|error| format!("cannot connect: {error}"))?;
-    if !tls {
-        return send_on_stream(stream, request, longest).await;
-    }
-    let client = tls_config(ask.ca_file, ask.identity).await?;
-    send_on_stream(tls::handshake(stream, host, client).await?, request, longest).await
-}
-
-fn request(ask: &HttpRequest, uri: &Uri) -> Result<Request<Full<Bytes>>, String> {
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let mut request = Request::builder().method(ask.method.as_str()).uri(path);
-    for (name, value) in &ask.headers {
-        request = request.header(name.as_str(), value.as_slice());
-    }
-    let mut request = request
-        .body(Full::new(Bytes::from(ask.body.clone())))
-        .map_err(|error| format!("cannot send the request: {error}"))?;
-    if !request.headers().contains_key(HOST) {
-        let authority = uri.authority().map_or("", |authority| authority.as_str());
-        let authority = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-        let value = HeaderValue::from_str(authority).map_err(|error| error.to_string())?;
-        request.headers_mut().insert(HOST, value);
-    }
-    Ok(if ask.body.is_empty() { with_content_length(request) } else { request })
-}
-
-async fn send_on_stream(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    request: Request<Full<Bytes>>,
-    longest: usize,
-) -> Result<HttpResponse, String> {
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-    let talk = async {
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let (parts, body) = response.into_parts();
-        let body = Limited::new(body, longest)
-            .collect()
-            .await
-            .map_err(|error| format!("the body: {error} (at most {longest} bytes)"))?;
-        let headers = parts.headers.iter();
-        Ok(HttpResponse {
-            status: parts.status.as_u16(),
-            headers: headers.map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect(),
-            body: body.to_bytes().to_vec(),
-        })
+    let response = if tls {
+        let config = tls_config(ca_file, identity).await?;
+        exchange(tls::handshake(stream, host, config).await?, request).await
+    } else {
+        exchange(stream, request).await
     };
-    tokio::pin!(talk);
-    // Polled within this future, so that dropping it closes the connection.
-    tokio::select! {
+    let (head, body) = response.map_err(describe_error)?.into_parts();
+    let headers = head.headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()));
+    let headers = headers.collect();
+    Ok(HttpResponse { status: head.status.as_u16(), headers, body: read_body(body, max_response_len).await? })
+}
+
+/// Builds a request. `host` becomes its `Host` header, unless `headers` has one.
+pub(crate) fn build_request(
+    method: &str,
+    path: &str,
+    host: &str,
+    headers: &[(String, impl AsRef<[u8]>)],
+    body: Vec<u8>,
+) -> Result<Request<Full<Bytes>>, String> {
+    let mut request = Request::builder().method(method).uri(path);
+    if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
+        request = request.header(HOST, host);
+    }
+    for (name, value) in headers {
+        request = request.header(name, value.as_ref());
+    }
+    request.body(Full::from(body)).map_err(|error| format!("invalid request: {error}"))
+}
+
+/// Sends one request on a connection, and waits for the head of the response. It spawns no task:
+/// dropping the future, or later the body, closes the connection.
+///
+/// # Errors
+/// When the connection fails, or the peer does not speak HTTP.
+pub async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    mut request: Request<Full<Bytes>>,
+) -> hyper::Result<Response<ResponseBody>> {
+    // Some servers refuse these methods without a length, even if there is no body.
+    let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
+    if expects_body && request.body().is_end_stream() {
+        request.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from_static("0"));
+    }
+    // Accepts the responses that browsers accept.
+    let (mut sender, connection) = http1::Builder::new()
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .max_headers(MAX_HEADERS)
+        .handshake(TokioIo::new(stream))
+        .await?;
+    let mut connection: Connection = Box::pin(async {
+        // hyper also reports an error of the connection through the response or its body.
+        let _ = connection.await;
+        std::future::pending().await
+    });
+    let response = tokio::select! {
         biased;
-        answered = &mut talk => answered,
-        ended = connection => match ended {
-            Ok(()) => talk.await,
-            Err(error) => Err(error.to_string()),
-        },
+        response = sender.send_request(request) => response?,
+        never = &mut connection => match never {},
+    };
+    Ok(response.map(|body| BodyWithConnection { body, connection }.boxed_unsync()))
+}
+
+/// The future that does the I/O of a connection while it is polled.
+type Connection = Pin<Box<dyn Future<Output = Infallible> + Send>>;
+
+/// A response body that owns its connection, and polls it while the body is read.
+struct BodyWithConnection {
+    body: Incoming,
+    connection: Connection,
+}
+
+impl Body for BodyWithConnection {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let _always_pending = self.connection.as_mut().poll(cx);
+        Pin::new(&mut self.body).poll_frame(cx)
     }
 }
 
-/// Returns the TLS settings for the certificates of a file, or for those of this host, which are
-/// built once.
+/// Reads a whole body. One of more than `max_len` bytes is an error.
+pub(crate) async fn read_body(body: ResponseBody, max_len: usize) -> Result<Vec<u8>, String> {
+    let body = Limited::new(body, max_len).collect().await;
+    let body = body.map_err(|error| format!("cannot read the body (at most {max_len} bytes): {error}"))?;
+    Ok(body.to_bytes().into())
+}
+
+/// Describes an error of [`exchange`] with its cause, which is more specific than hyper's text.
+pub(crate) fn describe_error(error: hyper::Error) -> String {
+    match std::error::Error::source(&error) {
+        Some(cause) => format!("no HTTP answer: {error}: {cause}"),
+        None => format!("no HTTP answer: {error}"),
+    }
+}
+
+/// Returns the TLS settings for a request. The default ones, which trust the host's certificates
+/// and have no client certificate, are cached.
 async fn tls_config(
     ca_file: Option<String>,
     identity: Option<[String; 2]>,
 ) -> Result<Arc<ClientConfig>, String> {
-    static HOST: OnceLock<Arc<ClientConfig>> = OnceLock::new();
-    if ca_file.is_none()
-        && identity.is_none()
-        && let Some(client) = HOST.get()
-    {
-        return Ok(Arc::clone(client));
+    static DEFAULT: OnceLock<Arc<ClientConfig>> = OnceLock::new();
+    let is_default = ca_file.is_none() && identity.is_none();
+    if is_default && let Some(config) = DEFAULT.get() {
+        return Ok(Arc::clone(config));
     }
-    let made = tokio::task::spawn_blocking(move || {
-        if let Some([certificate, key]) = identity {
-            let client =
-                tls::client_config(ca_file.as_deref().map_or(TrustAnchors::Host, TrustAnchors::File))?;
-            return tls::with_identity(client, &certificate, &key).map(Arc::new);
-        }
-        match ca_file {
-            None => Ok(Arc::clone(HOST.get_or_init({
-                let client = Arc::new(tls::client_config(TrustAnchors::Host)?);
-                move || client
-            }))),
-            Some(file) => tls::client_config(TrustAnchors::File(&file)).map(Arc::new),
+    let config = tokio::task::spawn_blocking(move || {
+        let config = tls::client_config(ca_file.as_deref().map_or(TrustAnchors::Host, TrustAnchors::File))?;
+        match identity {
+            Some([certificate, key]) => tls::with_identity(config, &certificate, &key),
+            None => Ok(config),
         }
     });
-    made.await.map_err(|error| error.to_string())?
-}
-
-/// Adds `Content-Length: 0` to a request without a body if its method has one; some servers refuse
-/// the request otherwise.
-pub(crate) fn with_content_length<B>(mut request: Request<B>) -> Request<B> {
-    if [Method::POST, Method::PUT, Method::PATCH].contains(request.method()) {
-        request.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from_static("0"));
-    }
-    request
+    let config = Arc::new(config.await.map_err(|error| error.to_string())??);
+    Ok(if is_default { Arc::clone(DEFAULT.get_or_init(|| config)) } else { config })
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_body_is_streamed_and_dropping_it_closes_the_connection() {
+        let (client, mut server) = tokio::io::duplex(4096);
+        let serve = async {
+            let mut request = [0; 4096];
+            let len = server.read(&mut request).await.unwrap();
+            assert_eq!(&request[..len], b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n");
+            server.write_all(b"HTTP/1.1 200 OK\r\nx-folded : a\r\n b\r\n\r\n").await.unwrap();
+        };
+        let request = build_request("POST", "/", "b", &[("Host".to_owned(), "a")], Vec::new()).unwrap();
+        let (response, ()) = tokio::join!(exchange(client, request), serve);
+        let mut body = response.unwrap().into_body();
+        for part in ["one", "two"] {
+            server.write_all(part.as_bytes()).await.unwrap();
+            assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), part);
+        }
+        drop(body);
+        assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
+    }
 
     #[test]
     fn errors_name_only_the_origin_of_a_url() {

@@ -9,17 +9,14 @@ use std::time::Duration;
 
 use flip_core::CheckFault;
 use rustix::process::Pid;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::linux::errno::describe_os_error;
-use crate::process::group::ProcessGroup;
-use crate::process::{background_output, children, spawn_error, stuck_processes};
+use crate::process::runner::{self, RunError, RunOptions};
+use crate::process::{spawn_error, stuck_processes};
 
 /// How many bytes at the end of the output are searched for a reason.
 const STDERR_TAIL_BYTES: usize = 4096;
-/// How long to wait for output that is still in the pipe when the program has ended. Programs that
-/// it left in the background may keep the pipe open forever, and write on.
+/// See [`RunOptions::drain_timeout`].
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The exit code of `env` and of shells for a program that is not there.
@@ -83,64 +80,25 @@ pub(crate) async fn run(
     environment: &[(&'static str, String)],
     input: &str,
 ) -> Result<Option<String>, CheckFault> {
-    let mut order = Command::new(command);
-    order
-        .args(args)
-        .envs(environment.iter().map(|(name, value)| (name, value)))
-        .current_dir("/")
-        .stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() })
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .process_group(0)
-        .kill_on_drop(true);
-    let what = run_key(command, args, environment);
-    if let Some(group) = stuck_processes::surviving_group(&what) {
+    let key = run_key(command, args, environment);
+    if let Some(group) = stuck_processes::surviving_group(&key) {
         return Err(still_running_fault(command, group).await);
     }
-    let mut child = children::spawn(&mut order)
-        .map_err(|error| CheckFault::NotAsked(spawn_error::describe_spawn_error(command, &error)))?;
-    let mut stdin = child.child().and_then(|child| child.stdin.take());
-    let mut stderr = child.child().and_then(|child| child.stderr.take());
-    let mut group = ProcessGroup::of(&mut child).with_key(what);
-    let output = SAID.try_with(StderrTail::clone).unwrap_or_default();
-    let read = async {
-        if let Some(pipe) = &mut stderr {
-            let mut chunk = [0; 1024];
-            // A read error is no reason to fail a check.
-            while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
-                output.append(&chunk[..length]);
-            }
-        }
+    let mut process = Command::new(command);
+    process.args(args).envs(environment.iter().cloned()).current_dir("/").stdout(Stdio::null());
+    let options =
+        RunOptions { input: input.as_bytes(), drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: Some(key) };
+    let stderr = SAID.try_with(StderrTail::clone).unwrap_or_default();
+    let on_stderr = |chunk: &[u8]| {
+        stderr.append(chunk);
+        Ok(())
     };
-    let write = async {
-        if let Some(mut pipe) = stdin.take() {
-            // The program need not read it.
-            let _ = pipe.write_all(input.as_bytes()).await;
-        }
+    let status = match runner::run(&mut process, options, |_| Ok(()), on_stderr).await {
+        Ok(status) => status,
+        Err(RunError::NotStarted(why)) => return Err(CheckFault::NotAsked(why)),
+        Err(RunError::Aborted(why)) => return Err(format!("{command}: {why}").into()),
     };
-    let mut reading = true;
-    let status = {
-        tokio::pin!(read, write);
-        let mut writing = true;
-        let status = loop {
-            tokio::select! {
-                status = child.wait() => break status,
-                () = &mut read, if reading => reading = false,
-                () = &mut write, if writing => writing = false,
-            }
-        };
-        group.mark_reaped();
-        if reading {
-            reading = tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, &mut read).await.is_err();
-        }
-        status
-    };
-    if reading {
-        background_output::drain_in_background(stderr);
-    }
-    let status =
-        status.map_err(|error| format!("cannot wait for {command}: {}", describe_os_error(&error)))?;
-    let said = output.last_line();
+    let said = stderr.last_line();
     if status.success() {
         return Ok(said);
     }

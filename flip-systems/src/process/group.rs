@@ -9,26 +9,20 @@ use crate::process::stuck_processes;
 /// have been started as one (`process_group(0)`).
 pub(crate) struct ProcessGroup {
     leader: Option<Pid>,
-    /// The name under which it is [noted](unkilled) when it is killed.
+    /// If the group is killed, it is recorded under this key in [`stuck_processes`].
     key: Option<String>,
 }
 
 impl ProcessGroup {
-    pub(crate) fn of(leader: &mut ChildProcess) -> Self {
+    pub(crate) fn of(leader: &mut ChildProcess, key: Option<String>) -> Self {
         let id = leader.child().and_then(|leader| leader.id());
         let leader = id.and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        Self { leader, key: None }
+        Self { leader, key }
     }
 
     #[cfg(test)]
-    pub(crate) const fn led_by(leader: Pid) -> Self {
-        Self { leader: Some(leader), key: None }
-    }
-
-    /// Lets the same program start again only if nothing is left of this group.
-    pub(crate) fn with_key(mut self, what: String) -> Self {
-        self.key = Some(what);
-        self
+    pub(crate) fn led_by(leader: Pid, key: &str) -> Self {
+        Self { leader: Some(leader), key: Some(key.to_owned()) }
     }
 
     /// Notes that the leader was waited for: its number may belong to another process from here on.

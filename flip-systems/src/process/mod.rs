@@ -1,9 +1,10 @@
 //! Child processes: how they are started, limited and reaped.
 
-pub(crate) mod background_output;
+mod background_output;
 pub mod children;
 pub(crate) mod external;
-pub(crate) mod group;
+mod group;
+pub(crate) mod runner;
 pub mod spawn_error;
-pub(crate) mod stuck_processes;
+mod stuck_processes;
 pub mod trust;

@@ -19,10 +19,9 @@ pub fn diagnose(path: &Path) -> Option<String> {
 
 /// Returns the message for a program that could not be started.
 pub(crate) fn describe_spawn_error(command: &str, error: &io::Error) -> String {
-    match diagnose(Path::new(command)) {
-        Some(why) => format!("cannot run {command}: {why}"),
-        None => format!("cannot run {command}: {}", describe_os_error(error)),
-    }
+    // A name without a slash is searched for in PATH, so its file is not known here.
+    let diagnosis = if command.contains('/') { diagnose(Path::new(command)) } else { None };
+    format!("cannot run {command}: {}", diagnosis.unwrap_or_else(|| describe_os_error(error)))
 }
 
 fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Option<String> {

@@ -60,7 +60,7 @@ mod tests {
         assert_eq!(surviving_group("a"), Some(group));
         assert!(!is_in_disk_sleep(group), "it sleeps");
         assert_eq!(surviving_group("b"), None, "another program");
-        let mut ended = ProcessGroup::led_by(group).with_key("b".to_owned());
+        let mut ended = ProcessGroup::led_by(group, "b");
         ended.mark_reaped();
         drop(ended);
         assert_eq!(surviving_group("b"), None, "it ended by itself");

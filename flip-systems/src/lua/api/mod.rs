@@ -362,8 +362,7 @@ fn reject_unknown_keys(function: &str, options: &Table, known: &[&str]) -> ApiRe
 }
 
 fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResult<exec::ExecRequest> {
-    let command = OsString::from_vec(bytes("exec", command)?);
-    let mut list = Vec::new();
+    let mut command = tokio::process::Command::new(OsString::from_vec(bytes("exec", command)?));
     match args {
         Value::Nil => {}
         Value::Table(table) => {
@@ -372,7 +371,7 @@ fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResu
             }
             for at in 1..=table.raw_len() {
                 let value = table.raw_get::<Value>(at).map_err(|error| error.to_string())?;
-                list.push(OsString::from_vec(bytes(&format!("exec: argument {at}"), &value)?));
+                command.arg(OsString::from_vec(bytes(&format!("exec: argument {at}"), &value)?));
             }
         }
         other => return Err(format!("exec: expected a list of arguments, found {}", other.type_name())),
@@ -382,23 +381,18 @@ fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResu
         Value::Table(table) => Some(table),
         other => return Err(format!("exec: expected a table of options, found {}", other.type_name())),
     };
-    let (mut env, mut stdin) = (Vec::new(), None);
+    let mut stdin = Vec::new();
     if let Some(options) = options {
         reject_unknown_keys("exec", options, &["timeout", "stdin", "env"])?;
-        env = string_pairs("exec: env", &field(options, "env")?)?;
+        for (name, value) in string_pairs("exec: env", &field(options, "env")?)? {
+            command.env(name, OsString::from_vec(value));
+        }
         stdin = match field(options, "stdin")? {
-            Value::Nil => None,
-            value => Some(bytes("exec: stdin", &value)?),
+            Value::Nil => Vec::new(),
+            value => bytes("exec: stdin", &value)?,
         };
     }
-    let env = env.into_iter().map(|(key, value)| (key.into(), OsString::from_vec(value)));
-    Ok(exec::ExecRequest {
-        command,
-        args: list,
-        env: env.collect(),
-        stdin,
-        timeout: timeout("exec", options)?,
-    })
+    Ok(exec::ExecRequest { command, stdin, timeout: timeout("exec", options)? })
 }
 
 fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {

@@ -1,0 +1,112 @@
+//! Runs one program to its exit, for hooks, checks, notifications and `flip.exec`.
+
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::Command;
+
+use crate::linux::errno::describe_os_error;
+use crate::process::background_output::drain_in_background;
+use crate::process::children;
+use crate::process::group::ProcessGroup;
+use crate::process::spawn_error::describe_spawn_error;
+
+pub(crate) struct RunOptions<'a> {
+    /// The program's standard input.
+    pub(crate) input: &'a [u8],
+    /// How long to wait for output after the program has exited. Processes that it left in the
+    /// background may keep its pipes open forever.
+    pub(crate) drain_timeout: Duration,
+    /// If the program is killed, it is recorded under this key in [`super::stuck_processes`].
+    pub(crate) run_key: Option<String>,
+}
+
+/// The reason why a program has no exit status, in one line for the operator.
+pub(crate) enum RunError {
+    /// The text names the program.
+    NotStarted(String),
+    /// The text does not name the program.
+    Aborted(String),
+}
+
+/// Runs a command in a new process group, and waits for its exit. Dropping the future kills the
+/// whole group.
+///
+/// The callbacks get the output as it arrives, and abort the run by returning an error. The caller
+/// sets `stdout` of the command: to a pipe if it wants that output.
+pub(crate) async fn run(
+    command: &mut Command,
+    options: RunOptions<'_>,
+    on_stdout: impl FnMut(&[u8]) -> Result<(), String>,
+    on_stderr: impl FnMut(&[u8]) -> Result<(), String>,
+) -> Result<ExitStatus, RunError> {
+    let RunOptions { input, drain_timeout, run_key } = options;
+    command.stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() }).stderr(Stdio::piped());
+    let mut child = children::spawn(command.process_group(0).kill_on_drop(true)).map_err(|error| {
+        RunError::NotStarted(describe_spawn_error(&command.as_std().get_program().to_string_lossy(), &error))
+    })?;
+    let pipes = child.child().map(|child| (child.stdin.take(), child.stdout.take(), child.stderr.take()));
+    let (stdin, mut stdout, mut stderr) = pipes.unwrap_or_default();
+    let mut group = ProcessGroup::of(&mut child, run_key);
+    let mut write = Box::pin(async {
+        if let Some(mut pipe) = stdin {
+            // The program need not read its input.
+            let _ = pipe.write_all(input).await;
+        }
+    });
+    let mut read = Box::pin(async {
+        tokio::try_join!(read_pipe(stdout.as_mut(), on_stdout), read_pipe(stderr.as_mut(), on_stderr))
+    });
+    let mut is_writing = true;
+    let mut is_reading = true;
+    let status = loop {
+        tokio::select! {
+            status = child.wait() => break status,
+            () = &mut write, if is_writing => is_writing = false,
+            result = &mut read, if is_reading => {
+                result?;
+                is_reading = false;
+            }
+        }
+    };
+    group.mark_reaped();
+    if is_reading {
+        match tokio::time::timeout(drain_timeout, &mut read).await {
+            Ok(result) => _ = result?,
+            Err(_elapsed) => {
+                drop(read);
+                drain_in_background(stdout);
+                drain_in_background(stderr);
+            }
+        }
+    }
+    status.map_err(|error| RunError::Aborted(format!("cannot wait for it: {}", describe_os_error(&error))))
+}
+
+async fn read_pipe(
+    pipe: Option<impl AsyncRead + Unpin>,
+    mut on_output: impl FnMut(&[u8]) -> Result<(), String>,
+) -> Result<(), RunError> {
+    let Some(mut pipe) = pipe else { return Ok(()) };
+    let mut buffer = [0; 4096];
+    // Reading a pipe fails only when the runtime shuts down.
+    while let Ok(len @ 1..) = pipe.read(&mut buffer).await {
+        on_output(&buffer[..len]).map_err(RunError::Aborted)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_program_that_closes_its_outputs_gets_all_its_input() {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", "exec >&- 2>&-; [ $(wc -c) = 1000000 ]"]).stdout(Stdio::piped());
+        let options = RunOptions { input: &vec![0; 1_000_000], drain_timeout: Duration::ZERO, run_key: None };
+        let status = run(&mut command, options, |_| Ok(()), |_| Ok(())).await;
+        assert!(status.is_ok_and(|status| status.success()));
+    }
+}

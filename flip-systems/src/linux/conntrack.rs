@@ -1,63 +1,54 @@
-//! Lists the TCP connections to an address of this host that the kernel's connection tracking leads
-//! elsewhere (DNAT), such as those of containers with published ports. No socket of this host has
-//! the address, so `sockdiag` does not see them.
+//! Lists the TCP connections that conntrack translates to another destination (DNAT), such as those
+//! to containers with published ports. No socket of this host has their address, so `sockdiag` does
+//! not see them.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::linux::nftables::{Nftables, attributes};
+use crate::linux::netfilter_attributes::*;
+use crate::linux::netlink_socket::find_attribute;
+use crate::linux::nftables::{Nftables, message_type};
 use crate::linux::sockdiag::TcpConnection;
 
-/// `NFNL_SUBSYS_CTNETLINK` with `IPCTNL_MSG_CT_GET`.
-const CTNETLINK_MSG_CT_GET: u16 = 1 << 8 | 1;
-
-/// `IPS_DST_NAT`: the receiver's address is translated.
+/// From linux/netfilter/nfnetlink_conntrack.h, nf_conntrack_common.h and nf_conntrack_tcp.h.
+const IPCTNL_MSG_CT_GET: libc::c_int = 1;
 const IPS_DST_NAT: u32 = 1 << 5;
-/// `TCP_CONNTRACK_ESTABLISHED`.
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
-const IPPROTO_TCP: u8 = 6;
+const IPPROTO_TCP: u8 = libc::IPPROTO_TCP as u8;
 
-/// Returns the open connections that lead elsewhere, of all addresses of one family. The list may
-/// be long on a router.
+/// Returns the established DNAT connections of one address family. The list may be long on a
+/// router.
 ///
 /// # Errors
 /// Those of the kernel; it may have no connection tracking.
 pub(crate) fn dnat_connections(netfilter: &mut Nftables, v6: bool) -> io::Result<Vec<TcpConnection>> {
     let family = if v6 { libc::AF_INET6 } else { libc::AF_INET };
-    let mut found = Vec::new();
-    netfilter.dump_subsystem(
-        CTNETLINK_MSG_CT_GET,
-        u8::try_from(family).unwrap_or(0),
-        |_| {},
-        |_, message| {
-            found.extend(parse_entry(message));
-        },
-    )?;
-    Ok(found)
+    let kind = message_type(libc::NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_GET);
+    netfilter.dump(kind, family as u8, |_| {}, |_, entry| parse_entry(entry))
 }
 
-/// Reads an entry; `None` unless it is an open TCP connection that leads elsewhere.
-fn parse_entry(message: &[u8]) -> Option<TcpConnection> {
-    let status = u32::from_be_bytes(*find_attribute(message, 3)?.first_chunk()?);
-    let state = find_attribute(find_attribute(find_attribute(message, 4)?, 1)?, 1)?;
-    if status & IPS_DST_NAT == 0 || state != [TCP_CONNTRACK_ESTABLISHED] {
+/// Returns `None` unless the entry is an established TCP connection with DNAT.
+fn parse_entry(entry: &[u8]) -> Option<TcpConnection> {
+    let status = u32::from_be_bytes(*find_attribute(entry, CTA_STATUS)?.first_chunk()?);
+    let tcp = find_attribute(find_attribute(entry, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
+    if status & IPS_DST_NAT == 0
+        || find_attribute(tcp, CTA_PROTOINFO_TCP_STATE)? != [TCP_CONNTRACK_ESTABLISHED]
+    {
         return None;
     }
-    // As the client sees it.
-    let original = find_attribute(message, 1)?;
-    let (addresses, ports) = (find_attribute(original, 1)?, find_attribute(original, 2)?);
-    let address = |v4, v6| match (find_attribute(addresses, v4), find_attribute(addresses, v6)) {
-        (Some(ip), _) => Some(IpAddr::from(Ipv4Addr::from(*ip.first_chunk::<4>()?))),
-        (None, Some(ip)) => Some(IpAddr::from(Ipv6Addr::from(*ip.first_chunk::<16>()?))),
-        (None, None) => None,
+    // The connection as the client sees it.
+    let original = find_attribute(entry, CTA_TUPLE_ORIG)?;
+    let addresses = find_attribute(original, CTA_TUPLE_IP)?;
+    let ports = find_attribute(original, CTA_TUPLE_PROTO)?;
+    let address = |v4, v6| match find_attribute(addresses, v4) {
+        Some(ip) => Some(IpAddr::from(Ipv4Addr::from(*ip.first_chunk::<4>()?))),
+        None => Some(IpAddr::from(Ipv6Addr::from(*find_attribute(addresses, v6)?.first_chunk::<16>()?))),
     };
     let port = |kind| Some(u16::from_be_bytes(*find_attribute(ports, kind)?.first_chunk()?));
-    let is_tcp = find_attribute(ports, 1)? == [IPPROTO_TCP];
-    is_tcp.then_some(TcpConnection::without_socket((address(2, 4)?, port(3)?), (address(1, 3)?, port(2)?)))
-}
-
-fn find_attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
-    attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+    let local = (address(CTA_IP_V4_DST, CTA_IP_V6_DST)?, port(CTA_PROTO_DST_PORT)?);
+    let remote = (address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(CTA_PROTO_SRC_PORT)?);
+    let is_tcp = find_attribute(ports, CTA_PROTO_NUM)? == [IPPROTO_TCP];
+    is_tcp.then_some(TcpConnection::without_socket(local, remote))
 }
 
 #[cfg(test)]
@@ -85,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn only_open_connections_that_lead_elsewhere_are_found() {
+    fn only_established_dnat_connections_are_found() {
         let found = parse_entry(&entry(IPS_DST_NAT | 2, TCP_CONNTRACK_ESTABLISHED)).unwrap();
         assert_eq!(found.local, ("192.0.2.1".parse().unwrap(), 80));
         assert_eq!(found.remote, ("192.0.2.7".parse().unwrap(), 40_000));

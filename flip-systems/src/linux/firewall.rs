@@ -1,92 +1,110 @@
-//! Reads which interfaces the host's firewall names, from nftables.
+//! Reads from nftables which interfaces the host's firewall names.
 //!
-//! `iptables` writes such rules as well, unless it is the legacy one.
+//! This includes rules made with `iptables`, except with its legacy backend.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 
-use crate::linux::nftables::{Nftables, attributes};
+use libc::{NFNL_SUBSYS_NFTABLES, c_int};
 
-/// Messages of nf_tables.h.
-const NFT_MSG_GETCHAIN: u16 = 4;
-const NFT_MSG_GETRULE: u16 = 7;
-const NFT_MSG_GETSETELEM: u16 = 13;
-/// The hook of packets for this host, and the policy that drops them (netfilter.h).
-const NF_INET_LOCAL_IN: [u8; 4] = 1u32.to_be_bytes();
-const NF_DROP: [u8; 4] = 0u32.to_be_bytes();
-/// The key of `meta iifname`.
-const NFT_META_IIFNAME: [u8; 4] = 6u32.to_be_bytes();
+use crate::linux::netfilter_attributes::*;
+use crate::linux::netlink_socket::{attributes, find_attribute, put_attribute};
+use crate::linux::nftables::{Nftables, message_type};
+
+const GET_CHAINS: u16 = message_type(NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_GETCHAIN);
+const GET_RULES: u16 = message_type(NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_GETRULE);
+const GET_SET_ELEMENTS: u16 = message_type(NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_GETSETELEM);
 
 /// A table: its protocol family and its name.
 type NftTableId = (u8, Vec<u8>);
 
-/// Returns the names of interfaces in the rules of a firewall that drops all other packets for this
-/// host. A name that ends with `*` stands for all that begin so. Needs CAP_NET_ADMIN.
+/// What a rule compares `iifname` with.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum InterfaceMatch {
+    Name(String),
+    Set(NftTableId, Vec<u8>),
+}
+
+/// Returns the interface names in the rules of all tables that have an input chain with policy
+/// drop. A name that ends with `*` is a prefix. Needs CAP_NET_ADMIN.
 ///
 /// # Errors
 /// When the kernel has no nftables, or refuses.
 pub(crate) fn named_interfaces() -> io::Result<BTreeSet<String>> {
     let mut kernel = Nftables::open()?;
-    let mut strict = BTreeSet::new();
-    kernel.dump(NFT_MSG_GETCHAIN, None, |family, chain| {
-        let of = |kind| attributes(chain).find(|(found, _)| *found == kind).map(|(_, value)| value);
-        let at = of(4).and_then(|hook| attributes(hook).find(|(kind, _)| *kind == 1));
-        if at.map(|(_, hook)| hook) == Some(&NF_INET_LOCAL_IN) && of(5) == Some(&NF_DROP) {
-            strict.extend(of(1).map(|table| (family, table.to_vec())));
-        }
-    })?;
-    if strict.is_empty() {
-        return Ok(BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let dropping_tables = kernel.dump(GET_CHAINS, 0, |_| {}, table_if_dropping_input)?;
+    if dropping_tables.is_empty() {
+        return Ok(names);
     }
-    let (mut names, mut sets) = (BTreeSet::new(), BTreeSet::new());
-    kernel.dump(NFT_MSG_GETRULE, None, |family, rule| {
-        let parts: BTreeMap<_, _> = attributes(rule).collect();
-        let (Some(table), Some(steps)) = (parts.get(&1), parts.get(&4)) else { return };
-        let table: NftTableId = (family, table.to_vec());
-        if strict.contains(&table) {
-            read_rule(steps, &table, &mut names, &mut sets);
-        }
-    })?;
-    for (table, set) in sets {
-        kernel.dump(NFT_MSG_GETSETELEM, Some((table.0, &table.1, &set)), |_, elements| {
-            let lists = attributes(elements).filter(|(kind, _)| *kind == 3);
-            for (_, element) in lists.flat_map(|(_, list)| attributes(list)) {
-                let key = attributes(element).find(|(kind, _)| *kind == 1);
-                names.extend(key.and_then(|(_, key)| Some(interface_name(attributes(key).next()?.1))));
+    let rules = kernel.dump(
+        GET_RULES,
+        0,
+        |_| {},
+        |family, rule| interface_matches(family, rule, &dropping_tables),
+    )?;
+    for found in rules.into_iter().flatten().collect::<BTreeSet<_>>() {
+        match found {
+            InterfaceMatch::Name(name) => names.extend([name]),
+            InterfaceMatch::Set((family, table), set) => {
+                let select = |request: &mut Vec<u8>| {
+                    put_attribute(request, NFTA_SET_ELEM_LIST_TABLE, &table);
+                    put_attribute(request, NFTA_SET_ELEM_LIST_SET, &set);
+                };
+                let lists = kernel.dump(GET_SET_ELEMENTS, family, select, |_, list| names_in_set(list))?;
+                names.extend(lists.into_iter().flatten());
             }
-        })?;
+        }
     }
     Ok(names)
 }
 
-/// Finds the names with which a rule compares the interface of a packet, and the sets of such
-/// names.
-fn read_rule(
-    steps: &[u8],
-    table: &NftTableId,
-    names: &mut BTreeSet<String>,
-    sets: &mut BTreeSet<(NftTableId, Vec<u8>)>,
-) {
-    let mut has_name = false;
-    for (_, step) in attributes(steps) {
-        let parts: BTreeMap<_, _> = attributes(step).collect();
-        let (Some(kind), Some(data)) = (parts.get(&1), parts.get(&2)) else { continue };
-        let data: BTreeMap<_, _> = attributes(data).collect();
-        match *kind {
-            b"meta\0" => has_name = data.get(&2) == Some(&NFT_META_IIFNAME.as_slice()),
-            b"cmp\0" if has_name => {
-                let value = data.get(&3).and_then(|value| attributes(value).next());
-                names.extend(value.map(|(_, value)| interface_name(value)));
+/// Returns the table of a chain, if it is an input chain with policy drop.
+fn table_if_dropping_input(family: u8, chain: &[u8]) -> Option<NftTableId> {
+    let hook = find_attribute(chain, NFTA_CHAIN_HOOK)?;
+    let table = find_attribute(chain, NFTA_CHAIN_TABLE)?;
+    let is_input = has_int(hook, NFTA_HOOK_HOOKNUM, libc::NF_INET_LOCAL_IN);
+    (is_input && has_int(chain, NFTA_CHAIN_POLICY, libc::NF_DROP)).then(|| (family, table.to_vec()))
+}
+
+/// Returns what a rule compares `iifname` with; `None` if the rule is in none of these tables.
+fn interface_matches(family: u8, rule: &[u8], tables: &[NftTableId]) -> Option<Vec<InterfaceMatch>> {
+    let table = (family, find_attribute(rule, NFTA_RULE_TABLE)?.to_vec());
+    if !tables.contains(&table) {
+        return None;
+    }
+    let mut matches = Vec::new();
+    let mut is_iifname = false;
+    for (_, expression) in attributes(find_attribute(rule, NFTA_RULE_EXPRESSIONS)?) {
+        let Some(data) = find_attribute(expression, NFTA_EXPR_DATA) else { continue };
+        match find_attribute(expression, NFTA_EXPR_NAME) {
+            Some(b"meta\0") => is_iifname = has_int(data, NFTA_META_KEY, libc::NFT_META_IIFNAME),
+            Some(b"cmp\0") if is_iifname => {
+                matches.extend(interface_name(data, NFTA_CMP_DATA).map(InterfaceMatch::Name))
             }
-            b"lookup\0" if has_name => sets.extend(data.get(&1).map(|set| (table.clone(), set.to_vec()))),
+            Some(b"lookup\0") if is_iifname => {
+                let set = find_attribute(data, NFTA_LOOKUP_SET);
+                matches.extend(set.map(|set| InterfaceMatch::Set(table.clone(), set.to_vec())));
+            }
             _ => {}
         }
     }
+    Some(matches)
 }
 
-/// Returns the name in a value. One without an end stands for all that begin so.
-fn interface_name(value: &[u8]) -> String {
+fn names_in_set(list: &[u8]) -> Option<Vec<String>> {
+    let elements = attributes(find_attribute(list, NFTA_SET_ELEM_LIST_ELEMENTS)?);
+    Some(elements.filter_map(|(_, element)| interface_name(element, NFTA_SET_ELEM_KEY)).collect())
+}
+
+fn has_int(attributes: &[u8], kind: u16, value: c_int) -> bool {
+    find_attribute(attributes, kind) == Some(&value.to_be_bytes())
+}
+
+/// Returns the name in an attribute. One without a terminating zero is a prefix, and gets a `*`.
+fn interface_name(attributes: &[u8], kind: u16) -> Option<String> {
+    let value = find_attribute(find_attribute(attributes, kind)?, NFTA_DATA_VALUE)?;
     let end = value.iter().position(|byte| *byte == 0);
     let text = String::from_utf8_lossy(&value[..end.unwrap_or(value.len())]).into_owned();
-    if end.is_some() { text } else { text + "*" }
+    Some(if end.is_some() { text } else { text + "*" })
 }

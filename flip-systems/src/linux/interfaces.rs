@@ -12,15 +12,10 @@ use netlink_packet_route::link::{
     InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, Prop,
 };
 use netlink_sys::protocols::NETLINK_ROUTE;
-use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
-use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 pub use crate::linux::mac::Mac;
-use crate::linux::netlink::{MAX_DATAGRAM_LEN, Netlink, messages};
-
-/// The size of the kernel's buffer for notices, in bytes: enough for several thousand changes while
-/// this process is busy.
-pub(crate) const NOTIFICATION_BUFFER_SIZE: usize = 1024 * 1024;
+use crate::linux::netlink::{Netlink, messages};
+use crate::linux::netlink_socket::Subscription;
 
 /// An interface as `flip check` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +26,7 @@ pub struct InterfaceInfo {
     pub up: bool,
     /// Whether neighbours on it are found by ARP and NDP, so that addresses must be announced.
     pub has_arp: bool,
-    /// Its hardware address; `None` if it has none of six bytes.
+    /// Its MAC address; `None` if it has no link-layer address of six bytes.
     pub mac: Option<Mac>,
     /// Its addresses, in the kernel's order.
     pub addresses: Vec<IpNet>,
@@ -69,11 +64,10 @@ pub fn addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(Netlink::open()?.addresses()?.iter().filter_map(address_of).map(|net| net.addr()).collect())
 }
 
-/// The addresses of a network namespace, kept up to date by the kernel's notices. Needs no
+/// The addresses of a network namespace, kept up to date by netlink notifications. Needs no
 /// privilege.
 pub struct AddressWatch {
-    socket: TokioSocket,
-    buffer: Vec<u8>,
+    subscription: Subscription,
     /// Each address with its interface and prefix length, because it may be there several times.
     present: BTreeSet<(IpAddr, u32, u8)>,
 }
@@ -85,13 +79,10 @@ impl AddressWatch {
     /// # Errors
     /// When the kernel refuses a netlink socket or does not answer.
     pub fn open() -> io::Result<Self> {
-        let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-        // A smaller buffer only makes it more likely that notices are lost.
-        let _ = set_socket_recv_buffer_size_force(socket.socket_ref(), NOTIFICATION_BUFFER_SIZE);
-        let groups = (libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR).cast_unsigned();
-        socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+        let groups = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
+        let subscription = Subscription::open(NETLINK_ROUTE, &groups, &[])?;
         let present = Netlink::open()?.addresses()?.iter().filter_map(Self::entry).collect();
-        Ok(Self { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN), present })
+        Ok(Self { subscription, present })
     }
 
     /// Returns whether some interface has this address.
@@ -103,24 +94,24 @@ impl AddressWatch {
     /// Waits until addresses were added or deleted, and returns them. Cancel safe.
     ///
     /// # Errors
-    /// When notices were lost. The list is outdated then: open another watch.
+    /// When notifications were lost. The list is outdated then: open another watch.
     pub async fn changed(&mut self) -> io::Result<Vec<IpAddr>> {
         let mut changed = Vec::new();
         while changed.is_empty() {
-            self.buffer.clear();
-            self.socket.recv(&mut self.buffer).await?;
-            for message in messages(&self.buffer) {
-                let NetlinkPayload::InnerMessage(message) = message.payload else { continue };
-                let entry = match &message {
-                    RouteNetlinkMessage::NewAddress(new) => {
-                        Self::entry(new).filter(|new| self.present.insert(*new))
+            for message in messages(self.subscription.receive().await?) {
+                let (address, is_added) = match message.payload {
+                    NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(address)) => (address, true),
+                    NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelAddress(address)) => {
+                        (address, false)
                     }
-                    RouteNetlinkMessage::DelAddress(old) => {
-                        Self::entry(old).filter(|old| self.present.remove(old))
-                    }
-                    _ => None,
+                    _ => continue,
                 };
-                changed.extend(entry.map(|(ip, ..)| ip));
+                let Some(entry) = Self::entry(&address) else { continue };
+                let is_change =
+                    if is_added { self.present.insert(entry) } else { self.present.remove(&entry) };
+                if is_change {
+                    changed.push(entry.0);
+                }
             }
         }
         Ok(changed)
@@ -137,7 +128,7 @@ impl AddressWatch {
 /// here and count as well.
 #[must_use]
 pub fn with_network_of(interfaces: &[InterfaceInfo], address: IpAddr) -> Vec<&str> {
-    let holding = || {
+    let containing = || {
         interfaces
             .iter()
             .flat_map(|interface| interface.addresses.iter().map(move |net| (interface, net)))
@@ -145,8 +136,8 @@ pub fn with_network_of(interfaces: &[InterfaceInfo], address: IpAddr) -> Vec<&st
                 net.contains(&address) && net.addr() != address && net.prefix_len() < net.max_prefix_len()
             })
     };
-    let Some(longest) = holding().map(|(_, net)| net.prefix_len()).max() else { return Vec::new() };
-    let mut names: Vec<_> = holding()
+    let Some(longest) = containing().map(|(_, net)| net.prefix_len()).max() else { return Vec::new() };
+    let mut names: Vec<_> = containing()
         .filter(|(_, net)| net.prefix_len() == longest)
         .map(|(interface, _)| interface.name.as_str())
         .collect();
@@ -161,7 +152,7 @@ pub(crate) struct KernelLink {
     pub(crate) name: String,
     /// IFLA_PROP_LIST: other names of the same link (`ip link property add dev eth0 altname …`).
     pub(crate) altnames: Vec<String>,
-    /// IFF_UP: it is switched on.
+    /// IFF_UP: it is administratively up.
     pub(crate) up: bool,
     /// IFF_LOWER_UP: it has a carrier.
     pub(crate) carrier: bool,
@@ -186,62 +177,47 @@ impl KernelLink {
             return None;
         }
         let flags = message.header.flags;
-        let name = message
-            .attributes
-            .iter()
-            .find_map(|a| if let LinkAttribute::IfName(n) = a { Some(n.clone()) } else { None })?;
-        let properties = message.attributes.iter().filter_map(|a| match a {
-            LinkAttribute::PropList(properties) => Some(properties),
-            _ => None,
-        });
-        let altname = |property: &Prop| match property {
-            Prop::AltIfName(name) => Some(name.clone()),
-            _ => None,
-        };
-        let altnames = properties.flatten().filter_map(altname).collect();
-        let mac = message
-            .attributes
-            .iter()
-            .find_map(|a| if let LinkAttribute::Address(m) = a { Some(m) } else { None })
-            .and_then(|m| <[u8; 6]>::try_from(m.as_slice()).ok())
-            .map(Mac);
-        let alias = message.attributes.iter().find_map(|a| match a {
-            LinkAttribute::IfAlias(alias) => Some(alias.clone()),
-            _ => None,
-        });
-        let parent = message.attributes.iter().find_map(|a| match a {
-            LinkAttribute::Link(parent) => Some(*parent),
-            _ => None,
-        });
-        let master = message.attributes.iter().find_map(|a| match a {
-            LinkAttribute::Controller(master) => Some(*master),
-            _ => None,
-        });
-        let vrf = message.attributes.iter().any(
-            |a| matches!(a, LinkAttribute::LinkInfo(info) if info.contains(&LinkInfo::Kind(InfoKind::Vrf))),
-        );
-        Some(Self {
+        let name = message.attributes.iter().find_map(|attribute| {
+            if let LinkAttribute::IfName(name) = attribute { Some(name.clone()) } else { None }
+        })?;
+        let mut link = Self {
             index: message.header.index,
             name,
-            altnames,
-            alias,
-            parent,
-            master,
-            vrf,
+            altnames: Vec::new(),
             up: flags.contains(LinkFlags::Up),
             carrier: flags.contains(LinkFlags::LowerUp),
-            mac,
+            mac: None,
+            alias: None,
+            parent: None,
+            master: None,
+            vrf: false,
             ethernet: message.header.link_layer_type == LinkLayerType::Ether,
             no_arp: flags.intersects(LinkFlags::Loopback | LinkFlags::Noarp),
-        })
+        };
+        for attribute in &message.attributes {
+            match attribute {
+                LinkAttribute::PropList(properties) => {
+                    link.altnames.extend(properties.iter().filter_map(|property| {
+                        if let Prop::AltIfName(name) = property { Some(name.clone()) } else { None }
+                    }))
+                }
+                LinkAttribute::Address(mac) => link.mac = mac.as_slice().try_into().ok().map(Mac),
+                LinkAttribute::IfAlias(alias) => link.alias = Some(alias.clone()),
+                LinkAttribute::Link(parent) => link.parent = Some(*parent),
+                LinkAttribute::Controller(master) => link.master = Some(*master),
+                LinkAttribute::LinkInfo(info) => link.vrf = info.contains(&LinkInfo::Kind(InfoKind::Vrf)),
+                _ => {}
+            }
+        }
+        Some(link)
     }
 
     /// Creates a link with a carrier, for tests.
     #[cfg(test)]
     pub(crate) fn of_kind(index: u32, name: &str, up: bool, ethernet: bool, mac: Option<Mac>) -> Self {
         let (name, altnames, alias, parent) = (name.to_owned(), Vec::new(), None, None);
-        let (master, vrf, carrier, quiet) = (None, false, up, !ethernet);
-        Self { index, name, altnames, up, carrier, mac, alias, parent, master, vrf, ethernet, no_arp: quiet }
+        let (master, vrf, carrier, no_arp) = (None, false, up, !ethernet);
+        Self { index, name, altnames, up, carrier, mac, alias, parent, master, vrf, ethernet, no_arp }
     }
 
     /// Returns whether this is the link's name or one of its alternative names.
@@ -257,9 +233,9 @@ impl KernelLink {
 }
 
 /// Returns the message for an interface that does not exist.
-pub(crate) fn no_such_interface<'a>(name: &str, there: impl Iterator<Item = &'a str>) -> String {
-    let there: Vec<&str> = there.collect();
-    format!("no interface {name}; there are: {}", there.join(", "))
+pub(crate) fn no_such_interface<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> String {
+    let existing: Vec<&str> = existing.collect();
+    format!("no interface {name}; there are: {}", existing.join(", "))
 }
 
 /// Returns the address and prefix of a netlink message.

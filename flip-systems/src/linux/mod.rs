@@ -14,7 +14,11 @@ pub mod interfaces;
 #[cfg(feature = "ip")]
 pub(crate) mod mac;
 #[cfg(feature = "ip")]
+mod netfilter_attributes;
+#[cfg(feature = "ip")]
 pub(crate) mod netlink;
+#[cfg(feature = "ip")]
+pub(crate) mod netlink_socket;
 #[cfg(feature = "ip")]
 pub(crate) mod nftables;
 #[cfg(feature = "ip")]

@@ -1,17 +1,22 @@
-//! Transactions of nftables over netlink, as far as the fence and the bridge of older connections
-//! need them.
+//! nftables over netlink, as far as the fence and connection draining need it.
 //!
 //! A transaction is one datagram, and is applied completely or not at all (nfnetlink_rcv_batch in
-//! net/netfilter/nfnetlink.c). The kernel answers within the system call, as for routes (see
-//! `netlink`).
+//! net/netfilter/nfnetlink.c).
 
 use std::io;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
-use netlink_sys::Socket;
+use libc::{
+    NFT_PAYLOAD_LL_HEADER, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFT_REG_1, c_int,
+};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
-use crate::linux::netlink::{MAX_DATAGRAM_LEN, connect};
+use crate::linux::netfilter_attributes::*;
+use crate::linux::netlink_socket::{
+    RequestSocket, Subscription, attributes, put_attribute, put_message, raw_messages,
+};
 
 /// The packets that a table sees: the kernel's NFPROTO numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +29,7 @@ pub(crate) enum NftFamily {
     Netdev = 5,
 }
 
-/// The place where a chain is attached.
+/// The netfilter hook of a base chain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChainHook {
     /// The kernel's number of the hook, which depends on the family.
@@ -44,14 +49,13 @@ pub(crate) enum SetKeyType {
     OperationWithTimeout,
     Ipv4WithTimeout,
     Ipv6WithTimeout,
-    /// An IP address and the hardware address of a sender. Each element expires after its timeout.
+    /// A destination IP address and a source MAC address. Each element expires after its timeout.
     SenderWithTimeout(IpVersion),
-    /// The client's address and port, and the own ones, of a TCP connection. Rules add elements,
+    /// The source address and port, then the destination address and port. Rules add elements,
     /// and each expires after its timeout.
     ConnectionWithTimeout(IpVersion),
 }
 
-/// The version of IP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IpVersion {
     V4,
@@ -63,38 +67,42 @@ impl SetKeyType {
     /// bytes.
     const fn type_and_len(self) -> (u32, u32) {
         match self {
-            Self::Ipv4 => (7, 4),
-            Self::Ipv6 => (8, 16),
-            Self::FamilyWithTimeout => (2, 1),
-            Self::OperationWithTimeout => (11, 2),
-            Self::Ipv4WithTimeout => (7, 4),
-            Self::Ipv6WithTimeout => (8, 16),
-            // Each field fills whole words.
-            Self::SenderWithTimeout(IpVersion::V4) => (concat_type(&[7, TYPE_ETHERADDR]), 12),
-            Self::SenderWithTimeout(IpVersion::V6) => (concat_type(&[8, TYPE_ETHERADDR]), 24),
-            Self::ConnectionWithTimeout(IpVersion::V4) => (concat_type(&[7, 13, 7, 13]), 16),
-            Self::ConnectionWithTimeout(IpVersion::V6) => (concat_type(&[8, 13, 8, 13]), 40),
+            Self::Ipv4 | Self::Ipv4WithTimeout => (TYPE_IPADDR, 4),
+            Self::Ipv6 | Self::Ipv6WithTimeout => (TYPE_IP6ADDR, 16),
+            Self::FamilyWithTimeout => (TYPE_NFPROTO, 1),
+            Self::OperationWithTimeout => (TYPE_ARPOP, 2),
+            // Each field is padded to a multiple of four bytes.
+            Self::SenderWithTimeout(IpVersion::V4) => (concat_type(&[TYPE_IPADDR, TYPE_ETHERADDR]), 12),
+            Self::SenderWithTimeout(IpVersion::V6) => (concat_type(&[TYPE_IP6ADDR, TYPE_ETHERADDR]), 24),
+            Self::ConnectionWithTimeout(IpVersion::V4) => (connection_type(TYPE_IPADDR), 16),
+            Self::ConnectionWithTimeout(IpVersion::V6) => (connection_type(TYPE_IP6ADDR), 40),
         }
     }
 
-    /// Returns the flags of a set with these keys.
-    const fn flags(self) -> u32 {
-        const NFT_SET_TIMEOUT: u32 = 0x10;
-        const NFT_SET_EVAL: u32 = 0x20;
+    const fn flags(self) -> c_int {
         match self {
             Self::Ipv4 | Self::Ipv6 => 0,
-            Self::ConnectionWithTimeout(_) => NFT_SET_TIMEOUT | NFT_SET_EVAL,
+            Self::ConnectionWithTimeout(_) => libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL,
             Self::FamilyWithTimeout
             | Self::OperationWithTimeout
             | Self::Ipv4WithTimeout
             | Self::Ipv6WithTimeout
-            | Self::SenderWithTimeout(_) => NFT_SET_TIMEOUT,
+            | Self::SenderWithTimeout(_) => libc::NFT_SET_TIMEOUT,
         }
     }
 }
 
-/// The number by which the program `nft` knows hardware addresses.
+/// The data types of the program `nft` (its datatype.h). The kernel only stores them.
+const TYPE_NFPROTO: u32 = 2;
+const TYPE_IPADDR: u32 = 7;
+const TYPE_IP6ADDR: u32 = 8;
 const TYPE_ETHERADDR: u32 = 9;
+const TYPE_ARPOP: u32 = 11;
+const TYPE_INET_SERVICE: u32 = 13;
+
+const fn connection_type(address: u32) -> u32 {
+    concat_type(&[address, TYPE_INET_SERVICE, address, TYPE_INET_SERVICE])
+}
 
 /// Returns the number by which the program `nft` knows a key of several fields.
 const fn concat_type(mut fields: &[u32]) -> u32 {
@@ -106,10 +114,10 @@ const fn concat_type(mut fields: &[u32]) -> u32 {
     kind
 }
 
-/// One step of a rule. If a condition does not match, the rule ends and the packet goes on.
+/// One match or statement of a rule. If a match fails, the packet continues with the next rule.
 ///
-/// The kernel takes more than the language of `nft` can say. A rule that this language lacks breaks
-/// the host's firewall when somebody saves and loads it, so there is no such step.
+/// The kernel accepts more than the syntax of `nft` can express. Such a rule would break the host's
+/// firewall when somebody saves and reloads it, so each variant has an equivalent in that syntax.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NftExpression<'a> {
     /// The packet's protocol family is this one (NFPROTO).
@@ -125,36 +133,34 @@ pub(crate) enum NftExpression<'a> {
     Drop,
     /// The frame carries this version of IP.
     IsIpVersion(IpVersion),
-    /// The packet has this protocol within IP (`IPPROTO_*`).
+    /// The transport protocol is this one (`IPPROTO_*`).
     IsTransport(u8),
-    /// The first byte of the header after the one of IP is this one: the type of an ICMP message.
+    /// The ICMP or ICMPv6 message has this type.
     IsIcmpType(u8),
-    /// The sender has this address, 4 or 16 bytes long.
+    /// The source address is this one, 4 or 16 bytes long.
     HasSource(IpVersion, &'a [u8]),
-    /// The packet may cross this many routers (TTL, hop limit).
+    /// The TTL or hop limit is this one.
     HasHopLimit(IpVersion, u8),
-    /// Lets the packet cross this many routers.
+    /// Sets the TTL or hop limit.
     SetHopLimit(IpVersion, u8),
-    /// The TCP packet begins a connection, or agrees to one.
+    /// The TCP segment is a SYN or SYN-ACK.
     HasSyn,
     /// The TCP connection is in a set.
     ConnectionIn(IpVersion, &'a str),
     /// Adds the TCP connection to a set. If the set is full, the rule ends.
     AddConnection(IpVersion, &'a str),
-    /// The destination and the hardware address of the sender are in a set.
+    /// The destination IP address and the source MAC address are in a set.
     SenderIn(IpVersion, &'a str),
     Accept,
-    /// Sends the frame on, or a copy of it, if a map has a hardware address for its destination.
+    /// Forwards the frame, or a copy of it, to the MAC address that a map has for its destination.
     Forward {
-        /// Of the frame.
         version: IpVersion,
-        /// The map.
         map: &'a str,
-        /// The hardware address of the device.
+        /// The MAC address of the device.
         own: [u8; 6],
         /// The index of the device.
         device: u32,
-        /// True if the frame itself stays here.
+        /// True to forward a copy, and also deliver the frame locally.
         copy: bool,
     },
 }
@@ -162,41 +168,33 @@ pub(crate) enum NftExpression<'a> {
 /// Requests that the kernel applies together.
 pub(crate) struct NftTransaction {
     bytes: Vec<u8>,
-    sequence: u32,
+    /// The number of messages so far.
+    count: u32,
+    /// The offset of the last one.
+    last_start: usize,
 }
 
-/// The message types of nftables (include/uapi/linux/netfilter/nf_tables.h).
-const NFNL_SUBSYS_NFTABLES: u16 = 10;
-const NFT_MSG_NEWTABLE: u16 = 0;
-const NFT_MSG_GETTABLE: u16 = 1;
-pub(crate) const NFT_MSG_DELTABLE: u16 = 2;
-const NFT_MSG_NEWCHAIN: u16 = 3;
-pub(crate) const NFT_MSG_DELCHAIN: u16 = 5;
-const NFT_MSG_NEWRULE: u16 = 6;
-pub(crate) const NFT_MSG_DELRULE: u16 = 8;
-const NFT_MSG_NEWSET: u16 = 9;
-pub(crate) const NFT_MSG_DELSET: u16 = 11;
-const NFT_MSG_NEWSETELEM: u16 = 12;
-pub(crate) const NFT_MSG_DELSETELEM: u16 = 14;
-const NFNL_MSG_BATCH_BEGIN: u16 = 0x10;
-const NFNL_MSG_BATCH_END: u16 = 0x11;
+/// The length of the header that follows the netlink header (`nfgenmsg`).
+const NFGENMSG_LEN: usize = 4;
 
-const NLM_F_REQUEST: u16 = 1;
-const NLM_F_ACK: u16 = 4;
-const NLM_F_CREATE: u16 = 0x400;
-const NLM_F_APPEND: u16 = 0x800;
+/// Returns the netlink type of a message of a netfilter subsystem (`NFNL_SUBSYS_*`).
+pub(super) const fn message_type(subsystem: c_int, kind: c_int) -> u16 {
+    (subsystem << 8 | kind) as u16
+}
 
-const NLA_F_NESTED: u16 = 0x8000;
-/// The length of a netlink header with the subsystem's own.
-const HEADERS_LEN: usize = 20;
+/// Appends a request with its `nfgenmsg`. `fill` appends the attributes.
+fn put_request(bytes: &mut Vec<u8>, kind: u16, flags: u16, family: u8, fill: impl FnOnce(&mut Vec<u8>)) {
+    put_message(bytes, kind, NLM_F_REQUEST | flags, |payload| {
+        payload.extend([family, 0, 0, 0]);
+        fill(payload);
+    });
+}
 
-/// Appends an attribute. Its length includes the four bytes of its header, but not the padding.
-fn put_attribute(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
-    let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
-    bytes.extend_from_slice(&length.to_ne_bytes());
-    bytes.extend_from_slice(&kind.to_ne_bytes());
-    bytes.extend_from_slice(value);
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
+/// Appends NFNL_MSG_BATCH_BEGIN or NFNL_MSG_BATCH_END, whose `res_id` is the subsystem.
+fn put_batch_marker(bytes: &mut Vec<u8>, kind: c_int) {
+    put_message(bytes, kind as u16, NLM_F_REQUEST, |payload| {
+        payload.extend([0, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8])
+    });
 }
 
 fn put_str(bytes: &mut Vec<u8>, kind: u16, value: &str) {
@@ -209,39 +207,40 @@ fn put_u32(bytes: &mut Vec<u8>, kind: u16, value: u32) {
     put_attribute(bytes, kind, &value.to_be_bytes());
 }
 
+/// The same for the constants of libc.
+fn put_int(bytes: &mut Vec<u8>, kind: u16, value: c_int) {
+    put_attribute(bytes, kind, &value.to_be_bytes());
+}
+
 fn put_nested(bytes: &mut Vec<u8>, kind: u16, fill: impl FnOnce(&mut Vec<u8>)) {
     let mut inner = Vec::new();
     fill(&mut inner);
-    put_attribute(bytes, kind | NLA_F_NESTED, &inner);
+    put_attribute(bytes, kind | libc::NLA_F_NESTED as u16, &inner);
 }
 
 /// Appends an expression of a rule: its name and its attributes.
 fn put_expression(bytes: &mut Vec<u8>, name: &str, fill: impl FnOnce(&mut Vec<u8>)) {
-    put_nested(bytes, 1, |one| {
-        put_str(one, 1, name);
-        put_nested(one, 2, fill);
+    put_nested(bytes, NFTA_LIST_ELEM, |element| {
+        put_str(element, NFTA_EXPR_NAME, name);
+        put_nested(element, NFTA_EXPR_DATA, fill);
     });
 }
 
-/// The register that most steps of our rules use.
-const NFT_REG_1: u32 = 1;
-
-/// The registers that hold the fields of a connection one after the other, as `nft` uses them.
-const fn connection_registers(version: IpVersion) -> [u32; 4] {
+/// Returns the consecutive registers for the fields of a connection, as `nft` chooses them.
+const fn connection_registers(version: IpVersion) -> [c_int; 4] {
     match version {
-        IpVersion::V4 => [NFT_REG_1, 9, 10, 11],
-        IpVersion::V6 => [NFT_REG_1, 2, 13, 17],
+        IpVersion::V4 => [NFT_REG_1, libc::NFT_REG32_01, libc::NFT_REG32_02, libc::NFT_REG32_03],
+        IpVersion::V6 => [NFT_REG_1, libc::NFT_REG_2, libc::NFT_REG32_05, libc::NFT_REG32_09],
     }
 }
 
-/// The headers of a frame, as the kernel numbers them.
-const NFT_PAYLOAD_LL_HEADER: u32 = 0;
-const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
-const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
+/// Offsets in the Ethernet header.
+const ETHER_DESTINATION_OFFSET: u32 = 0;
+const ETHER_SOURCE_OFFSET: u32 = 6;
+const ETHER_TYPE_OFFSET: u32 = 12;
 
 impl IpVersion {
-    /// Returns the offsets of the sender's and the receiver's address in the header, and their
-    /// length.
+    /// Returns the offsets of the source and destination address in the header, and their length.
     const fn address_layout(self) -> (u32, u32, u32) {
         match self {
             Self::V4 => (12, 16, 4),
@@ -249,13 +248,12 @@ impl IpVersion {
         }
     }
 
-    /// Returns the offset of the receiver's address in the header, and its length.
+    /// Returns the offset of the destination address in the header, and its length.
     pub(crate) const fn destination(self) -> (u32, u32) {
         let (_, to, length) = self.address_layout();
         (to, length)
     }
 
-    /// Returns the offset of the number of routers that a packet may cross.
     const fn hop_limit_offset(self) -> u32 {
         match self {
             Self::V4 => 8,
@@ -263,7 +261,6 @@ impl IpVersion {
         }
     }
 
-    /// Returns the type of frames that carry it.
     const fn ether_type(self) -> [u8; 2] {
         match self {
             Self::V4 => [0x08, 0x00],
@@ -273,47 +270,45 @@ impl IpVersion {
 }
 
 /// Loads a part of a header into a register.
-fn load_payload(bytes: &mut Vec<u8>, header: u32, offset: u32, length: u32, register: u32) {
+fn load_payload(bytes: &mut Vec<u8>, header: c_int, offset: u32, length: u32, register: c_int) {
     put_expression(bytes, "payload", |data| {
-        put_u32(data, 1, register);
-        put_u32(data, 2, header);
-        put_u32(data, 3, offset);
-        put_u32(data, 4, length);
+        put_int(data, NFTA_PAYLOAD_DREG, register);
+        put_int(data, NFTA_PAYLOAD_BASE, header);
+        put_u32(data, NFTA_PAYLOAD_OFFSET, offset);
+        put_u32(data, NFTA_PAYLOAD_LEN, length);
     });
 }
 
-/// Writes a hardware address from the register into the link header.
-fn write_mac(bytes: &mut Vec<u8>, offset: u32) {
-    write_payload(bytes, NFT_PAYLOAD_LL_HEADER, (offset, 6), None);
-}
-
-/// Writes the start of the register into a header: `length` bytes at `offset`. `sum` is the offset
-/// of the header's checksum.
-fn write_payload(bytes: &mut Vec<u8>, header: u32, (offset, length): (u32, u32), sum: Option<u32>) {
+/// Writes `length` bytes of NFT_REG_1 into a header, and updates its checksum if it has one.
+fn write_payload(bytes: &mut Vec<u8>, header: c_int, offset: u32, length: u32, checksum_offset: Option<u32>) {
+    let checksum =
+        if checksum_offset.is_some() { libc::NFT_PAYLOAD_CSUM_INET } else { libc::NFT_PAYLOAD_CSUM_NONE };
     put_expression(bytes, "payload", |data| {
-        put_u32(data, 5, NFT_REG_1);
-        put_u32(data, 2, header);
-        put_u32(data, 3, offset);
-        put_u32(data, 4, length);
-        put_u32(data, 6, u32::from(sum.is_some()));
-        put_u32(data, 7, sum.unwrap_or(0));
-        put_u32(data, 8, 0);
+        put_int(data, NFTA_PAYLOAD_SREG, NFT_REG_1);
+        put_int(data, NFTA_PAYLOAD_BASE, header);
+        put_u32(data, NFTA_PAYLOAD_OFFSET, offset);
+        put_u32(data, NFTA_PAYLOAD_LEN, length);
+        put_int(data, NFTA_PAYLOAD_CSUM_TYPE, checksum);
+        put_u32(data, NFTA_PAYLOAD_CSUM_OFFSET, checksum_offset.unwrap_or(0));
+        put_u32(data, NFTA_PAYLOAD_CSUM_FLAGS, 0);
     });
 }
 
-/// Loads a value into the register.
+/// Loads a value into NFT_REG_1.
 fn load_immediate(bytes: &mut Vec<u8>, value: &[u8]) {
     put_expression(bytes, "immediate", |data| {
-        put_u32(data, 1, NFT_REG_1);
-        put_nested(data, 2, |inner| put_attribute(inner, 1, value));
+        put_int(data, NFTA_IMMEDIATE_DREG, NFT_REG_1);
+        put_nested(data, NFTA_IMMEDIATE_DATA, |inner| put_attribute(inner, NFTA_DATA_VALUE, value));
     });
 }
 
 /// Ends a rule with a verdict (NF_DROP, NF_ACCEPT).
-fn put_verdict(bytes: &mut Vec<u8>, code: u32) {
+fn put_verdict(bytes: &mut Vec<u8>, code: c_int) {
     put_expression(bytes, "immediate", |data| {
-        put_u32(data, 1, 0);
-        put_nested(data, 2, |value| put_nested(value, 2, |verdict| put_u32(verdict, 1, code)));
+        put_int(data, NFTA_IMMEDIATE_DREG, libc::NFT_REG_VERDICT);
+        put_nested(data, NFTA_IMMEDIATE_DATA, |value| {
+            put_nested(value, NFTA_DATA_VERDICT, |verdict| put_int(verdict, NFTA_VERDICT_CODE, code))
+        });
     });
 }
 
@@ -328,17 +323,17 @@ fn load_connection(bytes: &mut Vec<u8>, version: IpVersion) {
 
 impl NftExpression<'_> {
     fn encode(self, bytes: &mut Vec<u8>) {
-        let meta = |bytes: &mut Vec<u8>, key: u32| {
+        let meta = |bytes: &mut Vec<u8>, key: c_int| {
             put_expression(bytes, "meta", |data| {
-                put_u32(data, 1, NFT_REG_1);
-                put_u32(data, 2, key);
+                put_int(data, NFTA_META_DREG, NFT_REG_1);
+                put_int(data, NFTA_META_KEY, key);
             });
         };
         let equals = |bytes: &mut Vec<u8>, value: &[u8]| {
             put_expression(bytes, "cmp", |data| {
-                put_u32(data, 1, NFT_REG_1);
-                put_u32(data, 2, 0);
-                put_nested(data, 3, |inner| put_attribute(inner, 1, value));
+                put_int(data, NFTA_CMP_SREG, NFT_REG_1);
+                put_int(data, NFTA_CMP_OP, libc::NFT_CMP_EQ);
+                put_nested(data, NFTA_CMP_DATA, |inner| put_attribute(inner, NFTA_DATA_VALUE, value));
             });
         };
         let payload = |bytes: &mut Vec<u8>, offset: u32, length: u32| {
@@ -346,24 +341,20 @@ impl NftExpression<'_> {
         };
         let lookup = |bytes: &mut Vec<u8>, set: &str, inverted: bool| {
             put_expression(bytes, "lookup", |data| {
-                put_str(data, 1, set);
-                put_u32(data, 2, NFT_REG_1);
+                put_str(data, NFTA_LOOKUP_SET, set);
+                put_int(data, NFTA_LOOKUP_SREG, NFT_REG_1);
                 if inverted {
-                    put_u32(data, 5, 1);
+                    put_int(data, NFTA_LOOKUP_FLAGS, libc::NFT_LOOKUP_F_INV);
                 }
             });
         };
-        const NFT_META_PROTOCOL: u32 = 1;
-        const NFT_META_IIFTYPE: u32 = 8;
-        const NFT_META_NFPROTO: u32 = 15;
-        const NFT_META_L4PROTO: u32 = 16;
         let is_ethernet = |bytes: &mut Vec<u8>| {
-            meta(bytes, NFT_META_IIFTYPE);
+            meta(bytes, libc::NFT_META_IIFTYPE);
             equals(bytes, &libc::ARPHRD_ETHER.to_ne_bytes());
         };
         match self {
             Self::IsFamily(family) => {
-                meta(bytes, NFT_META_NFPROTO);
+                meta(bytes, libc::NFT_META_NFPROTO);
                 equals(bytes, &[family]);
             }
             Self::NetworkIn(offset, length, set) => {
@@ -375,26 +366,27 @@ impl NftExpression<'_> {
                 lookup(bytes, set, true);
             }
             Self::HasLocalDestination => {
+                const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
+                const NFTA_FIB_F_DADDR: u32 = 2;
                 put_expression(bytes, "fib", |data| {
-                    put_u32(data, 1, NFT_REG_1);
-                    // The type (NFT_FIB_RESULT_ADDRTYPE) of the destination address.
-                    put_u32(data, 2, 3);
-                    put_u32(data, 3, 2);
+                    put_int(data, NFTA_FIB_DREG, NFT_REG_1);
+                    put_u32(data, NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
+                    put_u32(data, NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
                 });
-                equals(bytes, &2_u32.to_ne_bytes());
+                equals(bytes, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
             }
             Self::FamilyNotIn(set) => {
-                meta(bytes, NFT_META_NFPROTO);
+                meta(bytes, libc::NFT_META_NFPROTO);
                 lookup(bytes, set, true);
             }
-            Self::Drop => put_verdict(bytes, 0),
-            Self::Accept => put_verdict(bytes, 1),
+            Self::Drop => put_verdict(bytes, libc::NF_DROP),
+            Self::Accept => put_verdict(bytes, libc::NF_ACCEPT),
             Self::IsIpVersion(version) => {
-                meta(bytes, NFT_META_PROTOCOL);
+                meta(bytes, libc::NFT_META_PROTOCOL);
                 equals(bytes, &version.ether_type());
             }
             Self::IsTransport(protocol) => {
-                meta(bytes, NFT_META_L4PROTO);
+                meta(bytes, libc::NFT_META_L4PROTO);
                 equals(bytes, &[protocol]);
             }
             Self::IsIcmpType(kind) => {
@@ -413,18 +405,21 @@ impl NftExpression<'_> {
             Self::SetHopLimit(version, hops) => {
                 const IPV4_CHECKSUM_OFFSET: u32 = 10;
                 load_immediate(bytes, &[hops]);
-                let sum = matches!(version, IpVersion::V4).then_some(IPV4_CHECKSUM_OFFSET);
-                write_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, (version.hop_limit_offset(), 1), sum);
+                let checksum = matches!(version, IpVersion::V4).then_some(IPV4_CHECKSUM_OFFSET);
+                write_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, version.hop_limit_offset(), 1, checksum);
             }
             Self::HasSyn => {
+                const TCP_FLAGS_OFFSET: u32 = 13;
                 const TCP_FLAG_SYN: u8 = 2;
-                load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1, NFT_REG_1);
+                load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1, NFT_REG_1);
                 put_expression(bytes, "bitwise", |data| {
-                    put_u32(data, 1, NFT_REG_1);
-                    put_u32(data, 2, NFT_REG_1);
-                    put_u32(data, 3, 1);
-                    put_nested(data, 4, |mask| put_attribute(mask, 1, &[TCP_FLAG_SYN]));
-                    put_nested(data, 5, |xor| put_attribute(xor, 1, &[0]));
+                    put_int(data, NFTA_BITWISE_SREG, NFT_REG_1);
+                    put_int(data, NFTA_BITWISE_DREG, NFT_REG_1);
+                    put_u32(data, NFTA_BITWISE_LEN, 1);
+                    put_nested(data, NFTA_BITWISE_MASK, |mask| {
+                        put_attribute(mask, NFTA_DATA_VALUE, &[TCP_FLAG_SYN])
+                    });
+                    put_nested(data, NFTA_BITWISE_XOR, |xor| put_attribute(xor, NFTA_DATA_VALUE, &[0]));
                 });
                 equals(bytes, &[TCP_FLAG_SYN]);
             }
@@ -435,38 +430,39 @@ impl NftExpression<'_> {
             Self::AddConnection(version, set) => {
                 load_connection(bytes, version);
                 put_expression(bytes, "dynset", |data| {
-                    put_str(data, 1, set);
-                    put_u32(data, 3, 0);
-                    put_u32(data, 4, NFT_REG_1);
+                    put_str(data, NFTA_DYNSET_SET_NAME, set);
+                    put_int(data, NFTA_DYNSET_OP, libc::NFT_DYNSET_OP_ADD);
+                    put_int(data, NFTA_DYNSET_SREG_KEY, NFT_REG_1);
                 });
             }
             Self::SenderIn(version, set) => {
                 let (to, length) = version.destination();
                 let [first, second, ..] = connection_registers(version);
-                meta(bytes, NFT_META_PROTOCOL);
+                meta(bytes, libc::NFT_META_PROTOCOL);
                 equals(bytes, &version.ether_type());
                 is_ethernet(bytes);
                 load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, to, length, first);
-                load_payload(bytes, NFT_PAYLOAD_LL_HEADER, 6, 6, second);
+                load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, second);
                 lookup(bytes, set, false);
             }
             Self::Forward { version, map, own, device, copy } => {
                 is_ethernet(bytes);
-                load_payload(bytes, NFT_PAYLOAD_LL_HEADER, 12, 2, NFT_REG_1);
+                load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_TYPE_OFFSET, 2, NFT_REG_1);
                 equals(bytes, &version.ether_type());
                 let (to, length) = version.destination();
                 payload(bytes, to, length);
                 put_expression(bytes, "lookup", |data| {
-                    put_str(data, 1, map);
-                    put_u32(data, 2, NFT_REG_1);
-                    put_u32(data, 3, NFT_REG_1);
+                    put_str(data, NFTA_LOOKUP_SET, map);
+                    put_int(data, NFTA_LOOKUP_SREG, NFT_REG_1);
+                    put_int(data, NFTA_LOOKUP_DREG, NFT_REG_1);
                 });
-                write_mac(bytes, 0);
+                write_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_DESTINATION_OFFSET, 6, None);
                 load_immediate(bytes, &own);
-                write_mac(bytes, 6);
+                write_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, None);
                 load_immediate(bytes, &device.to_ne_bytes());
-                let (name, attribute) = if copy { ("dup", 2) } else { ("fwd", 1) };
-                put_expression(bytes, name, |data| put_u32(data, attribute, NFT_REG_1));
+                let (name, attribute) =
+                    if copy { ("dup", NFTA_DUP_SREG_DEV) } else { ("fwd", NFTA_FWD_SREG_DEV) };
+                put_expression(bytes, name, |data| put_int(data, attribute, NFT_REG_1));
             }
         }
     }
@@ -474,45 +470,33 @@ impl NftExpression<'_> {
 
 impl NftTransaction {
     pub(crate) fn new() -> Self {
-        let mut transaction = Self { bytes: Vec::with_capacity(1024), sequence: 0 };
-        transaction.push_message(NFNL_MSG_BATCH_BEGIN, NLM_F_REQUEST, 0, NFNL_SUBSYS_NFTABLES, |_| {});
-        transaction
+        let mut bytes = Vec::with_capacity(1024);
+        put_batch_marker(&mut bytes, libc::NFNL_MSG_BATCH_BEGIN);
+        Self { bytes, count: 1, last_start: 0 }
     }
 
-    fn push_message(
-        &mut self,
-        kind: u16,
-        flags: u16,
-        family: u8,
-        resource: u16,
-        fill: impl FnOnce(&mut Vec<u8>),
-    ) {
-        let start = self.bytes.len();
-        self.bytes.extend_from_slice(&[0; 4]);
-        self.bytes.extend_from_slice(&kind.to_ne_bytes());
-        self.bytes.extend_from_slice(&flags.to_ne_bytes());
-        self.bytes.extend_from_slice(&self.sequence.to_ne_bytes());
-        self.bytes.extend_from_slice(&[0; 4]);
-        self.bytes.extend_from_slice(&[family, 0]);
-        self.bytes.extend_from_slice(&resource.to_be_bytes());
-        fill(&mut self.bytes);
-        let length = u32::try_from(self.bytes.len() - start).unwrap_or(u32::MAX);
-        self.bytes[start..start + 4].copy_from_slice(&length.to_ne_bytes());
-        self.sequence += 1;
-    }
-
-    fn request(&mut self, kind: u16, flags: u16, family: NftFamily, fill: impl FnOnce(&mut Vec<u8>)) {
-        self.push_message(NFNL_SUBSYS_NFTABLES << 8 | kind, NLM_F_REQUEST | flags, family as u8, 0, fill);
+    fn request(&mut self, kind: c_int, flags: u16, family: NftFamily, fill: impl FnOnce(&mut Vec<u8>)) {
+        self.count += 1;
+        self.last_start = self.bytes.len();
+        put_request(
+            &mut self.bytes,
+            message_type(libc::NFNL_SUBSYS_NFTABLES, kind),
+            flags,
+            family as u8,
+            fill,
+        );
     }
 
     /// Creates a table, or keeps the existing one.
     pub(crate) fn add_table(&mut self, family: NftFamily, name: &str) {
-        self.request(NFT_MSG_NEWTABLE, NLM_F_CREATE, family, |data| put_str(data, 1, name));
+        self.request(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, family, |data| {
+            put_str(data, NFTA_TABLE_NAME, name)
+        });
     }
 
     /// Deletes a table with everything in it.
     pub(crate) fn delete_table(&mut self, family: NftFamily, name: &str) {
-        self.request(NFT_MSG_DELTABLE, 0, family, |data| put_str(data, 1, name));
+        self.request(libc::NFT_MSG_DELTABLE, 0, family, |data| put_str(data, NFTA_TABLE_NAME, name));
     }
 
     pub(crate) fn add_set(&mut self, family: NftFamily, table: &str, name: &str, keys: SetKeyType) {
@@ -522,23 +506,24 @@ impl NftTransaction {
     /// Creates a set to which rules add elements: at most `size`, each for `timeout`.
     pub(crate) fn add_dynamic_set(
         &mut self,
-        (family, table, name): (NftFamily, &str, &str),
+        family: NftFamily,
+        table: &str,
+        name: &str,
         keys: SetKeyType,
         size: u32,
         timeout: Duration,
     ) {
         self.new_set(family, table, name, keys, 0, |data| {
-            put_nested(data, 9, |description| put_u32(description, 1, size));
-            put_attribute(data, 11, &millis(timeout));
+            put_nested(data, NFTA_SET_DESC, |description| put_u32(description, NFTA_SET_DESC_SIZE, size));
+            put_attribute(data, NFTA_SET_TIMEOUT, &millis(timeout));
         });
     }
 
-    /// Creates a map from these keys to hardware addresses.
+    /// Creates a map from these keys to MAC addresses.
     pub(crate) fn add_mac_map(&mut self, family: NftFamily, table: &str, name: &str, keys: SetKeyType) {
-        const NFT_SET_MAP: u32 = 0x8;
-        self.new_set(family, table, name, keys, NFT_SET_MAP, |data| {
-            put_u32(data, 6, TYPE_ETHERADDR);
-            put_u32(data, 7, 6);
+        self.new_set(family, table, name, keys, libc::NFT_SET_MAP, |data| {
+            put_u32(data, NFTA_SET_DATA_TYPE, TYPE_ETHERADDR);
+            put_u32(data, NFTA_SET_DATA_LEN, 6);
         });
     }
 
@@ -548,61 +533,61 @@ impl NftTransaction {
         table: &str,
         name: &str,
         keys: SetKeyType,
-        flags: u32,
+        flags: c_int,
         more: impl FnOnce(&mut Vec<u8>),
     ) {
         let (kind, length) = keys.type_and_len();
-        let id = self.sequence;
-        self.request(NFT_MSG_NEWSET, NLM_F_CREATE, family, |data| {
-            put_str(data, 1, table);
-            put_str(data, 2, name);
-            put_u32(data, 3, keys.flags() | flags);
-            put_u32(data, 4, kind);
-            put_u32(data, 5, length);
+        let id = self.count;
+        self.request(libc::NFT_MSG_NEWSET, NLM_F_CREATE, family, |data| {
+            put_str(data, NFTA_SET_TABLE, table);
+            put_str(data, NFTA_SET_NAME, name);
+            put_int(data, NFTA_SET_FLAGS, keys.flags() | flags);
+            put_u32(data, NFTA_SET_KEY_TYPE, kind);
+            put_u32(data, NFTA_SET_KEY_LEN, length);
             more(data);
-            put_u32(data, 10, id);
+            put_u32(data, NFTA_SET_ID, id);
         });
     }
 
     /// Deletes a set. The whole transaction fails if it is missing.
     pub(crate) fn delete_set(&mut self, family: NftFamily, table: &str, name: &str) {
-        self.request(NFT_MSG_DELSET, 0, family, |data| {
-            put_str(data, 1, table);
-            put_str(data, 2, name);
+        self.request(libc::NFT_MSG_DELSET, 0, family, |data| {
+            put_str(data, NFTA_SET_TABLE, table);
+            put_str(data, NFTA_SET_NAME, name);
         });
     }
 
     pub(crate) fn add_chain(&mut self, family: NftFamily, table: &str, name: &str, hook: ChainHook) {
-        self.request(NFT_MSG_NEWCHAIN, NLM_F_CREATE, family, |data| {
-            put_str(data, 1, table);
-            put_str(data, 3, name);
-            put_nested(data, 4, |place| {
-                put_u32(place, 1, hook.number);
-                put_u32(place, 2, hook.priority as u32);
+        self.request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, family, |data| {
+            put_str(data, NFTA_CHAIN_TABLE, table);
+            put_str(data, NFTA_CHAIN_NAME, name);
+            put_nested(data, NFTA_CHAIN_HOOK, |nested| {
+                put_u32(nested, NFTA_HOOK_HOOKNUM, hook.number);
+                put_int(nested, NFTA_HOOK_PRIORITY, hook.priority);
             });
-            put_str(data, 7, "filter");
+            put_str(data, NFTA_CHAIN_TYPE, "filter");
         });
     }
 
     /// Attaches a chain to a device: it sees each frame that arrives there first.
     pub(crate) fn add_ingress_chain(&mut self, table: &str, name: &str, device: &str) {
-        self.request(NFT_MSG_NEWCHAIN, NLM_F_CREATE, NftFamily::Netdev, |data| {
-            put_str(data, 1, table);
-            put_str(data, 3, name);
-            put_nested(data, 4, |place| {
-                put_u32(place, 1, 0);
-                put_u32(place, 2, 0);
-                put_str(place, 3, device);
+        self.request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, NftFamily::Netdev, |data| {
+            put_str(data, NFTA_CHAIN_TABLE, table);
+            put_str(data, NFTA_CHAIN_NAME, name);
+            put_nested(data, NFTA_CHAIN_HOOK, |nested| {
+                put_int(nested, NFTA_HOOK_HOOKNUM, libc::NF_NETDEV_INGRESS);
+                put_u32(nested, NFTA_HOOK_PRIORITY, 0);
+                put_str(nested, NFTA_HOOK_DEV, device);
             });
-            put_str(data, 7, "filter");
+            put_str(data, NFTA_CHAIN_TYPE, "filter");
         });
     }
 
     /// Deletes all rules of a chain.
     pub(crate) fn flush_chain(&mut self, family: NftFamily, table: &str, chain: &str) {
-        self.request(NFT_MSG_DELRULE, 0, family, |data| {
-            put_str(data, 1, table);
-            put_str(data, 2, chain);
+        self.request(libc::NFT_MSG_DELRULE, 0, family, |data| {
+            put_str(data, NFTA_RULE_TABLE, table);
+            put_str(data, NFTA_RULE_CHAIN, chain);
         });
     }
 
@@ -611,12 +596,16 @@ impl NftTransaction {
         family: NftFamily,
         table: &str,
         chain: &str,
-        steps: &[NftExpression<'_>],
+        expressions: &[NftExpression<'_>],
     ) {
-        self.request(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, |data| {
-            put_str(data, 1, table);
-            put_str(data, 2, chain);
-            put_nested(data, 4, |list| steps.iter().for_each(|step| step.encode(list)));
+        self.request(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, |data| {
+            put_str(data, NFTA_RULE_TABLE, table);
+            put_str(data, NFTA_RULE_CHAIN, chain);
+            put_nested(data, NFTA_RULE_EXPRESSIONS, |list| {
+                for expression in expressions {
+                    expression.encode(list);
+                }
+            });
         });
     }
 
@@ -624,9 +613,8 @@ impl NftTransaction {
     /// before that.
     pub(crate) fn finish(mut self) -> Vec<u8> {
         const NLMSG_FLAGS_OFFSET: usize = 6;
-        let start = last_message_offset(&self.bytes);
-        self.bytes[start + NLMSG_FLAGS_OFFSET] |= NLM_F_ACK as u8;
-        self.push_message(NFNL_MSG_BATCH_END, NLM_F_REQUEST, 0, NFNL_SUBSYS_NFTABLES, |_| {});
+        self.bytes[self.last_start + NLMSG_FLAGS_OFFSET] |= NLM_F_ACK as u8;
+        put_batch_marker(&mut self.bytes, libc::NFNL_MSG_BATCH_END);
         self.bytes
     }
 
@@ -637,25 +625,31 @@ impl NftTransaction {
         keys: impl Iterator<Item = &'k [u8]>,
         timeout: Option<Duration>,
     ) {
-        self.elements(NFT_MSG_NEWSETELEM, NLM_F_CREATE, (family, table, set), keys, timeout);
+        self.elements(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE, (family, table, set), keys, timeout);
     }
 
-    /// Adds an entry to a map to hardware addresses, for `timeout`.
+    /// Adds an entry to a map of MAC addresses, for `timeout`.
     pub(crate) fn add_map_element(
         &mut self,
-        (family, table, map): (NftFamily, &str, &str),
+        family: NftFamily,
+        table: &str,
+        map: &str,
         key: &[u8],
         mac: [u8; 6],
         timeout: Duration,
     ) {
-        self.request(NFT_MSG_NEWSETELEM, NLM_F_CREATE, family, |data| {
-            put_str(data, 1, table);
-            put_str(data, 2, map);
-            put_nested(data, 3, |list| {
-                put_nested(list, 1, |element| {
-                    put_nested(element, 1, |value| put_attribute(value, 1, key));
-                    put_nested(element, 2, |value| put_attribute(value, 1, &mac));
-                    put_attribute(element, 4, &millis(timeout));
+        self.request(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE, family, |data| {
+            put_str(data, NFTA_SET_ELEM_LIST_TABLE, table);
+            put_str(data, NFTA_SET_ELEM_LIST_SET, map);
+            put_nested(data, NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+                put_nested(list, NFTA_LIST_ELEM, |element| {
+                    put_nested(element, NFTA_SET_ELEM_KEY, |value| {
+                        put_attribute(value, NFTA_DATA_VALUE, key)
+                    });
+                    put_nested(element, NFTA_SET_ELEM_DATA, |value| {
+                        put_attribute(value, NFTA_DATA_VALUE, &mac)
+                    });
+                    put_attribute(element, NFTA_SET_ELEM_TIMEOUT, &millis(timeout));
                 });
             });
         });
@@ -667,12 +661,12 @@ impl NftTransaction {
         (family, table, set): (NftFamily, &str, &str),
         keys: impl Iterator<Item = &'k [u8]>,
     ) {
-        self.elements(NFT_MSG_DELSETELEM, 0, (family, table, set), keys, None);
+        self.elements(libc::NFT_MSG_DELSETELEM, 0, (family, table, set), keys, None);
     }
 
     fn elements<'k>(
         &mut self,
-        kind: u16,
+        kind: c_int,
         flags: u16,
         (family, table, set): (NftFamily, &str, &str),
         keys: impl Iterator<Item = &'k [u8]>,
@@ -683,14 +677,16 @@ impl NftTransaction {
         let keys: Vec<_> = keys.collect();
         for keys in keys.chunks(MAX_ELEMENTS_PER_MESSAGE) {
             self.request(kind, flags, family, |data| {
-                put_str(data, 1, table);
-                put_str(data, 2, set);
-                put_nested(data, 3, |list| {
+                put_str(data, NFTA_SET_ELEM_LIST_TABLE, table);
+                put_str(data, NFTA_SET_ELEM_LIST_SET, set);
+                put_nested(data, NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
                     for key in keys {
-                        put_nested(list, 1, |element| {
-                            put_nested(element, 1, |value| put_attribute(value, 1, key));
+                        put_nested(list, NFTA_LIST_ELEM, |element| {
+                            put_nested(element, NFTA_SET_ELEM_KEY, |value| {
+                                put_attribute(value, NFTA_DATA_VALUE, key)
+                            });
                             if let Some(timeout) = timeout {
-                                put_attribute(element, 4, &millis(timeout));
+                                put_attribute(element, NFTA_SET_ELEM_TIMEOUT, &millis(timeout));
                             }
                         });
                     }
@@ -704,13 +700,8 @@ fn millis(timeout: Duration) -> [u8; 8] {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).to_be_bytes()
 }
 
-/// A socket for transactions.
-pub(crate) struct Nftables {
-    socket: Socket,
-    buffer: Vec<u8>,
-    /// The netlink address that appears in the kernel's notices about changes by this socket.
-    port: u32,
-}
+/// A socket for requests to netfilter.
+pub(crate) struct Nftables(RequestSocket);
 
 impl Nftables {
     /// Opens a socket in the network namespace of the calling thread.
@@ -718,14 +709,12 @@ impl Nftables {
     /// # Errors
     /// Those of socket(2): EPROTONOSUPPORT if the kernel has no netfilter.
     pub(crate) fn open() -> io::Result<Self> {
-        let socket = connect(NETLINK_NETFILTER)?;
-        let mut address = netlink_sys::SocketAddr::new(0, 0);
-        socket.get_address(&mut address)?;
-        Ok(Self { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN), port: address.port_number() })
+        RequestSocket::open(NETLINK_NETFILTER).map(Self)
     }
 
+    /// Returns the port id, which notifications about changes by this socket carry.
     pub(crate) const fn port(&self) -> u32 {
-        self.port
+        self.0.port()
     }
 
     /// Applies a transaction completely, or not at all.
@@ -734,12 +723,18 @@ impl Nftables {
     /// The kernel's reason for refusing the first request that failed: ENOENT if something does not
     /// exist, EOPNOTSUPP if the kernel lacks a part of nftables.
     pub(crate) fn commit(&mut self, transaction: NftTransaction) -> io::Result<()> {
-        let last = transaction.sequence - 1;
+        let last = transaction.count as usize - 1;
         if last == 0 {
             return Ok(());
         }
-        self.socket.send(&transaction.finish(), 0)?;
-        self.wait_for_ack(last)
+        let mut first_error = None;
+        self.0.exchange(&mut transaction.finish(), |index, reply| {
+            let Some(status) = reply.status() else { return ControlFlow::Continue(()) };
+            first_error = first_error.take().or(status.err());
+            // An error of the whole batch is reported for its first message.
+            if index == last || index == 0 { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
+        })?;
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Returns whether a table exists.
@@ -747,158 +742,71 @@ impl Nftables {
     /// # Errors
     /// As [`Nftables::commit`].
     pub(crate) fn has_table(&mut self, family: NftFamily, name: &str) -> io::Result<bool> {
-        let mut question = NftTransaction { bytes: Vec::new(), sequence: 1 };
-        question.request(NFT_MSG_GETTABLE, NLM_F_ACK, family, |data| put_str(data, 1, name));
-        self.socket.send(&question.bytes, 0)?;
-        match self.wait_for_ack(1) {
+        let mut request = Vec::new();
+        let kind = message_type(libc::NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_GETTABLE);
+        put_request(&mut request, kind, NLM_F_ACK, family as u8, |data| put_str(data, NFTA_TABLE_NAME, name));
+        match self.0.request(request, |_| Some(())) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
-            result => result.map(|()| true),
+            result => result.map(|_| true),
         }
     }
 
-    /// Lists objects of one kind (`NFT_MSG_GET*`), or the elements of a set, which is named by the
-    /// protocol family, the table and its own name. Calls `each` with the family and the
-    /// attributes.
+    /// Lists the objects of one [`message_type`] and protocol family (0 for all), which `fill` may
+    /// narrow down with attributes. `parse` gets the family and the attributes of each object.
     ///
     /// # Errors
-    /// As [`Nftables::commit`].
-    pub(crate) fn dump(
-        &mut self,
-        kind: u16,
-        set: Option<(u8, &[u8], &[u8])>,
-        each: impl FnMut(u8, &[u8]),
-    ) -> io::Result<()> {
-        let (family, table, name) = set.unwrap_or_default();
-        let fill = |data: &mut Vec<u8>| {
-            if set.is_some() {
-                put_attribute(data, 1, table);
-                put_attribute(data, 2, name);
-            }
-        };
-        self.dump_subsystem(NFNL_SUBSYS_NFTABLES << 8 | kind, family, fill, each)
-    }
-
-    /// Lists what any part of netfilter knows: `kind` includes the number of the part.
-    ///
-    /// # Errors
-    /// As [`Nftables::commit`].
-    pub(crate) fn dump_subsystem(
+    /// As [`RequestSocket::request`].
+    pub(super) fn dump<T>(
         &mut self,
         kind: u16,
         family: u8,
         fill: impl FnOnce(&mut Vec<u8>),
-        mut each: impl FnMut(u8, &[u8]),
-    ) -> io::Result<()> {
-        const NLM_F_DUMP: u16 = 0x300;
-        const NLMSG_DONE: u16 = 3;
-        let mut question = NftTransaction { bytes: Vec::new(), sequence: 1 };
-        question.push_message(kind, NLM_F_REQUEST | NLM_F_DUMP, family, 0, fill);
-        self.socket.send(&question.bytes, 0)?;
-        loop {
-            self.receive()?;
-            if let Some((_, code)) = acknowledgements(&self.buffer).find(|(_, code)| *code != 0) {
-                return Err(io::Error::from_raw_os_error(-code));
-            }
-            for (kind, _, _, message) in split_messages(&self.buffer) {
-                match message.split_first_chunk::<4>() {
-                    _ if kind == NLMSG_DONE => return Ok(()),
-                    Some(([family, ..], attributes)) => each(*family, attributes),
-                    None => {}
-                }
-            }
-        }
+        mut parse: impl FnMut(u8, &[u8]) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
+        let mut request = Vec::new();
+        put_request(&mut request, kind, NLM_F_DUMP, family, fill);
+        self.0.request(request, |reply| {
+            let (&[family, ..], attributes) = reply.payload().split_first_chunk::<NFGENMSG_LEN>()?;
+            parse(family, attributes)
+        })
     }
 
-    /// Waits for the acknowledgement of the request with this number.
-    fn wait_for_ack(&mut self, last: u32) -> io::Result<()> {
-        let mut refused = None;
-        loop {
-            self.receive()?;
-            for (sequence, code) in acknowledgements(&self.buffer) {
-                if code != 0 {
-                    refused = refused.or(Some(io::Error::from_raw_os_error(-code)));
-                }
-                // If the kernel refuses the beginning of a batch, it ignores the rest.
-                if sequence == last || sequence == 0 {
-                    return refused.map_or(Ok(()), Err);
-                }
-            }
-        }
-    }
-
-    fn receive(&mut self) -> io::Result<()> {
-        loop {
-            self.buffer.clear();
-            match self.socket.recv(&mut self.buffer, 0) {
-                Ok(_) => return Ok(()),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
+    /// Returns whether these notifications report that another socket deleted a table of this name,
+    /// or something in it.
+    pub(crate) fn sees_foreign_deletion(&self, notifications: &[u8], table: &str) -> bool {
+        raw_messages(notifications).any(|message| {
+            message.port != self.port() && is_deletion_in_table(message.kind, message.payload(), table)
+        })
     }
 }
 
-/// Returns the offset of the last message in a sequence.
-fn last_message_offset(bytes: &[u8]) -> usize {
-    let (mut at, mut last) = (0, 0);
-    while let Some(length) = bytes.get(at..).and_then(|rest| rest.first_chunk()) {
-        last = at;
-        at += (u32::from_ne_bytes(*length) as usize).max(HEADERS_LEN).next_multiple_of(4);
-    }
-    last
+/// Subscribes to all changes of nftables.
+///
+/// # Errors
+/// As [`Subscription::open`].
+pub(crate) fn subscribe() -> io::Result<Subscription> {
+    Subscription::open(NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32], &[])
 }
 
-/// Returns the messages of a datagram: kind, sequence number, sender's address and the bytes after
-/// the netlink header.
+/// Returns the type, sequence number, port id and payload of each message of a datagram.
 pub(crate) fn split_messages(datagram: &[u8]) -> impl Iterator<Item = (u16, u32, u32, &[u8])> {
-    const NLMSG_HDRLEN: usize = 16;
-    let mut rest = datagram;
-    std::iter::from_fn(move || {
-        let (head, _) = rest.split_first_chunk::<NLMSG_HDRLEN>()?;
-        let word = |at: usize| u32::from_ne_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let length = word(0) as usize;
-        let message = rest.get(NLMSG_HDRLEN..length)?;
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((u16::from_ne_bytes([head[4], head[5]]), word(8), word(12), message))
-    })
+    raw_messages(datagram).map(|message| (message.kind, message.sequence, message.port, message.payload()))
 }
 
-/// Returns the attributes in these bytes: kind and value.
-pub(crate) fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    let mut rest = bytes;
-    std::iter::from_fn(move || {
-        let (head, _) = rest.split_first_chunk::<4>()?;
-        let length = usize::from(u16::from_ne_bytes([head[0], head[1]]));
-        let value = rest.get(4..length)?;
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((u16::from_ne_bytes([head[2], head[3]]) & !NLA_F_NESTED, value))
-    })
-}
-
-/// Returns the acknowledgements and errors of a datagram: the number of the request, and a negative
-/// errno or zero.
-fn acknowledgements(datagram: &[u8]) -> impl Iterator<Item = (u32, i32)> {
-    const NLMSG_ERROR: u16 = 2;
-    split_messages(datagram)
-        .filter(|(kind, ..)| *kind == NLMSG_ERROR)
-        .filter_map(|(_, sequence, _, rest)| Some((sequence, i32::from_ne_bytes(*rest.first_chunk()?))))
-}
-
-/// Returns whether a notice of nftables reports a deletion in the table of this name, or of the
-/// table itself.
-pub(crate) fn is_deletion_in_table(kind: u16, message: &[u8], table: &str) -> bool {
-    const DELETIONS: [u16; 5] =
-        [NFT_MSG_DELTABLE, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSET, NFT_MSG_DELSETELEM];
-    if kind >> 8 != NFNL_SUBSYS_NFTABLES || !DELETIONS.contains(&(kind & 0xff)) {
-        return false;
-    }
-    // The table's name is the first attribute of all these notices.
-    let name = message.get(4..).and_then(|attributes| {
-        let (head, rest) = attributes.split_first_chunk::<4>()?;
-        let length = usize::from(u16::from_ne_bytes([head[0], head[1]]));
-        rest.get(..length.checked_sub(5)?)
-    });
-    name == Some(table.as_bytes())
+/// Returns whether a notification reports the deletion of this table, or of something in it.
+pub(crate) fn is_deletion_in_table(kind: u16, payload: &[u8], table: &str) -> bool {
+    let deletions = [
+        libc::NFT_MSG_DELTABLE,
+        libc::NFT_MSG_DELCHAIN,
+        libc::NFT_MSG_DELRULE,
+        libc::NFT_MSG_DELSET,
+        libc::NFT_MSG_DELSETELEM,
+    ];
+    let is_deletion =
+        deletions.iter().any(|deletion| kind == message_type(libc::NFNL_SUBSYS_NFTABLES, *deletion));
+    // The table's name is the first attribute of all these notifications.
+    let name = payload.get(NFGENMSG_LEN..).and_then(|rest| attributes(rest).next()?.1.strip_suffix(&[0]));
+    is_deletion && name == Some(table.as_bytes())
 }
 
 #[cfg(test)]
@@ -906,35 +814,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_padded_and_say_their_length() {
+    fn attributes_are_padded_and_carry_their_length() {
         let mut bytes = Vec::new();
         put_str(&mut bytes, 1, "flip");
         assert_eq!(bytes, [9, 0, 1, 0, b'f', b'l', b'i', b'p', 0, 0, 0, 0]);
     }
 
     #[test]
-    fn a_transaction_is_a_row_of_messages() {
+    fn a_transaction_is_a_batch_whose_last_request_is_acknowledged() {
         let mut transaction = NftTransaction::new();
         transaction.add_table(NftFamily::Arp, "flip");
         transaction.delete_table(NftFamily::Arp, "flip");
-        let last = last_message_offset(&transaction.bytes);
-        let kinds: Vec<_> =
-            split_messages(&transaction.bytes).map(|(kind, sequence, ..)| (kind, sequence)).collect();
-        assert_eq!(kinds, [(NFNL_MSG_BATCH_BEGIN, 0), (0xa00, 1), (0xa02, 2)]);
-        assert_eq!(split_messages(&transaction.bytes[last..]).next().map(|frame| frame.0), Some(0xa02));
+        let bytes = transaction.finish();
+        let messages: Vec<_> = raw_messages(&bytes).map(|message| (message.kind, message.bytes[6])).collect();
+        assert_eq!(messages, [(0x10, 1), (0xa00, 1), (0xa02, 5), (0x11, 1)]);
+        assert_eq!(bytes[16..20], [0, 0, 0, 10]);
     }
 
     #[test]
-    fn a_notice_names_its_table() {
+    fn a_notification_names_its_table() {
         let mut transaction = NftTransaction::new();
         transaction.delete_table(NftFamily::Inet, "flip");
         transaction.add_table(NftFamily::Inet, "flip");
-        let told: Vec<_> = split_messages(&transaction.bytes)
-            .map(|(kind, _, _, rest)| {
-                (is_deletion_in_table(kind, rest, "flip"), is_deletion_in_table(kind, rest, "fli"))
-            })
-            .collect();
-        assert_eq!(told, [(false, false), (true, false), (false, false)]);
-        assert!(split_messages(&[1, 2, 3]).next().is_none() && split_messages(&[255; 40]).next().is_none());
+        let deletions = |table| -> Vec<_> {
+            let messages = raw_messages(&transaction.bytes);
+            messages.map(|message| is_deletion_in_table(message.kind, message.payload(), table)).collect()
+        };
+        assert_eq!(deletions("flip"), [false, true, false]);
+        assert_eq!(deletions("fli"), [false; 3]);
     }
 }

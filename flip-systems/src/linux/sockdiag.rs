@@ -1,26 +1,19 @@
 //! Lists and destroys the kernel's TCP connections by address (sock_diag(7)).
 //!
-//! Requests and answers are encoded by hand: linux/inet_diag.h is small and has not changed since
+//! Requests and replies are encoded by hand: linux/inet_diag.h is small and has not changed since
 //! Linux 3.3, so a crate would bring nothing.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_sys::Socket;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
-use crate::linux::netlink;
+use crate::linux::netlink_socket::{RequestSocket, put_attribute, put_message};
 
 /// Message types (linux/sock_diag.h).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
-/// Message types and flags of netlink(7).
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const NLM_F_REQUEST: u16 = 1;
-const NLM_F_ACK: u16 = 4;
-const NLM_F_DUMP: u16 = 0x300;
-const NLMSG_HDRLEN: usize = 16;
 
 /// The operations of a filter, and the attribute that carries it (linux/inet_diag.h).
 const INET_DIAG_BC_JMP: u8 = 1;
@@ -28,8 +21,7 @@ const INET_DIAG_BC_S_COND: u8 = 7;
 const INET_DIAG_BC_D_COND: u8 = 8;
 const INET_DIAG_REQ_BYTECODE: u16 = 1;
 
-/// The sizes of `inet_diag_sockid`, of a request without filter, and of an answer without
-/// attributes.
+/// The sizes of `inet_diag_sockid`, of a request without filter, and of a reply without attributes.
 const SOCKID_LEN: usize = 48;
 const REQUEST_LEN: usize = 8 + SOCKID_LEN;
 const RESPONSE_LEN: usize = 4 + SOCKID_LEN + 20;
@@ -40,22 +32,24 @@ pub(crate) const MAX_FILTER_ADDRESSES: usize = 512;
 /// The most connections in one listing; the rest is ignored.
 const MAX_CONNECTIONS: usize = 100_000;
 
-/// Connections that may still transfer data: all states but LISTEN, TIME_WAIT and CLOSE.
-pub(crate) const OPEN_STATES: u32 =
-    bit(1) | bit(2) | bit(3) | bit(4) | bit(5) | bit(8) | bit(9) | bit(11) | bit(12);
-/// ESTABLISHED and CLOSE_WAIT: the states in which the other end may wait forever.
-pub(crate) const ESTABLISHED_STATES: u32 = bit(1) | bit(8);
+/// Masks of TCP states (`TCPF_*` in include/net/tcp_states.h).
+const TCPF_ESTABLISHED: u32 = 1 << 1;
+const TCPF_TIME_WAIT: u32 = 1 << 6;
+const TCPF_CLOSE: u32 = 1 << 7;
+const TCPF_CLOSE_WAIT: u32 = 1 << 8;
+const TCPF_LISTEN: u32 = 1 << 10;
+/// All states from TCP_ESTABLISHED (1) to TCP_NEW_SYN_RECV (12).
+const ALL_STATES: u32 = 0x1ffe;
 
-const fn bit(state: u32) -> u32 {
-    1 << state
-}
+/// The states in which a connection may still transfer data.
+pub(crate) const OPEN_STATES: u32 = ALL_STATES & !(TCPF_LISTEN | TCPF_TIME_WAIT | TCPF_CLOSE);
+/// The states in which the other end may wait forever.
+pub(crate) const ESTABLISHED_STATES: u32 = TCPF_ESTABLISHED | TCPF_CLOSE_WAIT;
 
 /// A TCP connection of this network namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TcpConnection {
-    /// This end.
     pub(crate) local: (IpAddr, u16),
-    /// The other end.
     pub(crate) remote: (IpAddr, u16),
     /// AF_INET, or AF_INET6, which is also the family of an IPv6 socket with an IPv4 connection.
     family: u8,
@@ -73,18 +67,13 @@ impl TcpConnection {
 /// The end of a connection at which to look for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SocketEnd {
-    /// This end.
     Local,
-    /// Either end.
+    /// Local or remote.
     Any,
 }
 
-/// A socket for requests.
-pub(crate) struct SockDiag {
-    socket: Socket,
-    sequence: u32,
-    buffer: Vec<u8>,
-}
+/// A sock_diag socket.
+pub(crate) struct SockDiag(RequestSocket);
 
 impl SockDiag {
     /// Opens a socket in the network namespace of the calling thread.
@@ -92,8 +81,7 @@ impl SockDiag {
     /// # Errors
     /// Those of socket(2): EPROTONOSUPPORT if the kernel has no sock_diag.
     pub(crate) fn open() -> io::Result<Self> {
-        let socket = netlink::connect(NETLINK_SOCK_DIAG)?;
-        Ok(Self { socket, sequence: 0, buffer: Vec::with_capacity(netlink::MAX_DATAGRAM_LEN) })
+        RequestSocket::open(NETLINK_SOCK_DIAG).map(Self)
     }
 
     /// Lists the connections in these `states` that have one of these addresses, of which there may
@@ -117,12 +105,18 @@ impl SockDiag {
             true => &[libc::AF_INET, libc::AF_INET6],
             false => &[libc::AF_INET6],
         };
+        let filter = filter_bytecode(addresses, end);
         for family in families {
-            let family = u8::try_from(*family).unwrap_or_default();
-            self.dump(&dump_request(family, states, &filter_bytecode(addresses, end)), &mut found)?;
+            // Connections come and go during a dump, but all that stay are in it.
+            let mut count = found.len();
+            found.extend(self.0.request(dump_request(*family as u8, states, &filter), |reply| {
+                count += 1;
+                if count <= MAX_CONNECTIONS { parse_connection(reply.payload()) } else { None }
+            })?);
         }
-        let wanted = |end: &(IpAddr, u16)| addresses.contains(&end.0);
-        found.retain(|one| wanted(&one.local) || (end == SocketEnd::Any && wanted(&one.remote)));
+        found.retain(|TcpConnection { local, remote, .. }| {
+            addresses.contains(&local.0) || (end == SocketEnd::Any && addresses.contains(&remote.0))
+        });
         Ok(found)
     }
 
@@ -132,81 +126,20 @@ impl SockDiag {
     /// # Errors
     /// EOPNOTSUPP if the kernel was built without CONFIG_INET_DIAG_DESTROY, EPERM without
     /// CAP_NET_ADMIN.
-    pub(crate) fn destroy(&mut self, one: &TcpConnection) -> io::Result<()> {
-        let mut body = request(one.family, OPEN_STATES);
-        body[8..].copy_from_slice(&one.id);
-        self.send(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, &body)?;
-        loop {
-            self.receive()?;
-            for DiagMessage { kind, sequence, body } in messages(&self.buffer) {
-                if sequence == self.sequence && kind == NLMSG_ERROR {
-                    return match error_code(body) {
-                        0 | libc::ENOENT | libc::ESTALE => Ok(()),
-                        code => Err(io::Error::from_raw_os_error(code)),
-                    };
-                }
-            }
+    pub(crate) fn destroy(&mut self, connection: &TcpConnection) -> io::Result<()> {
+        let mut body = request_body(connection.family, OPEN_STATES);
+        body[8..].copy_from_slice(&connection.id);
+        let mut request = Vec::new();
+        put_message(&mut request, SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, |payload| payload.extend(body));
+        match self.0.request(request, |_| Some(())) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => Ok(()),
+            result => result.map(drop),
         }
     }
-
-    fn dump(&mut self, body: &[u8], found: &mut Vec<TcpConnection>) -> io::Result<()> {
-        self.send(SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST | NLM_F_DUMP, body)?;
-        loop {
-            self.receive()?;
-            for DiagMessage { kind, sequence, body } in messages(&self.buffer) {
-                if sequence != self.sequence {
-                    continue;
-                }
-                match kind {
-                    // A listing that failed halfway also ends with NLMSG_DONE, with an error code.
-                    NLMSG_DONE if error_code(body) <= 0 || body.len() < 4 => return Ok(()),
-                    NLMSG_DONE | NLMSG_ERROR => return Err(io::Error::from_raw_os_error(error_code(body))),
-                    // Connections come and go during a listing, but those that stayed are all in
-                    // it.
-                    SOCK_DIAG_BY_FAMILY if found.len() < MAX_CONNECTIONS => {
-                        found.extend(parse_connection(body))
-                    }
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    fn send(&mut self, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let bytes = encode_message(kind, flags, self.sequence, body);
-        self.socket.send(&bytes, 0).map(drop)
-    }
-
-    fn receive(&mut self) -> io::Result<()> {
-        loop {
-            self.buffer.clear();
-            match self.socket.recv(&mut self.buffer, 0) {
-                Ok(_) => return Ok(()),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the kernel did not answer"));
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-}
-
-/// Builds a whole netlink message.
-fn encode_message(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(NLMSG_HDRLEN + body.len()).unwrap_or(u32::MAX);
-    let mut bytes = length.to_ne_bytes().to_vec();
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(flags.to_ne_bytes());
-    bytes.extend(sequence.to_ne_bytes());
-    bytes.extend([0; 4]);
-    bytes.extend(body);
-    bytes
 }
 
 /// Builds an `inet_diag_req_v2` with an empty id.
-fn request(family: u8, states: u32) -> [u8; REQUEST_LEN] {
+fn request_body(family: u8, states: u32) -> [u8; REQUEST_LEN] {
     let mut body = [0; REQUEST_LEN];
     body[0] = family;
     body[1] = u8::try_from(libc::IPPROTO_TCP).unwrap_or_default();
@@ -214,21 +147,20 @@ fn request(family: u8, states: u32) -> [u8; REQUEST_LEN] {
     body
 }
 
-/// Builds a request for a listing.
 fn dump_request(family: u8, states: u32, filter: &[u8]) -> Vec<u8> {
-    let mut body = request(family, states).to_vec();
-    let length = u16::try_from(4 + filter.len()).unwrap_or(u16::MAX);
-    body.extend(length.to_ne_bytes());
-    body.extend(INET_DIAG_REQ_BYTECODE.to_ne_bytes());
-    body.extend(filter);
-    body
+    let mut request = Vec::new();
+    put_message(&mut request, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST | NLM_F_DUMP, |payload| {
+        payload.extend(request_body(family, states));
+        put_attribute(payload, INET_DIAG_REQ_BYTECODE, filter);
+    });
+    request
 }
 
 /// Builds a filter that accepts connections with one of these addresses at that end.
 ///
-/// A condition that holds continues with a jump to the end, which accepts. One that fails skips
-/// this jump and continues with the next condition. The last condition leads to the end, or four
-/// bytes beyond it, which refuses (`inet_diag_bc_run` in net/ipv4/inet_diag.c).
+/// A condition that matches is followed by a jump to the end of the program, which accepts. One that
+/// fails skips this jump. If the last one fails, it jumps four bytes past the end, which rejects
+/// (`inet_diag_bc_run` in net/ipv4/inet_diag.c). The program is built from its end.
 fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
     let ends: &[u8] = match end {
         SocketEnd::Local => &[INET_DIAG_BC_S_COND],
@@ -243,27 +175,27 @@ fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
             IpAddr::V6(v6) => (libc::AF_INET6, v6.octets().to_vec()),
         };
         let length = 12 + octets.len();
-        let last = n == 0;
-        let mut one = Vec::with_capacity(length + 4);
-        // On failure: past the jump, or past the end.
-        let no = u16::try_from(length + 4).unwrap_or(u16::MAX);
-        one.extend([*code, u8::try_from(length).unwrap_or(u8::MAX)]);
-        one.extend(no.to_ne_bytes());
-        one.extend([
+        let is_last = n == 0;
+        let mut condition = Vec::with_capacity(length + 4);
+        // Past the jump, or past the end.
+        let on_failure = u16::try_from(length + 4).unwrap_or(u16::MAX);
+        condition.extend([*code, u8::try_from(length).unwrap_or(u8::MAX)]);
+        condition.extend(on_failure.to_ne_bytes());
+        condition.extend([
             u8::try_from(family).unwrap_or_default(),
             u8::try_from(octets.len() * 8).unwrap_or(u8::MAX),
         ]);
-        one.extend([0; 2]);
+        condition.extend([0; 2]);
         // Any port.
-        one.extend((-1i32).to_ne_bytes());
-        one.extend(octets);
-        if !last {
+        condition.extend((-1i32).to_ne_bytes());
+        condition.extend(octets);
+        if !is_last {
             let to_end = u16::try_from(4 + bytes.len()).unwrap_or(u16::MAX);
-            one.extend([INET_DIAG_BC_JMP, 4]);
-            one.extend(to_end.to_ne_bytes());
+            condition.extend([INET_DIAG_BC_JMP, 4]);
+            condition.extend(to_end.to_ne_bytes());
         }
-        one.append(&mut bytes);
-        bytes = one;
+        condition.append(&mut bytes);
+        bytes = condition;
     }
     bytes
 }
@@ -286,31 +218,6 @@ fn parse_connection(body: &[u8]) -> Option<TcpConnection> {
     Some(TcpConnection { local: (address(4)?, port(0)), remote: (address(20)?, port(2)), family, id })
 }
 
-struct DiagMessage<'a> {
-    kind: u16,
-    sequence: u32,
-    body: &'a [u8],
-}
-
-/// Returns the messages of one datagram, without truncated ones.
-fn messages(mut rest: &[u8]) -> impl Iterator<Item = DiagMessage<'_>> {
-    std::iter::from_fn(move || {
-        let length = u32::from_ne_bytes(*rest.first_chunk()?) as usize;
-        let message = rest.get(..length).filter(|_| length >= NLMSG_HDRLEN)?;
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(DiagMessage {
-            kind: u16::from_ne_bytes([message[4], message[5]]),
-            sequence: u32::from_ne_bytes([message[8], message[9], message[10], message[11]]),
-            body: &message[NLMSG_HDRLEN..],
-        })
-    })
-}
-
-/// Returns the error of an NLMSG_ERROR as a positive number; zero is success.
-fn error_code(body: &[u8]) -> i32 {
-    body.first_chunk().map_or(libc::EBADMSG, |code| -i32::from_ne_bytes(*code))
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
@@ -326,15 +233,13 @@ mod tests {
         // For little-endian machines only; all supported ones are.
         let body =
             dump_request(2, ESTABLISHED_STATES, &filter_bytecode(&[ip("192.0.2.1")], SocketEnd::Local));
-        let mut expected = vec![2, 6, 0, 0, 0x02, 0x01, 0, 0];
+        let mut expected = vec![92, 0, 0, 0, 20, 0, 1, 3, 0, 0, 0, 0, 0, 0, 0, 0];
+        expected.extend([2, 6, 0, 0, 0x02, 0x01, 0, 0]);
         expected.extend([0; 48]);
         expected.extend([20, 0, 1, 0]);
         expected.extend([7, 16, 20, 0, 2, 32, 0, 0, 255, 255, 255, 255, 192, 0, 2, 1]);
         assert_eq!(body, expected);
-        assert_eq!(
-            encode_message(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, 9, &[1, 2, 3, 4]),
-            [20, 0, 0, 0, 21, 0, 5, 0, 9, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4]
-        );
+        assert_eq!(OPEN_STATES, 0b1_1011_0011_1110);
     }
 
     #[test]
@@ -378,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_and_damaged_ones_left_out() {
+    fn replies_are_parsed_and_damaged_ones_skipped() {
         let mut body = vec![10, 1, 0, 0, 0x1f, 0x90, 0xc0, 0x00];
         body.extend([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 192, 0, 2, 1]);
         body.extend([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 198, 51, 100, 7]);
@@ -393,9 +298,6 @@ mod tests {
         }
         body[0] = 1;
         assert_eq!(parse_connection(&body), None, "another family");
-        for datagram in [&[][..], &[1, 2], &[0; 16], &[255; 64], &[16, 0, 0, 0, 9]] {
-            assert_eq!(messages(datagram).count(), 0, "{datagram:?}");
-        }
     }
 
     #[test]

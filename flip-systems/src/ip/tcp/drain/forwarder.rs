@@ -26,10 +26,7 @@ use rustix::io::Errno;
 
 use super::path_probe::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use crate::linux::mac::Mac;
-use crate::linux::nftables::{
-    IpVersion, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType, is_deletion_in_table,
-    split_messages,
-};
+use crate::linux::nftables::{IpVersion, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType};
 use crate::linux::sockdiag::TcpConnection;
 
 /// How many connections can be young at a time. Later ones go to the former holder, so its service
@@ -164,7 +161,7 @@ impl Forwarder {
         self.add_local_connections(young)?;
         let former = sets_of(way.address).former;
         self.commit(|table, change| {
-            change.add_map_element((FAMILY, table, former), &octets(way.address), way.to.0, lasts);
+            change.add_map_element(FAMILY, table, former, &octets(way.address), way.to.0, lasts);
         })
     }
 
@@ -177,7 +174,7 @@ impl Forwarder {
         let (former, key) = (sets_of(way.address).former, octets(way.address));
         self.commit(|table, change| {
             change.delete_elements((FAMILY, table, former), std::iter::once(&key[..]));
-            change.add_map_element((FAMILY, table, former), &key, way.to.0, lasts);
+            change.add_map_element(FAMILY, table, former, &key, way.to.0, lasts);
         })
     }
 
@@ -224,17 +221,18 @@ impl Forwarder {
             && self.nftables.as_mut().is_some_and(|it| it.has_table(FAMILY, &self.table).unwrap_or(false))
     }
 
-    /// Returns whether notices of nftables say that another program deleted something in the table.
-    pub(super) fn is_damaged(&self, notices: &[u8]) -> bool {
-        let own = self.nftables.as_ref().map(Nftables::port);
-        split_messages(notices).any(|(kind, _, from, message)| {
-            Some(from) != own && is_deletion_in_table(kind, message, &self.table)
-        })
+    /// Returns whether these notifications report that another program deleted from the table.
+    pub(super) fn is_damaged(&self, notifications: &[u8]) -> bool {
+        self.nftables
+            .as_ref()
+            .is_some_and(|nftables| nftables.sees_foreign_deletion(notifications, &self.table))
     }
 
-    /// Deletes the table. Succeeds if there is none.
-    pub(super) fn delete_table(&mut self) -> io::Result<()> {
-        self.commit(|table, change| change.delete_table(FAMILY, table)).or_else(ignore_not_found)
+    /// Deletes the table. Returns whether it is gone, which includes that there was none.
+    pub(super) fn delete_table(&mut self) -> bool {
+        let deleted =
+            self.commit(|table, change| change.delete_table(FAMILY, table)).or_else(ignore_not_found);
+        deleted.inspect_err(|error| tracing::debug!(%error, "cannot delete the nftables table")).is_ok()
     }
 }
 
@@ -262,7 +260,9 @@ fn define_table(change: &mut NftTransaction, table: &str, device: &EthernetDevic
         change.add_mac_map(FAMILY, table, former, address);
         change.add_set(FAMILY, table, senders, SetKeyType::SenderWithTimeout(*version));
         change.add_dynamic_set(
-            (FAMILY, table, young),
+            FAMILY,
+            table,
+            young,
             SetKeyType::ConnectionWithTimeout(*version),
             MAX_LOCAL_CONNECTIONS,
             longest,

@@ -1,33 +1,27 @@
-//! Lets open TCP connections stay with the former holder of an address after a planned move
-//! (`finish`), until they end.
+//! Connection draining (`finish`): after a planned move, the former holder of an address serves its
+//! open TCP connections until they close.
 //!
-//! ```text
-//!  new holder                                        former holder
-//!  ──────────                                        ─────────────
-//!  asks who has the address ──────────── Asks ─────► has it, and open connections
-//!  proves the way there     ◄─────────── Wants ────  names its hardware address
-//!  opens the bridge to it
-//!  takes the address        ──────────── Passes ───► keeps the address unseen instead of deleting it
-//!  passes older packets on  ◄─────────── Serves ───  counts them every second
-//!  closes the bridge        ◄─────────── Serves 0 ─  none is left, or their time is up
-//! ```
+//! The kernels carry the traffic. The new holder forwards the packets of older connections with
+//! nftables ([`forwarder`]), and the former holder accepts them on an address that nobody else can
+//! see ([`hidden_address`]). So a daemon can restart without breaking a connection: it finds what
+//! its previous run left in the kernel, and learns the rest from the reports of its peers. If
+//! either daemon is gone for good, kernel timeouts clean up.
 //!
-//! The kernels do the work: nftables on the new holder (`bridge`), a routing table on the former
-//! one (`unseen`). So a daemon that restarts breaks nothing. It finds what its last life left, and
-//! hears the rest from the others. If either daemon is gone for good, timeouts of the kernels end
-//! all of it.
+//! [`protocol`] decides, and documents the states and messages. This module is its driver: it has
+//! the lock, the clock and the sockets, feeds the protocol, and carries out its actions.
 //!
 //! A server that does not know these messages never answers, and the address moves as without
-//! `finish`. So it does after a failed check or the death of its holder, because there the former
-//! holder does not serve any more, or is not asked.
+//! `finish`. The same happens after a failed check or the death of the holder, which then cannot
+//! serve its connections anyway.
 
 mod forwarder;
 pub(crate) mod hidden_address;
 mod message;
 pub(crate) mod path_probe;
-mod state;
+mod protocol;
+#[cfg(test)]
+mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -37,89 +31,132 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::event::Reason;
 use flip_core::id::ItemRef;
-use flip_core::limits::HANDOVER_TIMEOUT;
 use ipnet::IpNet;
-use netlink_sys::AsyncSocketExt;
 use tokio::sync::Notify;
 
 use self::forwarder::{EthernetDevice, Forwarder, ForwardingPath};
 use self::hidden_address::HiddenAddress;
-use self::message::{DrainMessage, DrainMessageBody, DrainReport};
-use self::path_probe::{ForwardRequest, PathProbes};
-use self::state::{DrainState, DrainingAddress, Forwarding, KERNEL_EXPIRY_MARGIN, ReportAction};
+use self::message::DrainMessage;
+use self::protocol::{
+    DrainAction, DrainHost, DrainProtocol, DrainingAddress, ForwardingSession, KERNEL_EXPIRY_MARGIN,
+    PendingRequest,
+};
 use crate::ip::address::PROTOCOL;
 use crate::ip::arp::frames;
 use crate::ip::arp::listener::FrameListener;
-use crate::ip::{AddressState, IpManager, RemovalResult, fence};
-use crate::linux::clock;
+use crate::ip::{AddressState, IpManager, RemovalResult};
 use crate::linux::mac::Mac;
-use crate::linux::netlink::{MAX_DATAGRAM_LEN, Netlink};
+use crate::linux::netlink::Netlink;
 use crate::linux::sockdiag::TcpConnection;
-use crate::linux::sys;
+use crate::linux::{clock, nftables, sys};
 use crate::system::bus::topic;
 
-/// How long a server waits for the former holder before it takes an address. It waits no longer
-/// when all others have answered.
-const HOLDER_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a former holder waits for the new one before it releases the address, which the new one
-/// already has.
-const FORWARD_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a question is asked within that time.
-const REQUEST_ATTEMPTS: u32 = 4;
 /// The interval between two counts of the connections.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while a former holder is down, and its host may live.
+/// The same while a former holder is down, and its host is probed.
 const HOST_PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// How long until the first count. Many connections end soon after the move.
+/// The delay of the first count. Many connections close soon after the move.
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(50);
-/// How long a former holder listens after it has named a way.
+/// How long a former holder listens for path probes after it has sent its MAC address.
 const PROBE_LISTEN_WINDOW: Duration = Duration::from_secs(10);
-/// How long ending the last connections may take.
+/// How long resetting the remaining connections may take.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The older connections that this server knows of.
+/// Addresses with their open connections.
+pub(crate) type ConnectionsByAddress = Vec<(IpAddr, Vec<TcpConnection>)>;
+
+/// The connection draining of one daemon.
 pub(crate) struct ConnectionDrain {
-    state: Mutex<DrainState>,
-    /// Notified when another server has answered.
-    answered: Notify,
+    /// Whoever needs both locks takes that of the [`AddressState`] first.
+    driver: Mutex<DrainDriver>,
+    message_received: Notify,
+}
+
+/// The protocol and its kernel state. They share a lock, so that the kernel sees actions in order.
+struct DrainDriver {
+    protocol: DrainProtocol,
+    forwarder: Forwarder,
+    /// The protocol number on this daemon's addresses, routes and rules.
+    mark: u8,
+    /// Until when this server listens for path probes, for IPv4 and for IPv6.
+    listen_until: [Option<Time>; 2],
+    poll_task_running: bool,
+    watch_task_running: bool,
 }
 
 impl ConnectionDrain {
     pub(crate) fn new(mark: u8) -> Self {
-        let books = DrainState {
-            mark,
+        let driver = DrainDriver {
+            protocol: DrainProtocol::default(),
             forwarder: Forwarder::new(mark - PROTOCOL),
-            forward_requests: BTreeMap::new(),
-            non_holders: BTreeMap::new(),
-            path_probes: PathProbes::default(),
+            mark,
             listen_until: [None; 2],
-            refused: BTreeSet::new(),
-            forwarded_by: BTreeMap::new(),
-            forwardings: BTreeMap::new(),
-            draining: BTreeMap::new(),
-            reports: BTreeMap::new(),
-            shutting_down: false,
-            table_may_exist: false,
-            recovered_at: Time::ZERO,
             poll_task_running: false,
             watch_task_running: false,
         };
-        Self { state: Mutex::new(books), answered: Notify::new() }
+        Self { driver: Mutex::new(driver), message_received: Notify::new() }
     }
 
-    /// Returns whether the older connections of an address are passed on to its former holder.
+    /// Returns whether the older connections of an address are forwarded to its former holder.
     pub(crate) fn is_forwarding(&self, address: IpAddr) -> bool {
-        self.state().forwardings.contains_key(&address)
+        self.lock().protocol.forwardings().contains_key(&address)
     }
 
-    fn state(&self) -> MutexGuard<'_, DrainState> {
+    fn lock(&self) -> MutexGuard<'_, DrainDriver> {
         // Nothing panics between two changes that belong together.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.driver.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns whether an item comes or leaves for this reason because somebody planned it, and its
-/// former holder is well.
+impl DrainDriver {
+    /// Changes the forwarding of an address, or gives it up if the kernel refuses. Returns whether
+    /// the change was made.
+    fn change_forwarding(
+        &mut self,
+        address: IpAddr,
+        change: impl FnOnce(&mut Forwarder) -> io::Result<()>,
+    ) -> bool {
+        let Err(error) = change(&mut self.forwarder) else { return true };
+        tracing::warn!(%address, %error, "cannot forward older connections with nftables: they end with the move");
+        self.protocol.on_forwarding_failed(address);
+        drop(self.forwarder.stop_forwarding(address));
+        false
+    }
+
+    /// Puts back routes and rules that other programs deleted, and deletes the local routes that
+    /// the kernel added.
+    fn restore_routing(&self) {
+        let Ok(mut netlink) = Netlink::open() else { return };
+        for (address, draining) in self.protocol.draining() {
+            let ttl = draining.until.since(clock::now()) + KERNEL_EXPIRY_MARGIN;
+            let added = hidden_address::add_routing(&mut netlink, self.mark, &draining.hidden, ttl);
+            if let Err(error) = added.and(hidden_address::delete_local_route(&mut netlink, *address)) {
+                tracing::warn!(%address, %error, "cannot restore a route or rule for draining connections");
+            }
+        }
+    }
+
+    /// Takes over what the daemon's previous run left in the kernel.
+    fn recover(&mut self, state: &AddressState, now: Time) -> io::Result<()> {
+        let mut netlink = Netlink::open()?;
+        for (address, lifetime) in hidden_address::list_installed(&mut netlink, self.mark)? {
+            let part = state.conflicts.indexes_of(address).next();
+            let Some(hidden) = part.and_then(|part| state.hidden_address(part, &[])) else {
+                hidden_address::remove(&mut netlink, self.mark, address, false)?;
+                continue;
+            };
+            tracing::info!(%address, "still draining connections from before the restart");
+            let until = now + lifetime.saturating_sub(KERNEL_EXPIRY_MARGIN);
+            self.protocol.on_address_hidden(DrainingAddress { hidden, until, connections: 1 });
+        }
+        let in_use: Vec<_> = self.protocol.draining().keys().copied().collect();
+        hidden_address::remove_stale(&mut netlink, self.mark, &in_use)?;
+        self.protocol.on_recovered(self.forwarder.table_exists(), now);
+        Ok(())
+    }
+}
+
+/// Returns whether a move for this reason is planned, so that the former holder is healthy.
 const fn is_planned(reason: Reason) -> bool {
     match reason {
         Reason::Home | Reason::Leave | Reason::Failback | Reason::Drain | Reason::Shutdown => true,
@@ -142,8 +179,8 @@ const fn is_planned(reason: Reason) -> bool {
 }
 
 impl AddressState {
-    /// Returns the device of an address whose connections can stay with a former holder: it has
-    /// neighbours, and no routes, rules or link that leave with the address.
+    /// Returns the device of an address that can be drained: it is on Ethernet, and has no routes,
+    /// rules or macvlan that would leave with it.
     fn drain_device_of(&self, part: usize) -> Option<EthernetDevice> {
         let part = &self.addresses[part];
         let is_plain = part.macvlan.is_none()
@@ -154,113 +191,70 @@ impl AddressState {
         Some(EthernetDevice { index: link.index, name: link.name.clone(), mac: link.mac? })
     }
 
-    /// Returns how an address is kept for its open connections.
+    /// Returns those of these addresses that can be drained, each with its device's MAC address.
+    fn drain_macs(&self, parts: impl Iterator<Item = usize>) -> Vec<(IpAddr, Mac)> {
+        parts
+            .filter_map(|part| Some((self.addresses[part].net.addr(), self.drain_device_of(part)?.mac)))
+            .collect()
+    }
+
     fn hidden_address(&self, part: usize, open: &[TcpConnection]) -> Option<HiddenAddress> {
         let address = self.addresses[part].net.addr();
-        let near = |net: &&IpNet| net.contains(&address) && net.addr() != address;
+        let same_network =
+            self.host_addresses.iter().find(|net| net.contains(&address) && net.addr() != address);
         Some(HiddenAddress {
             address,
             device: self.drain_device_of(part)?,
-            host_address: self.host_addresses.iter().find(near).map(IpNet::addr),
-            has_local_clients: open.iter().any(|one| one.remote.0 == address),
+            host_address: same_network.map(IpNet::addr),
+            has_local_clients: open.iter().any(|connection| connection.remote.0 == address),
         })
-    }
-
-    /// Returns the device of an address that is here.
-    fn device_holding(&self, address: IpAddr) -> Option<EthernetDevice> {
-        self.conflicts
-            .indexes_of(address)
-            .find(|part| self.addresses[*part].present)
-            .and_then(|at| self.drain_device_of(at))
     }
 }
 
-/// Addresses with their open connections.
-pub(crate) type ConnectionsByAddress = Vec<(IpAddr, Vec<TcpConnection>)>;
+struct HostView<'a> {
+    manager: &'a IpManager,
+    state: MutexGuard<'a, AddressState>,
+}
 
-impl IpManager {
-    /// Returns how long connections of an address may stay with its former holder; `None` if they
-    /// end with the move.
+impl DrainHost for HostView<'_> {
     fn drain_timeout(&self, address: IpAddr) -> Option<Duration> {
-        self.connections.get()?.drain_timeout(address)
+        self.manager.drain_timeout(address)
     }
 
-    /// Returns the addresses of an item that have `finish`, if it moves as planned.
-    fn drainable_addresses(&self, item: usize, reason: Reason) -> Vec<IpAddr> {
-        if !is_planned(reason) || self.connections.get().is_none_or(|all| !all.drains_any()) {
-            return Vec::new();
-        }
-        let state = self.lock();
-        let parts = state.items[item].addresses.clone();
-        let plain = parts.filter(|part| state.drain_device_of(*part).is_some());
-        let addresses = plain.map(|part| state.addresses[part].net.addr());
-        addresses.filter(|address| self.drain_timeout(*address).is_some()).collect()
+    fn device_for(&self, address: IpAddr) -> Option<EthernetDevice> {
+        self.state.conflicts.indexes_of(address).find_map(|part| self.state.drain_device_of(part))
     }
 
-    fn send_drain_messages(self: &Arc<Self>, to: Option<usize>, messages: &[DrainMessage]) {
-        let Some(bus) = &self.announcer_handle.bus else { return };
-        for v6 in [false, true] {
-            let names_a_way =
-                |message: &DrainMessage| message.address.is_ipv6() == v6 && message.body.invites_path_probe();
-            if messages.iter().any(names_a_way) {
-                self.listen_for_path_probes(v6);
-            }
-        }
-        for datagram in message::pack(messages) {
-            // A lost message is repeated, or the address moves as without `finish`.
-            let _ = bus.send(to, topic::DRAINING, datagram);
-        }
+    fn device_holding(&self, address: IpAddr) -> Option<EthernetDevice> {
+        let part =
+            self.state.conflicts.indexes_of(address).find(|part| self.state.addresses[*part].present)?;
+        self.state.drain_device_of(part)
     }
 
-    /// Repeats a question about addresses until all are answered, or the time is over.
-    async fn request_until_answered(
-        self: &Arc<Self>,
-        question: impl Fn(IpAddr) -> Option<DrainMessage>,
-        (addresses, limit): (&[IpAddr], Duration),
-        answers: impl Fn(&DrainState, IpAddr) -> bool,
-    ) {
-        if self.announcer_handle.bus.as_ref().is_none_or(|bus| bus.members().is_empty()) {
-            return;
-        }
-        for _ in 0..REQUEST_ATTEMPTS {
-            let until = tokio::time::Instant::now() + limit / REQUEST_ATTEMPTS;
-            let mut open = addresses.to_vec();
-            open.retain(|address| !answers(&self.draining.state(), *address));
-            self.send_drain_messages(None, &open.into_iter().filter_map(&question).collect::<Vec<_>>());
-            loop {
-                let answered = self.draining.answered.notified();
-                let mut answered = std::pin::pin!(answered);
-                answered.as_mut().enable();
-                if addresses.iter().all(|address| answers(&self.draining.state(), *address)) {
-                    return;
-                }
-                if tokio::time::timeout_at(until, answered).await.is_err() {
-                    break;
-                }
-            }
-        }
+    fn has_mac(&self, mac: Mac) -> bool {
+        self.state.links.values().any(|link| link.mac == Some(mac))
     }
+}
 
-    /// Asks who has the addresses of an item, before this server takes it in a planned move.
+/// The inputs: what the hooks of the ip system, the bus and the event loop call.
+impl IpManager {
+    /// Asks who holds the addresses of an item, before this server takes it in a planned move.
     pub(crate) async fn query_former_holder(self: &Arc<Self>, item: usize, reason: Reason) {
         let addresses = self.drainable_addresses(item, reason);
         if addresses.is_empty() {
             return;
         }
-        self.draining.state().start_holder_query(&addresses);
-        let up = self.announcer_handle.bus.as_ref().map_or_else(Vec::new, |bus| bus.members());
-        let peers: Vec<_> =
-            self.announcer_handle.peer_numbers().into_iter().filter(|peer| up.contains(peer)).collect();
-        let question = |address| Some(DrainMessage { address, body: DrainMessageBody::HolderQuery });
-        let answers = |books: &DrainState, address| books.is_answered(address, &peers);
-        self.request_until_answered(question, (&addresses, HOLDER_QUERY_TIMEOUT), answers).await;
+        let up = self.members_up();
+        let mut peers = self.announcer_handle.peer_numbers();
+        peers.retain(|peer| up.contains(peer));
+        let request = self.draining.lock().protocol.query_holder(addresses, peers);
+        self.run_drain_request(request).await;
     }
 
-    /// Opens the bridge to the former holders that want their connections, right before an item
-    /// comes. Without a bridge, these end with the move.
+    /// Starts forwarding to the former holders that asked for it, right before an item comes up.
     pub(crate) async fn start_item_forwarding(self: &Arc<Self>, item: usize, reason: Reason) {
-        // The items of a server that stops in order come by a failover. It has told where it wants
-        // its connections, and a dead one has not.
+        // The items of a server that stops gracefully arrive by failover. Unlike a dead server, it
+        // has sent a `ForwardRequest`.
         if !is_planned(reason) && reason != Reason::Failover {
             return;
         }
@@ -270,379 +264,339 @@ impl IpManager {
                 let state = self.lock();
                 (state.addresses[part].net.addr(), state.drain_device_of(part))
             };
-            self.wait_for_path_probe(address).await;
-            if self.draining.state().path_probes.has_failed(address, clock::now()) {
-                tracing::info!(
-                    %address,
-                    "packets of clients do not get from here to the former holder, because the network drops \
-                     senders that it does not know: open connections end with the move"
-                );
+            self.drive_until_done(|protocol, _, now| protocol.path_probe_deadline(address, now)).await;
+            let session =
+                self.drive(|protocol, host, now| protocol.take_forward_request(address, device, host, now));
+            if let Some(session) = session {
+                self.start_forwarding(session).await;
             }
-            let wants = self.draining.state().forward_requests.remove(&address);
-            let wants = wants.filter(|(_, _, since)| clock::now().since(*since) < HANDOVER_TIMEOUT);
-            let Some((from, to, _)) = wants else { continue };
-            let (Some(device), Some(finish)) = (device, self.drain_timeout(address)) else { continue };
-            let way = ForwardingPath { address, device, to };
-            self.start_forwarding(Forwarding::new(from, way, finish, clock::now())).await;
         }
         self.ensure_drain_polling();
     }
 
-    /// Waits for the proof of the way to a former holder, if there is one that wants its
-    /// connections.
-    async fn wait_for_path_probe(&self, address: IpAddr) {
-        loop {
-            let mut answered = std::pin::pin!(self.draining.answered.notified());
-            answered.as_mut().enable();
-            let left = self.draining.state().path_probes.time_left(address, clock::now());
-            if left.is_zero() {
-                return;
-            }
-            // Without an answer, the proof has failed.
-            let _ = tokio::time::timeout(left, answered).await;
-        }
-    }
-
-    /// Opens one bridge. Returns whether it is open.
-    async fn start_forwarding(self: &Arc<Self>, bridged: Forwarding) -> bool {
-        let (address, now) = (bridged.path.address, clock::now());
-        if !self.draining.state().prepare_forwarding(&bridged, now) {
-            return false;
-        }
-        // Those that begin during this list are known to the table.
-        let own = self.open_connections(address).await;
-        let is_open = self.draining.state().start_forwarding(bridged, &own, now);
-        self.watch_forwarder();
-        is_open
-    }
-
-    /// Opens the bridge to a former holder that was not heard before the address came.
-    fn start_forwarding_late(self: &Arc<Self>, from: usize, way: ForwardingPath, finish: Duration) {
-        let (world, now) = (Arc::clone(self), clock::now());
-        tokio::spawn(async move {
-            let (address, mac) = (way.address, way.device.mac);
-            if world.start_forwarding(Forwarding::new(from, way, finish, now)).await {
-                world.send_drain_messages(
-                    Some(from),
-                    &[DrainMessage { address, body: DrainMessageBody::ForwardConfirmed(mac) }],
-                );
-                world.ensure_drain_polling();
+    /// Confirms to the former holders of an item that it is here, and that they can drain.
+    pub(crate) fn confirm_forwarding(self: &Arc<Self>, item: usize) {
+        self.drive(|protocol, host, _| {
+            for (address, mac) in host.state.drain_macs(host.state.items[item].addresses.clone()) {
+                protocol.on_address_taken(address, mac);
             }
         });
     }
 
-    /// Returns the open connections of an address that this host has.
-    async fn open_connections(&self, address: IpAddr) -> Vec<TcpConnection> {
-        let Some(connections) = self.connections.get().cloned() else { return Vec::new() };
-        // The runtime may end meanwhile.
-        let open =
-            tokio::task::spawn_blocking(move || connections.list_open(&[address])).await.unwrap_or_default();
-        open.into_iter().flat_map(|(_, open)| open).collect()
-    }
-
-    /// Starts to watch the table, if there is a bridge.
-    fn watch_forwarder(self: &Arc<Self>) {
-        let mut books = self.draining.state();
-        if books.forwardings.is_empty() || std::mem::replace(&mut books.watch_task_running, true) {
-            return;
-        }
-        let task = tokio::spawn(watch_forwarder_table(Arc::downgrade(self))).abort_handle();
-        drop(books);
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).background.push(task);
-    }
-
-    /// Opens all bridges again after another program deleted a part of the table.
-    async fn restore_forwarding(self: &Arc<Self>) {
-        let bridged = self.draining.state().take_forwardings();
-        let any = !bridged.is_empty();
-        for bridged in bridged {
-            self.start_forwarding(bridged).await;
-        }
-        if any {
-            tracing::info!(
-                "somebody else changed the bridge of older connections in nftables: it is put back"
-            );
-        }
-    }
-
-    /// Tells the former holders of an item that it is here, and that their connections may go on.
-    pub(crate) fn confirm_forwarding(self: &Arc<Self>, item: usize) {
-        let state = self.lock();
-        let parts = state.items[item].addresses.clone();
-        let here = parts
-            .filter_map(|part| Some((state.addresses[part].net.addr(), state.drain_device_of(part)?.mac)));
-        let here: Vec<_> = here.collect();
-        drop(state);
-        let mut books = self.draining.state();
-        let mut messages = Vec::new();
-        for (address, mac) in here {
-            books.on_address_returned(address);
-            if let Some(bridged) = books.forwardings.get(&address) {
-                messages.push((
-                    bridged.former_holder,
-                    DrainMessage { address, body: DrainMessageBody::ForwardConfirmed(mac) },
-                ));
+    /// Stops forwarding for an item that failed to come up.
+    pub(crate) fn cancel_forwarding(self: &Arc<Self>, item: usize) {
+        self.drive(|protocol, host, _| {
+            for address in host.state.ips_of(item) {
+                protocol.stop_forwarding(address);
             }
-        }
-        drop(books);
-        messages.into_iter().for_each(|(to, message)| self.send_drain_messages(Some(to), &[message]));
+        });
     }
 
-    /// Closes the bridge for an item that did not come.
-    pub(crate) fn cancel_forwarding(&self, item: usize) {
-        let addresses: Vec<_> = self.lock().ips_of(item).collect();
-        let mut books = self.draining.state();
-        addresses.into_iter().for_each(|address| books.stop_forwarding(address));
-    }
-
-    /// Returns the open connections of an item that may go on when it leaves this server, because
-    /// the new holder passes them on.
+    /// Asks the new holder to forward the open connections of an item that is about to leave.
+    /// Returns those for which it has confirmed that.
     pub(crate) async fn request_forwarding(
         self: &Arc<Self>,
         item: usize,
         reason: Reason,
     ) -> ConnectionsByAddress {
-        let mut kept = Vec::new();
         let addresses = self.drainable_addresses(item, reason);
         if addresses.is_empty() {
-            return kept;
+            return Vec::new();
         }
-        let Some(connections) = self.connections.get().cloned() else { return kept };
-        let all = tokio::task::spawn_blocking(move || connections.list_open(&addresses));
-        // The runtime may end meanwhile.
-        kept = all.await.unwrap_or_default();
+        let mut kept = self.open_connections(addresses).await;
         kept.retain(|(_, open)| !open.is_empty());
-        let addresses: Vec<_> = kept.iter().map(|(address, _)| *address).collect();
-        let question = |address| {
-            let device = self.lock().device_holding(address)?;
-            Some(DrainMessage { address, body: DrainMessageBody::ForwardRequest(device.mac) })
-        };
-        self.draining.state().refused.clear();
-        let answers =
-            |books: &DrainState, at| books.forwarded_by.contains_key(&at) || books.refused.contains(&at);
-        self.request_until_answered(question, (&addresses, FORWARD_REQUEST_TIMEOUT), answers).await;
-        let books = self.draining.state();
-        kept.retain(|(address, _)| books.forwarded_by.contains_key(address));
+        let addresses = kept.iter().map(|(address, _)| *address).collect();
+        let request = self.draining.lock().protocol.request_forwarding(addresses);
+        self.run_drain_request(request).await;
+        let driver = self.draining.lock();
+        kept.retain(|(address, _)| driver.protocol.is_confirmed(*address));
         kept
     }
 
-    /// Keeps addresses unseen that are about to leave with open connections.
+    /// Hides the addresses of an item that is about to leave, for the connections in `kept`.
     pub(crate) fn start_draining(&self, state: &mut AddressState, item: usize, kept: ConnectionsByAddress) {
         for (address, open) in kept {
             let part =
                 state.items[item].addresses.clone().find(|part| state.addresses[*part].net.addr() == address);
-            let unseen = part.and_then(|part| state.hidden_address(part, &open));
-            let (Some(unseen), Some(finish)) = (unseen, self.drain_timeout(address)) else { continue };
-            match hidden_address::install(
-                &mut state.netlink,
-                state.mark,
-                &unseen,
-                finish + KERNEL_EXPIRY_MARGIN,
-            ) {
-                Ok(()) => {
-                    let connections = u32::try_from(open.len()).unwrap_or(u32::MAX);
-                    tracing::info!(%address, connections, "open connections stay here until they end");
-                    let served =
-                        DrainingAddress { hidden: unseen, until: clock::now() + finish, connections };
-                    self.draining.state().draining.insert(address, served);
-                }
-                Err(error) => {
-                    tracing::warn!(%address, %error, "cannot keep open connections: they end with the move");
-                }
+            let Some(hidden) = part.and_then(|part| state.hidden_address(part, &open)) else { continue };
+            let Some(timeout) = self.drain_timeout(address) else { continue };
+            let ttl = timeout + KERNEL_EXPIRY_MARGIN;
+            if let Err(error) = hidden_address::install(&mut state.netlink, state.mark, &hidden, ttl) {
+                tracing::warn!(%address, %error, "cannot keep open connections: they end with the move");
+                continue;
             }
+            let connections = u32::try_from(open.len()).unwrap_or(u32::MAX);
+            tracing::info!(%address, connections, "draining open connections");
+            let draining = DrainingAddress { hidden, until: clock::now() + timeout, connections };
+            self.draining.lock().protocol.on_address_hidden(draining);
         }
     }
 
-    /// Tells the other servers which connections this one still serves, after an item has left.
+    /// Reports to the other servers which connections this one still serves after an item has left.
     pub(crate) fn report_draining(self: &Arc<Self>, item: usize) {
         let mut addresses: Vec<_> = self.lock().ips_of(item).collect();
         addresses.retain(|address| self.drain_timeout(*address).is_some());
-        if addresses.is_empty() {
-            return;
+        if !addresses.is_empty() {
+            self.drive(|protocol, _, now| protocol.on_addresses_released(&addresses, now));
+            self.ensure_drain_polling();
         }
-        let mut books = self.draining.state();
-        let mut messages = books.own_reports(clock::now());
-        addresses.retain(|address| !books.draining.contains_key(address));
-        for address in addresses {
-            // A bridge to this server, also one of an earlier move, would lead to nobody.
-            books.forwarded_by.remove(&address);
-            let next = books.next_hop(address);
-            messages.push(DrainMessage {
-                address,
-                body: DrainMessageBody::Report(DrainReport { next_hop: next, ..DrainReport::NONE }),
-            });
-        }
-        drop(books);
-        self.send_drain_messages(None, &messages);
-        self.ensure_drain_polling();
     }
 
     /// Handles another server's message about [`topic::DRAINING`].
     pub(crate) fn handle_drain_message(self: &Arc<Self>, from: usize, data: &[u8]) {
-        let mut replies = Vec::new();
-        for DrainMessage { address, body: word } in message::unpack(data) {
-            let Some(finish) = self.drain_timeout(address) else { continue };
-            let device = self.lock().device_holding(address);
-            let mut books = self.draining.state();
-            match word {
-                DrainMessageBody::HolderQuery => {
-                    let word = device.map_or(DrainMessageBody::NotHolder, |device| {
-                        DrainMessageBody::ForwardRequest(device.mac)
-                    });
-                    replies.push(DrainMessage { address, body: word });
-                }
-                DrainMessageBody::ForwardRequest(to) => {
-                    drop(books);
-                    let answer = self.handle_forward_request(ForwardRequest {
-                        from,
-                        address,
-                        to,
-                        drain_timeout: finish,
-                    });
-                    replies.extend(answer.map(|word| DrainMessage { address, body: word }));
-                }
-                DrainMessageBody::ProbeAck(at) => {
-                    drop(books);
-                    self.handle_path_probe_ack(from, address.is_ipv6(), at);
-                }
-                DrainMessageBody::ForwardRefused => {
-                    books.refused.insert(address);
-                    books.expire_now(address);
-                }
-                DrainMessageBody::NotHolder => {
-                    if let Some(lacks) = books.non_holders.get_mut(&address) {
-                        lacks.insert(from);
-                    }
-                }
-                DrainMessageBody::ForwardConfirmed(mac) => {
-                    books.on_forwarding_confirmed(address, (from, mac), finish + KERNEL_EXPIRY_MARGIN)
-                }
-                DrainMessageBody::Report(report) => match books.on_report(address, from, report, device) {
-                    ReportAction::None => {}
-                    ReportAction::Forward => {
-                        drop(books);
-                        let want =
-                            ForwardRequest { from, address, to: report.mac, drain_timeout: report.time_left };
-                        let answer = self.handle_forward_request(want);
-                        replies.extend(answer.map(|word| DrainMessage { address, body: word }));
-                    }
-                    ReportAction::Terminate => {
-                        replies.push(DrainMessage { address, body: DrainMessageBody::Terminate })
-                    }
-                },
-                DrainMessageBody::Terminate => books.expire_now(address),
-            }
-        }
-        self.draining.answered.notify_waiters();
-        self.send_drain_messages(Some(from), &replies);
+        self.drive(|protocol, host, now| protocol.receive(from, &message::unpack(data), host, now));
+        self.draining.message_received.notify_waiters();
         self.watch_forwarder();
         self.ensure_drain_polling();
     }
-}
 
-impl IpManager {
-    /// Takes what a former holder wants, once the way there is proven. Returns the answer, if there
-    /// is one yet.
-    fn handle_forward_request(self: &Arc<Self>, want: ForwardRequest) -> Option<DrainMessageBody> {
-        let ForwardRequest { from, address, to, .. } = want;
-        let state = self.lock();
-        let device = state.conflicts.indexes_of(address).find_map(|part| state.drain_device_of(part))?;
-        let is_here = state.device_holding(address).is_some();
-        drop(state);
-        let now = clock::now();
-        let mut books = self.draining.state();
-        if is_here && books.is_forwarding_to(address, from) {
-            return Some(DrainMessageBody::ForwardConfirmed(device.mac));
-        }
-        if books.path_probes.verify_or_enqueue(want, now) {
-            drop(books);
-            self.accept_forward_request(want);
-            return None;
-        }
-        let has_failed = books.path_probes.has_failed(address, now);
-        drop(books);
-        if let Some(frame) = path_probe::probe_frame(address, to, device.mac)
-            && let Err(error) = sys::send_frame(&self.packet_socket, device.index, &frame)
-        {
-            tracing::debug!(%address, %error, "cannot prove the way to the former holder");
-        }
-        (is_here && has_failed).then_some(DrainMessageBody::ForwardRefused)
+    /// Handles an ARP or NDP reply, which may come from a former holder whose daemon is down.
+    pub(crate) fn on_former_holder_reply(&self, mac: Mac) {
+        self.draining.lock().protocol.on_host_reply(mac);
     }
 
-    /// Takes what a former holder wants. The way there is proven.
-    fn accept_forward_request(
-        self: &Arc<Self>,
-        ForwardRequest { from, address, to, drain_timeout: lasts }: ForwardRequest,
-    ) {
-        let device = self.lock().device_holding(address);
-        match device {
-            Some(device) => self.start_forwarding_late(from, ForwardingPath { address, device, to }, lasts),
-            None => drop(self.draining.state().forward_requests.insert(address, (from, to, clock::now()))),
-        }
-    }
-
-    /// Handles the answer to a proof, which may be another server's.
-    fn handle_path_probe_ack(self: &Arc<Self>, from: usize, v6: bool, at: Mac) {
-        if self.lock().links.values().any(|link| link.mac == Some(at)) {
-            let wants = self.draining.state().path_probes.on_acknowledged(from, v6, clock::now());
-            wants.into_iter().for_each(|want| self.accept_forward_request(want));
-        }
-    }
-
-    /// Makes sure that this server hears proofs for some time.
-    fn listen_for_path_probes(self: &Arc<Self>, v6: bool) {
-        let listens =
-            self.draining.state().listen_until[usize::from(v6)].replace(clock::now() + PROBE_LISTEN_WINDOW);
-        if listens.is_some() {
-            return;
-        }
-        match FrameListener::for_path_probes(v6) {
-            Ok(ear) => {
-                let heard = |world: &Arc<Self>, _, frame: &[u8]| {
-                    if let Some((address, by)) = path_probe::parse_probe(frame) {
-                        let word = DrainMessageBody::ProbeAck(by);
-                        world.send_drain_messages(None, &[DrainMessage { address, body: word }]);
-                    }
-                };
-                let goes_on = move |world: &Self| world.awaits_path_probes(v6);
-                let listen =
-                    ear.run_while("packets of older connections", Arc::downgrade(self), heard, goes_on);
-                tokio::spawn(listen);
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot listen for packets of older connections: they end with a move");
-                self.draining.state().listen_until[usize::from(v6)] = None;
-            }
-        }
-    }
-
-    /// Returns whether proofs are still awaited. If not, the listener ends.
-    fn awaits_path_probes(&self, v6: bool) -> bool {
-        let until = &mut self.draining.state().listen_until[usize::from(v6)];
-        *until = until.filter(|until| *until > clock::now());
-        until.is_some()
-    }
-
-    /// Finds the addresses that the last life of this daemon kept, and the bridges that it had.
+    /// Resumes the draining and forwarding that the daemon's previous run left in the kernel.
     pub(crate) fn recover_draining(self: &Arc<Self>) {
         let state = self.lock();
-        let found = self.draining.state().recover(&state, clock::now());
+        let recovered = self.draining.lock().recover(&state, clock::now());
         drop(state);
-        if let Err(error) = found {
-            tracing::warn!(%error, "cannot look for older connections of an earlier life");
+        if let Err(error) = recovered {
+            tracing::warn!(%error, "cannot recover draining connections from before the restart");
         }
         self.ensure_drain_polling();
     }
 
-    /// Notes that the books have changed, and starts to count connections if there are any.
+    /// Notifies the other servers that this daemon is about to stop, and that its host keeps
+    /// serving the open connections.
+    pub(crate) fn notify_drain_shutdown(self: &Arc<Self>) {
+        self.drive(|protocol, host, now| {
+            let addresses = &host.state.addresses;
+            let mut held =
+                host.state.drain_macs((0..addresses.len()).filter(|part| addresses[*part].present));
+            held.retain(|(address, _)| self.drain_timeout(*address).is_some());
+            protocol.on_shutdown(&held, now);
+        });
+    }
+
+    /// Resets the connections that the server with this number is draining; `None` is this server.
+    pub(crate) fn terminate_draining(self: &Arc<Self>, server: Option<usize>) {
+        self.drive(|protocol, _, now| protocol.terminate(server, now));
+    }
+
+    /// Returns all known draining connections: their item, the number of the server that serves
+    /// them (`None` for this one), their count and their deadline.
+    pub(crate) fn draining_connections(&self) -> Vec<(ItemRef, Option<usize>, u32, Time)> {
+        let state = self.lock();
+        let driver = self.draining.lock();
+        let own = driver.protocol.draining().iter();
+        let own = own.map(|(&address, draining)| (address, None, draining.connections, draining.until));
+        let reported = driver.protocol.reports().iter();
+        let reported = reported
+            .map(|(&(address, server), report)| (address, Some(server), report.connections, report.until));
+        let by_item = own.chain(reported).filter_map(|(address, server, connections, until)| {
+            let part = state.conflicts.indexes_of(address).next()?;
+            Some((state.items[state.item_of(part)].item_ref, server, connections, until))
+        });
+        by_item.collect()
+    }
+}
+
+/// The actions, and the background tasks.
+impl IpManager {
+    /// Gives the protocol an input, and carries out the resulting actions.
+    fn drive<T>(self: &Arc<Self>, input: impl FnOnce(&mut DrainProtocol, &HostView<'_>, Time) -> T) -> T {
+        let host = HostView { manager: self, state: self.lock() };
+        let mut driver = self.draining.lock();
+        let result = input(&mut driver.protocol, &host, clock::now());
+        drop(host);
+        while let Some(action) = driver.protocol.next_action() {
+            self.perform_drain_action(&mut driver, action);
+        }
+        result
+    }
+
+    /// Repeats an input after each received message and at the time that it returns, until it
+    /// returns `None`.
+    async fn drive_until_done(
+        self: &Arc<Self>,
+        mut input: impl FnMut(&mut DrainProtocol, &HostView<'_>, Time) -> Option<Time>,
+    ) {
+        loop {
+            let mut received = std::pin::pin!(self.draining.message_received.notified());
+            received.as_mut().enable();
+            let Some(wake_at) = self.drive(&mut input) else { return };
+            let _ = tokio::time::timeout(wake_at.since(clock::now()), received).await;
+        }
+    }
+
+    async fn run_drain_request(self: &Arc<Self>, mut request: PendingRequest) {
+        if !self.members_up().is_empty() {
+            self.drive_until_done(|protocol, host, now| protocol.poll_request(&mut request, host, now)).await;
+        }
+    }
+
+    fn perform_drain_action(self: &Arc<Self>, driver: &mut DrainDriver, action: DrainAction) {
+        match action {
+            DrainAction::Send { to, messages } => self.send_drain_messages(driver, to, &messages),
+            DrainAction::ProbePath(ForwardingPath { address, device, to }) => {
+                if let Some(frame) = path_probe::probe_frame(address, to, device.mac)
+                    && let Err(error) = sys::send_frame(&self.packet_socket, device.index, &frame)
+                {
+                    tracing::debug!(%address, %error, "cannot probe the path to the former holder");
+                }
+            }
+            DrainAction::StartForwarding(session) => {
+                let manager = Arc::clone(self);
+                tokio::spawn(async move {
+                    let path = session.path.clone();
+                    if manager.start_forwarding(session).await {
+                        manager.drive(|protocol, _, _| {
+                            protocol.confirm_forwarding(path.address, path.device.mac)
+                        });
+                        manager.ensure_drain_polling();
+                    }
+                });
+            }
+            DrainAction::Redirect { path, ttl } => {
+                driver.change_forwarding(path.address, |forwarder| forwarder.redirect(&path, ttl));
+            }
+            DrainAction::AddSender { address, mac, ttl } => {
+                driver.change_forwarding(address, |forwarder| forwarder.add_sender(address, mac, ttl));
+            }
+            DrainAction::StopForwarding(address) => {
+                if let Err(error) = driver.forwarder.stop_forwarding(address) {
+                    tracing::warn!(%address, %error, "cannot update the nftables table");
+                }
+            }
+            DrainAction::DeleteTable => {
+                if driver.forwarder.delete_table() {
+                    driver.protocol.set_table_may_exist(false);
+                }
+            }
+            DrainAction::RemoveHiddenAddress { address, is_last } => {
+                let removed = Netlink::open().and_then(|mut netlink| {
+                    hidden_address::remove(&mut netlink, driver.mark, address, is_last)
+                });
+                if let Err(error) = removed {
+                    tracing::warn!(%address, %error, "cannot clean up after draining connections");
+                }
+            }
+            DrainAction::RestoreRouting => driver.restore_routing(),
+        }
+    }
+
+    fn send_drain_messages(
+        self: &Arc<Self>,
+        driver: &mut DrainDriver,
+        to: Option<usize>,
+        messages: &[DrainMessage],
+    ) {
+        let Some(bus) = &self.announcer_handle.bus else { return };
+        for v6 in [false, true] {
+            if messages
+                .iter()
+                .any(|message| message.address.is_ipv6() == v6 && message.body.invites_path_probe())
+            {
+                self.listen_for_path_probes(driver, v6);
+            }
+        }
+        for datagram in message::pack(messages) {
+            // A lost message is repeated, or the address moves as without `finish`.
+            let _ = bus.send(to, topic::DRAINING, datagram);
+        }
+    }
+
+    /// Listens for [`PROBE_LISTEN_WINDOW`] from now on.
+    fn listen_for_path_probes(self: &Arc<Self>, driver: &mut DrainDriver, v6: bool) {
+        let until = &mut driver.listen_until[usize::from(v6)];
+        if until.replace(clock::now() + PROBE_LISTEN_WINDOW).is_some() {
+            return;
+        }
+        match FrameListener::for_path_probes(v6) {
+            Ok(listener) => {
+                tokio::spawn(listener.run_while(
+                    "path probes",
+                    Arc::downgrade(self),
+                    |manager: &Arc<Self>, _, frame: &[u8]| {
+                        if let Some((address, prober)) = path_probe::parse_probe(frame) {
+                            manager.drive(|protocol, _, _| protocol.on_path_probe(address, prober));
+                        }
+                    },
+                    move |manager: &Self| {
+                        let until = &mut manager.draining.lock().listen_until[usize::from(v6)];
+                        *until = until.filter(|until| *until > clock::now());
+                        until.is_some()
+                    },
+                ));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot listen for path probes: open connections end with a move");
+                *until = None;
+            }
+        }
+    }
+
+    /// Sets up forwarding in the kernel. Returns whether that succeeded.
+    async fn start_forwarding(self: &Arc<Self>, session: ForwardingSession) -> bool {
+        let path = session.path.clone();
+        let ttl = session.until.since(clock::now());
+        {
+            let mut driver = self.draining.lock();
+            driver.protocol.set_table_may_exist(true);
+            if !driver.change_forwarding(path.address, |forwarder| forwarder.start_tracking(&path, ttl)) {
+                return false;
+            }
+        }
+        // The table tracks the connections that are opened while this list is read.
+        let listed = self.open_connections(vec![path.address]).await;
+        let local: Vec<_> = listed.into_iter().flat_map(|(_, open)| open).collect();
+        let started = {
+            let mut driver = self.draining.lock();
+            driver.protocol.on_forwarding_started(session);
+            driver.change_forwarding(path.address, |forwarder| forwarder.start_forwarding(&path, &local, ttl))
+        };
+        self.watch_forwarder();
+        started
+    }
+
+    /// Starts the task that watches the table, once something is forwarded.
+    fn watch_forwarder(self: &Arc<Self>) {
+        let mut driver = self.draining.lock();
+        if driver.protocol.forwardings().is_empty() || std::mem::replace(&mut driver.watch_task_running, true)
+        {
+            return;
+        }
+        let task = tokio::spawn(watch_forwarder_table(Arc::downgrade(self))).abort_handle();
+        drop(driver);
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).background.push(task);
+    }
+
+    /// Rebuilds the table after another program deleted a part of it.
+    async fn restore_forwarding(self: &Arc<Self>) {
+        let sessions = {
+            let mut driver = self.draining.lock();
+            driver.forwarder.delete_table();
+            driver.protocol.take_forwardings()
+        };
+        if !sessions.is_empty() {
+            tracing::info!(
+                "another program changed the nftables table for connection draining: restoring it"
+            );
+        }
+        for session in sessions {
+            self.start_forwarding(session).await;
+        }
+    }
+
+    /// Marks the status as changed, and starts the polling task if there is work for it.
     fn ensure_drain_polling(self: &Arc<Self>) {
         self.notify_drain_changed();
-        let mut books = self.draining.state();
-        if books.is_idle() || std::mem::replace(&mut books.poll_task_running, true) {
+        let mut driver = self.draining.lock();
+        if driver.protocol.is_idle() || std::mem::replace(&mut driver.poll_task_running, true) {
             return;
         }
         let task = tokio::spawn(run_poll_loop(Arc::downgrade(self))).abort_handle();
-        drop(books);
+        drop(driver);
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).draining = Some(task);
     }
 
@@ -652,166 +606,139 @@ impl IpManager {
         }
     }
 
-    /// Asks the hosts of former holders that are down whether they live. Returns whether there are
-    /// any.
-    fn probe_down_former_holders(self: &Arc<Self>) -> bool {
-        let up = self.announcer_handle.bus.as_ref().map_or_else(Vec::new, |bus| bus.members());
-        let doubted = self.draining.state().down_former_holders(&up);
-        let mut state = self.lock();
-        for (server, device) in &doubted {
-            let networks = state.connected_networks();
-            let on_link = self.announcer_handle.peer_addresses(*server).into_iter().find_map(|address| {
-                let own = networks.iter().find(|(at, net)| *at == device.index && net.contains(&address));
-                Some((address, own?.1.addr()))
+    /// Resets the draining connections whose deadline has passed, counts the rest, and checks on
+    /// the former holders. Returns the delay until the next call; `None` if the protocol is idle.
+    async fn poll_draining(self: &Arc<Self>) -> Option<Duration> {
+        let deadlines: Vec<_> = self
+            .draining
+            .lock()
+            .protocol
+            .draining()
+            .iter()
+            .map(|(address, it)| (*address, it.until))
+            .collect();
+        if !deadlines.is_empty()
+            && let Some(connections) = self.connections.get().cloned()
+        {
+            let counted = tokio::task::spawn_blocking(move || {
+                for (address, _) in deadlines.iter().filter(|(_, until)| *until <= clock::now()) {
+                    connections.kill_draining(*address, TERMINATE_TIMEOUT);
+                }
+                connections.list_open(&deadlines.iter().map(|(address, _)| *address).collect::<Vec<_>>())
             });
-            // Without a way to ask, only the silence of its daemon counts.
-            let Some((address, own)) = on_link else { continue };
-            let question = frames::resolve_request(address, own, device.mac);
-            let Some(frame) = question.filter(|_| self.ensure_reply_listener(&mut state, address.is_ipv6()))
-            else {
-                continue;
-            };
-            self.draining.state().on_host_probe_sent(*server, clock::now());
-            if let Err(error) = sys::send_frame(&self.packet_socket, device.index, &frame) {
-                tracing::debug!(%error, "cannot ask whether a former holder lives");
+            // The runtime may shut down meanwhile.
+            let counted = counted.await.unwrap_or_default();
+            self.drive(|protocol, _, now| protocol.on_connections_counted(&counted, now));
+        }
+        let delay = if self.probe_down_former_holders() { HOST_PROBE_INTERVAL } else { POLL_INTERVAL };
+        for address in self.drive(|protocol, _, now| protocol.expire_silent_holders(now)) {
+            let state = self.lock();
+            for part in state.conflicts.indexes_of(address).filter(|part| state.addresses[*part].present) {
+                self.start_client_resets(&state, part);
             }
         }
-        !doubted.is_empty()
-    }
-
-    /// Notes that a host answers, which may be a former holder whose daemon is down.
-    pub(crate) fn on_former_holder_reply(&self, mac: Mac) {
-        self.draining.state().on_host_reply(mac);
-    }
-
-    /// Counts the connections that are served here, ends those whose time is up, and tells the
-    /// other servers. Closes the bridges to servers that are silent. Returns when to call this
-    /// again, if anything is left to do.
-    async fn poll_draining(self: &Arc<Self>) -> Option<Duration> {
-        let served: Vec<_> =
-            self.draining.state().draining.iter().map(|(at, served)| (*at, served.until)).collect();
-        if let Some(connections) = self.connections.get().cloned().filter(|_| !served.is_empty()) {
-            let counted = tokio::task::spawn_blocking(move || {
-                let over = served.iter().filter(|(_, until)| *until <= clock::now());
-                over.for_each(|(address, _)| connections.kill_draining(*address, TERMINATE_TIMEOUT));
-                connections.list_open(&served.iter().map(|(address, _)| *address).collect::<Vec<_>>())
-            });
-            // The runtime may end meanwhile.
-            let counted = counted.await.unwrap_or_default();
-            let mut books = self.draining.state();
-            let messages = books.update_counts(&counted, clock::now());
-            drop(books);
-            self.send_drain_messages(None, &messages);
-        }
-        let pause = if self.probe_down_former_holders() { HOST_PROBE_INTERVAL } else { POLL_INTERVAL };
-        let silent = self.draining.state().expire_silent_holders(clock::now());
-        if !silent.is_empty() {
-            let state = self.lock();
-            let parts = silent.into_iter().flat_map(|address| state.conflicts.indexes_of(address));
-            let here = parts.filter(|part| state.addresses[*part].present);
-            here.for_each(|part| self.start_client_resets(&state, part));
-        }
         self.notify_drain_changed();
-        let mut books = self.draining.state();
-        books.poll_task_running = !books.is_idle();
-        books.poll_task_running.then_some(pause)
+        let mut driver = self.draining.lock();
+        driver.poll_task_running = !driver.protocol.is_idle();
+        driver.poll_task_running.then_some(delay)
     }
 
-    /// Returns the older connections that this server knows of: their item, the number of the
-    /// server that serves them (`None` for this one), how many they are, and when the rest is
-    /// ended.
-    pub(crate) fn draining_connections(&self) -> Vec<(ItemRef, Option<usize>, u32, Time)> {
-        let books = self.draining.state();
-        let here = books.draining.iter().map(|(address, one)| (*address, None, one.connections, one.until));
-        let elsewhere = books.reports.iter();
-        let elsewhere = elsewhere.map(|((at, server), it)| (*at, Some(*server), it.connections, it.until));
-        let all: Vec<_> = here.chain(elsewhere).collect();
-        drop(books);
+    /// Sends an ARP or NDP probe to the host of each former holder that is down. Returns whether
+    /// any is down.
+    fn probe_down_former_holders(self: &Arc<Self>) -> bool {
+        let up = self.members_up();
+        let down = self.draining.lock().protocol.down_former_holders(&up);
+        let mut state = self.lock();
+        for (server, device) in &down {
+            let networks = state.connected_networks();
+            let on_link = self.announcer_handle.peer_addresses(*server).into_iter().find_map(|address| {
+                let own =
+                    networks.iter().find(|(index, net)| *index == device.index && net.contains(&address));
+                Some((address, own?.1.addr()))
+            });
+            // A host that cannot be probed is given up only when its report is overdue.
+            let Some((address, own)) = on_link else { continue };
+            let Some(frame) = frames::resolve_request(address, own, device.mac) else { continue };
+            if !self.ensure_reply_listener(&mut state, address.is_ipv6()) {
+                continue;
+            }
+            self.draining.lock().protocol.on_host_probe_sent(*server, clock::now());
+            if let Err(error) = sys::send_frame(&self.packet_socket, device.index, &frame) {
+                tracing::debug!(%error, "cannot probe the host of a former holder");
+            }
+        }
+        !down.is_empty()
+    }
+
+    /// Returns how long the connections of an address may drain; `None` without `finish`.
+    fn drain_timeout(&self, address: IpAddr) -> Option<Duration> {
+        self.connections.get()?.drain_timeout(address)
+    }
+
+    /// Returns the addresses of an item that are drained when it moves for this reason.
+    fn drainable_addresses(&self, item: usize, reason: Reason) -> Vec<IpAddr> {
+        if !is_planned(reason) || self.connections.get().is_none_or(|all| !all.drains_any()) {
+            return Vec::new();
+        }
         let state = self.lock();
-        let item_of = |address| {
-            let part = state.conflicts.indexes_of(address).next()?;
-            Some(state.items[state.item_of(part)].item_ref)
-        };
-        all.into_iter()
-            .filter_map(|(address, server, many, until)| Some((item_of(address)?, server, many, until)))
+        let addresses = state.drain_macs(state.items[item].addresses.clone()).into_iter();
+        addresses
+            .map(|(address, _)| address)
+            .filter(|address| self.drain_timeout(*address).is_some())
             .collect()
     }
 
-    /// Tells the other servers that this one is about to stop, and that all of its connections go
-    /// on.
-    pub(crate) fn notify_drain_shutdown(self: &Arc<Self>) {
-        let state = self.lock();
-        let here = (0..state.addresses.len()).filter(|part| state.addresses[*part].present);
-        let here = here
-            .filter_map(|part| Some((state.addresses[part].net.addr(), state.drain_device_of(part)?.mac)));
-        let here = here.filter(|(address, _)| self.drain_timeout(*address).is_some());
-        let mut messages: Vec<_> = here
-            .map(|(address, mac)| DrainMessage { address, body: DrainMessageBody::ForwardRequest(mac) })
-            .collect();
-        drop(state);
-        let mut books = self.draining.state();
-        books.shutting_down = true;
-        messages.extend(books.own_reports(clock::now()));
-        drop(books);
-        self.send_drain_messages(None, &messages);
+    fn members_up(&self) -> Vec<usize> {
+        self.announcer_handle.bus.as_ref().map_or_else(Vec::new, |bus| bus.members())
     }
 
-    /// Ends the older connections that a server with this number serves; `None` for this one.
-    pub(crate) fn terminate_draining(self: &Arc<Self>, server: Option<usize>) {
-        let mut books = self.draining.state();
-        let Some(server) = server else {
-            let all: Vec<_> = books.draining.keys().copied().collect();
-            return all.into_iter().for_each(|address| books.expire_now(address));
-        };
-        let there = books.reports.keys().filter(|(_, by)| *by == server);
-        let messages: Vec<_> = there
-            .map(|(address, _)| DrainMessage { address: *address, body: DrainMessageBody::Terminate })
-            .collect();
-        drop(books);
-        self.send_drain_messages(Some(server), &messages);
+    async fn open_connections(&self, addresses: Vec<IpAddr>) -> ConnectionsByAddress {
+        let Some(connections) = self.connections.get().cloned() else { return Vec::new() };
+        // The runtime may shut down meanwhile.
+        tokio::task::spawn_blocking(move || connections.list_open(&addresses)).await.unwrap_or_default()
     }
 }
 
-async fn run_poll_loop(world: Weak<IpManager>) {
-    let mut pause = FIRST_POLL_DELAY;
+async fn run_poll_loop(manager: Weak<IpManager>) {
+    let mut delay = FIRST_POLL_DELAY;
     loop {
-        tokio::time::sleep(pause).await;
-        let Some(world) = world.upgrade() else { return };
-        let Some(next) = world.poll_draining().await else { return };
-        pause = next;
+        tokio::time::sleep(delay).await;
+        let Some(manager) = manager.upgrade() else { return };
+        let Some(next) = manager.poll_draining().await else { return };
+        delay = next;
     }
 }
 
-/// Restores the table whenever another program deletes it, until the world is gone. May be aborted
-/// at any time.
-async fn watch_forwarder_table(world: Weak<IpManager>) {
-    let mut buffer = Vec::with_capacity(MAX_DATAGRAM_LEN);
+/// Restores the table whenever another program deletes a part of it, until the manager is dropped.
+/// May be aborted at any time.
+async fn watch_forwarder_table(manager: Weak<IpManager>) {
+    let mut has_overflowed = false;
     loop {
-        let socket = match fence::subscribe_to_nftables() {
-            Ok(socket) => socket,
+        let mut subscription = match nftables::subscribe() {
+            Ok(subscription) => subscription,
             Err(error) => return tracing::warn!(%error, "cannot watch changes of nftables"),
         };
-        loop {
-            buffer.clear();
-            // More notices arrived than the socket holds, and their content is lost.
-            let lost = socket.recv(&mut buffer).await.is_err();
-            let Some(world) = world.upgrade() else { return };
-            let is_damaged = lost || world.draining.state().forwarder.is_damaged(&buffer);
+        // The lost notifications may have been deletions.
+        if has_overflowed {
+            let Some(manager) = manager.upgrade() else { return };
+            manager.restore_forwarding().await;
+        }
+        while let Ok(notifications) = subscription.receive().await {
+            let Some(manager) = manager.upgrade() else { return };
+            let is_damaged = manager.draining.lock().forwarder.is_damaged(notifications);
             if is_damaged {
-                world.restore_forwarding().await;
-            }
-            if lost {
-                break;
+                manager.restore_forwarding().await;
             }
         }
+        has_overflowed = true;
     }
 }
 
-/// Ends the older connections of the daemons with these marks, none of which may run, and removes
-/// what they needed.
+/// Removes the hidden addresses and forwarding tables of the daemons with these marks, none of
+/// which may be running.
 ///
 /// # Errors
-/// When the kernel cannot list it.
+/// When the kernel cannot list its addresses, routes or rules.
 pub(crate) fn release(marks: impl Iterator<Item = u8>) -> io::Result<Vec<RemovalResult>> {
     let mut netlink = Netlink::open()?;
     let mut removed = Vec::new();
@@ -821,9 +748,7 @@ pub(crate) fn release(marks: impl Iterator<Item = u8>) -> io::Result<Vec<Removal
             removed.push(RemovalResult { what: format!("{address}, which served older connections"), error });
         }
         hidden_address::remove_stale(&mut netlink, mark, &[])?;
-        if let Err(error) = Forwarder::new(mark - PROTOCOL).delete_table() {
-            tracing::debug!(%error, "no table of nftables to delete");
-        }
+        Forwarder::new(mark - PROTOCOL).delete_table();
     }
     Ok(removed)
 }

@@ -20,7 +20,8 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::limits::HANDOVER_TIMEOUT;
 
-use super::super::reset::packet::tickle;
+use super::forwarder::{EthernetDevice, ForwardingPath};
+use crate::ip::tcp::reset::packet::tickle;
 use crate::linux::mac::Mac;
 
 /// The sender: the IPv4 dummy address (RFC 7600 §4.8) and one of the addresses that routers discard
@@ -48,6 +49,12 @@ pub(super) struct ForwardRequest {
     pub(super) to: Mac,
     /// How long its connections may take.
     pub(super) drain_timeout: Duration,
+}
+
+impl ForwardRequest {
+    pub(super) const fn path(&self, device: EthernetDevice) -> ForwardingPath {
+        ForwardingPath { address: self.address, device, to: self.to }
+    }
 }
 
 /// The ways that a server has proven, and what waits for a proof.

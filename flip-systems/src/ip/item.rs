@@ -37,61 +37,50 @@ pub(crate) fn peer_ips(config: &Config) -> Vec<IpAddr> {
 }
 
 impl AssignedItems {
-    /// Adds an item. Returns false if it has no addresses.
-    pub(crate) fn push(
-        &mut self,
-        at: ItemRef,
-        item: &Item,
-        mark: u8,
-        voice: (AnnounceSchedule, Arc<NotifySettings>, bool),
-    ) -> bool {
-        let Some(ip) = &item.ip else { return false };
-        let first = self.addresses.len();
-        for part in &ip.parts {
-            // All addresses of the item on one interface share a link.
-            let nth = ip.parts.iter().position(|other| other.interface == part.interface).unwrap_or(0);
-            let own = part.mac.map(|mac| MacvlanLink::new(item.id, nth, mark, mac));
-            self.addresses.push(ItemAddress { macvlan: own, ..ItemAddress::new(part) });
-        }
-        self.items.push(ManagedItem::new(at, &item.name, first..self.addresses.len(), voice));
-        true
-    }
-
     /// Adds all items of a system.
     pub(crate) fn push_system(&mut self, assigned: &SystemAssignment<'_>, mark: u8) -> Result<(), OpenError> {
         self.peer_ips = peer_ips(assigned.config);
-        let manner = AnnounceSettings::read(assigned.system);
-        for (item, configured) in assigned.system.items.iter().enumerate() {
-            self.conflict_settings.push(ConflictSettings::read(assigned.system, configured)?);
-            let at = ItemRef { system: assigned.position, item };
-            if !self.push(at, configured, mark, manner.for_item(configured)) {
-                return Err(OpenError::Item {
-                    system: assigned.system.name.clone(),
-                    item: configured.name.clone(),
-                    what: "addresses (`Item::ip`)",
-                });
+        let system = assigned.system;
+        let settings = AnnounceSettings::read(system);
+        for (position, item) in system.items.iter().enumerate() {
+            self.conflict_settings.push(ConflictSettings::read(system, item)?);
+            let Some(ip) = &item.ip else {
+                let what = "addresses (`Item::ip`)";
+                return Err(OpenError::Item { system: system.name.clone(), item: item.name.clone(), what });
+            };
+            let first = self.addresses.len();
+            for part in &ip.parts {
+                // All addresses of the item on one interface share a macvlan.
+                let nth = ip.parts.iter().position(|other| other.interface == part.interface).unwrap_or(0);
+                let macvlan = part.mac.map(|mac| MacvlanLink::new(item.id, nth, mark, mac));
+                self.addresses.push(ItemAddress { macvlan, ..ItemAddress::new(part) });
             }
-            if let Some(held) = self.items.last_mut() {
-                (held.trial, held.shared_with_tool) = (assigned.system.trial, assigned.system.both);
-            }
+            let item_ref = ItemRef { system: assigned.position, item: position };
+            let notify = Arc::clone(&settings.notify);
+            self.items.push(ManagedItem {
+                announce: settings.schedule_for(item),
+                single_holder: settings.single_holder,
+                trial: system.trial,
+                shared_with_tool: system.both,
+                ..ManagedItem::new(item_ref, &item.name, first..self.addresses.len(), notify)
+            });
         }
         Ok(())
     }
 
     /// Returns whether an address comes with routes or rules.
     pub(crate) fn has_routes(&self) -> bool {
-        let has = |part: &ItemAddress| {
-            !part.routes.is_empty() || !part.rules.is_empty() || part.prefix_route.is_some()
-        };
-        self.addresses.iter().any(has)
+        self.addresses
+            .iter()
+            .any(|part| !part.routes.is_empty() || !part.rules.is_empty() || part.prefix_route.is_some())
     }
 }
 
 /// The announcement settings of a system's items.
 pub(crate) struct AnnounceSettings {
     schedule: AnnounceSchedule,
-    notify: Arc<NotifySettings>,
-    single_holder: bool,
+    pub(crate) notify: Arc<NotifySettings>,
+    pub(crate) single_holder: bool,
 }
 
 impl AnnounceSettings {
@@ -103,12 +92,11 @@ impl AnnounceSettings {
         }
     }
 
-    pub(crate) fn for_item(&self, item: &Item) -> (AnnounceSchedule, Arc<NotifySettings>, bool) {
-        let schedule = match &item.own {
+    pub(crate) fn schedule_for(&self, item: &Item) -> AnnounceSchedule {
+        match &item.own {
             Some(own) => AnnounceSchedule::read(own, &self.schedule),
             None => self.schedule.clone(),
-        };
-        (schedule, Arc::clone(&self.notify), self.single_holder)
+        }
     }
 }
 
@@ -146,24 +134,23 @@ pub(crate) struct ManagedItem {
 
 impl ManagedItem {
     pub(crate) fn new(
-        at: ItemRef,
+        item_ref: ItemRef,
         name: &str,
-        parts: Range<usize>,
-        (announce, notify, proven): (AnnounceSchedule, Arc<NotifySettings>, bool),
+        addresses: Range<usize>,
+        notify: Arc<NotifySettings>,
     ) -> Self {
-        let name = name.to_owned();
         Self {
-            item_ref: at,
-            name,
-            addresses: parts,
+            item_ref,
+            name: name.to_owned(),
+            addresses,
             present: false,
             link_problem: None,
             no_arp_interface: None,
             host_copy: None,
             needs_host_copy_report: false,
-            announce,
+            announce: AnnounceSchedule::default(),
             notify,
-            single_holder: proven,
+            single_holder: false,
             vacant: false,
             trial: false,
             shared_with_tool: false,
@@ -208,13 +195,11 @@ impl ItemAddress {
     }
 
     pub(crate) fn wanted(&self) -> WantedAddress<'_> {
-        let at = self.installed.map(|installed| installed.ifindex());
-        let known = self.installed.map(|installed| (installed.net(), installed.cstamp()));
         WantedAddress {
             net: self.net,
             interface: &self.interface,
-            ifindex: at,
-            installed: known,
+            ifindex: self.installed.map(|installed| installed.ifindex()),
+            installed: self.installed.map(|installed| (installed.net(), installed.cstamp())),
             macvlan: self.macvlan.as_ref(),
         }
     }

@@ -112,19 +112,17 @@ impl Drop for IpManager {
     fn drop(&mut self) {
         let tasks = self.tasks.get_mut().unwrap_or_else(PoisonError::into_inner);
         let monitor = tasks.monitor.iter().map(|(task, _)| task);
-        tasks
-            .background
-            .iter()
-            .chain(&tasks.listeners)
-            .chain(&tasks.draining)
-            .chain(monitor)
-            .for_each(AbortHandle::abort);
+        for task in tasks.background.iter().chain(&tasks.listeners).chain(&tasks.draining).chain(monitor) {
+            task.abort();
+        }
     }
 }
 
 impl IpManager {
     fn open(
-        (holdings, mark, voice): (AssignedItems, u8, AnnouncerState),
+        holdings: AssignedItems,
+        mark: u8,
+        voice: AnnouncerState,
         remove: bool,
         drift: Arc<Drift>,
         outside: AnnouncerHandle,
@@ -149,14 +147,11 @@ impl IpManager {
         let tasks = IpManagerTasks {
             background: vec![tokio::spawn(conflicts::run_mac_exchange(weak())).abort_handle()],
             monitor: Some((tokio::spawn(monitor.run(weak())).abort_handle(), routes)),
-            listeners: ears
-                .into_iter()
-                .map(|ear| tokio::spawn(ear.run_conflict_detection(weak())).abort_handle())
-                .collect(),
+            listeners: world.spawn_conflict_listeners(ears),
             shares_connections: false,
             draining: None,
         };
-        *world.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
+        *world.lock_tasks() = tasks;
         world.start_announcer();
         world.recover_draining();
         Ok((world, leftovers))
@@ -179,6 +174,18 @@ impl IpManager {
     fn lock(&self) -> MutexGuard<'_, AddressState> {
         // Nothing panics between two changes that belong together.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_tasks(&self) -> MutexGuard<'_, IpManagerTasks> {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn spawn_conflict_listeners(self: &Arc<Self>, listeners: Vec<FrameListener>) -> Vec<AbortHandle> {
+        let mut tasks = Vec::new();
+        for listener in listeners {
+            tasks.push(tokio::spawn(listener.run_conflict_detection(Arc::downgrade(self))).abort_handle());
+        }
+        tasks
     }
 
     /// Brings an item up, and announces it. Returns the addresses for which the kernel does not
@@ -218,7 +225,7 @@ impl IpManager {
 
     fn watch_fence(self: &Arc<Self>) {
         let task = tokio::spawn(fence::watch(Arc::downgrade(self))).abort_handle();
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).background.push(task);
+        self.lock_tasks().background.push(task);
     }
 
     /// Announces an item that was brought up a moment ago, if it is still here.
@@ -251,7 +258,9 @@ impl IpManager {
     /// Stops notifying clients of an item that is about to leave.
     fn stop_client_resets(&self, state: &AddressState, item: usize) {
         if let Some(connections) = self.connections.get() {
-            state.ips_of(item).for_each(|address| connections.stop_tickling(address));
+            for address in state.ips_of(item) {
+                connections.stop_tickling(address);
+            }
         }
     }
 
@@ -286,7 +295,9 @@ impl IpManager {
     fn refresh(self: &Arc<Self>, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
         let mut state = self.lock();
         let gone = state.refresh(items, lifetime);
-        gone.iter().for_each(|item| self.drift.forget(state.items[*item].item_ref));
+        for item in &gone {
+            self.drift.forget(state.items[*item].item_ref);
+        }
         gone
     }
 

@@ -20,7 +20,10 @@ impl IpManager {
     /// not be.
     pub(crate) fn handle_notifications(self: &Arc<Self>, datagram: &[u8]) -> bool {
         let mut state = self.lock();
-        let (mut look, mut ground, mut networks, mut order) = (false, false, false, false);
+        let mut needs_address_check = false;
+        let mut links_changed = false;
+        let mut networks_changed = false;
+        let mut needs_reordering = false;
         let mut fresh = Vec::new();
         let mut bare = BTreeSet::new();
         for message in messages(datagram) {
@@ -29,33 +32,36 @@ impl IpManager {
                 RouteNetlinkMessage::NewLink(message) => {
                     let Some(link) = KernelLink::from_message(&message) else { continue };
                     let old = state.links.insert(link.index, link.clone());
-                    look |= old
+                    needs_address_check |= old
                         .as_ref()
                         .is_none_or(|old| (&old.name, &old.altnames) != (&link.name, &link.altnames));
-                    ground = true;
-                    if old.is_some_and(|old| state.on_link_change(&old, &link)) {
+                    links_changed = true;
+                    if let Some(old) = old
+                        && state.on_link_change(&old, &link)
+                    {
                         fresh.push(link.index);
                     }
                 }
                 RouteNetlinkMessage::DelLink(message) => {
                     if let Some(link) = KernelLink::from_message(&message) {
                         state.links.remove(&link.index);
-                        (look, ground) = (true, true);
+                        needs_address_check = true;
+                        links_changed = true;
                     }
                 }
                 RouteNetlinkMessage::NewAddress(message) => {
                     let Some(bound) = InterfaceAddress::from_message(&message, state.mark) else { continue };
                     state.announcer.on_address_change(bound.net);
-                    look |= bound.dad_failed || state.is_unexpected_change(&bound, true);
-                    networks |= bound.owner == AddressOwner::Host;
-                    order |= state.shares_link_with_item(&bound);
+                    needs_address_check |= bound.dad_failed || state.is_unexpected_change(&bound, true);
+                    networks_changed |= bound.owner == AddressOwner::Host;
+                    needs_reordering |= state.shares_link_with_item(&bound);
                     state.note_sibling_takeover(&bound);
                 }
                 RouteNetlinkMessage::DelAddress(message) => {
                     let Some(bound) = InterfaceAddress::from_message(&message, state.mark) else { continue };
                     state.announcer.on_address_change(bound.net);
-                    look |= state.is_unexpected_change(&bound, false);
-                    networks |= bound.owner == AddressOwner::Host;
+                    needs_address_check |= state.is_unexpected_change(&bound, false);
+                    networks_changed |= bound.owner == AddressOwner::Host;
                 }
                 RouteNetlinkMessage::DelRoute(message) => bare.extend(state.on_route_deleted(&message)),
                 RouteNetlinkMessage::DelRule(message) => bare.extend(state.on_rule_deleted(&message)),
@@ -63,19 +69,19 @@ impl IpManager {
             }
         }
         self.report_lost_routes(&state, bare);
-        if order {
+        if needs_reordering {
             state.restore_address_order();
         }
         if split_messages(datagram).any(|(kind, ..)| kind == RTM_NEWNETCONF) {
             state.restore_sysctls();
         }
         // The host's own networks decide where `auto` puts an address.
-        if ground || networks && state.has_auto_interface() {
+        if links_changed || (networks_changed && state.has_auto_interface()) {
             self.report_macs_if_changed(&mut state);
             self.check_links(&mut state);
         }
-        let read = !look || self.check_addresses(&mut state);
-        if networks && !look {
+        let read = !needs_address_check || self.check_addresses(&mut state);
+        if networks_changed && !needs_address_check {
             state.recheck_prefix_routes();
         }
         self.reannounce_on_links(&mut state, &fresh);
@@ -118,7 +124,9 @@ impl IpManager {
         }
         let mut fresh = Vec::new();
         for (index, old) in before {
-            if state.links.get(&index).cloned().is_some_and(|link| state.on_link_change(&old, &link)) {
+            if let Some(link) = state.links.get(&index).cloned()
+                && state.on_link_change(&old, &link)
+            {
                 fresh.push(index);
             }
         }
@@ -155,7 +163,9 @@ impl IpManager {
         for (part, found) in found.into_iter().enumerate() {
             let part = &mut state.addresses[part];
             part.present = found.ours.is_some();
-            part.installed = part.installed.filter(|_| part.present);
+            if !part.present {
+                part.installed = None;
+            }
         }
         state.sync_prefix_routes(0..state.addresses.len());
         for item in 0..state.items.len() {

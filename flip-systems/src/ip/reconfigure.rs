@@ -2,13 +2,13 @@
 //! again. Items that are not mentioned are not touched.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use flip_core::config::{Interface, IpItemAddress, Item, NotifySettings};
 use flip_core::id::ItemRef;
 use ipnet::{IpNet, Ipv4Net};
 
+use super::IpManager;
 use super::arp::conflicts::ConflictSettings;
 use super::arp::listener::FrameListener;
 use super::item::{AnnounceSettings, AssignedItems, ItemAddress, ManagedItem, peer_ips};
@@ -16,7 +16,6 @@ use super::monitor::RtnetlinkMonitor;
 use super::state::AddressState;
 use super::system::peers;
 use super::tcp::reset::{self, ConnectionResetter};
-use super::{IpManager, IpManagerTasks};
 use crate::system::{OpenError, SystemAssignment};
 
 /// The systems that use one world.
@@ -33,10 +32,6 @@ pub(crate) struct RegisteredSystems {
 impl IpManager {
     fn lock_systems(&self) -> MutexGuard<'_, RegisteredSystems> {
         self.systems.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_tasks(&self) -> MutexGuard<'_, IpManagerTasks> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers another user of this world, and returns its number.
@@ -146,13 +141,10 @@ impl IpManager {
                 before.abort();
             }
         }
-        let ears = ears
-            .into_iter()
-            .map(|ear| tokio::spawn(ear.run_conflict_detection(Arc::downgrade(self))).abort_handle());
-        // The new listeners already work.
-        std::mem::replace(&mut tasks.listeners, ears.collect())
-            .iter()
-            .for_each(tokio::task::AbortHandle::abort);
+        // The new sockets are already receiving, so no frame is missed.
+        for task in std::mem::replace(&mut tasks.listeners, self.spawn_conflict_listeners(ears)) {
+            task.abort();
+        }
         Ok(places)
     }
 
@@ -184,7 +176,9 @@ impl IpManager {
         }
         for (place, item) in items {
             let held = &mut state.items[place];
-            (held.announce, held.notify, held.single_holder) = voices.for_item(item);
+            held.announce = voices.schedule_for(item);
+            held.notify = Arc::clone(&voices.notify);
+            held.single_holder = voices.single_holder;
             held.shared_with_tool = assigned.system.both;
             // Errors were reported when the config was read.
             if let Ok(rules) = ConflictSettings::read(assigned.system, item) {
@@ -236,13 +230,15 @@ impl AddressState {
         let addresses: Vec<_> = self.ips_of(item).collect();
         self.conflicts.remove_item(item, &addresses);
         self.macvlan_deletions.remove(&item);
-        let Range { start, end } = self.items[item].addresses;
-        for part in start..end {
+        for part in self.items[item].addresses.clone() {
             self.addresses[part] = ItemAddress::placeholder();
         }
         let held = &mut self.items[item];
         held.item_ref = ItemRef { system: usize::MAX, item };
-        (held.present, held.link_problem, held.no_arp_interface, held.vacant) = (false, None, None, true);
+        held.present = false;
+        held.link_problem = None;
+        held.no_arp_interface = None;
+        held.vacant = true;
     }
 }
 

@@ -61,23 +61,21 @@ impl AddressState {
         voice: AnnouncerState,
         outside: &AnnouncerHandle,
     ) -> Self {
-        let AssignedItems { items, addresses: parts, conflict_settings: rules, peer_ips: servers } = holdings;
-        let places = |held: (usize, &ManagedItem)| held.1.addresses.clone().map(move |_| held.0);
-        let item_of = items.iter().enumerate().flat_map(places);
-        let addresses = item_of.zip(parts.iter().map(|part: &ItemAddress| part.net.addr()));
-        let others = ConflictDetector::new(outside.lock_peers().iter().cloned().collect(), rules, addresses);
-        let (links, ground) = (LinkTable::new(), WatchedLinks::default());
-        let (there, unlinking) = (Vec::new(), BTreeMap::new());
+        let AssignedItems { items, addresses, conflict_settings, peer_ips } = holdings;
+        let item_indexes =
+            items.iter().enumerate().flat_map(|(item, held)| held.addresses.clone().map(move |_| item));
+        let ips = item_indexes.zip(addresses.iter().map(|part| part.net.addr()));
+        let peers = outside.lock_peers().iter().cloned().collect();
         Self {
             netlink,
             mark,
-            links,
-            watched_links: ground,
-            conflicts: others,
+            links: LinkTable::new(),
+            watched_links: WatchedLinks::default(),
+            conflicts: ConflictDetector::new(peers, conflict_settings, ips),
             items,
-            addresses: parts,
-            peer_ips: servers,
-            kernel_addresses: there,
+            addresses,
+            peer_ips,
+            kernel_addresses: Vec::new(),
             host_addresses: Vec::new(),
             announcer: voice,
             fence: Fence::new(
@@ -87,7 +85,7 @@ impl AddressState {
             refresh_warned_at: None,
             sysctl_restores: SysctlRestoreLimiter::default(),
             route_loss_warned_at: None,
-            macvlan_deletions: unlinking,
+            macvlan_deletions: BTreeMap::new(),
         }
     }
 
@@ -124,7 +122,9 @@ impl AddressState {
     }
 
     pub(crate) fn stop_announcing(&mut self, item: usize) {
-        self.items[item].addresses.clone().for_each(|part| self.announcer.stop(part));
+        for part in self.items[item].addresses.clone() {
+            self.announcer.stop(part);
+        }
     }
 
     pub(crate) fn load_links(&mut self) -> io::Result<()> {
@@ -141,13 +141,13 @@ impl AddressState {
     /// Fails with the reason if an item cannot be announced: one of its addresses is not here, or
     /// its lifetime has ended.
     pub(crate) fn ensure_present(&self, item: usize) -> Result<(), String> {
-        let here = |part: &ItemAddress| part.present && !part.is_expired();
-        match self.items[item].addresses.clone().find(|part| !here(&self.addresses[*part])) {
-            Some(part) => {
-                Err(format!("{} is not on {}", self.addresses[part].net, self.interface_name_of(part)))
+        for part in self.items[item].addresses.clone() {
+            let address = &self.addresses[part];
+            if !address.present || address.is_expired() {
+                return Err(format!("{} is not on {}", address.net, self.interface_name_of(part)));
             }
-            None => Ok(()),
         }
+        Ok(())
     }
 
     pub(crate) fn set_present(&mut self, item: usize, present: bool) {
@@ -165,14 +165,10 @@ impl AddressState {
     /// Returns the link over which neighbours are reached for an address: its own, or the interface
     /// on which it will be put.
     pub(crate) fn arp_link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
-        let parent = || {
-            plan::current_ifindex(
-                &WantedAddress { macvlan: None, ifindex: None, ..part.wanted() },
-                &self.links,
-                &self.kernel_addresses,
-            )
-        };
-        self.link_of(part).or_else(|| self.links.get(&parent()?))
+        self.link_of(part).or_else(|| {
+            let on_parent = WantedAddress { macvlan: None, ifindex: None, ..part.wanted() };
+            self.links.get(&plan::current_ifindex(&on_parent, &self.links, &self.kernel_addresses)?)
+        })
     }
 
     /// Returns the name of a link for messages.
@@ -208,12 +204,11 @@ impl AddressState {
     /// Returns whether a notice differs from the known state. An address of another daemon of flip
     /// matters only if it was taken over from this one, and is deleted.
     pub(crate) fn is_unexpected_change(&self, bound: &InterfaceAddress, present: bool) -> bool {
-        let differs = |part: usize| match bound.owner {
+        self.conflicts.indexes_of(bound.net.addr()).any(|part| match bound.owner {
             AddressOwner::ThisDaemon => self.addresses[part].present != present,
             AddressOwner::SiblingDaemon => self.addresses[part].present && !present,
             AddressOwner::Host => true,
-        };
-        self.conflicts.indexes_of(bound.net.addr()).any(differs)
+        })
     }
 
     /// Finds the addresses that an earlier life left. Keeps those that match the config, and
@@ -226,8 +221,7 @@ impl AddressState {
         let sorted = plan::classify_leftovers(&wanted, items, &self.links, &bound);
         let mut leftovers = Vec::new();
         for (b, adopted) in sorted {
-            let name = self.links.get(&b.ifindex).map_or("?", |link| link.name.as_str());
-            let what = format!("{} on {name}", b.net);
+            let what = format!("{} on {}", b.net, self.link_name(b.ifindex));
             if adopted {
                 tracing::info!("found {what} of an earlier life: kept");
             } else if !remove {

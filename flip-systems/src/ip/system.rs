@@ -50,8 +50,7 @@ impl Handler for Ip {
             let notify = NotifySettings::read(&assigned.system.config);
             settings = Some(settings.map_or(notify.clone(), |all: NotifySettings| all.together(&notify)));
         }
-        let present = IpManager::on_bus(bus);
-        let (world, leftovers, places) = match present {
+        let (world, leftovers, places) = match IpManager::on_bus(bus) {
             // The node is running, and these items were added to its config.
             Some(world) => {
                 let places = world.add_items(holdings)?;
@@ -66,17 +65,18 @@ impl Handler for Ip {
                 let voice = AnnouncerState::new(settings.unwrap_or_default());
                 let places = 0..holdings.items.len();
                 let (world, leftovers) =
-                    IpManager::open((holdings, mark, voice), remove, Arc::clone(drift), outside)?;
+                    IpManager::open(holdings, mark, voice, remove, Arc::clone(drift), outside)?;
                 world.attach_to(bus);
                 (world, leftovers, places.collect())
             }
         };
         let mut places = places.into_iter();
-        let make = |assigned: &SystemAssignment<'_>| {
+        let mut opened: Vec<Arc<dyn System>> = Vec::new();
+        for assigned in systems {
             let items = places.by_ref().take(assigned.system.items.len()).collect();
-            Arc::new(IpSystem::new(Arc::clone(&world), items, assigned)) as Arc<dyn System>
-        };
-        Ok(OpenedSystems { systems: systems.iter().map(make).collect(), leftovers })
+            opened.push(Arc::new(IpSystem::new(Arc::clone(&world), items, assigned)));
+        }
+        Ok(OpenedSystems { systems: opened, leftovers })
     }
 }
 
@@ -127,13 +127,16 @@ fn no_item(item: usize) -> HookFuture {
 
 impl System for IpSystem {
     fn alive(&self, item: usize, context: &Context) -> HookFuture {
-        let (lifetime, reason, timeout) = (context.lifetime, context.reason, context.timeout);
+        let &Context { lifetime, reason, timeout, .. } = context;
         let Some((world, item)) = self.find(item) else { return no_item(item) };
         Box::pin(async move {
             // The item may be coming back while its link is still being deleted.
             world.wait_for_macvlan_deletion(item).await;
-            tokio::join!(world.probe_before_taking(item, reason), world.query_former_holder(item, reason))
-                .0?;
+            let (probed, ()) = tokio::join!(
+                world.probe_before_taking(item, reason),
+                world.query_former_holder(item, reason)
+            );
+            probed?;
             world.start_item_forwarding(item, reason).await;
             let result = match world.bring_up(item, lifetime, reason) {
                 Ok(Some(arrival)) => {
@@ -181,7 +184,9 @@ impl System for IpSystem {
             let result = world.take_down(item, kept);
             world.report_draining(item);
             world.wait_for_macvlan_deletion(item).await;
-            if let Some(connections) = world.connections.get().filter(|_| result.is_ok()) {
+            if result.is_ok()
+                && let Some(connections) = world.connections.get()
+            {
                 let addresses: Vec<_> = world.lock().ips_of(item).collect();
                 connections.schedule_sweep(addresses.into_iter());
             }
@@ -241,7 +246,8 @@ impl System for IpSystem {
     }
 
     fn observe(&self) -> ObserveFuture {
-        let (world, items) = (Arc::clone(&self.manager), self.items.clone());
+        let world = Arc::clone(&self.manager);
+        let items = self.items.clone();
         Box::pin(async move {
             let present = world.observe(&items)?;
             Ok((0..items.len()).filter(|item| present[*item]).collect())

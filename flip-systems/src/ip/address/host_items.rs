@@ -64,10 +64,12 @@ impl IpManager {
         for item in 0..state.items.len() {
             let held = &state.items[item];
             let of_host = held.addresses.clone().find_map(|part| found.get(part)?.host_copy);
-            let text = of_host.filter(|_| !held.vacant).map(|bound| {
-                let name = state.links.get(&bound.ifindex).map_or("?", |link| link.name.as_str());
-                format!("{} on {name}", bound.net)
-            });
+            let text = match of_host {
+                Some(bound) if !held.vacant => {
+                    Some(format!("{} on {}", bound.net, state.link_name(bound.ifindex)))
+                }
+                _ => None,
+            };
             if text == held.host_copy {
                 if std::mem::take(&mut state.items[item].needs_host_copy_report) {
                     self.drift.report(state.items[item].item_ref, SystemReport::HostHas(text));

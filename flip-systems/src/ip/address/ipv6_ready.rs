@@ -94,7 +94,7 @@ impl IpManager {
                 // Some notices were dropped, so the state is queried.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
                     let mut state = self.lock();
-                    late.retain(|late| !state.has_local_route(*late));
+                    late.retain(|(ip, index)| !state.has_local_route(*ip, *index));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "lost the kernel's notices of local routes");
@@ -115,13 +115,13 @@ impl AddressState {
             let works = self.link_of(part).filter(|link| link.has_arp() && link.up && link.carrier);
             late.extend(works.map(|link| (ip, link.index)));
         }
-        late.retain(|late| !self.has_local_route(*late));
+        late.retain(|(ip, index)| !self.has_local_route(*ip, *index));
         late
     }
 
     /// Returns whether the kernel would accept a packet for this address on this link; false also
     /// if the query fails.
-    fn has_local_route(&mut self, (ip, index): UnreadyAddress) -> bool {
+    fn has_local_route(&mut self, ip: Ipv6Addr, index: u32) -> bool {
         self.netlink.input_route(ip, index).is_ok_and(|route| route.is_some_and(|route| is_local(&route)))
     }
 }

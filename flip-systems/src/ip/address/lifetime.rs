@@ -124,7 +124,10 @@ impl AddressState {
         }
         // Both may have it. Then only the lifetime of flip's own address changes.
         let held = &self.items[item];
-        if let Some(found) = held.host_copy.as_ref().filter(|_| !held.present && !held.shared_with_tool) {
+        if !held.present
+            && !held.shared_with_tool
+            && let Some(found) = &held.host_copy
+        {
             return Err(format!("{found} is set up on this host outside of flip, which leaves it alone"));
         }
         self.update_fence(&[item], lifetime);
@@ -146,9 +149,9 @@ impl AddressState {
             return Ok(());
         };
         let parts = self.items[item].addresses.clone();
-        let alone =
-            |part: &ItemAddress| part.macvlan.is_none() && part.routes.is_empty() && part.rules.is_empty();
-        if parts.len() < 2 && alone(&self.addresses[parts.start]) {
+        let first = &self.addresses[parts.start];
+        let is_plain = first.macvlan.is_none() && first.routes.is_empty() && first.rules.is_empty();
+        if parts.len() < 2 && is_plain {
             self.items[item].present = self.has_all_addresses(item);
             return Err(error);
         }
@@ -175,8 +178,8 @@ impl AddressState {
     fn update_fence(&mut self, items: &[usize], lifetime: Lifetime) {
         match lifetime.deadline() {
             Some(ends) => {
-                let covered = items.iter().map(|item| (*item, self.link_addresses_of(*item)));
-                let covered: Vec<_> = covered.collect();
+                let covered: Vec<_> =
+                    items.iter().map(|item| (*item, self.link_addresses_of(*item))).collect();
                 self.fence.protect(covered.into_iter(), ends);
             }
             None => self.fence.unprotect(items),
@@ -302,40 +305,36 @@ impl AddressState {
         self.detach_prefix_routes(sets.iter().copied(), lifetime);
         let given = clock::now();
         let answers = self.netlink.set_addresses(requests);
-        let mut failed = None;
-        let mut fail = |text: String| failed = failed.take().or(Some(text));
-        match answers {
-            Ok(answers) => {
-                for ((part, net, index), answer) in sets.into_iter().zip(answers) {
-                    match answer {
-                        Ok(message) => {
-                            let bound = message.and_then(|m| InterfaceAddress::from_message(&m, self.mark));
-                            if let Some(bound) = bound {
-                                let ends = expiry_of(lifetime, given);
-                                let part = &mut self.addresses[part];
-                                part.present = true;
-                                part.installed = Some(InstalledAddress {
-                                    expires_at: ends,
-                                    ..InstalledAddress::from(&bound)
-                                });
-                                continue;
-                            }
-                            let taken =
-                                self.remove_address(part).err().map(|e| format!("; {e}")).unwrap_or_default();
-                            let on = self.interface_name_of(part);
-                            fail(format!("the kernel did not confirm {net} on {on}{taken}"));
-                        }
-                        Err(error) => fail(self.explain_add(net, index, &error)),
-                    }
-                }
-            }
+        let answers = match answers {
+            Ok(answers) => answers,
             Err(error) => {
-                if let Some((_, net, index)) = sets.first() {
-                    fail(self.explain_add(*net, *index, &error));
-                }
+                return sets
+                    .first()
+                    .map_or(Ok(()), |(_, net, index)| Err(self.explain_add(*net, *index, &error)));
             }
+        };
+        let mut result = Ok(());
+        for ((part, net, index), answer) in sets.into_iter().zip(answers) {
+            let answer = answer.map(|message| InterfaceAddress::from_message(&message?, self.mark));
+            let error = match answer {
+                Ok(Some(bound)) => {
+                    let expires_at = expiry_of(lifetime, given);
+                    self.addresses[part].present = true;
+                    self.addresses[part].installed =
+                        Some(InstalledAddress { expires_at, ..InstalledAddress::from(&bound) });
+                    continue;
+                }
+                Ok(None) => {
+                    let suffix =
+                        self.remove_address(part).err().map(|e| format!("; {e}")).unwrap_or_default();
+                    format!("the kernel did not confirm {net} on {}{suffix}", self.interface_name_of(part))
+                }
+                Err(error) => self.explain_add(net, index, &error),
+            };
+            // The first error is reported.
+            result = result.and(Err(error));
         }
-        failed.map_or(Ok(()), Err)
+        result
     }
 
     /// Removes an item whose lease has ended meanwhile, and returns the message for the operator.
@@ -462,7 +461,8 @@ impl AddressState {
     }
 
     fn refresh_request(&self, part: usize, lifetime: Lifetime) -> Option<AddressMessage> {
-        let (installed, manner) = (self.addresses[part].installed?, self.effective_options(part));
+        let installed = self.addresses[part].installed?;
+        let manner = self.effective_options(part);
         let name = self.links.get(&installed.ifindex).map_or("", |link| link.name.as_str());
         let seconds = lifetime.kernel_seconds();
         Some(address::add_request(installed.net, installed.ifindex, name, self.mark, seconds, manner))
@@ -488,14 +488,13 @@ impl AddressState {
     fn remove_items(&mut self, items: &[usize]) -> Vec<(usize, Result<(), String>)> {
         // This comes before anything can fail: a server that was asked to release an item must stop
         // announcing it.
-        items.iter().for_each(|item| self.stop_announcing(*item));
-        let parts: Vec<_> = items.iter().flat_map(|item| self.items[*item].addresses.clone()).collect();
-        let mut errors: BTreeMap<usize, String> = BTreeMap::new();
-        for (part, result) in self.remove_addresses(&parts) {
-            if let Err(error) = result {
-                errors.insert(part, error);
-            }
+        for item in items {
+            self.stop_announcing(*item);
         }
+        let parts: Vec<_> = items.iter().flat_map(|item| self.items[*item].addresses.clone()).collect();
+        let removed = self.remove_addresses(&parts).into_iter();
+        let mut errors: BTreeMap<_, _> =
+            removed.filter_map(|(part, result)| Some((part, result.err()?))).collect();
         let (mut results, mut left) = (Vec::new(), Vec::new());
         for &item in items {
             self.delete_routes(item);
@@ -665,7 +664,7 @@ impl AddressState {
     }
 
     fn explain_add(&mut self, net: IpNet, index: u32, error: &io::Error) -> String {
-        let interface = self.links.get(&index).map_or_else(|| "?".to_owned(), |link| link.name.clone());
+        let interface = self.link_name(index).to_owned();
         let what = match Errno::from_io_error(error) {
             Some(Errno::PERM) => capability_missing("CAP_NET_ADMIN"),
             Some(Errno::NODEV) => match self.load_links() {

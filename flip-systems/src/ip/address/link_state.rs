@@ -11,7 +11,6 @@ use flip_core::config::Interface;
 use super::InterfaceAddress;
 use super::plan::{self, InterfaceError, LinkTable, WantedAddress};
 use crate::ip::address;
-use crate::ip::item::{ItemAddress, ManagedItem};
 use crate::ip::{AddressState, IpManager};
 use crate::linux::interfaces::KernelLink;
 use crate::system::SystemReport;
@@ -87,7 +86,7 @@ fn required_link<'l>(
     bound: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     // An item's own link is created on an interface of the host.
-    let at = wanted.ifindex.filter(|_| wanted.macvlan.is_none());
+    let at = if wanted.macvlan.is_some() { None } else { wanted.ifindex };
     let wanted = &WantedAddress { macvlan: None, ifindex: at, ..*wanted };
     // The present interface of the address counts, not the one that would be chosen now.
     let there = match wanted.interface {
@@ -137,27 +136,26 @@ impl AddressState {
     /// none of them can be announced.
     fn link_status_of_items(&mut self) -> Vec<(Option<String>, Option<String>)> {
         self.watched_links.update(self.addresses.iter().map(|part| &part.interface), &self.links);
-        let any_auto = self.addresses.iter().any(|part| part.interface == Interface::Auto);
         // If the list cannot be read, the previous one is used.
-        let bound = if any_auto {
+        let bound = if self.has_auto_interface() {
             self.load_addresses().unwrap_or_else(|_| self.kernel_addresses.clone())
         } else {
             Vec::new()
         };
         let networks = self.lan_networks();
-        let trouble = |part| self.watched_links.problem(&part, &self.links, &bound);
-        let of = |held: &ManagedItem| {
-            let parts = &self.addresses[held.addresses.clone()];
-            let broken = || parts.iter().map(ItemAddress::wanted).find_map(trouble);
+        let status = self.items.iter().map(|held| {
             if held.vacant {
                 return (None, None);
             }
+            let parts = &self.addresses[held.addresses.clone()];
             let links = parts.iter().map(|part| required_link(&part.wanted(), &self.links, &bound).ok());
             let quiet: Option<Vec<_>> = links.map(|link| link.filter(|link| !link.has_arp())).collect();
             let quiet = quiet.and_then(|links| links.first().map(|link| link.name.clone()));
-            (broken().or_else(|| self.lan_problem(parts, &networks)), quiet)
-        };
-        self.items.iter().map(of).collect()
+            let problem =
+                parts.iter().find_map(|part| self.watched_links.problem(&part.wanted(), &self.links, &bound));
+            (problem.or_else(|| self.lan_problem(parts, &networks)), quiet)
+        });
+        status.collect()
     }
 
     /// Removes the addresses of items from a link that was renamed: items refer to it by the old

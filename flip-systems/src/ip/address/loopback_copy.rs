@@ -30,6 +30,7 @@ use tokio::time::timeout;
 use super::installed_form;
 use super::plan::{LOOPBACK_IFINDEX, PlanStep};
 use crate::ip::IpManager;
+use crate::ip::item::ItemAddress;
 use crate::ip::state::AddressState;
 use crate::linux::clock;
 
@@ -44,7 +45,8 @@ impl AddressState {
     /// Returns whether flip's copy of an address belongs on `lo` now. One that needs a lease never
     /// does, because its fence is for its interface.
     fn belongs_on_loopback(&self, item: usize, part: usize) -> bool {
-        let (held, part) = (&self.items[item], &self.addresses[part]);
+        let held = &self.items[item];
+        let part = &self.addresses[part];
         let is_there = part.installed.is_some_and(|installed| installed.ifindex() == LOOPBACK_IFINDEX);
         let shares = held.host_copy.is_some() && (held.shared_with_tool || is_there);
         let makes_room = held.shared_with_tool && (held.is_handing_back || part.net.addr().is_ipv4());
@@ -68,7 +70,7 @@ impl AddressState {
     pub(crate) fn sync_loopback_copy(&mut self, item: usize) {
         for at in self.items[item].addresses.clone() {
             let part = &self.addresses[at];
-            let Some(there) = part.installed.filter(|_| part.present) else { continue };
+            let &ItemAddress { present: true, installed: Some(there), .. } = part else { continue };
             let (net, index) = match self.belongs_on_loopback(item, at) {
                 true => (IpNet::from(part.net.addr()), LOOPBACK_IFINDEX),
                 false if there.ifindex() != LOOPBACK_IFINDEX => continue,

@@ -107,22 +107,21 @@ impl AddressState {
 
     fn create_macvlan(&mut self, item: usize, part: usize, parent: u32) -> Result<(), String> {
         let Some(own) = self.addresses[part].macvlan.clone() else { return Ok(()) };
-        let on = self.links.get(&parent).map_or_else(|| "?".to_owned(), |link| link.name.clone());
+        let on = self.link_name(parent).to_owned();
         let failed = |error| format!("cannot make the link {} with {} on {on}: {error}", own.name, own.mac);
         let mut alias = format!("{}{}", alias_prefix(self.mark), self.items[item].name);
         // The limit is IFALIASZ; the text is cut between two characters.
         alias.truncate((0..=255).rev().find(|at| alias.is_char_boundary(*at)).unwrap_or(0));
-        set_parent_sysctls(&on);
+        set_arp_sysctls(&on);
         self.netlink.add_macvlan(&own.name, parent, own.mac, &alias).map_err(failed)?;
         set_macvlan_sysctls(&own.name);
         self.sync_disable_ipv6(item);
-        let up = self.netlink.set_up(&own.name);
-        up.map_err(|error| {
-            let text = failed(error);
+        if let Err(error) = self.netlink.set_up(&own.name) {
             drop(self.load_links());
             self.delete_macvlans(item);
-            text
-        })
+            return Err(failed(error));
+        }
+        Ok(())
     }
 
     /// Switches IPv6 on or off on those links of an item that exist, as its addresses need it.
@@ -231,7 +230,9 @@ impl AddressState {
         let changed: Vec<_> = own.filter(is_strict).collect();
         let Some(first) = changed.first().map(|link| link.name.clone()) else { return };
         if self.sysctl_restores.try_acquire(clock::now()) {
-            changed.iter().for_each(|link| set_macvlan_sysctls(&link.name));
+            for link in changed {
+                set_macvlan_sysctls(&link.name);
+            }
         } else if self.sysctl_restores.count == MAX_SYSCTL_RESTORES + 1 {
             tracing::warn!(
                 "something sets rp_filter of {first} back again and again: its address cannot be reached; let \
@@ -241,14 +242,13 @@ impl AddressState {
     }
 }
 
-fn set_parent_sysctls(name: &str) {
+fn set_arp_sysctls(name: &str) {
     raise_sysctl("ipv4", name, "arp_ignore", 1);
     raise_sysctl("ipv4", name, "arp_announce", 2);
 }
 
 fn set_macvlan_sysctls(name: &str) {
-    raise_sysctl("ipv4", name, "arp_ignore", 1);
-    raise_sysctl("ipv4", name, "arp_announce", 2);
+    set_arp_sysctls(name);
     raise_sysctl("ipv4", name, "rp_filter", 2);
     // IN6_ADDR_GEN_MODE_RANDOM.
     raise_sysctl("ipv6", name, "addr_gen_mode", 3);

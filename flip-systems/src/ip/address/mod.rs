@@ -138,8 +138,9 @@ pub(crate) fn add_request(
     message.attributes.push(AddressAttribute::CacheInfo(lifetime));
     match net {
         IpNet::V4(_) => {
-            let label = label(interface).filter(|_| !supports_ifa_proto());
-            message.attributes.extend(label.map(AddressAttribute::Label));
+            if !supports_ifa_proto() {
+                message.attributes.extend(label(interface).map(AddressAttribute::Label));
+            }
             message.header.scope = match manner.scope {
                 Ipv4Scope::Global => AddressScope::Universe,
                 Ipv4Scope::Site => AddressScope::Site,
@@ -261,10 +262,9 @@ impl InterfaceAddress {
             AddressAttribute::CacheInfo(info) => Some(info.cstamp),
             _ => None,
         });
-        let (net, index) = (address_of(message)?, message.header.index);
         Some(Self {
-            net,
-            ifindex: index,
+            net: address_of(message)?,
+            ifindex: message.header.index,
             owner: maker,
             cstamp: born.unwrap_or(0),
             dad_failed: is_dad_failed(message),

@@ -60,8 +60,8 @@ impl AddressState {
         let add =
             |net, manner: AddressOptions| address::add_request(net, index, &name, self.mark, seconds, manner);
         let other = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
-        let (again, mut meanwhile) =
-            (add(net, self.effective_options(part)), add(other, self.effective_options(part)));
+        let again = add(net, self.effective_options(part));
+        let mut meanwhile = add(other, self.effective_options(part));
         meanwhile.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
         self.set_address(meanwhile)?;
         let moved = self

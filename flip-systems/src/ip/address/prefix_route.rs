@@ -40,7 +40,7 @@ pub(crate) fn route_for(part: &IpItemAddress) -> Option<IpRoute> {
 impl ItemAddress {
     /// Returns the routes that must exist while this address is here.
     pub(crate) fn all_routes(&self) -> impl Iterator<Item = &IpRoute> {
-        self.routes.iter().chain(self.prefix_route.iter().filter(|_| self.has_prefix_route))
+        self.routes.iter().chain(if self.has_prefix_route { self.prefix_route.as_ref() } else { None })
     }
 }
 
@@ -76,11 +76,10 @@ impl AddressState {
             let needed = part.present
                 && !is_in_host_network(part.net, &self.host_addresses)
                 && !would_divert_traffic(part.net, &self.host_addresses, &self.peer_ips);
-            let Some(index) =
-                self.link_of(part).map(|link| link.index).filter(|_| part.has_prefix_route != needed)
-            else {
+            if part.has_prefix_route == needed {
                 continue;
-            };
+            }
+            let Some(index) = self.link_of(part).map(|link| link.index) else { continue };
             let message = routes::route_message(network, index, self.mark);
             let to = network.to;
             let changed = match needed {

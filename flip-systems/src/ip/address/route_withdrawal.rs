@@ -15,6 +15,7 @@ use super::plan::LOOPBACK_IFINDEX;
 use crate::ip::address;
 use crate::ip::item::ItemAddress;
 use crate::ip::state::AddressState;
+use crate::linux::interfaces::KernelLink;
 
 /// How long the second copy stays. Routers need some milliseconds, and the kernel counts in
 /// seconds.
@@ -24,16 +25,17 @@ impl AddressState {
     /// Puts a copy of each address of an item that is about to leave `lo` on another interface. An
     /// item that must never be on two servers gets none.
     pub(crate) fn linger_for_route_withdrawal(&mut self, item: usize) {
+        if self.conflicts.is_exclusive(item) {
+            return;
+        }
         let other = self.links.values().find(|link| link.up && link.has_arp() && link.alias.is_none());
-        let Some(other) = other.filter(|_| !self.conflicts.is_exclusive(item)) else { return };
+        let Some(other) = other else { return };
         let is_on_lo =
             |part: &ItemAddress| self.link_of(part).is_some_and(|link| link.index == LOOPBACK_IFINDEX);
         let is_routed =
             |part: &&ItemAddress| part.present && !part.net.addr().is_loopback() && is_on_lo(part);
         let parts = self.addresses[self.items[item].addresses.clone()].iter().filter(is_routed);
-        let copies: Vec<_> = parts
-            .map(|part| linger_request(part.net.addr(), (other.index, &other.name), self.mark))
-            .collect();
+        let copies: Vec<_> = parts.map(|part| linger_request(part.net.addr(), other, self.mark)).collect();
         if copies.is_empty() {
             return;
         }
@@ -46,9 +48,9 @@ impl AddressState {
 
 /// Returns the request for a copy. FRR announces the other end of an address, if it has one, and
 /// would go on to announce the address itself.
-fn linger_request(ip: IpAddr, interface: (u32, &str), mark: u8) -> AddressMessage {
+fn linger_request(ip: IpAddr, link: &KernelLink, mark: u8) -> AddressMessage {
     let end: IpAddr = if ip.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
-    let mut message = address::add_hidden_request(ip, interface, mark, LINGER_SECONDS);
+    let mut message = address::add_hidden_request(ip, (link.index, &link.name), mark, LINGER_SECONDS);
     message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Address(_)));
     message.attributes.push(AddressAttribute::Address(end));
     message

@@ -111,13 +111,14 @@ fn rule_key(message: &RuleMessage) -> RuleKey {
     (message.header.family, from, to, table)
 }
 
+/// Returns whether a rule carries one of these marks.
+fn is_marked(rule: &RuleMessage, marks: &RangeInclusive<u8>) -> bool {
+    rule.attributes.iter().any(|a| matches!(a, RuleAttribute::Protocol(p) if marks.contains(&u8::from(*p))))
+}
+
 /// Returns the rules that carry this mark.
 fn own_rules(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<RuleKey>> {
-    let rules = netlink.rules()?;
-    let is_own = |message: &&RuleMessage| {
-        message.attributes.iter().any(|a| matches!(a, RuleAttribute::Protocol(p) if u8::from(*p) == mark))
-    };
-    Ok(rules.iter().filter(is_own).map(rule_key).collect())
+    Ok(netlink.rules()?.iter().filter(|rule| is_marked(rule, &(mark..=mark))).map(rule_key).collect())
 }
 
 /// Messages, each with a description for the operator.
@@ -133,12 +134,7 @@ pub(crate) fn list_marked(
         let name = describe_route(&message);
         (message, name)
     });
-    let is_marked = |message: &RuleMessage| {
-        let protocol =
-            |a: &RuleAttribute| matches!(a, RuleAttribute::Protocol(p) if marks.contains(&u8::from(*p)));
-        message.attributes.iter().any(protocol)
-    };
-    let rules = netlink.rules()?.into_iter().filter(is_marked);
+    let rules = netlink.rules()?.into_iter().filter(|rule| is_marked(rule, marks));
     let rules = rules.map(|message| {
         let name = describe_rule(&message);
         (message, name)
@@ -221,14 +217,17 @@ impl AddressState {
                 continue;
             }
             for part in self.items[item].addresses.clone() {
-                let (mark, index) = (self.mark, self.link_of(&self.addresses[part]).map(|link| link.index));
-                let Some(index) = index else { continue };
+                let Some(index) = self.link_of(&self.addresses[part]).map(|link| link.index) else {
+                    continue;
+                };
+                let mark = self.mark;
                 let known = &self.addresses[part];
                 let routes =
                     known.all_routes().filter(|wanted| is_route(&route_message(wanted, index, mark)));
                 let rules =
                     known.rules.iter().map(|wanted| rule_message(wanted, known.net, mark)).filter(&is_rule);
-                let (routes, rules): (Vec<_>, Vec<_>) = (routes.cloned().collect(), rules.collect());
+                let routes: Vec<_> = routes.cloned().collect();
+                let rules: Vec<_> = rules.collect();
                 for wanted in routes {
                     let what = describe_route(&route_message(&wanted, index, mark));
                     let there = self.add_route_of(part, &wanted, index).is_err_and(|error| {
@@ -323,14 +322,16 @@ impl AddressState {
                     Err(error) => return Err(explain_add_error(&wanted, &error)),
                 }
             }
-            if let Some(error) = unreachable.filter(|_| routes.len() == before) {
+            if routes.len() == before
+                && let Some(error) = unreachable
+            {
                 return Err(error);
             }
         }
         for part in parts {
-            for at in 0..self.addresses[part].rules.len() {
-                let (wanted, net) = (self.addresses[part].rules[at].clone(), self.addresses[part].net);
-                let message = rule_message(&wanted, net, self.mark);
+            let net = self.addresses[part].net;
+            for wanted in &self.addresses[part].rules {
+                let message = rule_message(wanted, net, self.mark);
                 let added = self.netlink.delete_rule(message.clone()).or_else(ignore_not_found);
                 added.and_then(|()| self.netlink.add_rule(message)).map_err(|error| {
                     format!("cannot add the rule of {} for table {}: {error}", net.addr(), wanted.table)
@@ -346,24 +347,20 @@ impl AddressState {
         for at in self.items[item].addresses.clone() {
             let index = self.link_of(&self.addresses[at]).map(|link| link.index);
             let part = &self.addresses[at];
-            let routes: Vec<_> =
-                index.into_iter().flat_map(|index| part.all_routes().map(move |r| (r, index))).collect();
-            let rules: Vec<_> =
-                part.rules.iter().map(|wanted| rule_message(wanted, part.net, self.mark)).collect();
-            let routes: Vec<_> =
-                routes.into_iter().map(|(r, index)| route_message(r, index, self.mark)).collect();
-            let net = part.net;
-            self.addresses[at].has_prefix_route = false;
-            for message in rules {
+            for rule in &part.rules {
+                let message = rule_message(rule, part.net, self.mark);
                 if let Err(error) = self.netlink.delete_rule(message).or_else(ignore_not_found) {
-                    tracing::warn!(%error, "cannot delete a rule of {}", net.addr());
+                    tracing::warn!(%error, "cannot delete a rule of {}", part.net.addr());
                 }
             }
-            for message in routes {
+            for route in part.all_routes() {
+                let Some(index) = index else { break };
+                let message = route_message(route, index, self.mark);
                 if let Err(error) = self.netlink.delete_route(message).or_else(ignore_not_found) {
-                    tracing::warn!(%error, "cannot delete a route of {}", net.addr());
+                    tracing::warn!(%error, "cannot delete a route of {}", part.net.addr());
                 }
             }
+            self.addresses[at].has_prefix_route = false;
         }
     }
 
@@ -390,9 +387,8 @@ impl AddressState {
             }
         }
         for message in self.netlink.rules()? {
-            let ours = |attribute: &RuleAttribute| matches!(attribute, RuleAttribute::Protocol(p) if u8::from(*p) == self.mark);
-            let ours =
-                message.attributes.iter().any(ours) && !hidden_address::is_drain_rule(&message, self.mark);
+            let ours = is_marked(&message, &(self.mark..=self.mark))
+                && !hidden_address::is_drain_rule(&message, self.mark);
             if ours && !rules.contains(&rule_key(&message)) {
                 self.netlink.delete_rule(message).or_else(ignore_not_found)?;
                 removed += 1;

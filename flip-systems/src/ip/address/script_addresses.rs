@@ -4,10 +4,10 @@
 //! They carry the same marks, so that they can be recognised as flip's, but have no lifetime,
 //! because nothing renews it.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use flip_core::Lifetime;
-use flip_core::config::{AnnounceSchedule, Interface, IpItemAddress, NotifySettings};
+use flip_core::config::{Interface, IpItemAddress, NotifySettings};
 use flip_core::event::Reason;
 use flip_core::id::ItemRef;
 use ipnet::IpNet;
@@ -78,7 +78,7 @@ impl ScriptAddresses {
 
     /// Returns the position of an address in the list, which grows with each new one.
     fn find_or_insert(&self, net: IpNet, interface: &str) -> Result<usize, String> {
-        let mut state = self.manager.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.manager.lock();
         // This world receives no notices, so links and addresses may have changed.
         state.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
@@ -96,8 +96,8 @@ impl ScriptAddresses {
         }
         let at = state.items.len();
         let item = ItemRef { system: 0, item: at };
-        let voice = (AnnounceSchedule::default(), Arc::clone(&self.broadcast_only), false);
-        state.items.push(ManagedItem::new(item, &net.addr().to_string(), at..at + 1, voice));
+        let notify = Arc::clone(&self.broadcast_only);
+        state.items.push(ManagedItem::new(item, &net.addr().to_string(), at..at + 1, notify));
         state.addresses.push(ItemAddress::new(&IpItemAddress::new(net, interface)));
         Ok(at)
     }

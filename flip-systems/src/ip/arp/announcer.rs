@@ -21,7 +21,7 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::config::{AnnounceSchedule, NotifySettings};
 use ipnet::IpNet;
-use tokio::sync::Notify as Bell;
+use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use super::duplicate_mac::DuplicateMacProbe;
@@ -91,7 +91,7 @@ pub(crate) struct AnnouncerHandle {
     /// own addresses.
     peers: Mutex<Vec<(usize, Vec<IpAddr>)>>,
     /// Wakes the announcer when there is something to do before the end of its sleep.
-    pub(crate) wakeup: Arc<Bell>,
+    pub(crate) wakeup: Arc<Notify>,
     task: OnceLock<AbortHandle>,
 }
 
@@ -191,11 +191,10 @@ impl AnnouncerState {
 impl IpManager {
     /// Starts the task that announces. Needs a runtime.
     pub(crate) fn start_announcer(self: &Arc<Self>) {
-        let start = || {
-            tokio::spawn(run_announcer(Arc::downgrade(self), Arc::clone(&self.announcer_handle.wakeup)))
-                .abort_handle()
-        };
-        self.announcer_handle.task.get_or_init(start);
+        self.announcer_handle.task.get_or_init(|| {
+            let wakeup = Arc::clone(&self.announcer_handle.wakeup);
+            tokio::spawn(run_announcer(Arc::downgrade(self), wakeup)).abort_handle()
+        });
     }
 
     /// Announces an item from the beginning of its schedule: at once, as far as the daemon's pace
@@ -285,7 +284,8 @@ impl IpManager {
         what: AnnounceKind,
         routers: &mut BTreeMap<u32, bool>,
     ) -> u32 {
-        let (item, part) = (state.item_of(part), &state.addresses[part]);
+        let item = state.item_of(part);
+        let part = &state.addresses[part];
         let Some(link) = state.link_of(part).filter(|link| link.has_arp()) else { return 0 };
         let Some(mac) = link.mac else { return 0 };
         let address = part.net.addr();
@@ -339,11 +339,11 @@ impl IpManager {
             let work = state.announcer.prober.poll(now);
             self.send_requests(state, &work.requests, now);
             self.send_resolve_responses(bus, work.results);
-            let share = (!state.announcer.settings.arp_cache.is_zero())
-                .then_some(state.announcer.next_neighbour_report);
-            [share, state.announcer.takeover_checks.next_deadline(), state.announcer.prober.next_deadline()]
-                .into_iter()
-                .for_each(more);
+            if !state.announcer.settings.arp_cache.is_zero() {
+                more(Some(state.announcer.next_neighbour_report));
+            }
+            more(state.announcer.takeover_checks.next_deadline());
+            more(state.announcer.prober.next_deadline());
         }
         state.announcer.next_turn = Some(next);
         next
@@ -368,8 +368,8 @@ impl IpManager {
         // Its own addresses come first: another server may know nobody on that network.
         let own = state.connected_networks().to_vec();
         let own = own.into_iter().filter(|(at, _)| links.contains(at)).filter_map(|(at, net)| {
-            let is_item = state.conflicts.indexes_of(net.addr()).next().is_some();
-            Some((net.addr(), state.links.get(&at)?.mac?)).filter(|_| !is_item)
+            let mac = state.links.get(&at)?.mac?;
+            (!state.conflicts.is_item_address(net.addr())).then_some((net.addr(), mac))
         });
         let near = near.iter().filter(|one| links.contains(&one.ifindex)).map(|one| (one.ip, one.mac));
         for message in neighbour_cache::encode(own.chain(near).filter(|(ip, _)| !is_link_local(*ip))) {
@@ -426,8 +426,7 @@ impl AddressState {
         if !notify.known && notify.nets.is_empty() {
             return Vec::new();
         }
-        let host = |net: &IpNet| net.prefix_len() == net.max_prefix_len();
-        let subnet = if host(&address) {
+        let subnet = if address.prefix_len() == address.max_prefix_len() {
             let all = self
                 .connected_networks()
                 .iter()
@@ -442,7 +441,7 @@ impl AddressState {
         let none = ReportedNeighbours::default();
         let told = if notify.known { &self.announcer.reported_neighbours } else { &none };
         let seen = near.iter().filter(|one| one.ifindex == index).map(|one| (one.ip, one.mac));
-        let is_mine = |ip: IpAddr| own.contains(&ip) || self.conflicts.indexes_of(ip).next().is_some();
+        let is_mine = |ip: IpAddr| own.contains(&ip) || self.conflicts.is_item_address(ip);
         let mut targets =
             neighbour_cache::unicast_targets(address.addr(), subnet, seen, told, &notify.nets, is_mine, now);
         // Clients come before the other servers.
@@ -497,12 +496,9 @@ pub(crate) fn is_link_local(ip: IpAddr) -> bool {
 }
 
 /// Runs the announcer until the world is gone. May be aborted at any time.
-async fn run_announcer(world: Weak<IpManager>, bell: Arc<Bell>) {
+async fn run_announcer(world: Weak<IpManager>, bell: Arc<Notify>) {
     loop {
-        let next = match world.upgrade() {
-            Some(world) => world.run_announcer_turn(),
-            None => return,
-        };
+        let Some(next) = world.upgrade().map(|world| world.run_announcer_turn()) else { return };
         let pause = next.since(clock::now());
         if pause.is_zero() {
             tokio::task::yield_now().await;

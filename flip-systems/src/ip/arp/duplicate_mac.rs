@@ -88,7 +88,7 @@ impl AddressState {
             ip.is_ipv4() == self.addresses[part].net.addr().is_ipv4()
                 && !is_link_local(*ip)
                 && !self.peer_ips.contains(ip)
-                && self.conflicts.indexes_of(*ip).next().is_none()
+                && !self.conflicts.is_item_address(*ip)
         };
         all.filter(|(_, at)| *at == mac).map(|(ip, _)| ip).find(is_other)
     }

@@ -116,7 +116,8 @@ fn parse_arp(packet: &[u8]) -> Option<NeighbourMessage> {
 
 /// Parses a neighbour discovery message. RFC 4861 §7.1 defines the invalid ones.
 fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
-    let (packet, by) = (frame.get(14..)?, Mac(frame.get(6..12)?.try_into().ok()?));
+    let by = Mac(frame.get(6..12)?.try_into().ok()?);
+    let packet = frame.get(14..)?;
     let length = usize::from(u16::from_be_bytes([*packet.get(4)?, *packet.get(5)?]));
     let message = packet.get(40..40 + length)?;
     let ip = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(Ipv6Addr::from);

@@ -59,19 +59,26 @@ impl LanWatches {
     pub(crate) fn handle_witness_response(&mut self, number: u32, host: IpAddr, answer: &ResolveResult) {
         let seen = matches!(answer, ResolveResult::Responders(macs) if !macs.is_empty());
         if seen && number == self.last_request_id | LAN_REQUEST_BIT {
-            self.watches.values_mut().for_each(|watch| watch.seen_elsewhere(host));
+            for watch in self.watches.values_mut() {
+                watch.seen_elsewhere(host);
+            }
         }
     }
 
     /// Another server sees an address that is here.
     pub(crate) fn on_takeover_confirmed(&mut self, address: IpAddr) {
-        self.watches.values_mut().for_each(|watch| watch.seen(address));
+        for watch in self.watches.values_mut() {
+            watch.seen(address);
+        }
     }
 
     /// These links have their carrier again.
     pub(crate) fn restart(&mut self, links: &[u32]) {
-        let anew = self.watches.iter_mut().filter(|((at, _), _)| links.contains(at));
-        anew.for_each(|(_, watch)| watch.begin_anew());
+        for ((ifindex, _), watch) in &mut self.watches {
+            if links.contains(ifindex) {
+                watch.begin_anew();
+            }
+        }
         self.due = Time::ZERO;
     }
 
@@ -207,15 +214,19 @@ impl AddressState {
         let address = part.net.addr();
         let named = match &part.interface {
             Interface::Name(name) => Some(plan::link_by_name(name, &self.links)?.index),
-            Interface::Auto => part.installed.filter(|_| part.macvlan.is_none()).map(|there| there.ifindex()),
+            Interface::Auto if part.macvlan.is_some() => None,
+            Interface::Auto => part.installed.map(|installed| installed.ifindex()),
         };
         let around = networks
             .iter()
             .filter(|(at, net)| named.is_none_or(|named| named == *at) && net.contains(&address));
-        let lan = around.max_by_key(|(_, net)| net.prefix_len()).copied();
-        let has_network = part.net.prefix_len() < part.net.max_prefix_len();
-        let lan = lan.or_else(|| Some((named?, part.net.trunc())).filter(|_| has_network))?;
-        self.links.get(&lan.0).filter(|link| link.up && link.carrier && link.has_arp()).map(|_| lan)
+        let lan = match around.max_by_key(|(_, net)| net.prefix_len()) {
+            Some(lan) => *lan,
+            None if part.net.prefix_len() < part.net.max_prefix_len() => (named?, part.net.trunc()),
+            None => return None,
+        };
+        let link = self.links.get(&lan.0)?;
+        (link.up && link.carrier && link.has_arp()).then_some(lan)
     }
 
     /// Returns this host's own address on a network, from which it can ask. IPv4 hosts answer also
@@ -228,14 +239,12 @@ impl AddressState {
             .filter(|(at, _)| *at == lan.0)
             .map(|(_, net)| net.addr())
             .collect();
-        let mut own = there
-            .into_iter()
-            .filter(|ip| ip.is_ipv6() == v6 && self.conflicts.indexes_of(*ip).next().is_none());
-        let any = || (!v6).then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let mut own =
+            there.into_iter().filter(|ip| ip.is_ipv6() == v6 && !self.conflicts.is_item_address(*ip));
         own.clone()
             .find(|ip| lan.1.contains(ip))
             .or_else(|| own.find(|ip| v6 && is_link_local(*ip)))
-            .or_else(any)
+            .or((!v6).then_some(Ipv4Addr::UNSPECIFIED.into()))
     }
 
     /// Returns the hosts that may be on a network: those that this host has seen, then the other
@@ -247,11 +256,16 @@ impl AddressState {
         let seen = near.iter().filter(|one| is_there(one.ifindex)).map(|one| one.ip);
         let told = self.announcer.reported_neighbours.unexpired(now).map(|(ip, _)| ip);
         let all = seen.chain(self.peer_ips.iter().copied()).chain(told);
-        let mine = |ip: IpAddr| self.host_addresses.iter().any(|net| net.addr() == ip);
-        // Addresses of items are on other servers one after the other.
-        let is_item = |ip: IpAddr| self.conflicts.indexes_of(ip).next().is_some();
+        let mut hosts = Vec::new();
         let mut known = BTreeSet::new();
-        all.filter(|ip| is_host_of(&lan.1, *ip) && !mine(*ip) && !is_item(*ip) && known.insert(*ip)).collect()
+        for ip in all.filter(|ip| is_host_of(&lan.1, *ip)) {
+            let is_own = self.host_addresses.iter().any(|net| net.addr() == ip);
+            // Addresses of items move between servers.
+            if !is_own && !self.conflicts.is_item_address(ip) && known.insert(ip) {
+                hosts.push(ip);
+            }
+        }
+        hosts
     }
 
     /// Returns why clients cannot reach one of these addresses here, although their links work.
@@ -260,32 +274,30 @@ impl AddressState {
         parts: &[ItemAddress],
         networks: &BTreeSet<LinkNetwork>,
     ) -> Option<String> {
-        let keeps = |trouble: &LanProblems| trouble.cut_off || trouble.new || !trouble.dropped.is_empty();
-        if !self.announcer.lan_watches.problems.values().any(keeps) {
+        let mut all = self.announcer.lan_watches.problems.values();
+        if !all.any(|problems| problems.cut_off || problems.new || !problems.dropped.is_empty()) {
             return None;
         }
         parts.iter().find_map(|part| {
             let lan = self.lan_of(part, networks)?;
             let LanProblems { cut_off, dropped, new, .. } = self.announcer.lan_watches.problems.get(&lan)?;
             let link = &self.links.get(&lan.0)?.name;
-            let cut_off = cut_off.then(|| match networks.contains(&lan) {
-                true => {
-                    format!("{link} has a carrier, but only other servers get answers there: check its VLAN")
-                }
-                false => format!(
-                    "only other servers get answers on {} at {link}: check its VLAN, or see docs/routed.md",
-                    lan.1
-                ),
-            });
-            let new = new.then(|| format!("{link} has a carrier, but no host has answered there yet"));
-            let dropped = || {
-                dropped.contains(&part.net.addr()).then(|| {
+            Some(if *cut_off && networks.contains(&lan) {
+                format!("{link} has a carrier, but only other servers get answers there: check its VLAN")
+            } else if *cut_off {
+                let net = lan.1;
+                format!(
+                    "only other servers get answers on {net} at {link}: check its VLAN, or see docs/routed.md"
+                )
+            } else if *new {
+                format!("{link} has a carrier, but no host has answered there yet")
+            } else if dropped.contains(&part.net.addr()) {
                 format!(
                     "the network drops virtual addresses at {link}: allow them on that port (port security)"
                 )
+            } else {
+                return None;
             })
-            };
-            cut_off.or(new).or_else(dropped)
         })
     }
 }

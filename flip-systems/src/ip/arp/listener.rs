@@ -13,6 +13,7 @@ use std::time::Duration;
 use socket2::{Domain, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
+use super::frames::{IPPROTO_ICMPV6, ND_NEIGHBOR_ADVERT, ND_NEIGHBOR_SOLICIT};
 use crate::ip::IpManager;
 use crate::ip::tcp::drain::path_probe::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use crate::linux::sys;
@@ -50,12 +51,11 @@ impl FrameListener {
             }
         }
         let mut ears = Vec::new();
-        for (addresses, protocol, filter) in
-            [(v4, libc::ETH_P_ARP, arp_filter as fn(&[u32]) -> _), (v6, libc::ETH_P_IPV6, nd_filter)]
-        {
-            if !addresses.is_empty() {
-                ears.push(Self::bind(protocol, &filter(&addresses))?);
-            }
+        if !v4.is_empty() {
+            ears.push(Self::bind(libc::ETH_P_ARP, &arp_filter(&v4))?);
+        }
+        if !v6.is_empty() {
+            ears.push(Self::bind(libc::ETH_P_IPV6, &nd_filter(&v6))?);
         }
         Ok(ears)
     }
@@ -229,9 +229,9 @@ fn unicast_advertisement_filter() -> [SockFilter; 8] {
         load_packet_type(),
         jump_if_equal(PACKET_HOST, 0, 5),
         load_byte(NEXT_HEADER_OFFSET),
-        jump_if_equal(58, 0, 3),
+        jump_if_equal(IPPROTO_ICMPV6.into(), 0, 3),
         load_byte(ICMPV6_TYPE_OFFSET),
-        jump_if_equal(136, 0, 1),
+        jump_if_equal(ND_NEIGHBOR_ADVERT.into(), 0, 1),
         accept_frame(),
         drop_frame(),
     ]
@@ -257,11 +257,11 @@ fn nd_filter(addresses: &[u32]) -> Vec<SockFilter> {
     const TARGET_TAIL_OFFSET: u32 = 74;
     let mut filter = vec![
         load_byte(NEXT_HEADER_OFFSET),
-        jump_if_equal(58, 1, 0),
+        jump_if_equal(IPPROTO_ICMPV6.into(), 1, 0),
         drop_frame(),
         load_byte(ICMPV6_TYPE_OFFSET),
-        jump_if_equal(136, 3, 0),
-        jump_if_equal(135, 1, 0),
+        jump_if_equal(ND_NEIGHBOR_ADVERT.into(), 3, 0),
+        jump_if_equal(ND_NEIGHBOR_SOLICIT.into(), 1, 0),
         drop_frame(),
     ];
     if addresses.len() > MAX_FILTER_ADDRESSES {

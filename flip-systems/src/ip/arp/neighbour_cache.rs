@@ -103,10 +103,11 @@ pub(crate) fn unicast_targets(
     for (ip, mac) in own.filter(|(ip, _)| (is_host_of(&subnet, *ip) || link_local(*ip)) && may(*ip)) {
         found.insert(ip, Some(mac));
     }
-    let all = found.into_iter().map(|(ip, mac)| UnicastTarget { ip, mac });
+    let mut targets: Vec<_> = found.into_iter().map(|(ip, mac)| UnicastTarget { ip, mac }).collect();
     // Targets with a known hardware address come first, because their frames reach nobody else.
-    let (alone, asked): (Vec<_>, Vec<_>) = all.partition(|target| target.mac.is_some());
-    alone.into_iter().chain(asked).take(MAX_UNICAST_TARGETS).collect()
+    targets.sort_by_key(|target| target.mac.is_none());
+    targets.truncate(MAX_UNICAST_TARGETS);
+    targets
 }
 
 /// Returns the hosts of a network that are also in a subnet.

@@ -157,9 +157,9 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
         libc::dup2(socket, NETLINK_FD);
         // None of the daemon's files may stay open here, least of all its ports.
         if libc::syscall(libc::SYS_close_range, NETLINK_FD + 1, libc::c_uint::MAX, 0) != 0 {
-            (NETLINK_FD + 1..4096).for_each(|file| {
-                libc::close(file);
-            });
+            for fd in NETLINK_FD + 1..4096 {
+                libc::close(fd);
+            }
         }
         let nftables = match fence {
             [] => -1,
@@ -173,10 +173,9 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
             let is_alone = libc::getppid() != parent;
             let deadline = (*shared).deadline.load(Ordering::SeqCst);
             let is_due = deadline > 0 && deadline <= now;
-            if is_due
-                && (fence.is_empty()
-                    || is_alone && fence.iter().all(|table| commit_transaction(nftables, table)))
-            {
+            // With a fence, the guard acts only after the daemon has died, and only if the fence is still that daemon's.
+            let may_delete = is_due && (fence.is_empty() || is_alone);
+            if may_delete && fence.iter().all(|table| commit_transaction(nftables, table)) {
                 let length = (*shared).length.load(Ordering::SeqCst) as usize;
                 let requests = (&raw const (*shared).requests).cast::<u8>();
                 if (*shared).deadline.load(Ordering::SeqCst) == deadline {

@@ -192,13 +192,16 @@ impl Fence {
 
     /// Releases items that have left, or that need no lease any more.
     pub(crate) fn unprotect(&mut self, items: &[usize]) {
-        let covered = items.iter().filter(|item| self.remove_item(**item)).count();
-        if covered > 0 && self.items.is_empty() {
+        let mut has_changed = false;
+        for item in items {
+            has_changed |= self.remove_item(*item);
+        }
+        if has_changed && self.items.is_empty() {
             self.update_guard();
             if self.token_expiry.take().is_some() {
                 self.commit_or_log(|fence, change| fence.delete_table(change));
             }
-        } else if covered > 0 {
+        } else if has_changed {
             // An address that has moved to another server may stay in the table for a while,
             // because the rules only affect this host's own addresses.
             self.sync_table(&[]);
@@ -220,9 +223,9 @@ impl Fence {
             self.is_guard_stale = true;
         }
         let ends = self.items_by_expiry.first().map_or(Time::ZERO, |(ends, _)| *ends - TOKEN_EXPIRY_MARGIN);
-        let lags = std::mem::take(&mut self.is_guard_stale);
-        let places = || self.addresses().map(|(net, index)| address::delete_request(*net, *index));
-        let requests = lags.then(|| encode_deletions(places()));
+        let requests = std::mem::take(&mut self.is_guard_stale).then(|| {
+            encode_deletions(self.addresses().map(|(net, index)| address::delete_request(*net, *index)))
+        });
         let Some(guard) = &mut self.guard else { return };
         match requests {
             None => guard.set_deadline(ends),
@@ -304,7 +307,8 @@ impl Fence {
                  is killed or stopped"
             );
         }
-        (self.token_expiry, self.last_failure) = (None, Some((why, now)));
+        self.token_expiry = None;
+        self.last_failure = Some((why, now));
         self.is_supported.store(false, Ordering::Relaxed);
     }
 
@@ -342,9 +346,8 @@ impl Fence {
     /// Builds the table. The remains of an earlier life are removed in the same transaction.
     fn create_table(&mut self, ends: Time) -> io::Result<()> {
         let made = self.commit(|fence, change| fence.define_table(change, ends));
-        let lacks =
-            |error: &io::Error| matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::OPNOTSUPP));
-        if self.has_fib_expression && made.as_ref().is_err_and(lacks) {
+        let errno = made.as_ref().err().and_then(Errno::from_io_error);
+        if self.has_fib_expression && matches!(errno, Some(Errno::NOENT | Errno::OPNOTSUPP)) {
             self.has_fib_expression = false;
             self.commit(|fence, change| fence.define_table(change, ends))?;
         } else {
@@ -375,14 +378,18 @@ impl Fence {
         // Before and after everything that changes a packet's addresses.
         const FIRST_PRIORITY: i32 = -300;
         const LAST_PRIORITY: i32 = 300;
+        const NF_INET_PRE_ROUTING: u32 = 0;
+        const NF_INET_POST_ROUTING: u32 = 4;
+        const NF_ARP_IN: u32 = 0;
+        const NF_ARP_OUT: u32 = 1;
         let table = self.table.as_str();
         self.delete_table(change);
         let hook = |number, priority| ChainHook { number, priority };
         let chains = [
-            (NftFamily::Inet, "in", hook(0, FIRST_PRIORITY)),
-            (NftFamily::Inet, "out", hook(4, LAST_PRIORITY)),
-            (NftFamily::Arp, "in", hook(0, FIRST_PRIORITY)),
-            (NftFamily::Arp, "out", hook(1, LAST_PRIORITY)),
+            (NftFamily::Inet, "in", hook(NF_INET_PRE_ROUTING, FIRST_PRIORITY)),
+            (NftFamily::Inet, "out", hook(NF_INET_POST_ROUTING, LAST_PRIORITY)),
+            (NftFamily::Arp, "in", hook(NF_ARP_IN, FIRST_PRIORITY)),
+            (NftFamily::Arp, "out", hook(NF_ARP_OUT, LAST_PRIORITY)),
         ];
         for (family, tokens) in [
             (NftFamily::Inet, SetKeyType::FamilyWithTimeout),
@@ -534,7 +541,8 @@ pub(crate) async fn watch(world: Weak<IpManager>) {
             let deleted = split_messages(&buffer).any(|(kind, _, from, message)| {
                 Some(from) != own && is_deletion_in_table(kind, message, &table)
             });
-            if deleted || lost && state.fence.token_expiry.is_some() && !state.fence.table_exists() {
+            let needs_check = lost && state.fence.token_expiry.is_some();
+            if deleted || (needs_check && !state.fence.table_exists()) {
                 tracing::info!(table, "somebody else changed the fence in nftables: it is put back");
                 state.fence.restore();
             }

@@ -233,14 +233,22 @@ struct MacQuery {
     proxy_test_addresses: BTreeSet<IpAddr>,
 }
 
-impl MacQuery {
-    fn may_be_proxy(&self, now: Time) -> bool {
-        !self.proxy_test_addresses.is_empty() && now.since(self.started_at) < PROXY_ARP_TEST_TIMEOUT
-    }
+/// How far the identification of a host has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MacQueryStatus {
+    /// The query is new, and the caller has to send its requests.
+    Started,
+    Pending,
+    /// No more replies are expected.
+    Finished,
+}
 
+impl MacQuery {
     fn is_pending(&self, now: Time) -> bool {
-        !self.awaited_members.is_empty() && now.since(self.started_at) < MAC_QUERY_TIMEOUT
-            || self.may_be_proxy(now)
+        let age = now.since(self.started_at);
+        let may_be_member = !self.awaited_members.is_empty() && age < MAC_QUERY_TIMEOUT;
+        let may_be_proxy = !self.proxy_test_addresses.is_empty() && age < PROXY_ARP_TEST_TIMEOUT;
+        may_be_member || may_be_proxy
     }
 }
 
@@ -250,14 +258,12 @@ pub(super) const MAX_REPORTED_MACS: usize = (limits::MAX_USER_MESSAGE_LEN - 1) /
 impl MemberMacs {
     /// Starts without any reports.
     pub(crate) fn new(others: impl IntoIterator<Item = usize>, now: Time) -> Self {
-        let (silent, doubts) = (others.into_iter().collect(), BTreeMap::new());
-        let (told, proxies) = (BTreeMap::new(), BTreeMap::new());
         Self {
             started_at: now,
-            reported: told,
-            unreported: silent,
-            queries: doubts,
-            proxies,
+            reported: BTreeMap::new(),
+            unreported: others.into_iter().collect(),
+            queries: BTreeMap::new(),
+            proxies: BTreeMap::new(),
             outdated: BTreeSet::new(),
         }
     }
@@ -302,10 +308,10 @@ impl MemberMacs {
         up: &[usize],
         controls: &BTreeSet<IpAddr>,
         now: Time,
-    ) -> (bool, bool) {
+    ) -> MacQueryStatus {
         self.queries.retain(|_, doubt| now.since(doubt.started_at) < MAC_QUERY_TTL);
         if let Some(doubt) = self.queries.get(&mac.0) {
-            return (doubt.is_pending(now), false);
+            return if doubt.is_pending(now) { MacQueryStatus::Pending } else { MacQueryStatus::Finished };
         }
         let doubt = MacQuery {
             started_at: now,
@@ -313,10 +319,10 @@ impl MemberMacs {
             proxy_test_addresses: controls.clone(),
         };
         if !doubt.is_pending(now) || self.queries.len() >= MAX_MAC_QUERIES {
-            return (false, false);
+            return MacQueryStatus::Finished;
         }
         self.queries.insert(mac.0, doubt);
-        (true, true)
+        MacQueryStatus::Started
     }
 
     /// Takes a host's answer for an address. Returns true if that shows that it answers for every
@@ -393,6 +399,7 @@ pub(super) fn encode_mac_report(macs: impl Iterator<Item = Mac>, wants: bool) ->
 #[cfg(test)]
 mod tests {
     use super::ConflictAction::{Defend, GiveUp, Nothing};
+    use super::MacQueryStatus::{Finished, Pending, Started};
     use super::*;
 
     const FOREIGN: Mac = Mac([2, 0, 0, 0, 0, 9]);
@@ -517,27 +524,27 @@ mod tests {
         // foreign.
         assert_eq!(
             members.query_owner(FOREIGN, &[], &none, start),
-            (false, false),
+            Finished,
             "nobody is up who could answer"
         );
-        assert_eq!(members.query_owner(FOREIGN, &[1, 2], &none, start), (true, true));
-        assert_eq!(members.query_owner(FOREIGN, &[1, 2], &none, start), (true, false), "they are asked once");
+        assert_eq!(members.query_owner(FOREIGN, &[1, 2], &none, start), Started);
+        assert_eq!(members.query_owner(FOREIGN, &[1, 2], &none, start), Pending, "they are asked once");
         members.receive_report(1, &encode_mac_report([mac(6)].into_iter(), false));
         assert!(members.has_pending_query(start));
         members.receive_report(2, &encode_mac_report([mac(5)].into_iter(), false));
         assert_eq!(
             (members.query_owner(FOREIGN, &[1, 2], &none, start), members.has_pending_query(start)),
-            ((false, false), false)
+            (Finished, false)
         );
-        assert_eq!(members.query_owner(mac(99), &[1], &none, start), (true, true));
+        assert_eq!(members.query_owner(mac(99), &[1], &none, start), Started);
         assert_eq!(
             members.query_owner(mac(99), &[1], &none, start + MAC_QUERY_TIMEOUT),
-            (false, false),
+            Finished,
             "it had the time to answer"
         );
         assert_eq!(
             members.query_owner(FOREIGN, &[1], &none, start + MAC_QUERY_TTL),
-            (true, true),
+            Started,
             "cards may have changed since"
         );
         for n in 0..MAX_MAC_QUERIES {
@@ -545,7 +552,7 @@ mod tests {
         }
         assert_eq!(
             members.query_owner(mac(7), &[1], &none, start + MAC_QUERY_TTL),
-            (false, false),
+            Finished,
             "too many to ask for"
         );
         // A member that answers a question knows the addresses that the question contained.
@@ -571,7 +578,7 @@ mod tests {
         let who = |members: &MemberMacs, mac, now| members.owner_of(mac, std::iter::empty(), now);
         // Even a server without others has to ask.
         for mac in [proxy, other] {
-            assert_eq!(members.query_owner(mac, &[], &controls, now), (true, true));
+            assert_eq!(members.query_owner(mac, &[], &controls, now), Started);
             assert!(members.has_pending_query(now));
         }
         assert!(
@@ -585,11 +592,11 @@ mod tests {
             (who(&members, proxy, now), who(&members, other, now)),
             (MacOwner::ArpProxy, MacOwner::Foreign)
         );
-        assert_eq!(members.query_owner(other, &[], &controls, now + PROXY_ARP_TEST_TIMEOUT), (false, false));
+        assert_eq!(members.query_owner(other, &[], &controls, now + PROXY_ARP_TEST_TIMEOUT), Finished);
         // This is checked again after a while, and reported once.
         let now = now + PROXY_ARP_TTL;
         assert_eq!(who(&members, proxy, now), MacOwner::Foreign);
-        assert_eq!(members.query_owner(proxy, &[], &controls, now), (true, true));
+        assert_eq!(members.query_owner(proxy, &[], &controls, now), Started);
         assert!(
             !members.record_proxy_test_reply(proxy, ip(2), now)
                 && !members.record_proxy_test_reply(proxy, ip(3), now)

@@ -13,7 +13,9 @@ use flip_core::config::{DEFAULT_PROBE_MS, IsolationPolicy, MAX_PROBE_MS, read_co
 use flip_core::event::Reason;
 
 pub(crate) use self::decision::MacOwner;
-use self::decision::{AcdState, ConflictAction, ConflictPolicy, ConflictProbeResult, MemberMacs};
+use self::decision::{
+    AcdState, ConflictAction, ConflictPolicy, ConflictProbeResult, MacQueryStatus, MemberMacs,
+};
 use super::frame_parser::{self, AddressUse, parse_address_use};
 use super::neighbour_cache::is_host_of;
 use super::probe::NeighbourRequest;
@@ -56,20 +58,10 @@ impl ConflictSettings {
         item: &flip_core::config::Item,
     ) -> Result<Self, OpenError> {
         let breaks = item.policy.isolated == IsolationPolicy::Drop;
-        if system.trial {
-            return Ok(Self {
-                policy: ConflictPolicy::Ignore,
-                probe_wait: Duration::ZERO,
-                is_exclusive: false,
-            });
-        }
-        // The other tool decides which host has it.
-        if item.global || system.both {
-            return Ok(Self {
-                policy: ConflictPolicy::Ignore,
-                probe_wait: Duration::ZERO,
-                is_exclusive: breaks,
-            });
+        // Then the federation or the other tool decides which host has the item.
+        if system.trial || item.global || system.both {
+            let is_exclusive = breaks && !system.trial;
+            return Ok(Self { policy: ConflictPolicy::Ignore, probe_wait: Duration::ZERO, is_exclusive });
         }
         let wrong = |key, what| OpenError::Setting { system: system.name.clone(), key, what };
         let gives_up = system.config.get("conflict").map_or(Ok(false), |value| {
@@ -121,16 +113,14 @@ impl ConflictDetector {
             places.entry(address).or_default().push((item, part));
             guards.push(AcdState::Idle);
         }
-        let (unsure, sought) = (BTreeSet::new(), BTreeMap::new());
-        let members = MemberMacs::new(peers.keys().copied(), clock::now());
         Self {
-            member_macs: members,
+            member_macs: MemberMacs::new(peers.keys().copied(), clock::now()),
             peers,
             acd_states: guards,
             settings: rules,
             indexes_by_ip: places,
-            inconclusive: unsure,
-            holder_probes: sought,
+            inconclusive: BTreeSet::new(),
+            holder_probes: BTreeMap::new(),
             last_mac_report: Vec::new(),
             members_up: Vec::new(),
         }
@@ -190,6 +180,10 @@ impl ConflictDetector {
     /// Returns the positions of the parts with this address.
     pub(crate) fn indexes_of(&self, address: IpAddr) -> impl Iterator<Item = usize> {
         self.indexes_by_ip.get(&address).into_iter().flatten().map(|(_, part)| *part)
+    }
+
+    pub(crate) fn is_item_address(&self, address: IpAddr) -> bool {
+        self.indexes_by_ip.contains_key(&address)
     }
 
     /// Returns all addresses, each once.
@@ -254,17 +248,20 @@ impl IpManager {
             for nth in 0..PROBE_NUM {
                 // The repetitions are left out where many items come at once.
                 if nth == 0 || self.has_arp_budget() {
-                    self.send_probes(item);
+                    self.send_probes(&mut self.lock(), item, clock::now());
                 }
                 tokio::time::sleep(wait / PROBE_NUM).await;
-                let same_mac = || self.duplicate_mac_error(item).filter(|_| is_nowhere);
-                if let Some(error) = self.take_conflict_error(item).or_else(same_mac) {
+                if let Some(error) = self.take_conflict_error(item) {
+                    return Err(error);
+                }
+                if is_nowhere && let Some(error) = self.duplicate_mac_error(item) {
                     return Err(error);
                 }
             }
             // Where nobody has the item, a member on a busy host is waited for.
             let is_patient = is_nowhere && !breaks && clock::now() < deadline && self.awaits_mac_report();
-            if !self.is_probe_inconclusive(item) || round >= rounds && !is_patient {
+            let has_rounds_left = round < rounds || is_patient;
+            if !self.is_probe_inconclusive(item) || !has_rounds_left {
                 break;
             }
             self.request_missing_macs();
@@ -292,12 +289,12 @@ impl IpManager {
             }
             state.conflicts.holder_probes.insert(item, None);
             let wait = state.conflicts.settings[item].probe_wait;
-            if wait.is_zero() { Duration::from_millis(flip_core::config::DEFAULT_PROBE_MS) } else { wait }
+            if wait.is_zero() { Duration::from_millis(DEFAULT_PROBE_MS) } else { wait }
         };
         let _groups = self.join_solicited_node_groups(item);
         let mut found = None;
         for nth in 1..=2 * PROBE_NUM {
-            self.send_probes(item);
+            self.send_probes(&mut self.lock(), item, clock::now());
             tokio::time::sleep(wait / PROBE_NUM).await;
             let state = self.lock();
             found = state.conflicts.holder_probes.get(&item).copied().flatten();
@@ -337,7 +334,7 @@ impl IpManager {
                 return Some(until);
             }
             if let Some(item) = state.announcer.pending_probes.pop_first() {
-                self.send_probes_locked(state, item, now);
+                self.send_probes(state, item, now);
             }
         }
         None
@@ -366,11 +363,7 @@ impl IpManager {
         Some(wait)
     }
 
-    fn send_probes(&self, item: usize) {
-        self.send_probes_locked(&mut self.lock(), item, clock::now());
-    }
-
-    fn send_probes_locked(&self, state: &mut AddressState, item: usize, now: Time) {
+    fn send_probes(&self, state: &mut AddressState, item: usize, now: Time) {
         let requests = state.addresses[state.items[item].addresses.clone()].iter().filter_map(|part| {
             let link = state.arp_link_of(part).filter(|link| link.has_arp())?;
             Some(NeighbourRequest::conflict_probe(link.index, link.mac?, part.net.addr()))
@@ -392,7 +385,8 @@ impl IpManager {
         for part in parts {
             state.conflicts.acd_states[part].finish_probe();
         }
-        let (address, interface) = (state.addresses[part].net.addr(), state.interface_name_of(part));
+        let address = state.addresses[part].net.addr();
+        let interface = state.interface_name_of(part);
         Some(format!(
             "{address} is in use on {interface} by {mac}, which is not in the cluster: take it off that host, or out of \
              the config"
@@ -409,10 +403,9 @@ impl IpManager {
 
     fn is_probe_inconclusive(&self, item: usize) -> bool {
         let state = self.lock();
-        let unsure = |part: usize| {
-            matches!(state.conflicts.acd_states[part].probe_result(), ConflictProbeResult::Unknown(_))
-        };
-        state.items[item].addresses.clone().any(unsure)
+        let mut results =
+            state.items[item].addresses.clone().map(|part| state.conflicts.acd_states[part].probe_result());
+        results.any(|result| matches!(result, ConflictProbeResult::Unknown(_)))
     }
 
     /// Handles a frame of another host about one of our addresses, which arrived on this link.
@@ -558,15 +551,16 @@ impl AddressState {
             return (who, None);
         }
         let controls = self.proxy_test_addresses(part, now);
-        let (open, first) = self.conflicts.member_macs.query_owner(mac, up, &controls, now);
+        let query = self.conflicts.member_macs.query_owner(mac, up, &controls, now);
         let ConflictDetector { member_macs: members, peers, .. } = &self.conflicts;
         let is_ruled_out = |server: usize| {
             !up.contains(&server)
                 && peers.get(&server).is_some_and(|own| members.did_not_answer_for(mac, own, now))
         };
-        let is_foreign =
-            !open && (who == MacOwner::Foreign || members.unreported_members().all(is_ruled_out));
-        (if is_foreign { MacOwner::Foreign } else { MacOwner::Unknown }, first.then_some(controls))
+        let is_foreign = query == MacQueryStatus::Finished
+            && (who == MacOwner::Foreign || members.unreported_members().all(is_ruled_out));
+        let who = if is_foreign { MacOwner::Foreign } else { MacOwner::Unknown };
+        (who, (query == MacQueryStatus::Started).then_some(controls))
     }
 
     /// Returns two addresses on the network of one of ours that different hosts have, this one
@@ -615,7 +609,7 @@ impl AddressState {
             // cannot report its hardware addresses.
             let holder =
                 RespondingHost { server: self.conflicts.member_macs.member_with(seen.mac), mac: seen.mac.0 };
-            *found = Some(holder).filter(|_| who != MacOwner::ArpProxy);
+            *found = (who != MacOwner::ArpProxy).then_some(holder);
         }
         let guard = &mut self.conflicts.acd_states[part];
         // If the host has it by other means too, whatever set it up there deals with conflicts.

@@ -40,8 +40,11 @@ impl IpManager {
 
     /// Returns the other servers that are up and may be asked, in order of preference.
     pub(crate) fn witnesses(&self, state: &AddressState) -> Vec<usize> {
-        let up = |peer: &usize| state.announcer.members.contains(peer);
-        self.announcer_handle.peer_numbers().into_iter().filter(up).collect()
+        self.announcer_handle
+            .peer_numbers()
+            .into_iter()
+            .filter(|peer| state.announcer.members.contains(peer))
+            .collect()
     }
 
     pub(crate) fn send_resolve_responses(
@@ -133,12 +136,11 @@ impl IpManager {
                 TakeoverCheckOutcome::Confirmed => {
                     state.announcer.confirmed_by.insert(part, from);
                     state.announcer.lan_watches.on_takeover_confirmed(ip);
-                    let mut rest = state.items[item].addresses.clone();
                     // Addresses on links without neighbours cannot be confirmed, and need not be.
-                    if rest.all(|part| {
-                        !state.announcer.is_announcing(part)
-                            || state.announcer.confirmed_by.contains_key(&part)
-                    }) {
+                    let announcer = &state.announcer;
+                    let mut announced =
+                        state.items[item].addresses.clone().filter(|part| announcer.is_announcing(*part));
+                    if announced.all(|part| announcer.confirmed_by.contains_key(&part)) {
                         tell(AddressResponder::Here);
                     }
                 }

@@ -100,35 +100,36 @@ impl AnnounceSettings {
     }
 }
 
-/// An item.
+/// The state of an item on this server.
 pub(crate) struct ManagedItem {
     pub(crate) item_ref: ItemRef,
     pub(crate) name: String,
-    /// The position of its addresses in the list of parts.
+    /// The indexes of its addresses in `AddressState::addresses`.
     pub(crate) addresses: Range<usize>,
     /// True if the kernel has all of it, as far as is known.
     pub(crate) present: bool,
     /// The last reported reason why it cannot be reached here.
     pub(crate) link_problem: Option<String>,
-    /// The last reported interface on which nothing can be announced.
+    /// The last reported interface that has no ARP, so that nothing can be announced on it.
     pub(crate) no_arp_interface: Option<String>,
-    /// The last reported address that the host has of it outside of flip.
+    /// The last reported copy of one of its addresses that was configured outside of flip.
     pub(crate) host_copy: Option<String>,
-    /// True if the core may believe something else, because another system served the item before.
+    /// True if `host_copy` must be reported even if unchanged: another system served the item
+    /// before, so the core's view may be stale.
     pub(crate) needs_host_copy_report: bool,
     /// The schedule of its announcements.
     pub(crate) announce: AnnounceSchedule,
-    /// The neighbours to which it is announced individually.
+    /// Which neighbours get unicast announcements.
     pub(crate) notify: Arc<NotifySettings>,
     /// True if only this server has it, so that another one can confirm it.
     pub(crate) single_holder: bool,
-    /// True if it is no longer served, and its place can be used again.
+    /// True if it is no longer served, and its slot can be reused.
     pub(crate) vacant: bool,
-    /// True if another tool has it (`trial`).
+    /// True in trial mode, in which another tool such as keepalived manages it.
     pub(crate) trial: bool,
     /// True while another tool and flip have it (`"trial": "both"`).
     pub(crate) shared_with_tool: bool,
-    /// True while flip gives it to that tool.
+    /// True while flip hands it back to that tool.
     pub(crate) is_handing_back: bool,
 }
 
@@ -164,7 +165,7 @@ pub(crate) struct ItemAddress {
     pub(crate) net: IpNet,
     pub(crate) interface: Interface,
     pub(crate) options: AddressOptions,
-    /// The link that is created for it.
+    /// The macvlan that is created for it, if it has a virtual MAC.
     pub(crate) macvlan: Option<MacvlanLink>,
     pub(crate) routes: Vec<IpRoute>,
     pub(crate) rules: Vec<IpRule>,
@@ -204,7 +205,6 @@ impl ItemAddress {
         }
     }
 
-    /// Returns whether its lifetime has ended.
     pub(crate) fn is_expired(&self) -> bool {
         self.installed.is_some_and(|installed| installed.is_expired())
     }

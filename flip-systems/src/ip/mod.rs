@@ -2,35 +2,37 @@
 //!
 //! An item is a group of addresses (`IpItem`), often just one. The group is handled as a unit: the
 //! item is here when all its addresses are, and a partial one is taken down again. If one address
-//! is lost, the others are removed too until all are back.
+//! is lost, the others are removed too until all are back. In the code, `part` is one address of an
+//! item, or its index in `AddressState::addresses`.
 //!
-//! **Plan.** The module `plan` decides what to do. It is a pure function of the wanted and the
-//! existing addresses; `IpManager` reads the kernel's state and carries out the steps.
+//! **Planning.** The module `address::plan` decides what to do, as a pure function of the wanted
+//! and the existing addresses. `IpManager` reads the kernel's state and carries out the steps.
 //!
-//! **Marks.** Every address that flip adds carries IFA_PROTO [`PROTOCOL`], so that the next life of
-//! the daemon recognises it. Kernels before Linux 5.18 have a metric and a label for that. Servers
-//! of one config that share an IP address are assumed to share a host, as in a trial on one
-//! machine, and use the following marks. An address of such a sibling does not count as present or
+//! **Marks.** Every address that flip adds carries IFA_PROTO [`PROTOCOL`], so that the daemon
+//! recognises it after a restart. Before Linux 5.18, a metric and a label serve that purpose.
+//! Servers of one config that share an IP address are assumed to be *siblings* on one host, as in a
+//! demo on one machine, and use consecutive marks. A sibling's address does not count as present or
 //! as a leftover, and is not taken down. Bringing it up takes it over.
 //!
 //! **Takeover** takes one exchange with the kernel and one or two frames, on open sockets and with
-//! a link table that notices keep up to date: some tens of microseconds. All of it is synchronous,
-//! because the kernel answers within the system call. The only exception is the announcement of an
-//! IPv6 address that the kernel has not completed, see the module `ipv6_ready`.
+//! a link table that netlink notifications keep up to date: some tens of microseconds. All of it is
+//! synchronous, because the kernel answers within the system call. The only exception is the
+//! announcement of an IPv6 address that the kernel has not completed, see the module
+//! `address::ipv6_ready`.
 //!
 //! **Lifetimes.** The kernel itself removes an address when its lifetime ends, whether this process
-//! runs or not; see the module `lifetime`.
+//! runs or not; see the module `address::lifetime`.
 //!
-//! **Connections** to an address that comes or leaves are handled separately, if the config asks
-//! for it; see the module `connections`.
+//! **TCP connections** to an address that moves are reset or drained, if the config asks for it;
+//! see the module `tcp`.
 //!
-//! **Announcements** continue for as long as an item is here, at a pace for the whole daemon. Known
-//! neighbours are also notified individually, and another server is asked to check who answers: see
-//! the modules `announcer` and `takeover_check`.
+//! **Announcements** continue for as long as an item is here, under one rate limit for the whole
+//! daemon. Known neighbours are also notified by unicast, and another server checks who answers for
+//! the address; see the module `arp`.
 //!
-//! **Drift.** Notices only show that something may have changed. The reported state comes from the
-//! kernel's list, which is read under the same lock that hooks hold. So our own changes are never
-//! reported, in whatever order notices arrive.
+//! **Drift.** Netlink notifications only show that something may have changed. The reported state
+//! comes from the kernel's list, which is read under the same lock that hooks hold. So our own
+//! changes are never reported, in whatever order notifications arrive.
 
 mod address;
 pub(crate) mod arp;
@@ -83,28 +85,26 @@ pub(crate) struct IpManager {
     packet_socket: Socket,
     /// Unset for addresses that belong to no system.
     connections: OnceLock<ConnectionResetter>,
-    /// The connections that stay with a former holder.
+    /// The connections that are being drained on a former holder.
     draining: ConnectionDrain,
-    /// The tasks that read notices and frames, and keep members informed.
     tasks: Mutex<IpManagerTasks>,
     announcer_handle: AnnouncerHandle,
-    /// Wakes those who wait for an item that the host has outside of flip.
+    /// Notified when the host gains or loses an item's address outside of flip.
     host_items_changed: Notify,
-    /// The systems that use this world.
     systems: Mutex<RegisteredSystems>,
 }
 
-/// The background tasks, which end with the world.
+/// The background tasks, which are aborted when the manager is dropped.
 #[derive(Default)]
 struct IpManagerTasks {
     background: Vec<AbortHandle>,
-    /// The task that reads the kernel's notices, and whether these include routes.
+    /// The task that reads the kernel's notifications, and whether these include routes.
     monitor: Option<(AbortHandle, bool)>,
     /// The tasks that listen for conflicts about the current addresses.
     listeners: Vec<AbortHandle>,
     /// True if connections are reported to other servers.
     shares_connections: bool,
-    /// The task that counts older connections.
+    /// The task that counts the connections that are being drained.
     draining: Option<AbortHandle>,
 }
 
@@ -120,52 +120,58 @@ impl Drop for IpManager {
 
 impl IpManager {
     fn open(
-        holdings: AssignedItems,
+        assigned_items: AssignedItems,
         mark: u8,
-        voice: AnnouncerState,
-        remove: bool,
+        announcer: AnnouncerState,
+        remove_leftovers: bool,
         drift: Arc<Drift>,
-        outside: AnnouncerHandle,
+        announcer_handle: AnnouncerHandle,
     ) -> Result<(Arc<Self>, Vec<Leftover>), OpenError> {
         let kernel = |doing| move |source| OpenError::Kernel { doing, source };
-        let raw = open_packet_socket()?;
+        let packet_socket = open_packet_socket()?;
         // Opened before the first list is read, so that no change in between is missed.
-        let routes = holdings.has_routes();
-        let monitor = RtnetlinkMonitor::open(mark, routes).map_err(kernel("subscribe to address changes"))?;
+        let watch_routes = assigned_items.has_routes();
+        let monitor =
+            RtnetlinkMonitor::open(mark, watch_routes).map_err(kernel("subscribe to address changes"))?;
         let netlink = Netlink::open().map_err(kernel("open a netlink socket"))?;
-        let mut state = AddressState::new(netlink, mark, holdings, voice, &outside);
+        let mut state = AddressState::new(netlink, mark, assigned_items, announcer, &announcer_handle);
         state.load_links().map_err(kernel("list the interfaces"))?;
-        let leftovers = state.reconcile_leftovers(remove).map_err(kernel("list the addresses"))?;
+        let leftovers = state.reconcile_leftovers(remove_leftovers).map_err(kernel("list the addresses"))?;
         state.start_fence();
         state.enable_nonlocal_bind();
-        let ears = FrameListener::for_conflicts(state.conflicts.addresses())
+        let listeners = FrameListener::for_conflicts(state.conflicts.addresses())
             .map_err(kernel("listen for conflicts"))?;
-        let world = Arc::new(Self::new(state, drift, raw, outside));
-        world.check_links(&mut world.lock());
-        world.check_addresses(&mut world.lock());
-        let weak = || Arc::downgrade(&world);
+        let manager = Arc::new(Self::new(state, drift, packet_socket, announcer_handle));
+        manager.check_links(&mut manager.lock());
+        manager.check_addresses(&mut manager.lock());
+        let weak = || Arc::downgrade(&manager);
         let tasks = IpManagerTasks {
             background: vec![tokio::spawn(conflicts::run_mac_exchange(weak())).abort_handle()],
-            monitor: Some((tokio::spawn(monitor.run(weak())).abort_handle(), routes)),
-            listeners: world.spawn_conflict_listeners(ears),
+            monitor: Some((tokio::spawn(monitor.run(weak())).abort_handle(), watch_routes)),
+            listeners: manager.spawn_conflict_listeners(listeners),
             shares_connections: false,
             draining: None,
         };
-        *world.lock_tasks() = tasks;
-        world.start_announcer();
-        world.recover_draining();
-        Ok((world, leftovers))
+        *manager.lock_tasks() = tasks;
+        manager.start_announcer();
+        manager.recover_draining();
+        Ok((manager, leftovers))
     }
 
-    fn new(state: AddressState, drift: Arc<Drift>, raw: Socket, outside: AnnouncerHandle) -> Self {
+    fn new(
+        state: AddressState,
+        drift: Arc<Drift>,
+        packet_socket: Socket,
+        announcer_handle: AnnouncerHandle,
+    ) -> Self {
         Self {
             draining: ConnectionDrain::new(state.mark),
             state: Mutex::new(state),
             drift,
-            packet_socket: raw,
+            packet_socket,
             connections: OnceLock::new(),
             tasks: Mutex::default(),
-            announcer_handle: outside,
+            announcer_handle,
             host_items_changed: Notify::new(),
             systems: Mutex::default(),
         }
@@ -188,9 +194,9 @@ impl IpManager {
         tasks
     }
 
-    /// Brings an item up, and announces it. Returns the addresses for which the kernel does not
-    /// accept packets yet; if there are any, the item still has to be announced with
-    /// [`Self::start_serving_if_present`].
+    /// Installs an item's addresses and announces them. Returns the IPv6 addresses for which the
+    /// kernel does not accept packets yet; if there are any, the caller has to announce the item
+    /// later with [`Self::start_serving_if_present`].
     fn install_and_announce(
         self: &Arc<Self>,
         item: usize,
@@ -200,21 +206,21 @@ impl IpManager {
         let mut state = self.lock();
         self.drift.forget(state.items[item].item_ref);
         state.remove_dad_failed(item)?;
-        // The hook waited for answers to its probes, and for other tasks.
+        // The hook has spent part of the lease waiting for probes and for other tasks.
         state.install(item, lease::adjust_for_delay(lifetime, clock::now()))?;
         if state.fence.take_watch_request() {
             self.watch_fence();
         }
-        // An earlier life of the daemon left it, and the node decides when to announce it; or
-        // another tool has it here too, and announces it.
+        // An item that was adopted from the previous run is announced when the node decides so. One
+        // that another tool also has here is announced by that tool.
         if reason == Reason::Adopted || state.items[item].host_copy.is_some() {
             return Ok(Vec::new());
         }
-        let late = state.unready_addresses(item);
-        if late.is_empty() {
+        let unready = state.unready_addresses(item);
+        if unready.is_empty() {
             self.start_serving(&mut state, item);
         }
-        Ok(late)
+        Ok(unready)
     }
 
     /// Describes, for the operator, the mechanism that removes the addresses of a daemon that does
@@ -239,7 +245,7 @@ impl IpManager {
     fn start_serving(self: &Arc<Self>, state: &mut AddressState, item: usize) {
         state.announcer.skip_if_stalled(clock::now());
         self.start_announcing(state, item);
-        // This follows the announcement, so that answers arrive here.
+        // After the announcement, so that the clients' replies arrive here.
         for part in state.items[item].addresses.clone() {
             if !self.draining.is_forwarding(state.addresses[part].net.addr()) {
                 self.start_client_resets(state, part);
@@ -247,7 +253,7 @@ impl IpManager {
         }
     }
 
-    /// Tells the clients of the former holder of an address that their connections are gone.
+    /// Starts to reset the connections that clients had with the former holder of an address.
     fn start_client_resets(&self, state: &AddressState, part: usize) {
         if let Some(connections) = self.connections.get() {
             let part = &state.addresses[part];
@@ -255,7 +261,7 @@ impl IpManager {
         }
     }
 
-    /// Stops notifying clients of an item that is about to leave.
+    /// Stops resetting the client connections of an item that is about to leave.
     fn stop_client_resets(&self, state: &AddressState, item: usize) {
         if let Some(connections) = self.connections.get() {
             for address in state.ips_of(item) {
@@ -272,7 +278,7 @@ impl IpManager {
         here.filter(|address| connections.is_shared(*address)).collect()
     }
 
-    /// Takes an item down. The connections in `kept` go on here.
+    /// Takes an item down. The connections in `kept` are drained here.
     fn take_down(self: &Arc<Self>, item: usize, kept: ConnectionsByAddress) -> Result<(), String> {
         let mut state = self.lock();
         self.drift.forget(state.items[item].item_ref);
@@ -282,8 +288,8 @@ impl IpManager {
         state.remove_item(item)
     }
 
-    /// Waits until the links of an item are gone, which takes a little longer than removing its
-    /// addresses.
+    /// Waits until the macvlans of an item are deleted, which takes a little longer than removing
+    /// its addresses.
     async fn wait_for_macvlan_deletion(&self, item: usize) {
         let gone = self.lock().macvlan_deletions.remove(&item);
         if let Some(mut gone) = gone {
@@ -312,8 +318,9 @@ impl IpManager {
     /// Returns for each of these items whether it is here.
     fn observe(&self, items: &[usize]) -> Result<Vec<bool>, String> {
         let mut state = self.lock();
-        let bound = state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
-        let found = state.match_addresses(&bound);
+        let existing =
+            state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let found = state.match_addresses(&existing);
         for item in items.iter().copied() {
             for part in state.items[item].addresses.clone() {
                 // The core learns of this address through the result.
@@ -333,7 +340,7 @@ impl IpManager {
     }
 }
 
-/// Opens the socket for frames, if this process may do so and may change addresses.
+/// Opens the packet socket, after checking that this process has the capabilities that it needs.
 fn open_packet_socket() -> Result<Socket, OpenError> {
     let allowed = rustix::thread::capabilities(None).map_err(|error| OpenError::Kernel {
         doing: "read the capabilities of this process",

@@ -1,4 +1,4 @@
-//! Handles the kernel's notices.
+//! Handles rtnetlink notifications about links, addresses, routes and rules.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,20 +12,20 @@ use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::messages;
 use crate::linux::nftables::split_messages;
 
-/// The kind of notices about changed settings of an interface (RTM_NEWNETCONF).
+/// The type of notifications about changed sysctls of an interface.
 const RTM_NEWNETCONF: u16 = 80;
 
 impl IpManager {
-    /// Handles a datagram of notices. Returns false if the addresses had to be read again and could
-    /// not be.
+    /// Handles a datagram of notifications. Returns false if the addresses had to be read again and
+    /// could not be.
     pub(crate) fn handle_notifications(self: &Arc<Self>, datagram: &[u8]) -> bool {
         let mut state = self.lock();
         let mut needs_address_check = false;
         let mut links_changed = false;
         let mut networks_changed = false;
         let mut needs_reordering = false;
-        let mut fresh = Vec::new();
-        let mut bare = BTreeSet::new();
+        let mut recovered_links = Vec::new();
+        let mut lost_routes = BTreeSet::new();
         for message in messages(datagram) {
             let NetlinkPayload::InnerMessage(message) = message.payload else { continue };
             match message {
@@ -39,7 +39,7 @@ impl IpManager {
                     if let Some(old) = old
                         && state.on_link_change(&old, &link)
                     {
-                        fresh.push(link.index);
+                        recovered_links.push(link.index);
                     }
                 }
                 RouteNetlinkMessage::DelLink(message) => {
@@ -50,25 +50,31 @@ impl IpManager {
                     }
                 }
                 RouteNetlinkMessage::NewAddress(message) => {
-                    let Some(bound) = InterfaceAddress::from_message(&message, state.mark) else { continue };
-                    state.announcer.on_address_change(bound.net);
-                    needs_address_check |= bound.dad_failed || state.is_unexpected_change(&bound, true);
-                    networks_changed |= bound.owner == AddressOwner::Host;
-                    needs_reordering |= state.shares_link_with_item(&bound);
-                    state.note_sibling_takeover(&bound);
+                    let Some(existing) = InterfaceAddress::from_message(&message, state.mark) else {
+                        continue;
+                    };
+                    state.announcer.on_address_change(existing.net);
+                    needs_address_check |= existing.dad_failed || state.is_unexpected_change(&existing, true);
+                    networks_changed |= existing.owner == AddressOwner::Host;
+                    needs_reordering |= state.shares_link_with_item(&existing);
+                    state.note_sibling_takeover(&existing);
                 }
                 RouteNetlinkMessage::DelAddress(message) => {
-                    let Some(bound) = InterfaceAddress::from_message(&message, state.mark) else { continue };
-                    state.announcer.on_address_change(bound.net);
-                    needs_address_check |= state.is_unexpected_change(&bound, false);
-                    networks_changed |= bound.owner == AddressOwner::Host;
+                    let Some(existing) = InterfaceAddress::from_message(&message, state.mark) else {
+                        continue;
+                    };
+                    state.announcer.on_address_change(existing.net);
+                    needs_address_check |= state.is_unexpected_change(&existing, false);
+                    networks_changed |= existing.owner == AddressOwner::Host;
                 }
-                RouteNetlinkMessage::DelRoute(message) => bare.extend(state.on_route_deleted(&message)),
-                RouteNetlinkMessage::DelRule(message) => bare.extend(state.on_rule_deleted(&message)),
+                RouteNetlinkMessage::DelRoute(message) => {
+                    lost_routes.extend(state.on_route_deleted(&message))
+                }
+                RouteNetlinkMessage::DelRule(message) => lost_routes.extend(state.on_rule_deleted(&message)),
                 _ => {}
             }
         }
-        self.report_lost_routes(&state, bare);
+        self.report_lost_routes(&state, lost_routes);
         if needs_reordering {
             state.restore_address_order();
         }
@@ -84,22 +90,22 @@ impl IpManager {
         if networks_changed && !needs_address_check {
             state.recheck_prefix_routes();
         }
-        self.reannounce_on_links(&mut state, &fresh);
+        self.reannounce_on_links(&mut state, &recovered_links);
         read
     }
 
-    /// Announces the items on links whose neighbours may not know them.
-    fn reannounce_on_links(self: &Arc<Self>, state: &mut AddressState, fresh: &[u32]) {
-        if fresh.is_empty() {
+    /// Announces the items on these links again, and restores their routes.
+    fn reannounce_on_links(self: &Arc<Self>, state: &mut AddressState, recovered_links: &[u32]) {
+        if recovered_links.is_empty() {
             return;
         }
-        state.announcer.lan_watches.restart(fresh);
+        state.announcer.lan_watches.restart(recovered_links);
         self.wake_announcer(state, crate::linux::clock::now());
         for item in 0..state.items.len() {
-            let held = &state.items[item];
+            let managed = &state.items[item];
             let mut links =
-                state.addresses[held.addresses.clone()].iter().filter_map(|part| state.link_of(part));
-            if !held.present || !links.any(|link| fresh.contains(&link.index)) {
+                state.addresses[managed.addresses.clone()].iter().filter_map(|part| state.link_of(part));
+            if !managed.present || !links.any(|link| recovered_links.contains(&link.index)) {
                 continue;
             }
             let announcing = state.is_announcing(item);
@@ -113,30 +119,30 @@ impl IpManager {
         }
     }
 
-    /// Reads everything again, because notices were lost. Returns false if that was not completely
-    /// possible.
+    /// Reads everything again, because notifications were lost. Returns false if that was not
+    /// completely possible.
     pub(crate) fn resync(self: &Arc<Self>) -> bool {
         let mut state = self.lock();
-        let before = state.links.clone();
+        let old_links = state.links.clone();
         let links = state.load_links();
         if let Err(error) = &links {
             tracing::warn!(%error, "cannot list the interfaces");
         }
-        let mut fresh = Vec::new();
-        for (index, old) in before {
+        let mut recovered_links = Vec::new();
+        for (index, old) in old_links {
             if let Some(link) = state.links.get(&index).cloned()
                 && state.on_link_change(&old, &link)
             {
-                fresh.push(index);
+                recovered_links.push(index);
             }
         }
         self.report_macs_if_changed(&mut state);
         self.check_links(&mut state);
         let read = self.check_addresses(&mut state);
         state.restore_address_order();
-        let bare = state.restore_all_routes();
-        self.report_lost_routes(&state, bare);
-        self.reannounce_on_links(&mut state, &fresh);
+        let lost_routes = state.restore_all_routes();
+        self.report_lost_routes(&state, lost_routes);
+        self.reannounce_on_links(&mut state, &recovered_links);
         links.is_ok() && read
     }
 
@@ -151,14 +157,14 @@ impl IpManager {
     /// Compares the known state with the kernel's, and reports the differences. Returns false if
     /// the latter could not be read.
     pub(crate) fn check_addresses(&self, state: &mut AddressState) -> bool {
-        let bound = match state.load_addresses() {
-            Ok(bound) => bound,
+        let existing = match state.load_addresses() {
+            Ok(existing) => existing,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the addresses");
                 return false;
             }
         };
-        let found = state.match_addresses(&bound);
+        let found = state.match_addresses(&existing);
         self.check_host_items(state, &found);
         for (part, found) in found.into_iter().enumerate() {
             let part = &mut state.addresses[part];
@@ -182,7 +188,7 @@ impl IpManager {
 
 impl AddressState {
     /// Handles a change of a link. Returns true if the neighbours, or the switch in between, may
-    /// have missed announcements because it was down or had another hardware address.
+    /// have missed announcements because it was down or had another MAC address.
     fn on_link_change(&mut self, old: &KernelLink, link: &KernelLink) -> bool {
         for name in old.altnames.iter().chain([&old.name]).filter(|name| !link.has_name(name)) {
             self.remove_from_renamed_link(link.index, name);

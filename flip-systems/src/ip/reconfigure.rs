@@ -1,5 +1,5 @@
-//! Adds and removes items while others stay. The world's lists grow, and vacated places are used
-//! again. Items that are not mentioned are not touched.
+//! Adds and removes items at run time, without touching the others. The manager's lists only grow,
+//! and vacant slots are reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -18,7 +18,7 @@ use super::system::peers;
 use super::tcp::reset::{self, ConnectionResetter};
 use crate::system::{OpenError, SystemAssignment};
 
-/// The systems that use one world.
+/// The systems that share one manager.
 #[derive(Default)]
 pub(crate) struct RegisteredSystems {
     ids: BTreeSet<u64>,
@@ -34,52 +34,50 @@ impl IpManager {
         self.systems.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers another user of this world, and returns its number.
+    /// Registers a system, and returns its id.
     pub(crate) fn register_system(&self) -> u64 {
-        let mut users = self.lock_systems();
-        users.last_id += 1;
-        let id = users.last_id;
-        users.ids.insert(id);
+        let mut systems = self.lock_systems();
+        systems.last_id += 1;
+        let id = systems.last_id;
+        systems.ids.insert(id);
         id
     }
 
-    /// Removes a user.
     pub(crate) fn unregister_system(&self, id: u64) {
-        let mut users = self.lock_systems();
-        users.ids.remove(&id);
-        users.connection_handling.remove(&id);
-        users.notify_settings.remove(&id);
+        let mut systems = self.lock_systems();
+        systems.ids.remove(&id);
+        systems.connection_handling.remove(&id);
+        systems.notify_settings.remove(&id);
     }
 
-    /// Sets the announcement settings of one user. All users share one pace.
+    /// Sets the announcement settings of one system. All systems share one rate limit.
     pub(crate) fn set_notify_settings(&self, id: u64, settings: NotifySettings) {
-        let together = {
-            let mut users = self.lock_systems();
-            users.notify_settings.insert(id, settings);
-            let all = users.notify_settings.values().cloned();
+        let combined = {
+            let mut systems = self.lock_systems();
+            systems.notify_settings.insert(id, settings);
+            let all = systems.notify_settings.values().cloned();
             all.reduce(|all, one| all.together(&one)).unwrap_or_default()
         };
-        self.lock().announcer.configure(together);
+        self.lock().announcer.configure(combined);
     }
 
-    /// Returns whether this is the first user of this world.
     pub(crate) fn is_first_system(&self, id: u64) -> bool {
         self.lock_systems().ids.first() == Some(&id)
     }
 
-    /// Sets how one user wants connections to be handled.
+    /// Sets how one system wants connections to be handled.
     pub(crate) fn set_connection_handling(self: &Arc<Self>, id: u64, wanted: reset::ConnectionPolicy) {
         let all = {
-            let mut users = self.lock_systems();
-            users.connection_handling.insert(id, wanted);
-            reset::ConnectionPolicy::union(users.connection_handling.values())
+            let mut systems = self.lock_systems();
+            systems.connection_handling.insert(id, wanted);
+            reset::ConnectionPolicy::union(systems.connection_handling.values())
         };
         match self.connections.get() {
             Some(connections) => connections.set_policy(all),
             None => {
                 let Some(bus) = self.announcer_handle.bus.clone() else { return };
                 let opened = ConnectionResetter::open(all, bus);
-                // An earlier life may have lost addresses without ending their connections.
+                // The previous run may have lost addresses without killing their connections.
                 opened.schedule_sweep(
                     self.lock().addresses.iter().filter(|part| !part.present).map(|part| part.net.addr()),
                 );
@@ -100,34 +98,37 @@ impl IpManager {
         if std::mem::replace(&mut tasks.shares_connections, true) {
             return;
         }
-        let mut life = [0; 4];
-        if let Err(error) = crate::linux::entropy::entropy(&mut life) {
-            tracing::warn!(%error, "cannot get random bytes: others are not told of connections");
+        let mut generation = [0; 4];
+        if let Err(error) = crate::linux::entropy::entropy(&mut generation) {
+            tracing::warn!(%error, "cannot get random bytes: connections are not shared with other servers");
             return;
         }
         let weak = Arc::downgrade(self);
-        let here = move || weak.upgrade().map(|world| world.addresses_with_shared_connections());
-        let share = connections.clone().publish_clients(u32::from_ne_bytes(life), here);
+        let here = move || weak.upgrade().map(|manager| manager.addresses_with_shared_connections());
+        let share = connections.clone().publish_clients(u32::from_ne_bytes(generation), here);
         tasks.background.push(tokio::spawn(share).abort_handle());
     }
 
-    /// Adds items, and returns their places.
+    /// Adds items, and returns their indexes.
     ///
     /// # Errors
-    /// When the kernel does not let it listen for conflicts, or for its own notices. In this case
-    /// nothing was changed.
-    pub(crate) fn add_items(self: &Arc<Self>, holdings: AssignedItems) -> Result<Vec<usize>, OpenError> {
+    /// If a socket for conflict detection or for notifications cannot be opened. Nothing is changed
+    /// then.
+    pub(crate) fn add_items(
+        self: &Arc<Self>,
+        assigned_items: AssignedItems,
+    ) -> Result<Vec<usize>, OpenError> {
         let mut state = self.lock();
-        let hears = self.lock_tasks().monitor.as_ref().is_some_and(|(_, routes)| *routes);
-        let monitor = (holdings.has_routes() && !hears)
+        let watches_routes = self.lock_tasks().monitor.as_ref().is_some_and(|(_, routes)| *routes);
+        let monitor = (assigned_items.has_routes() && !watches_routes)
             .then(|| RtnetlinkMonitor::open(state.mark, true))
             .transpose()
             .map_err(|source| OpenError::Kernel { doing: "subscribe to changes of routes", source })?;
         let listening: Vec<_> = state.conflicts.addresses().collect();
-        let more = holdings.addresses.iter().map(|part| part.net.addr());
-        let ears = FrameListener::for_conflicts(listening.into_iter().chain(more))
+        let more = assigned_items.addresses.iter().map(|part| part.net.addr());
+        let listeners = FrameListener::for_conflicts(listening.into_iter().chain(more))
             .map_err(|source| OpenError::Kernel { doing: "listen for conflicts", source })?;
-        let places = state.add_items(holdings);
+        let slots = state.add_items(assigned_items);
         state.check_fence_support();
         state.enable_nonlocal_bind();
         self.check_links(&mut state);
@@ -142,10 +143,10 @@ impl IpManager {
             }
         }
         // The new sockets are already receiving, so no frame is missed.
-        for task in std::mem::replace(&mut tasks.listeners, self.spawn_conflict_listeners(ears)) {
+        for task in std::mem::replace(&mut tasks.listeners, self.spawn_conflict_listeners(listeners)) {
             task.abort();
         }
-        Ok(places)
+        Ok(slots)
     }
 
     /// Forgets an item that is no longer served.
@@ -156,7 +157,7 @@ impl IpManager {
         state.forget_item(item);
     }
 
-    /// Reads the settings of items again whose addresses stay the same.
+    /// Reloads the settings of items whose addresses are unchanged.
     pub(crate) fn reconfigure_items<'a>(
         &self,
         assigned: &SystemAssignment<'_>,
@@ -167,40 +168,40 @@ impl IpManager {
             self.lock().conflicts.set_peers(&peers);
             self.announcer_handle.set_peers(peers);
         }
-        let voices = AnnounceSettings::read(assigned.system);
+        let announce_settings = AnnounceSettings::read(assigned.system);
         let servers = peer_ips(assigned.config);
         let mut state = self.lock();
         if state.peer_ips != servers {
             state.peer_ips = servers;
             state.recheck_prefix_routes();
         }
-        for (place, item) in items {
-            let held = &mut state.items[place];
-            held.announce = voices.schedule_for(item);
-            held.notify = Arc::clone(&voices.notify);
-            held.single_holder = voices.single_holder;
-            held.shared_with_tool = assigned.system.both;
+        for (slot, item) in items {
+            let managed = &mut state.items[slot];
+            managed.announce = announce_settings.schedule_for(item);
+            managed.notify = Arc::clone(&announce_settings.notify);
+            managed.single_holder = announce_settings.single_holder;
+            managed.shared_with_tool = assigned.system.both;
             // Errors were reported when the config was read.
-            if let Ok(rules) = ConflictSettings::read(assigned.system, item) {
-                state.conflicts.set_settings(place, rules);
+            if let Ok(settings) = ConflictSettings::read(assigned.system, item) {
+                state.conflicts.set_settings(slot, settings);
             }
-            state.sync_loopback_copy(place);
+            state.sync_loopback_copy(slot);
         }
     }
 }
 
 impl AddressState {
-    fn add_items(&mut self, holdings: AssignedItems) -> Vec<usize> {
-        let AssignedItems { items, addresses: parts, conflict_settings: rules, peer_ips: servers } = holdings;
-        self.peer_ips = servers;
+    fn add_items(&mut self, assigned_items: AssignedItems) -> Vec<usize> {
+        let AssignedItems { items, addresses: parts, conflict_settings, peer_ips } = assigned_items;
+        self.peer_ips = peer_ips;
         let mut parts = parts.into_iter();
-        let mut places = Vec::with_capacity(items.len());
-        for (held, rules) in items.into_iter().zip(rules) {
-            let len = held.addresses.len();
+        let mut slots = Vec::with_capacity(items.len());
+        for (managed, settings) in items.into_iter().zip(conflict_settings) {
+            let len = managed.addresses.len();
             let vacant = self.items.iter().position(|known| known.vacant && known.addresses.len() == len);
-            let place = vacant.unwrap_or(self.items.len());
+            let slot = vacant.unwrap_or(self.items.len());
             let range = match vacant {
-                Some(place) => self.items[place].addresses.clone(),
+                Some(slot) => self.items[slot].addresses.clone(),
                 None => self.addresses.len()..self.addresses.len() + len,
             };
             for at in range.clone() {
@@ -212,19 +213,19 @@ impl AddressState {
                 }
             }
             let addresses: Vec<_> = range.clone().map(|at| (at, self.addresses[at].net.addr())).collect();
-            let held = ManagedItem { addresses: range, needs_host_copy_report: true, ..held };
-            if place < self.items.len() {
-                self.items[place] = held;
+            let managed = ManagedItem { addresses: range, needs_host_copy_report: true, ..managed };
+            if slot < self.items.len() {
+                self.items[slot] = managed;
             } else {
-                self.items.push(held);
+                self.items.push(managed);
             }
-            self.conflicts.insert_item(place, rules, addresses.into_iter());
-            places.push(place);
+            self.conflicts.insert_item(slot, settings, addresses.into_iter());
+            slots.push(slot);
         }
-        places
+        slots
     }
 
-    /// Clears everything that is known of this item. It has nothing left in the kernel.
+    /// Vacates the slot of an item, which must have nothing left in the kernel.
     fn forget_item(&mut self, item: usize) {
         self.stop_announcing(item);
         let addresses: Vec<_> = self.ips_of(item).collect();
@@ -233,12 +234,12 @@ impl AddressState {
         for part in self.items[item].addresses.clone() {
             self.addresses[part] = ItemAddress::placeholder();
         }
-        let held = &mut self.items[item];
-        held.item_ref = ItemRef { system: usize::MAX, item };
-        held.present = false;
-        held.link_problem = None;
-        held.no_arp_interface = None;
-        held.vacant = true;
+        let managed = &mut self.items[item];
+        managed.item_ref = ItemRef { system: usize::MAX, item };
+        managed.present = false;
+        managed.link_problem = None;
+        managed.no_arp_interface = None;
+        managed.vacant = true;
     }
 }
 

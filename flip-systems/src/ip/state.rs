@@ -30,13 +30,13 @@ pub(crate) struct AddressState {
     pub(crate) watched_links: WatchedLinks,
     pub(crate) conflicts: ConflictDetector,
     pub(crate) items: Vec<ManagedItem>,
-    /// The addresses of all items, grouped by item.
+    /// The addresses of all items, grouped by item. An index into this list is called `part`.
     pub(crate) addresses: Vec<ItemAddress>,
     /// The addresses at which this server reaches the others.
     pub(crate) peer_ips: Vec<IpAddr>,
     /// All addresses of this host, from the last reading.
     pub(crate) kernel_addresses: Vec<InterfaceAddress>,
-    /// Those that flip did not add.
+    /// The addresses of this host that flip did not add.
     pub(crate) host_addresses: Vec<IpNet>,
     pub(crate) announcer: AnnouncerState,
     pub(crate) fence: Fence,
@@ -45,7 +45,7 @@ pub(crate) struct AddressState {
     pub(crate) sysctl_restores: SysctlRestoreLimiter,
     /// When a route that another program deleted was last logged.
     pub(crate) route_loss_warned_at: Option<Time>,
-    /// Items whose links are being deleted; the value becomes true when they are gone.
+    /// Items whose macvlans are being deleted; the value becomes true when they are gone.
     pub(crate) macvlan_deletions: BTreeMap<usize, watch::Receiver<bool>>,
 }
 
@@ -57,15 +57,15 @@ impl AddressState {
     pub(crate) fn new(
         netlink: Netlink,
         mark: u8,
-        holdings: AssignedItems,
-        voice: AnnouncerState,
-        outside: &AnnouncerHandle,
+        assigned_items: AssignedItems,
+        announcer: AnnouncerState,
+        announcer_handle: &AnnouncerHandle,
     ) -> Self {
-        let AssignedItems { items, addresses, conflict_settings, peer_ips } = holdings;
+        let AssignedItems { items, addresses, conflict_settings, peer_ips } = assigned_items;
         let item_indexes =
-            items.iter().enumerate().flat_map(|(item, held)| held.addresses.clone().map(move |_| item));
+            items.iter().enumerate().flat_map(|(item, managed)| managed.addresses.clone().map(move |_| item));
         let ips = item_indexes.zip(addresses.iter().map(|part| part.net.addr()));
-        let peers = outside.lock_peers().iter().cloned().collect();
+        let peers = announcer_handle.lock_peers().iter().cloned().collect();
         Self {
             netlink,
             mark,
@@ -77,10 +77,10 @@ impl AddressState {
             peer_ips,
             kernel_addresses: Vec::new(),
             host_addresses: Vec::new(),
-            announcer: voice,
+            announcer,
             fence: Fence::new(
                 mark,
-                outside.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced)),
+                announcer_handle.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced)),
             ),
             refresh_warned_at: None,
             sysctl_restores: SysctlRestoreLimiter::default(),
@@ -97,24 +97,24 @@ impl AddressState {
         self.addresses[self.items[item].addresses.clone()].iter().map(place).collect()
     }
 
-    /// Returns whether some item needs a lease.
     fn needs_fence(&self) -> bool {
         (0..self.items.len()).any(|item| self.conflicts.is_exclusive(item))
     }
 
-    /// Checks whether the fence works if some item needs a lease, after items were added.
+    /// Checks whether the kernel supports the fence, if any item needs a lease. Called after items
+    /// were added.
     pub(crate) fn check_fence_support(&self) {
         if self.needs_fence() {
             self.fence.check_support(self.mark);
         }
     }
 
-    /// Blocks addresses of an earlier life that need a lease until the core has decided on them.
+    /// Fences leftover addresses that need a lease, until the core has decided on them.
     pub(crate) fn start_fence(&mut self) {
-        let left = (0..self.items.len())
+        let leftovers = (0..self.items.len())
             .filter(|item| self.items[*item].present && self.conflicts.is_exclusive(*item));
-        let left = left.map(|item| (item, self.link_addresses_of(item))).collect();
-        self.fence.start(left, self.needs_fence(), self.mark);
+        let leftovers = leftovers.map(|item| (item, self.link_addresses_of(item))).collect();
+        self.fence.start(leftovers, self.needs_fence(), self.mark);
     }
 
     pub(crate) fn is_announcing(&self, item: usize) -> bool {
@@ -157,7 +157,7 @@ impl AddressState {
         }
     }
 
-    /// Returns the link on which an address is, or on which it would be searched by name.
+    /// Returns the link on which an address is, or the one that the config names for it.
     pub(crate) fn link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
         self.links.get(&plan::current_ifindex(&part.wanted(), &self.links, &[])?)
     }
@@ -182,66 +182,68 @@ impl AddressState {
         self.arp_link_of(part).map_or_else(|| part.interface.to_string(), |link| link.name.clone())
     }
 
-    /// Returns whether the link of some item depends on the host's addresses.
+    /// Returns whether any address has `"interface": "auto"`.
     pub(crate) fn has_auto_interface(&self) -> bool {
         self.addresses.iter().any(|part| part.interface == Interface::Auto)
     }
 
     pub(crate) fn load_addresses(&mut self) -> io::Result<Vec<InterfaceAddress>> {
         let addresses = self.netlink.addresses()?;
-        let bound = addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, self.mark));
-        self.kernel_addresses = bound.collect();
+        let existing =
+            addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, self.mark));
+        self.kernel_addresses = existing.collect();
         self.host_addresses =
             self.kernel_addresses.iter().filter(|b| b.owner == AddressOwner::Host).map(|b| b.net).collect();
         Ok(self.kernel_addresses.clone())
     }
 
-    /// Returns the existing entries for each address.
-    pub(crate) fn match_addresses(&self, bound: &[InterfaceAddress]) -> Vec<AddressMatch> {
-        plan::match_addresses(self.addresses.iter().map(ItemAddress::wanted), &self.links, bound)
+    /// Returns the kernel's entries for each address.
+    pub(crate) fn match_addresses(&self, existing: &[InterfaceAddress]) -> Vec<AddressMatch> {
+        plan::match_addresses(self.addresses.iter().map(ItemAddress::wanted), &self.links, existing)
     }
 
-    /// Returns whether a notice differs from the known state. An address of another daemon of flip
-    /// matters only if it was taken over from this one, and is deleted.
-    pub(crate) fn is_unexpected_change(&self, bound: &InterfaceAddress, present: bool) -> bool {
-        self.conflicts.indexes_of(bound.net.addr()).any(|part| match bound.owner {
+    /// Returns whether a notification contradicts the known state. A sibling's address matters only
+    /// if it was taken over from this daemon and is now deleted.
+    pub(crate) fn is_unexpected_change(&self, existing: &InterfaceAddress, present: bool) -> bool {
+        self.conflicts.indexes_of(existing.net.addr()).any(|part| match existing.owner {
             AddressOwner::ThisDaemon => self.addresses[part].present != present,
             AddressOwner::SiblingDaemon => self.addresses[part].present && !present,
             AddressOwner::Host => true,
         })
     }
 
-    /// Finds the addresses that an earlier life left. Keeps those that match the config, and
-    /// removes the others if `remove` is true.
+    /// Finds the addresses that the previous run left behind. Keeps those that match the config,
+    /// and removes the others if `remove` is true.
     pub(crate) fn reconcile_leftovers(&mut self, remove: bool) -> io::Result<Vec<Leftover>> {
-        let bound = self.load_addresses()?;
+        let existing = self.load_addresses()?;
         let wanted: Vec<_> = self.addresses.iter().map(ItemAddress::wanted).collect();
-        // In a trial, nothing is to be here.
-        let items = self.items.iter().filter(|held| !held.trial).map(|held| held.addresses.clone());
-        let sorted = plan::classify_leftovers(&wanted, items, &self.links, &bound);
+        // In trial mode, flip must not hold any address.
+        let items =
+            self.items.iter().filter(|managed| !managed.trial).map(|managed| managed.addresses.clone());
+        let sorted = plan::classify_leftovers(&wanted, items, &self.links, &existing);
         let mut leftovers = Vec::new();
         for (b, adopted) in sorted {
             let what = format!("{} on {}", b.net, self.link_name(b.ifindex));
             if adopted {
-                tracing::info!("found {what} of an earlier life: kept");
+                tracing::info!("found {what} from a previous run: kept");
             } else if !remove {
                 tracing::info!(
-                    "found {what} of an earlier life, not in the config: left alone, as configured"
+                    "found {what} from a previous run, not in the config: left alone, as configured"
                 );
                 continue;
             } else {
                 match self.delete_address(b.net, b.ifindex) {
-                    Ok(()) => tracing::info!("found {what} of an earlier life, not in the config: removed"),
+                    Ok(()) => tracing::info!("found {what} from a previous run, not in the config: removed"),
                     Err(error) => {
-                        tracing::warn!(%error, "found {what} of an earlier life, not in the config; cannot remove it");
+                        tracing::warn!(%error, "found {what} from a previous run, not in the config; cannot remove it");
                         continue;
                     }
                 }
             }
             leftovers.push(Leftover { what, adopted });
         }
-        let bound = self.load_addresses()?;
-        for (part, found) in self.match_addresses(&bound).into_iter().enumerate() {
+        let existing = self.load_addresses()?;
+        for (part, found) in self.match_addresses(&existing).into_iter().enumerate() {
             self.addresses[part].present = found.ours.is_some();
         }
         for item in 0..self.items.len() {

@@ -20,7 +20,7 @@ use crate::system::{
     SystemAssignment,
 };
 
-/// How long ending connections may delay the removal of an address.
+/// How long killing connections may delay the removal of an address.
 const CONNECTION_KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The handler of `ip_up` and `ip_down`.
@@ -42,46 +42,53 @@ impl Handler for Ip {
         drift: &Arc<Drift>,
         bus: &Arc<Bus>,
     ) -> Result<OpenedSystems, OpenError> {
-        let mut holdings = AssignedItems::default();
+        let mut assigned_items = AssignedItems::default();
         let mut settings = None;
         let mark = address::mark(systems.first().map_or(0, |assigned| assigned.siblings));
         for assigned in systems {
-            holdings.push_system(assigned, mark)?;
+            assigned_items.push_system(assigned, mark)?;
             let notify = NotifySettings::read(&assigned.system.config);
             settings = Some(settings.map_or(notify.clone(), |all: NotifySettings| all.together(&notify)));
         }
-        let (world, leftovers, places) = match IpManager::on_bus(bus) {
+        let (manager, leftovers, indexes) = match IpManager::on_bus(bus) {
             // The node is running, and these items were added to its config.
-            Some(world) => {
-                let places = world.add_items(holdings)?;
-                (world, Vec::new(), places)
+            Some(manager) => {
+                let indexes = manager.add_items(assigned_items)?;
+                (manager, Vec::new(), indexes)
             }
             None => {
                 // Leftovers that are not in the config belong to no system, so one system with this
                 // setting is enough.
                 let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
                 let peers = systems.first().map_or_else(Vec::new, |one| peers(one.config, bus));
-                let outside = AnnouncerHandle::new(Some(Arc::clone(bus)), peers);
-                let voice = AnnouncerState::new(settings.unwrap_or_default());
-                let places = 0..holdings.items.len();
-                let (world, leftovers) =
-                    IpManager::open(holdings, mark, voice, remove, Arc::clone(drift), outside)?;
-                world.attach_to(bus);
-                (world, leftovers, places.collect())
+                let announcer_handle = AnnouncerHandle::new(Some(Arc::clone(bus)), peers);
+                let announcer = AnnouncerState::new(settings.unwrap_or_default());
+                let indexes = 0..assigned_items.items.len();
+                let (manager, leftovers) = IpManager::open(
+                    assigned_items,
+                    mark,
+                    announcer,
+                    remove,
+                    Arc::clone(drift),
+                    announcer_handle,
+                )?;
+                manager.attach_to(bus);
+                (manager, leftovers, indexes.collect())
             }
         };
-        let mut places = places.into_iter();
+        let mut indexes = indexes.into_iter();
         let mut opened: Vec<Arc<dyn System>> = Vec::new();
         for assigned in systems {
-            let items = places.by_ref().take(assigned.system.items.len()).collect();
-            opened.push(Arc::new(IpSystem::new(Arc::clone(&world), items, assigned)));
+            let items = indexes.by_ref().take(assigned.system.items.len()).collect();
+            opened.push(Arc::new(IpSystem::new(Arc::clone(&manager), items, assigned)));
         }
         Ok(OpenedSystems { systems: opened, leftovers })
     }
 }
 
 /// Returns the other servers that share an ip system with this one: the number and the addresses of
-/// each. The list starts after this server's own place, so that not all servers ask the same one.
+/// each. The list starts after this server's own position, so that requests are spread over all
+/// servers.
 pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, Vec<IpAddr>)> {
     let shared = |system: &usize| {
         let is_ip = config.systems.get(*system).is_some_and(|spec| spec.alive == HANDLERS[0].0);
@@ -94,22 +101,22 @@ pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, Vec<IpAddr>)> {
 
 struct IpSystem {
     manager: Arc<IpManager>,
-    /// The positions of its items in the world's list.
+    /// The indexes of its items in `AddressState::items`.
     items: Vec<usize>,
-    /// Its number, which is unique among all users of this world.
+    /// Unique among the systems that share the manager.
     id: u64,
 }
 
 impl IpSystem {
-    fn new(world: Arc<IpManager>, items: Vec<usize>, assigned: &SystemAssignment<'_>) -> Self {
-        let id = world.register_system();
+    fn new(manager: Arc<IpManager>, items: Vec<usize>, assigned: &SystemAssignment<'_>) -> Self {
+        let id = manager.register_system();
         let all: Vec<_> = assigned.system.items.iter().collect();
-        world.set_connection_handling(id, reset::connection_policy(assigned.system, &all));
-        world.set_notify_settings(id, NotifySettings::read(&assigned.system.config));
-        Self { manager: world, items, id }
+        manager.set_connection_handling(id, reset::connection_policy(assigned.system, &all));
+        manager.set_notify_settings(id, NotifySettings::read(&assigned.system.config));
+        Self { manager, items, id }
     }
 
-    /// Returns the position of an item in the world's list.
+    /// Returns the manager, and the index that an item has there.
     fn find(&self, item: usize) -> Option<(Arc<IpManager>, usize)> {
         Some((Arc::clone(&self.manager), *self.items.get(item)?))
     }
@@ -128,66 +135,66 @@ fn no_item(item: usize) -> HookFuture {
 impl System for IpSystem {
     fn alive(&self, item: usize, context: &Context) -> HookFuture {
         let &Context { lifetime, reason, timeout, .. } = context;
-        let Some((world, item)) = self.find(item) else { return no_item(item) };
+        let Some((manager, item)) = self.find(item) else { return no_item(item) };
         Box::pin(async move {
-            // The item may be coming back while its link is still being deleted.
-            world.wait_for_macvlan_deletion(item).await;
+            // The item may be coming back while its macvlan is still being deleted.
+            manager.wait_for_macvlan_deletion(item).await;
             let (probed, ()) = tokio::join!(
-                world.probe_before_taking(item, reason),
-                world.query_former_holder(item, reason)
+                manager.probe_before_taking(item, reason),
+                manager.query_former_holder(item, reason)
             );
             probed?;
-            world.start_item_forwarding(item, reason).await;
-            let result = match world.bring_up(item, lifetime, reason) {
-                Ok(Some(arrival)) => {
-                    world.announce_when_ready(arrival, LOCAL_ROUTE_TIMEOUT.min(timeout / 2)).await
+            manager.start_item_forwarding(item, reason).await;
+            let result = match manager.bring_up(item, lifetime, reason) {
+                Ok(Some(deferred)) => {
+                    manager.announce_when_ready(deferred, LOCAL_ROUTE_TIMEOUT.min(timeout / 2)).await
                 }
                 brought => brought.map(drop),
             };
             if result.is_err() {
-                world.cancel_forwarding(item);
-                world.wait_for_macvlan_deletion(item).await;
+                manager.cancel_forwarding(item);
+                manager.wait_for_macvlan_deletion(item).await;
             } else {
-                world.confirm_forwarding(item);
-                world.probe_after_failover(item, reason);
+                manager.confirm_forwarding(item);
+                manager.probe_after_failover(item, reason);
             }
             result
         })
     }
 
     fn refresh(&self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
-        let places: Vec<_> = items.iter().filter_map(|item| self.items.get(*item).copied()).collect();
-        let gone = self.manager.refresh(&places, lifetime);
+        let indexes: Vec<_> = items.iter().filter_map(|item| self.items.get(*item).copied()).collect();
+        let gone = self.manager.refresh(&indexes, lifetime);
         let is_gone = |item: &usize| self.items.get(*item).is_none_or(|at| gone.contains(at));
         items.iter().copied().filter(is_gone).collect()
     }
 
     fn down(&self, item: usize, context: &Context) -> HookFuture {
-        let Some((world, item)) = self.find(item) else { return no_item(item) };
-        let kill = world.connections.get().cloned().map(|connections| {
-            let addresses = connections.to_kill(world.lock().ips_of(item));
+        let Some((manager, item)) = self.find(item) else { return no_item(item) };
+        let kill = manager.connections.get().cloned().map(|connections| {
+            let addresses = connections.to_kill(manager.lock().ips_of(item));
             (connections, addresses)
         });
-        // When a lease ends, nothing may delay the release.
-        let before =
+        // When a lease has expired, nothing may delay the release.
+        let kill_timeout =
             (context.reason != Reason::LeaseLost).then(|| CONNECTION_KILL_TIMEOUT.min(context.timeout / 2));
         let reason = context.reason;
         Box::pin(async move {
             if reason == Reason::Redefined {
-                world.hand_back(item).await;
+                manager.hand_back(item).await;
             }
-            let kept = world.request_forwarding(item, reason).await;
-            if let (Some((connections, mut addresses)), Some(limit)) = (kill, before) {
+            let kept = manager.request_forwarding(item, reason).await;
+            if let (Some((connections, mut addresses)), Some(limit)) = (kill, kill_timeout) {
                 addresses.retain(|address| kept.iter().all(|(one, _)| one != address));
                 connections.kill(addresses, limit).await;
             }
-            let result = world.take_down(item, kept);
-            world.report_draining(item);
-            world.wait_for_macvlan_deletion(item).await;
+            let result = manager.take_down(item, kept);
+            manager.report_draining(item);
+            manager.wait_for_macvlan_deletion(item).await;
             if result.is_ok()
-                && let Some(connections) = world.connections.get()
+                && let Some(connections) = manager.connections.get()
             {
-                let addresses: Vec<_> = world.lock().ips_of(item).collect();
+                let addresses: Vec<_> = manager.lock().ips_of(item).collect();
                 connections.schedule_sweep(addresses.into_iter());
             }
             result
@@ -195,27 +202,27 @@ impl System for IpSystem {
     }
 
     fn announce(&self, item: usize, _: &Context) -> HookFuture {
-        let Some((world, item)) = self.find(item) else { return no_item(item) };
-        Box::pin(async move { world.announce(item) })
+        let Some((manager, item)) = self.find(item) else { return no_item(item) };
+        Box::pin(async move { manager.announce(item) })
     }
 
     fn hush(&self, item: usize) {
-        if let Some((world, item)) = self.find(item) {
-            let mut state = world.lock();
+        if let Some((manager, item)) = self.find(item) {
+            let mut state = manager.lock();
             state.stop_announcing(item);
-            world.stop_client_resets(&state, item);
+            manager.stop_client_resets(&state, item);
         }
     }
 
     fn look(&self, item: usize) {
-        if let Some((world, item)) = self.find(item) {
-            tokio::spawn(async move { world.probe_for_holder(item).await });
+        if let Some((manager, item)) = self.find(item) {
+            tokio::spawn(async move { manager.probe_for_holder(item).await });
         }
     }
 
     fn forget(&self, item: usize) {
-        if let Some((world, item)) = self.find(item) {
-            world.forget_item(item);
+        if let Some((manager, item)) = self.find(item) {
+            manager.forget_item(item);
         }
     }
 
@@ -223,8 +230,8 @@ impl System for IpSystem {
         let configured: Vec<_> = items.iter().map(|(_, item)| *item).collect();
         self.manager.set_connection_handling(self.id, reset::connection_policy(assigned.system, &configured));
         self.manager.set_notify_settings(self.id, NotifySettings::read(&assigned.system.config));
-        let places = items.iter().filter_map(|(at, item)| Some((*self.items.get(*at)?, *item)));
-        self.manager.reconfigure_items(assigned, places);
+        let indexes = items.iter().filter_map(|(at, item)| Some((*self.items.get(*at)?, *item)));
+        self.manager.reconfigure_items(assigned, indexes);
     }
 
     fn heard(&self, from: usize, topic: u8, data: &[u8]) {
@@ -246,10 +253,10 @@ impl System for IpSystem {
     }
 
     fn observe(&self) -> ObserveFuture {
-        let world = Arc::clone(&self.manager);
+        let manager = Arc::clone(&self.manager);
         let items = self.items.clone();
         Box::pin(async move {
-            let present = world.observe(&items)?;
+            let present = manager.observe(&items)?;
             Ok((0..items.len()).filter(|item| present[*item]).collect())
         })
     }

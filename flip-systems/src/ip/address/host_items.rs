@@ -1,5 +1,5 @@
-//! Finds items whose addresses are configured on the host outside of flip. They belong to the
-//! host's owner.
+//! Finds items whose addresses are configured on the host outside of flip. flip leaves such
+//! addresses alone.
 
 use std::io;
 
@@ -33,7 +33,7 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     let links: LinkTable =
         netlink.links()?.iter().filter_map(KernelLink::from_message).map(|link| (link.index, link)).collect();
     let mark = address::mark(0);
-    let bound: Vec<_> =
+    let existing: Vec<_> =
         netlink.addresses()?.iter().filter_map(|m| InterfaceAddress::from_message(m, mark)).collect();
     let mut found = Vec::new();
     for system in config.my().systems.iter().copied() {
@@ -46,8 +46,9 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
                 installed: None,
                 macvlan: None,
             });
-            let of_host =
-                plan::match_addresses(wanted, &links, &bound).into_iter().find_map(|there| there.host_copy);
+            let of_host = plan::match_addresses(wanted, &links, &existing)
+                .into_iter()
+                .find_map(|there| there.host_copy);
             found.extend(of_host.map(|b| {
                 let name = links.get(&b.ifindex).map_or("?", |link| link.name.as_str());
                 HostItem { system, item, found: format!("{} on {name}", b.net) }
@@ -59,18 +60,18 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
 
 impl IpManager {
     /// Reports to the core which items the host has outside of flip, if that has changed. `found`
-    /// tells what exists of each part.
+    /// has the kernel's entries for each address.
     pub(crate) fn check_host_items(&self, state: &mut AddressState, found: &[AddressMatch]) {
         for item in 0..state.items.len() {
-            let held = &state.items[item];
-            let of_host = held.addresses.clone().find_map(|part| found.get(part)?.host_copy);
+            let managed = &state.items[item];
+            let of_host = managed.addresses.clone().find_map(|part| found.get(part)?.host_copy);
             let text = match of_host {
-                Some(bound) if !held.vacant => {
-                    Some(format!("{} on {}", bound.net, state.link_name(bound.ifindex)))
+                Some(existing) if !managed.vacant => {
+                    Some(format!("{} on {}", existing.net, state.link_name(existing.ifindex)))
                 }
                 _ => None,
             };
-            if text == held.host_copy {
+            if text == managed.host_copy {
                 if std::mem::take(&mut state.items[item].needs_host_copy_report) {
                     self.drift.report(state.items[item].item_ref, SystemReport::HostHas(text));
                 }
@@ -79,16 +80,16 @@ impl IpManager {
             match &text {
                 _ if state.items[item].trial => {}
                 Some(text) => tracing::warn!(
-                    item = held.name,
+                    item = managed.name,
                     "{text} is set up on this host outside of flip: no server takes the item before it is \
                      gone there"
                 ),
                 None => tracing::info!(
-                    item = held.name,
+                    item = managed.name,
                     "the address is no longer set up on this host outside of flip"
                 ),
             }
-            self.drift.report(held.item_ref, SystemReport::HostHas(text.clone()));
+            self.drift.report(managed.item_ref, SystemReport::HostHas(text.clone()));
             state.items[item].host_copy = text;
             self.host_items_changed.notify_waiters();
         }

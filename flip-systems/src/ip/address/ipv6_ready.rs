@@ -27,10 +27,10 @@ use tokio::time::timeout;
 use crate::ip::{AddressState, IpManager};
 use crate::linux::netlink::{MAX_DATAGRAM_LEN, messages};
 
-/// How long to wait for the kernel's notice. If none comes, the address is announced anyway.
+/// How long to wait for the kernel's notification. If none comes, the address is announced anyway.
 pub(crate) const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An IPv6 address that the kernel has, with the link on which it should accept packets for it.
+/// An IPv6 address that the kernel has, with the index of its link.
 type UnreadyAddress = (Ipv6Addr, u32);
 
 /// An item that was brought up and is not announced yet.
@@ -51,16 +51,16 @@ impl IpManager {
     ) -> Result<Option<DeferredAnnouncement>, String> {
         let ipv6 = |address| if let IpAddr::V6(ip) = address { Some(ip) } else { None };
         let ipv6: Vec<_> = self.lock().ips_of(item).filter_map(ipv6).collect();
-        // Opened before the addresses are added, so that no notice is missed.
+        // Opened before the addresses are added, so that no notification is missed.
         let open = || {
             let opened = LocalRouteMonitor::open(&ipv6);
             opened.inspect_err(|error| tracing::debug!(%error, "cannot subscribe to local routes")).ok()
         };
-        let notices = if ipv6.is_empty() { None } else { open() };
-        let late = self.install_and_announce(item, lifetime, reason)?;
-        match notices {
-            _ if late.is_empty() => Ok(None),
-            Some(notices) => Ok(Some(DeferredAnnouncement { item, unready: late, route_monitor: notices })),
+        let route_monitor = if ipv6.is_empty() { None } else { open() };
+        let unready = self.install_and_announce(item, lifetime, reason)?;
+        match route_monitor {
+            _ if unready.is_empty() => Ok(None),
+            Some(route_monitor) => Ok(Some(DeferredAnnouncement { item, unready, route_monitor })),
             None => self.start_serving_if_present(item).map(|()| None),
         }
     }
@@ -69,35 +69,39 @@ impl IpManager {
     /// latest.
     pub(crate) async fn announce_when_ready(
         self: &Arc<Self>,
-        arrival: DeferredAnnouncement,
+        deferred: DeferredAnnouncement,
         limit: Duration,
     ) -> Result<(), String> {
-        let DeferredAnnouncement { item, unready: late, route_monitor: notices } = arrival;
-        if timeout(limit, self.wait_for_local_routes(late, notices)).await.is_err() {
+        let DeferredAnnouncement { item, unready, route_monitor } = deferred;
+        if timeout(limit, self.wait_for_local_routes(unready, route_monitor)).await.is_err() {
             let name = self.lock().items[item].name.clone();
             tracing::warn!(
                 item = name,
-                "the kernel made no local route within {limit:?}: announcing the address without it"
+                "the kernel created no local route within {limit:?}: announcing the address without it"
             );
         }
         self.start_serving_if_present(item)
     }
 
     /// Waits until the kernel accepts packets for these addresses.
-    async fn wait_for_local_routes(&self, mut late: Vec<UnreadyAddress>, mut notices: LocalRouteMonitor) {
-        while !late.is_empty() {
-            match notices.receive().await {
+    async fn wait_for_local_routes(
+        &self,
+        mut unready: Vec<UnreadyAddress>,
+        mut route_monitor: LocalRouteMonitor,
+    ) {
+        while !unready.is_empty() {
+            match route_monitor.receive().await {
                 Ok(()) => {
-                    let come: Vec<_> = notices.addresses().collect();
-                    late.retain(|(ip, _)| !come.contains(ip));
+                    let ready: Vec<_> = route_monitor.addresses().collect();
+                    unready.retain(|(ip, _)| !ready.contains(ip));
                 }
-                // Some notices were dropped, so the state is queried.
+                // Notifications were dropped, so query the routes.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
                     let mut state = self.lock();
-                    late.retain(|(ip, index)| !state.has_local_route(*ip, *index));
+                    unready.retain(|(ip, index)| !state.has_local_route(*ip, *index));
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "lost the kernel's notices of local routes");
+                    tracing::debug!(%error, "cannot receive notifications of local routes");
                     return;
                 }
             }
@@ -109,14 +113,14 @@ impl AddressState {
     /// Returns the addresses of an item for which the kernel does not accept packets yet, on links
     /// with neighbours that may send some.
     pub(crate) fn unready_addresses(&mut self, item: usize) -> Vec<UnreadyAddress> {
-        let mut late = Vec::new();
+        let mut unready = Vec::new();
         for part in &self.addresses[self.items[item].addresses.clone()] {
             let IpAddr::V6(ip) = part.net.addr() else { continue };
             let works = self.link_of(part).filter(|link| link.has_arp() && link.up && link.carrier);
-            late.extend(works.map(|link| (ip, link.index)));
+            unready.extend(works.map(|link| (ip, link.index)));
         }
-        late.retain(|(ip, index)| !self.has_local_route(*ip, *index));
-        late
+        unready.retain(|(ip, index)| !self.has_local_route(*ip, *index));
+        unready
     }
 
     /// Returns whether the kernel would accept a packet for this address on this link; false also
@@ -130,7 +134,7 @@ fn is_local(route: &RouteMessage) -> bool {
     route.header.kind == RouteType::Local
 }
 
-/// The kernel's notices of new local routes to some addresses.
+/// A subscription to new local routes for some addresses.
 struct LocalRouteMonitor {
     socket: TokioSocket,
     buffer: Vec<u8>,
@@ -147,13 +151,13 @@ impl LocalRouteMonitor {
         Ok(Self { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
-    /// Waits for the next notice.
+    /// Waits for the next notification.
     async fn receive(&mut self) -> io::Result<()> {
         self.buffer.clear();
         self.socket.recv(&mut self.buffer).await
     }
 
-    /// Returns the addresses in the last notice.
+    /// Returns the addresses in the last notification.
     fn addresses(&self) -> impl Iterator<Item = Ipv6Addr> {
         messages(&self.buffer).filter_map(|message| match message.payload {
             NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) if is_local(&route) => {

@@ -35,18 +35,17 @@ use crate::linux::interfaces::{address_of, no_such_interface};
 use crate::linux::netlink::MAX_ADDRESS_BATCH;
 use crate::system::capability_missing;
 
-/// How many rounds of deleting and checking are made while something keeps adding the address, or
-/// of adding while something keeps deleting.
+/// How often an operation is retried while another program keeps undoing it.
 const MAX_RETRY_ROUNDS: usize = 5;
 
 /// The minimum time between two log lines about failed refreshes.
 const REFRESH_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// If the fence ends an address, the kernel's lifetime is extended only when less than this is left
-/// of it.
+/// For an address behind the fence, the kernel's lifetime is extended only when less than this
+/// remains.
 const LIFETIME_REFRESH_MARGIN: Duration = Duration::from_secs(1);
 
-/// An address that is on a link with the knowledge of the core.
+/// An address that is installed on a link, and that the core knows about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InstalledAddress {
     /// With its actual prefix.
@@ -62,19 +61,17 @@ pub(crate) struct InstalledAddress {
 }
 
 impl InstalledAddress {
-    /// Returns the address with its actual prefix.
     pub(crate) fn net(&self) -> IpNet {
         self.net
     }
 
-    /// Returns the index of its link.
     pub(crate) fn ifindex(&self) -> u32 {
         self.ifindex
     }
 
     /// Returns whether this is the same address as in the kernel's list, and not a later one.
-    pub(crate) fn is_same_as(&self, bound: &InterfaceAddress) -> bool {
-        (self.net, self.ifindex, self.cstamp) == (bound.net, bound.ifindex, bound.cstamp)
+    pub(crate) fn is_same_as(&self, existing: &InterfaceAddress) -> bool {
+        (self.net, self.ifindex, self.cstamp) == (existing.net, existing.ifindex, existing.cstamp)
     }
 
     /// See [`InterfaceAddress::cstamp`].
@@ -87,46 +84,47 @@ impl InstalledAddress {
     }
 
     /// Returns the same address after it was deleted and added again.
-    pub(crate) fn recreated_as(self, bound: &InterfaceAddress) -> Self {
-        Self { cstamp: bound.cstamp, ..self }
+    pub(crate) fn recreated_as(self, existing: &InterfaceAddress) -> Self {
+        Self { cstamp: existing.cstamp, ..self }
     }
 
     pub(crate) fn is_expired(&self) -> bool {
-        self.expires_at.is_some_and(|ends| ends <= clock::now())
+        self.expires_at.is_some_and(|expiry| expiry <= clock::now())
     }
 }
 
 impl From<&InterfaceAddress> for InstalledAddress {
-    fn from(bound: &InterfaceAddress) -> Self {
+    fn from(existing: &InterfaceAddress) -> Self {
         Self {
-            net: bound.net,
-            ifindex: bound.ifindex,
-            cstamp: bound.cstamp,
+            net: existing.net,
+            ifindex: existing.ifindex,
+            cstamp: existing.cstamp,
             expires_at: None,
             taken_by_sibling: false,
         }
     }
 }
 
-/// Returns when a lifetime that starts now ends.
+/// Returns when a lifetime that starts now expires.
 fn expiry_of(lifetime: Lifetime, now: Time) -> Option<Time> {
     let seconds = lifetime.kernel_seconds();
     (seconds != Lifetime::FOREVER).then(|| now + Duration::from_secs(seconds.into()))
 }
 
 impl AddressState {
-    /// Adds the addresses of an item, for a lifetime. If the error is about the lease, the item is
-    /// not here. After any error, nothing is left of an item that consists of more than one plain
-    /// address.
+    /// Adds the addresses of an item with this lifetime. If the lease expires meanwhile, they are
+    /// removed again. After any other error, the item is rolled back, unless it is a single address
+    /// without a macvlan, routes or rules.
     pub(crate) fn install(&mut self, item: usize, lifetime: Lifetime) -> Result<(), String> {
         if lifetime.is_late(clock::now()) {
             return Err(self.remove_after_lease_expiry(item));
         }
-        // Both may have it. Then only the lifetime of flip's own address changes.
-        let held = &self.items[item];
-        if !held.present
-            && !held.shared_with_tool
-            && let Some(found) = &held.host_copy
+        // If flip already has the address beside the host's copy, only the lifetime of flip's
+        // changes.
+        let managed = &self.items[item];
+        if !managed.present
+            && !managed.shared_with_tool
+            && let Some(found) = &managed.host_copy
         {
             return Err(format!("{found} is set up on this host outside of flip, which leaves it alone"));
         }
@@ -155,32 +153,35 @@ impl AddressState {
             self.items[item].present = self.has_all_addresses(item);
             return Err(error);
         }
-        let had = parts.len() > 1 && self.addresses[parts].iter().any(|part| part.present);
+        let was_partly_present = parts.len() > 1 && self.addresses[parts].iter().any(|part| part.present);
         match self.remove_item(item) {
-            Ok(()) if had => Err(format!("{error}; the other addresses of the group were removed too")),
+            Ok(()) if was_partly_present => {
+                Err(format!("{error}; the other addresses of the group were removed too"))
+            }
             Ok(()) => Err(error),
             Err(more) => Err(format!("{error}; and a part of it could not be removed: {more}")),
         }
     }
 
-    /// Reads the addresses of this host again. Returns whether they differ from the last reading, or
-    /// one that was just added for this item is gone.
+    /// Reads the addresses of this host again. Returns whether they differ from the last reading,
+    /// or one that was just added for this item is gone.
     fn reload_and_detect_change(&mut self, item: usize) -> bool {
         let before = self.kernel_addresses.clone();
-        let Ok(there) = self.load_addresses() else { return false };
+        let Ok(entries) = self.load_addresses() else { return false };
         let is_gone = |part: &ItemAddress| {
-            part.installed.is_some_and(|installed| !there.iter().any(|bound| installed.is_same_as(bound)))
+            part.installed
+                .is_some_and(|installed| !entries.iter().any(|existing| installed.is_same_as(existing)))
         };
-        there != before || self.addresses[self.items[item].addresses.clone()].iter().any(is_gone)
+        entries != before || self.addresses[self.items[item].addresses.clone()].iter().any(is_gone)
     }
 
-    /// Makes the fence end the addresses of items together with their lease.
+    /// Makes the fence block the addresses of these items when their lease expires.
     fn update_fence(&mut self, items: &[usize], lifetime: Lifetime) {
         match lifetime.deadline() {
-            Some(ends) => {
+            Some(expiry) => {
                 let covered: Vec<_> =
                     items.iter().map(|item| (*item, self.link_addresses_of(*item))).collect();
-                self.fence.protect(covered.into_iter(), ends);
+                self.fence.protect(covered.into_iter(), expiry);
             }
             None => self.fence.unprotect(items),
         }
@@ -194,8 +195,8 @@ impl AddressState {
         self.add_routes(item)
     }
 
-    /// Returns the steps that bring an item up, without changing anything. If the known links and
-    /// addresses lead to a refusal, they are read from the kernel again.
+    /// Returns the steps that bring an item up, without changing anything. If planning fails with
+    /// the cached links and addresses, it is repeated with fresh ones.
     fn plan_install(&mut self, item: usize) -> Result<Vec<PlanStep>, String> {
         let range = self.items[item].addresses.clone();
         let plan = |state: &Self| {
@@ -205,14 +206,14 @@ impl AddressState {
         plan(self).or_else(|_| {
             self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
             self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
-            plan(self).map_err(|refusal| refusal.to_string())
+            plan(self).map_err(|error| error.to_string())
         })
     }
 
     fn apply_plan(&mut self, item: usize, steps: &[PlanStep], lifetime: Lifetime) -> Result<(), String> {
         let first = self.items[item].addresses.start;
-        // IPv6 has each address only once on a link. One with another prefix would be changed, and
-        // then deleted.
+        // A link has each IPv6 address only once. An entry with another prefix must be deleted
+        // first, or the addition would update it and the deletion would then remove it.
         self.apply_deletions(first, steps, |net| matches!(net, IpNet::V6(_)))?;
         self.apply_additions(first, steps, lifetime)?;
         self.apply_deletions(first, steps, |net| matches!(net, IpNet::V4(_)))
@@ -236,7 +237,7 @@ impl AddressState {
         Ok(())
     }
 
-    /// Prepares addresses for a limited lifetime. An endless IPv6 address with a prefix shares the
+    /// Prepares addresses for a limited lifetime. A permanent IPv6 address with a prefix shares the
     /// route of its network with the host's own address, and the kernel would expire that route
     /// together with the address (`modify_prefix_route` in net/ipv6/addrconf.c). So the address
     /// gives up the route first, and gets it again with the next request.
@@ -251,19 +252,19 @@ impl AddressState {
         let mut requests = Vec::new();
         for (at, net, index) in places {
             let part = &self.addresses[at];
-            let shares = matches!(net, IpNet::V6(net) if net.prefix_len() < net.max_prefix_len())
+            let shares_route = matches!(net, IpNet::V6(net) if net.prefix_len() < net.max_prefix_len())
                 && !part.options.noprefixroute;
-            let endless =
+            let is_permanent =
                 part.present && part.installed.is_none_or(|installed| installed.expires_at.is_none());
-            if shares && endless && !self.effective_options(at).noprefixroute {
-                let manner = AddressOptions { noprefixroute: true, ..part.options };
+            if shares_route && is_permanent && !self.effective_options(at).noprefixroute {
+                let options = AddressOptions { noprefixroute: true, ..part.options };
                 requests.push(address::add_request(
                     net,
                     index,
                     "",
                     self.mark,
                     lifetime.kernel_seconds(),
-                    manner,
+                    options,
                 ));
             }
         }
@@ -303,7 +304,7 @@ impl AddressState {
         };
         let requests = sets.iter().map(request).collect();
         self.detach_prefix_routes(sets.iter().copied(), lifetime);
-        let given = clock::now();
+        let requested_at = clock::now();
         let answers = self.netlink.set_addresses(requests);
         let answers = match answers {
             Ok(answers) => answers,
@@ -317,11 +318,11 @@ impl AddressState {
         for ((part, net, index), answer) in sets.into_iter().zip(answers) {
             let answer = answer.map(|message| InterfaceAddress::from_message(&message?, self.mark));
             let error = match answer {
-                Ok(Some(bound)) => {
-                    let expires_at = expiry_of(lifetime, given);
+                Ok(Some(existing)) => {
+                    let expires_at = expiry_of(lifetime, requested_at);
                     self.addresses[part].present = true;
                     self.addresses[part].installed =
-                        Some(InstalledAddress { expires_at, ..InstalledAddress::from(&bound) });
+                        Some(InstalledAddress { expires_at, ..InstalledAddress::from(&existing) });
                     continue;
                 }
                 Ok(None) => {
@@ -337,7 +338,7 @@ impl AddressState {
         result
     }
 
-    /// Removes an item whose lease has ended meanwhile, and returns the message for the operator.
+    /// Removes an item whose lease has expired meanwhile, and returns the message for the operator.
     fn remove_after_lease_expiry(&mut self, item: usize) -> String {
         let removed = self.remove_item(item);
         let part = self.items[item].addresses.start;
@@ -366,12 +367,12 @@ impl AddressState {
                 lost.insert(item);
             }
         }
-        // If the fence ends an address, the kernel does not need every renewal.
+        // While the fence enforces the lease, the kernel's lifetime need not follow every renewal.
         let soon = clock::now() + LIFETIME_REFRESH_MARGIN;
-        let lasts = |installed: InstalledAddress| {
-            lifetime.seconds == 0 && installed.expires_at.is_some_and(|ends| ends > soon)
+        let has_time_left = |installed: InstalledAddress| {
+            lifetime.seconds == 0 && installed.expires_at.is_some_and(|expiry| expiry > soon)
         };
-        let is_due = |installed: InstalledAddress| !installed.taken_by_sibling && !lasts(installed);
+        let is_due = |installed: InstalledAddress| !installed.taken_by_sibling && !has_time_left(installed);
         parts.retain(|(part, _)| self.addresses[*part].installed.is_some_and(is_due));
         for parts in parts.chunks(MAX_ADDRESS_BATCH) {
             self.refresh_batch(parts, lifetime, &mut lost, &mut errors);
@@ -397,8 +398,8 @@ impl AddressState {
         part.present && part.installed.is_some_and(|installed| is_right(installed.ifindex))
     }
 
-    /// Refreshes at most [`MAX_ADDRESS_BATCH`] addresses, each given with its item; all must have an
-    /// `InstalledAddress`. Items that must not stay are added to `lost`.
+    /// Refreshes at most [`MAX_ADDRESS_BATCH`] addresses, each given with its item; all must have
+    /// an `InstalledAddress`. Items that must not stay are added to `lost`.
     fn refresh_batch(
         &mut self,
         parts: &[(usize, usize)],
@@ -413,11 +414,11 @@ impl AddressState {
         let places: Vec<_> = parts
             .iter()
             .filter_map(|(part, _)| {
-                self.addresses[*part].installed.map(|there| (*part, there.net, there.ifindex))
+                self.addresses[*part].installed.map(|installed| (*part, installed.net, installed.ifindex))
             })
             .collect();
         self.detach_prefix_routes(places.into_iter(), lifetime);
-        let given = clock::now();
+        let requested_at = clock::now();
         let requests: Vec<_> =
             parts.iter().filter_map(|(part, _)| self.refresh_request(*part, lifetime)).collect();
         let answers = self.netlink.set_addresses(requests);
@@ -431,13 +432,14 @@ impl AddressState {
         for (&(part, item), answer) in parts.iter().zip(answers) {
             let error = match answer {
                 Ok(Some(message)) => {
-                    let bound = InterfaceAddress::from_message(&message, self.mark);
+                    let existing = InterfaceAddress::from_message(&message, self.mark);
                     let installed = self.addresses[part].installed.as_mut();
-                    let same = installed.as_deref().zip(bound).is_some_and(|(old, new)| old.is_same_as(&new));
+                    let same =
+                        installed.as_deref().zip(existing).is_some_and(|(old, new)| old.is_same_as(&new));
                     if !lifetime.may_stay(same, answered) {
                         lost.insert(item);
                     } else if let Some(installed) = installed {
-                        installed.expires_at = expiry_of(lifetime, given);
+                        installed.expires_at = expiry_of(lifetime, requested_at);
                     }
                     continue;
                 }
@@ -462,10 +464,10 @@ impl AddressState {
 
     fn refresh_request(&self, part: usize, lifetime: Lifetime) -> Option<AddressMessage> {
         let installed = self.addresses[part].installed?;
-        let manner = self.effective_options(part);
+        let options = self.effective_options(part);
         let name = self.links.get(&installed.ifindex).map_or("", |link| link.name.as_str());
         let seconds = lifetime.kernel_seconds();
-        Some(address::add_request(installed.net, installed.ifindex, name, self.mark, seconds, manner))
+        Some(address::add_request(installed.net, installed.ifindex, name, self.mark, seconds, options))
     }
 
     /// Logs one line for all errors, and not too often: refreshes come several times a second.
@@ -521,8 +523,8 @@ impl AddressState {
     /// those of the host itself, stay.
     fn remove_addresses(&mut self, parts: &[usize]) -> Vec<(usize, Result<(), String>)> {
         let (mut results, mut left) = (Vec::new(), Vec::new());
-        // The known ones are deleted at once, because searching for others takes longer: the list
-        // has all addresses of the host.
+        // Fast path: delete the known entries directly. Searching for others needs a dump of all
+        // addresses of the host.
         for &part in parts {
             let known = self.addresses[part].installed.filter(|installed| !installed.taken_by_sibling);
             // If this fails, the same call below fails as well.
@@ -539,8 +541,8 @@ impl AddressState {
             return results;
         }
         for round in 0..=MAX_RETRY_ROUNDS {
-            let there = match self.list_own_entries(&left) {
-                Ok(there) => there,
+            let entries = match self.list_own_entries(&left) {
+                Ok(entries) => entries,
                 Err(error) => {
                     results.extend(left.iter().map(|part| (*part, Err(error.clone()))));
                     return results;
@@ -548,21 +550,21 @@ impl AddressState {
             };
             let mut next = Vec::new();
             for part in left {
-                let Some(bound) = there.get(&part) else {
+                let Some(existing) = entries.get(&part) else {
                     self.mark_absent(part);
                     results.push((part, Ok(())));
                     continue;
                 };
                 if round == MAX_RETRY_ROUNDS {
                     let text = format!(
-                        "{} is still on {}: something else adds it again and again",
+                        "{} is still on {}: another program keeps adding it",
                         self.addresses[part].net,
                         self.interface_name_of(part)
                     );
                     results.push((part, Err(text)));
                     continue;
                 }
-                let deleted = bound
+                let deleted = existing
                     .iter()
                     .try_for_each(|(net, index)| self.delete_address(*net, *index).map_err(|e| (*net, e)));
                 match deleted {
@@ -591,21 +593,22 @@ impl AddressState {
         if parts.iter().any(|part| self.link_of(&self.addresses[*part]).is_none()) {
             self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         }
-        let bound = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let existing =
+            self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
         let wanted = parts.iter().map(|part| (*part, self.addresses[*part].wanted()));
-        let mut there: BTreeMap<usize, Vec<(IpNet, u32)>> = BTreeMap::new();
-        for step in plan::removal_steps(wanted, &self.links, &bound) {
+        let mut entries: BTreeMap<usize, Vec<(IpNet, u32)>> = BTreeMap::new();
+        for step in plan::removal_steps(wanted, &self.links, &existing) {
             if let PlanStep::Delete { part, net, index } = step {
-                there.entry(part).or_default().push((net, index));
+                entries.entry(part).or_default().push((net, index));
             }
         }
-        Ok(there)
+        Ok(entries)
     }
 
     /// Deletes an address. It is no error if it does not exist.
     pub(crate) fn delete_address(&mut self, net: IpNet, index: u32) -> io::Result<()> {
-        // An address of an earlier release may have a prefix. With it, the kernel may delete others
-        // of the same network.
+        // An address that an earlier release added may have a prefix. If it is the primary one, the
+        // kernel may delete the secondary addresses of its network with it.
         let others = match (net, self.links.get(&index)) {
             (IpNet::V4(v4), Some(link)) if v4.prefix_len() < 32 && !promote_secondaries(&link.name) => {
                 self.other_ipv4_addresses(net, index)
@@ -635,15 +638,15 @@ impl AddressState {
         all.into_iter().filter(others).collect()
     }
 
-    /// Adds those addresses of a link again that are gone.
+    /// Restores those of these addresses that are no longer on the link.
     fn restore_addresses(&mut self, addresses: Vec<AddressMessage>, index: u32) {
-        let there = self.netlink.addresses().unwrap_or_default();
-        let is_there = |net| there.iter().any(|m| m.header.index == index && address_of(m) == net);
+        let entries = self.netlink.addresses().unwrap_or_default();
+        let is_there = |net| entries.iter().any(|m| m.header.index == index && address_of(m) == net);
         let gone = addresses.into_iter().filter(|message| !is_there(address_of(message)));
         for messages in gone.collect::<Vec<_>>().chunks(MAX_ADDRESS_BATCH) {
             tracing::warn!(
                 addresses = messages.len(),
-                "the kernel deleted other addresses of the host: put back"
+                "the kernel deleted other addresses of the host: restoring them"
             );
             // If this fails, the next reading of the list shows it.
             drop(self.netlink.set_addresses(messages.to_vec()));
@@ -651,14 +654,14 @@ impl AddressState {
     }
 
     /// Notes when another daemon on this host takes over an address.
-    pub(crate) fn note_sibling_takeover(&mut self, bound: &InterfaceAddress) {
-        if bound.owner != AddressOwner::SiblingDaemon {
+    pub(crate) fn note_sibling_takeover(&mut self, existing: &InterfaceAddress) {
+        if existing.owner != AddressOwner::SiblingDaemon {
             return;
         }
-        let parts: Vec<_> = self.conflicts.indexes_of(bound.net.addr()).collect();
+        let parts: Vec<_> = self.conflicts.indexes_of(existing.net.addr()).collect();
         for part in parts {
             if let Some(installed) = &mut self.addresses[part].installed {
-                installed.taken_by_sibling |= installed.is_same_as(bound);
+                installed.taken_by_sibling |= installed.is_same_as(existing);
             }
         }
     }
@@ -672,7 +675,8 @@ impl AddressState {
                 Err(error) => error.to_string(),
             },
             Some(Errno::ACCESS) if net.addr().is_ipv6() => {
-                // A link of ours is gone when somebody reads this. The next one gets the default.
+                // Our macvlan is deleted by the time the operator reads this, and the next one
+                // inherits the default.
                 let on = if interface.starts_with(MACVLAN_NAME_PREFIX) { "default" } else { &interface };
                 let on = on.replace('.', "/");
                 format!("IPv6 is disabled there (sysctl net.ipv6.conf.{on}.disable_ipv6)")
@@ -701,7 +705,7 @@ pub(crate) fn promote_secondaries(interface: &str) -> bool {
         return true;
     }
     match fs::write(&path, "1") {
-        Ok(()) => tracing::info!("set {path} to 1: an earlier release left an address with its network"),
+        Ok(()) => tracing::info!("set {path} to 1: an earlier release left an address with a prefix"),
         Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
     }
     fs::read_to_string(&path).is_ok_and(|text| text.trim() != "0")

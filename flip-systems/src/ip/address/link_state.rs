@@ -1,8 +1,8 @@
-//! The state of the links that items need: whether one is there, switched on and has a carrier.
+//! The state of the links that items need: whether each exists, is up and has a carrier.
 //!
-//! Each change is reported to the core ([`SystemReport::Usable`]), which then moves items to servers where
-//! they can be reached. This module also deletes addresses that a renamed link had, and those that
-//! failed the kernel's duplicate address detection.
+//! Each change is reported to the core ([`SystemReport::Usable`]), which then moves items to
+//! servers where they can be reached. This module also deletes addresses that a renamed link had,
+//! and those that failed the kernel's duplicate address detection.
 
 use std::collections::BTreeMap;
 
@@ -41,27 +41,27 @@ impl WatchedLinks {
         &self,
         wanted: &WantedAddress<'_>,
         links: &LinkTable,
-        bound: &[InterfaceAddress],
+        existing: &[InterfaceAddress],
     ) -> Option<String> {
-        let refusal = match required_link(wanted, links, bound) {
+        let error = match required_link(wanted, links, existing) {
             Ok(link) if !link.up => return Some(format!("{} is down", link.name)),
             Ok(link) if !link.carrier => return Some(format!("{} has no carrier", link.name)),
-            // The kernel answers for an IPv6 address only on the link that has it, and all packets of a
-            // port go to its bridge.
+            // The kernel answers for an IPv6 address only on the link that has it, and all packets
+            // of a port go to its bridge.
             Ok(link) if wanted.net.addr().is_ipv6() => {
                 let bridge =
                     link.master.and_then(|master| links.get(&master)).filter(|master| !master.vrf)?;
                 return Some(format!(
-                    "{} belongs to {}, so nobody finds {} there: name {1} as its interface",
+                    "{} belongs to {}, so {} is unreachable there: name {1} as its interface",
                     link.name,
                     bridge.name,
                     wanted.net.addr()
                 ));
             }
             Ok(_) => return None,
-            Err(refusal) => refusal,
+            Err(error) => error,
         };
-        Some(match refusal {
+        Some(match error {
             InterfaceError::Missing { interface, .. } => {
                 match self.indices.get(&interface).and_then(|index| links.get(index)) {
                     Some(link) => format!(
@@ -83,83 +83,84 @@ impl WatchedLinks {
 fn required_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
-    // An item's own link is created on an interface of the host.
+    // An item's macvlan is created on an interface of the host.
     let at = if wanted.macvlan.is_some() { None } else { wanted.ifindex };
     let wanted = &WantedAddress { macvlan: None, ifindex: at, ..*wanted };
-    // The present interface of the address counts, not the one that would be chosen now.
+    // The current interface of the address counts, not the one that would be chosen now.
     let there = match wanted.interface {
         Interface::Name(_) => None,
-        Interface::Auto => plan::current_ifindex(wanted, links, bound).and_then(|index| links.get(&index)),
+        Interface::Auto => plan::current_ifindex(wanted, links, existing).and_then(|index| links.get(&index)),
     };
-    there.map_or_else(|| plan::choose_link(wanted, links, bound), Ok)
+    there.map_or_else(|| plan::choose_link(wanted, links, existing), Ok)
 }
 
 impl IpManager {
     /// Checks the links that each item needs, and reports changes.
     pub(crate) fn check_links(&self, state: &mut AddressState) {
-        let (troubles, quiet): (Vec<_>, Vec<_>) = state.link_status_of_items().into_iter().unzip();
-        for (held, quiet) in state.items.iter_mut().zip(quiet) {
-            if held.no_arp_interface != quiet {
-                self.drift.report(held.item_ref, SystemReport::Quiet(quiet.clone()));
-                held.no_arp_interface = quiet;
+        let (problems, no_arp): (Vec<_>, Vec<_>) = state.link_status_of_items().into_iter().unzip();
+        for (managed, no_arp) in state.items.iter_mut().zip(no_arp) {
+            if managed.no_arp_interface != no_arp {
+                self.drift.report(managed.item_ref, SystemReport::Quiet(no_arp.clone()));
+                managed.no_arp_interface = no_arp;
             }
         }
-        let mut lost: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut well: BTreeMap<&str, usize> = BTreeMap::new();
-        for (held, trouble) in state.items.iter().zip(&troubles) {
-            match (&held.link_problem, trouble) {
+        let mut failed: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut recovered: BTreeMap<&str, usize> = BTreeMap::new();
+        for (managed, problem) in state.items.iter().zip(&problems) {
+            match (&managed.link_problem, problem) {
                 (before, Some(text)) if before.as_ref() != Some(text) => {
-                    *lost.entry(text.as_str()).or_default() += 1
+                    *failed.entry(text.as_str()).or_default() += 1
                 }
-                (Some(text), None) => *well.entry(text.as_str()).or_default() += 1,
+                (Some(text), None) => *recovered.entry(text.as_str()).or_default() += 1,
                 (Some(_) | None, Some(_)) | (None, None) => continue,
             }
-            self.drift.report(held.item_ref, SystemReport::Usable(trouble.clone()));
+            self.drift.report(managed.item_ref, SystemReport::Usable(problem.clone()));
         }
         // One line for each link, regardless of the number of items on it.
-        for (text, items) in lost {
+        for (text, items) in failed {
             tracing::warn!(items, "{text}: items that need it go elsewhere");
         }
-        for (text, items) in well {
+        for (text, items) in recovered {
             tracing::info!(items, "over: {text}");
         }
-        for (held, trouble) in state.items.iter_mut().zip(troubles) {
-            held.link_problem = trouble;
+        for (managed, problem) in state.items.iter_mut().zip(problems) {
+            managed.link_problem = problem;
         }
     }
 }
 
 impl AddressState {
-    /// Returns for each item why one of its addresses cannot be reached here, and the interface if
-    /// none of them can be announced.
+    /// Returns two values for each item: why one of its addresses cannot be reached here, and the
+    /// name of its interface if none of its links has ARP.
     fn link_status_of_items(&mut self) -> Vec<(Option<String>, Option<String>)> {
         self.watched_links.update(self.addresses.iter().map(|part| &part.interface), &self.links);
         // If the list cannot be read, the previous one is used.
-        let bound = if self.has_auto_interface() {
+        let existing = if self.has_auto_interface() {
             self.load_addresses().unwrap_or_else(|_| self.kernel_addresses.clone())
         } else {
             Vec::new()
         };
         let networks = self.lan_networks();
-        let status = self.items.iter().map(|held| {
-            if held.vacant {
+        let status = self.items.iter().map(|managed| {
+            if managed.vacant {
                 return (None, None);
             }
-            let parts = &self.addresses[held.addresses.clone()];
-            let links = parts.iter().map(|part| required_link(&part.wanted(), &self.links, &bound).ok());
-            let quiet: Option<Vec<_>> = links.map(|link| link.filter(|link| !link.has_arp())).collect();
-            let quiet = quiet.and_then(|links| links.first().map(|link| link.name.clone()));
-            let problem =
-                parts.iter().find_map(|part| self.watched_links.problem(&part.wanted(), &self.links, &bound));
-            (problem.or_else(|| self.lan_problem(parts, &networks)), quiet)
+            let parts = &self.addresses[managed.addresses.clone()];
+            let links = parts.iter().map(|part| required_link(&part.wanted(), &self.links, &existing).ok());
+            let no_arp: Option<Vec<_>> = links.map(|link| link.filter(|link| !link.has_arp())).collect();
+            let no_arp = no_arp.and_then(|links| links.first().map(|link| link.name.clone()));
+            let problem = parts
+                .iter()
+                .find_map(|part| self.watched_links.problem(&part.wanted(), &self.links, &existing));
+            (problem.or_else(|| self.lan_problem(parts, &networks)), no_arp)
         });
         status.collect()
     }
 
     /// Removes the addresses of items from a link that was renamed: items refer to it by the old
-    /// name, so nobody would find them there.
+    /// name, so flip would never find them there again.
     pub(crate) fn remove_from_renamed_link(&mut self, index: u32, old: &str) {
         for part in 0..self.addresses.len() {
             let part = &self.addresses[part];
@@ -229,9 +230,9 @@ mod tests {
         ];
         let interface = Interface::Name("eth0".to_owned());
         for (before, after, expected) in table {
-            let mut ground = WatchedLinks::default();
-            ground.update([&interface].into_iter(), &map(&before));
-            ground.update([&interface].into_iter(), &map(&after));
+            let mut watched = WatchedLinks::default();
+            watched.update([&interface].into_iter(), &map(&before));
+            watched.update([&interface].into_iter(), &map(&after));
             let wanted = WantedAddress {
                 net: "192.0.2.7/32".parse().unwrap(),
                 interface: &interface,
@@ -239,17 +240,17 @@ mod tests {
                 ifindex: None,
                 installed: None,
             };
-            let found = ground.problem(&wanted, &map(&after), &[]);
+            let found = watched.problem(&wanted, &map(&after), &[]);
             assert_eq!(found.as_deref(), expected, "{before:?} {after:?}");
         }
     }
 
     #[test]
-    fn an_ipv6_address_on_the_port_of_a_bridge_is_found_by_nobody() {
+    fn an_ipv6_address_on_a_bridge_port_is_unreachable() {
         let mut port = link(2, "eth0", true, true);
         port.master = Some(3);
         let interface = Interface::Name("eth0".to_owned());
-        let trouble = |net: &str, vrf| {
+        let problem = |net: &str, vrf| {
             let mut above = link(3, "br0", true, true);
             above.vrf = vrf;
             let links = map(&[port.clone(), above]);
@@ -258,9 +259,9 @@ mod tests {
                 WantedAddress { net, interface: &interface, macvlan: None, ifindex: None, installed: None };
             WatchedLinks::default().problem(&wanted, &links, &[])
         };
-        assert!(trouble("fd00::9/128", false).unwrap().contains("eth0 belongs to br0"));
-        assert_eq!(trouble("fd00::9/128", true), None, "a VRF");
-        assert_eq!(trouble("192.0.2.9/32", false), None, "the host answers for it on br0");
+        assert!(problem("fd00::9/128", false).unwrap().contains("eth0 belongs to br0"));
+        assert_eq!(problem("fd00::9/128", true), None, "a VRF");
+        assert_eq!(problem("192.0.2.9/32", false), None, "the host answers for it on br0");
     }
 
     #[test]
@@ -272,10 +273,10 @@ mod tests {
             ifindex: at,
             installed: None,
         };
-        let ground = WatchedLinks::default();
+        let watched = WatchedLinks::default();
         let links = map(&[link(2, "eth0", true, true), link(3, "eth1", true, false)]);
-        assert!(ground.problem(&wanted(None), &links, &[]).unwrap().contains("auto"));
-        assert_eq!(ground.problem(&wanted(Some(2)), &links, &[]), None, "it is there");
-        assert_eq!(ground.problem(&wanted(Some(3)), &links, &[]).unwrap(), "eth1 has no carrier");
+        assert!(watched.problem(&wanted(None), &links, &[]).unwrap().contains("auto"));
+        assert_eq!(watched.problem(&wanted(Some(2)), &links, &[]), None, "it is there");
+        assert_eq!(watched.problem(&wanted(Some(3)), &links, &[]).unwrap(), "eth1 has no carrier");
     }
 }

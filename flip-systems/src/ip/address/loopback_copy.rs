@@ -1,24 +1,24 @@
-//! The place of flip's copy of an address while another tool has the address too
-//! (`"trial": "both"`): the interface `lo`.
+//! Moves flip's copy of an address to the interface `lo` while another tool has the address too
+//! (`"trial": "both"`).
 //!
 //! ```text
 //!                        the other tool has it there, or may add it at any moment
 //!  on its interface ───────────────────────────────────────────────────────────────▶ on lo
 //!          ▲                                                                           │
 //!          └───────────────────────────────────────────────────────────────────────────┘
-//!                            only flip has it, and goes on with it
+//!                            only flip has it, and keeps it
 //! ```
 //!
 //! A host answers for its addresses whatever interface they are on, so clients notice nothing when
-//! the other tool removes its copy. On one interface, the copies would be in each other's way: the
-//! kernel keeps two IPv4 addresses apart only by their prefix, and two IPv6 addresses not at all.
-//! keepalived also takes the removal of any copy on its own interface for the loss of its address,
-//! and gives up the address for a moment.
+//! the other tool removes its copy. On one interface, the copies would collide: the kernel keeps
+//! two IPv4 addresses apart only by their prefix, and two IPv6 addresses not at all. keepalived
+//! also takes the removal of any copy on its own interface for the loss of its address, and gives
+//! up the address for a moment.
 //!
-//! Neighbours find an IPv6 address only on the interface that they ask. So it is on `lo` only while
-//! the other tool has it. When flip gives it away, its copy on the interface has to go first,
-//! because the other tool's cannot be there beside it; then one on `lo` answers until that tool has
-//! added its own.
+//! The kernel answers a neighbour solicitation only on the interface that has the address. So an
+//! IPv6 address is on `lo` only while the other tool has it. When flip hands it back, flip's copy
+//! must leave the interface first, because there cannot be two. A copy on `lo` accepts packets
+//! until the other tool has added its own.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -38,18 +38,18 @@ use crate::linux::clock;
 /// keepalived takes the removal of flip's copy for the loss of its own, and then waits for up to
 /// four of its advertisements.
 const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it has to have the address before flip's last copy goes.
+/// How long the other tool must keep the address before flip removes its last copy.
 const HAND_BACK_SETTLE_PERIOD: Duration = Duration::from_secs(1);
 
 impl AddressState {
     /// Returns whether flip's copy of an address belongs on `lo` now. One that needs a lease never
     /// does, because its fence is for its interface.
     fn belongs_on_loopback(&self, item: usize, part: usize) -> bool {
-        let held = &self.items[item];
+        let managed = &self.items[item];
         let part = &self.addresses[part];
-        let is_there = part.installed.is_some_and(|installed| installed.ifindex() == LOOPBACK_IFINDEX);
-        let shares = held.host_copy.is_some() && (held.shared_with_tool || is_there);
-        let makes_room = held.shared_with_tool && (held.is_handing_back || part.net.addr().is_ipv4());
+        let is_on_loopback = part.installed.is_some_and(|installed| installed.ifindex() == LOOPBACK_IFINDEX);
+        let shares = managed.host_copy.is_some() && (managed.shared_with_tool || is_on_loopback);
+        let makes_room = managed.shared_with_tool && (managed.is_handing_back || part.net.addr().is_ipv4());
         part.macvlan.is_none() && !self.conflicts.is_exclusive(item) && (shares || makes_room)
     }
 
@@ -65,38 +65,40 @@ impl AddressState {
         }
     }
 
-    /// Moves the addresses of an item to `lo` or back, if they belong there now. The new copy comes
-    /// before the old one goes.
+    /// Moves the addresses of an item to `lo` or back, if they belong there now. The new copy is
+    /// added before the old one is deleted.
     pub(crate) fn sync_loopback_copy(&mut self, item: usize) {
         for at in self.items[item].addresses.clone() {
             let part = &self.addresses[at];
-            let &ItemAddress { present: true, installed: Some(there), .. } = part else { continue };
+            let &ItemAddress { present: true, installed: Some(current), .. } = part else { continue };
             let (net, index) = match self.belongs_on_loopback(item, at) {
                 true => (IpNet::from(part.net.addr()), LOOPBACK_IFINDEX),
-                false if there.ifindex() != LOOPBACK_IFINDEX => continue,
+                false if current.ifindex() != LOOPBACK_IFINDEX => continue,
                 false => {
                     (installed_form(part.net), self.link_of(part).map_or(LOOPBACK_IFINDEX, |link| link.index))
                 }
             };
-            if index == there.ifindex() {
+            if index == current.ifindex() {
                 continue;
             }
             let step = PlanStep::Set { part: 0, net, index };
-            let moved = self.apply_additions(at, &[step], there.remaining_lifetime(clock::now()));
+            let moved = self.apply_additions(at, &[step], current.remaining_lifetime(clock::now()));
             let moved = moved.and_then(|()| {
-                self.delete_address(there.net(), there.ifindex())
+                self.delete_address(current.net(), current.ifindex())
                     .map_err(|error| format!("cannot delete the old copy: {error}"))
             });
             if let Err(error) = moved {
-                tracing::warn!("{net} has to be on another interface while two tools have it: {error}");
+                tracing::warn!(
+                    "cannot move {net} to or from lo while it is shared with another tool: {error}"
+                );
             }
         }
     }
 }
 
 impl IpManager {
-    /// Gives an item to the other tool, before it is taken down here: waits until that tool has it
-    /// on this host, but not for long, because it may be on another one.
+    /// Hands an item back to the other tool before it is taken down here. Waits until that tool has
+    /// it on this host, with a timeout, because the tool may bring it up on another host.
     pub(crate) async fn hand_back(&self, item: usize) {
         let is_taken = || self.lock().items[item].host_copy.is_some();
         if !self.lock().items[item].shared_with_tool || is_taken() {
@@ -120,7 +122,7 @@ impl IpManager {
                 becomes(true).await;
             }
         };
-        // The item goes from here in any case.
+        // The item is taken down in any case.
         let _ = timeout(HAND_BACK_TIMEOUT, taken).await;
         self.lock().items[item].is_handing_back = false;
     }
@@ -129,8 +131,8 @@ impl IpManager {
 impl super::lifetime::InstalledAddress {
     /// Returns the lifetime that is left.
     fn remaining_lifetime(&self, now: flip_core::Time) -> Lifetime {
-        let seconds = self.expires_at().map_or(Lifetime::FOREVER, |ends| {
-            u32::try_from(ends.since(now).as_secs()).unwrap_or(Lifetime::FOREVER).max(1)
+        let seconds = self.expires_at().map_or(Lifetime::FOREVER, |expiry| {
+            u32::try_from(expiry.since(now).as_secs()).unwrap_or(Lifetime::FOREVER).max(1)
         });
         Lifetime { seconds, latest: None }
     }

@@ -1,5 +1,4 @@
-//! Links with a hardware address of their own: each is a macvlan whose hardware address moves along
-//! with the item.
+//! Virtual MACs: an item with `"mac"` gets a macvlan, whose MAC address moves with the item.
 //!
 //! ```text
 //!   neighbours ── eth0 (host's MAC, host's address)
@@ -14,16 +13,15 @@
 //! - `arp_ignore` 1 on both: answer only for addresses on the interface that was asked.
 //! - `arp_announce` 2 on the parent: if packets from the item's address cause the host to ask by
 //!   ARP, it gives its own address, and not the item's with the host's MAC.
-//! - `rp_filter` 2 on the link: the route back leads over the parent, and must not count as
-//!   spoofing.
+//! - `rp_filter` 2 on the link: the return route uses the parent, and must not count as spoofing.
 //! - IPv6 switched on, whatever the host's default says, if the item has such an address, and off
-//!   otherwise. So a link whose address has expired after the end of its daemon says nothing, and
+//!   otherwise. So a macvlan whose address has expired after its daemon died sends nothing, and
 //!   switches do not send the item's packets there.
-//! - no automatic IPv6 addresses but a random link-local one. Two servers would derive the same ones
-//!   from the hardware address. Without any, routers drop the link's reports of its multicast groups
-//!   (RFC 3810 §5.2.13).
+//! - no automatic IPv6 addresses but a random link-local one. Two servers would derive the same
+//!   ones from the MAC address. Without any, routers drop the link's reports of its multicast
+//!   groups (RFC 3810 §5.2.13).
 //!
-//! The link has an alias, by which the next life of the daemon recognises it. It is in bridge mode,
+//! The link has an alias, by which the daemon recognises it after a restart. It is in bridge mode,
 //! so that macvlans of containers on the same parent can reach the item.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +41,7 @@ use crate::linux::clock;
 use crate::linux::interfaces::{KernelLink, Mac};
 use crate::linux::netlink::Netlink;
 
-/// A link that is created for an item on the server that has it.
+/// A macvlan that is created for an item on the server that has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MacvlanLink {
     pub(crate) name: String,
@@ -72,20 +70,21 @@ pub(crate) fn is_created_by(link: &KernelLink, mark: u8) -> bool {
 }
 
 impl AddressState {
-    /// Creates the links that an item needs. Existing ones stay if they are correct.
+    /// Creates the macvlans that an item needs. Existing ones stay if they are correct.
     pub(crate) fn create_macvlans(&mut self, item: usize) -> Result<(), String> {
         let range = self.items[item].addresses.clone();
         if self.addresses[range.clone()].iter().all(|part| part.macvlan.is_none()) {
             return Ok(());
         }
-        // A link may have changed without a notice that was handled yet.
+        // Notifications about changed links may still be queued.
         self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-        let bound = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let existing =
+            self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
         let wanted: Vec<WantedAddress<'_>> =
             self.addresses[range.clone()].iter().map(crate::ip::ItemAddress::wanted).collect();
         let steps =
-            plan::macvlan_steps(&wanted, &self.links, &bound).map_err(|refusal| refusal.to_string())?;
-        // An address may be new on a link that stays.
+            plan::macvlan_steps(&wanted, &self.links, &existing).map_err(|error| error.to_string())?;
+        // An existing macvlan may have gained an IPv6 address.
         self.sync_disable_ipv6(item);
         for step in &steps {
             match *step {
@@ -106,17 +105,19 @@ impl AddressState {
     }
 
     fn create_macvlan(&mut self, item: usize, part: usize, parent: u32) -> Result<(), String> {
-        let Some(own) = self.addresses[part].macvlan.clone() else { return Ok(()) };
-        let on = self.link_name(parent).to_owned();
-        let failed = |error| format!("cannot make the link {} with {} on {on}: {error}", own.name, own.mac);
+        let Some(macvlan) = self.addresses[part].macvlan.clone() else { return Ok(()) };
+        let parent_name = self.link_name(parent).to_owned();
+        let failed = |error| {
+            format!("cannot make the link {} with {} on {parent_name}: {error}", macvlan.name, macvlan.mac)
+        };
         let mut alias = format!("{}{}", alias_prefix(self.mark), self.items[item].name);
         // The limit is IFALIASZ; the text is cut between two characters.
         alias.truncate((0..=255).rev().find(|at| alias.is_char_boundary(*at)).unwrap_or(0));
-        set_arp_sysctls(&on);
-        self.netlink.add_macvlan(&own.name, parent, own.mac, &alias).map_err(failed)?;
-        set_macvlan_sysctls(&own.name);
+        set_arp_sysctls(&parent_name);
+        self.netlink.add_macvlan(&macvlan.name, parent, macvlan.mac, &alias).map_err(failed)?;
+        set_macvlan_sysctls(&macvlan.name);
         self.sync_disable_ipv6(item);
-        if let Err(error) = self.netlink.set_up(&own.name) {
+        if let Err(error) = self.netlink.set_up(&macvlan.name) {
             drop(self.load_links());
             self.delete_macvlans(item);
             return Err(failed(error));
@@ -124,12 +125,13 @@ impl AddressState {
         Ok(())
     }
 
-    /// Switches IPv6 on or off on those links of an item that exist, as its addresses need it.
+    /// Enables IPv6 on the existing macvlans of an item that have an IPv6 address, and disables it
+    /// on the others.
     fn sync_disable_ipv6(&self, item: usize) {
         let parts = self.addresses[self.items[item].addresses.clone()].iter();
         let mut off: BTreeMap<&str, bool> = BTreeMap::new();
-        for (own, part) in parts.filter_map(|part| Some((part.macvlan.as_ref()?, part))) {
-            *off.entry(&own.name).or_insert(true) &= part.net.addr().is_ipv4();
+        for (macvlan, part) in parts.filter_map(|part| Some((part.macvlan.as_ref()?, part))) {
+            *off.entry(&macvlan.name).or_insert(true) &= part.net.addr().is_ipv4();
         }
         for (name, off) in off {
             if read_sysctl("ipv6", name, "disable_ipv6").is_some_and(|now| now != i64::from(off)) {
@@ -138,23 +140,24 @@ impl AddressState {
         }
     }
 
-    /// Deletes the links of an item, with the addresses on them. This takes the kernel some 20 ms,
-    /// so another thread does it; [`crate::ip::World::wait_for_macvlan_deletion`] waits for the end.
+    /// Deletes the macvlans of an item, with the addresses on them. This takes the kernel some 20
+    /// ms, so another thread does it; [`crate::ip::IpManager::wait_for_macvlan_deletion`] waits for
+    /// it.
     pub(crate) fn delete_macvlans(&mut self, item: usize) {
         let parts = &self.addresses[self.items[item].addresses.clone()];
-        let own: BTreeMap<u32, String> = parts
+        let macvlans: BTreeMap<u32, String> = parts
             .iter()
             .filter_map(|part| plan::link_by_name(&part.macvlan.as_ref()?.name, &self.links))
             .map(|link| (link.index, link.name.clone()))
             .collect();
-        if own.is_empty() {
+        if macvlans.is_empty() {
             return;
         }
-        self.links.retain(|index, _| !own.contains_key(index));
+        self.links.retain(|index, _| !macvlans.contains_key(index));
         let (done, gone) = watch::channel(false);
         self.macvlan_deletions.insert(item, gone);
         tokio::task::spawn_blocking(move || {
-            for (index, name) in own {
+            for (index, name) in macvlans {
                 let deleted = Netlink::open().and_then(|mut netlink| netlink.delete_link(index));
                 if let Err(error) = deleted {
                     tracing::warn!(%error, "cannot delete the link {name}");
@@ -165,13 +168,13 @@ impl AddressState {
         });
     }
 
-    /// Deletes links of an earlier life, unless they belong to items whose addresses were kept.
+    /// Deletes macvlans of the previous run, unless they belong to items whose addresses were kept.
     pub(crate) fn remove_leftover_macvlans(&mut self) {
         let kept: BTreeSet<&str> = self
             .items
             .iter()
-            .filter(|held| held.present)
-            .flat_map(|held| &self.addresses[held.addresses.clone()])
+            .filter(|managed| managed.present)
+            .flat_map(|managed| &self.addresses[managed.addresses.clone()])
             .filter_map(|part| Some(part.macvlan.as_ref()?.name.as_str()))
             .collect();
         let left = self.links.values().filter(|link| is_created_by(link, self.mark));
@@ -181,9 +184,9 @@ impl AddressState {
             .collect();
         for (index, name) in left {
             match self.delete_link(index) {
-                Ok(()) => tracing::info!("found the link {name} of an earlier life: removed"),
+                Ok(()) => tracing::info!("found the link {name} from a previous run: removed"),
                 Err(error) => {
-                    tracing::warn!(%error, "found the link {name} of an earlier life; cannot remove it")
+                    tracing::warn!(%error, "found the link {name} from a previous run; cannot remove it")
                 }
             }
         }
@@ -196,11 +199,11 @@ impl AddressState {
     }
 }
 
-/// How often the settings of the links are restored within [`SYSCTL_RESTORE_WINDOW`].
+/// How often the sysctls of the macvlans are restored within [`SYSCTL_RESTORE_WINDOW`].
 const MAX_SYSCTL_RESTORES: u32 = 5;
 const SYSCTL_RESTORE_WINDOW: Duration = Duration::from_secs(60);
 
-/// Counts how often other programs have recently changed the settings of our links.
+/// Counts how often other programs have recently changed the sysctls of our macvlans.
 #[derive(Debug, Default)]
 pub(crate) struct SysctlRestoreLimiter {
     window_start: Option<Time>,
@@ -219,15 +222,15 @@ impl SysctlRestoreLimiter {
 }
 
 impl AddressState {
-    /// Restores the settings of our links after a change. When udev finds a new link, it applies
+    /// Restores the sysctls of our macvlans after a change. When udev finds a new link, it applies
     /// the general settings of sysctl.d (`net.ipv4.conf.*.rp_filter = 1`), after the link was
     /// created; then nobody could reach the item.
     pub(crate) fn restore_sysctls(&mut self) {
-        let own = self.links.values().filter(|link| is_created_by(link, self.mark));
+        let macvlans = self.links.values().filter(|link| is_created_by(link, self.mark));
         // The kernel uses the larger value (ip-sysctl.rst).
         let all = read_sysctl("ipv4", "all", "rp_filter");
         let is_strict = |link: &&KernelLink| read_sysctl("ipv4", &link.name, "rp_filter").max(all) == Some(1);
-        let changed: Vec<_> = own.filter(is_strict).collect();
+        let changed: Vec<_> = macvlans.filter(is_strict).collect();
         let Some(first) = changed.first().map(|link| link.name.clone()) else { return };
         if self.sysctl_restores.try_acquire(clock::now()) {
             for link in changed {
@@ -235,8 +238,8 @@ impl AddressState {
             }
         } else if self.sysctl_restores.count == MAX_SYSCTL_RESTORES + 1 {
             tracing::warn!(
-                "something sets rp_filter of {first} back again and again: its address cannot be reached; let \
-                 net.ipv4.conf.flip*.rp_filter be 2 in /etc/sysctl.d"
+                "another program keeps resetting rp_filter of {first}, so its address is unreachable: set \
+                 net.ipv4.conf.flip*.rp_filter = 2 in /etc/sysctl.d"
             );
         }
     }
@@ -261,10 +264,10 @@ fn read_sysctl(family: &str, interface: &str, key: &str) -> Option<i64> {
     text.trim().parse().ok()
 }
 
-/// Raises a setting of an interface to at least this value.
-fn raise_sysctl(family: &str, interface: &str, key: &str, least: i64) {
-    if read_sysctl(family, interface, key).is_none_or(|present| present < least) {
-        write_sysctl(family, interface, key, least);
+/// Raises a sysctl of an interface to at least this value.
+fn raise_sysctl(family: &str, interface: &str, key: &str, minimum: i64) {
+    if read_sysctl(family, interface, key).is_none_or(|present| present < minimum) {
+        write_sysctl(family, interface, key, minimum);
     }
 }
 
@@ -276,13 +279,13 @@ fn write_sysctl(family: &str, interface: &str, key: &str, value: i64) {
     }
     match fs::write(&path, value.to_string()) {
         Ok(()) if interface.starts_with(MACVLAN_NAME_PREFIX) => {}
-        Ok(()) => tracing::info!("set {path} to {value}, because an item has a hardware address of its own"),
-        // As in a container: `flip_core::host` says what that means here, and what helps.
+        Ok(()) => tracing::info!("set {path} to {value}, because an item has a virtual MAC"),
+        // Usual in a container. `flip_core::host` reports the consequences and the remedy.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::ROFS) => {
             tracing::debug!(%error, "cannot set {path} to {value}");
         }
         Err(error) => {
-            tracing::warn!(%error, "cannot set {path} to {value}; neighbours may learn a wrong hardware address");
+            tracing::warn!(%error, "cannot set {path} to {value}; neighbours may learn a wrong MAC address");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The form of flip's addresses in the kernel, by which they are also recognised.
+//! Virtual addresses in the kernel. This module builds the netlink requests for them, and
+//! recognises them by their marks.
 
 pub(crate) mod host_items;
 pub(crate) mod ipv6_ready;
@@ -29,8 +30,8 @@ use netlink_packet_route::address::{
 
 use crate::linux::interfaces::address_of;
 
-/// The IFA_PROTO of flip's addresses, which tells who added them. Linux keeps it since 5.18, and
-/// uses the values 1 to 3 itself.
+/// The IFA_PROTO of flip's addresses, which identifies who added them. Linux keeps it since 5.18,
+/// and uses the values 1 to 3 itself.
 pub const PROTOCOL: u8 = 0x66;
 
 /// How many values from [`PROTOCOL`] on are used, one for each daemon on a host.
@@ -41,8 +42,8 @@ const MAX_MARKS: u8 = 16;
 /// Further daemons count up from it.
 const MARK_METRIC_BASE: u32 = 102_000_000;
 
-/// The metric of addresses that are unseen and only serve older connections (the module `older`).
-/// Older releases know these by IFA_PROTO or the label, and remove them.
+/// The metric of hidden addresses, which only serve connections that are being drained (the module
+/// `tcp::drain`). Older releases recognise these by IFA_PROTO or the label, and remove them.
 const HIDDEN_METRIC_BASE: u32 = 103_000_000;
 
 /// Returns whether this kernel keeps IFA_PROTO (Linux 5.18).
@@ -57,10 +58,10 @@ fn is_since_5_18(release: &str) -> bool {
     version >= (5, 18)
 }
 
-/// Returns the address in the form in which it is put on its link. An IPv4 address gets no network
-/// there. With it, the address could become the first one of the network, and then be the source of
-/// the host's own connections, and take the host's addresses along when it leaves. Its network is a
-/// separate route (the module `prefix_route`).
+/// Returns the address as it is installed on its link. An IPv4 address is installed as a /32. With
+/// its prefix, it could become the primary address of the network: it would then be the source of
+/// the host's own connections, and deleting it would delete the host's secondary addresses. Its
+/// network gets a separate route (the module `prefix_route`).
 pub(crate) fn installed_form(net: IpNet) -> IpNet {
     match net {
         IpNet::V4(_) => IpNet::from(net.addr()),
@@ -71,7 +72,7 @@ pub(crate) fn installed_form(net: IpNet) -> IpNet {
 /// The origin of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressOwner {
-    /// This daemon, in this life or an earlier one.
+    /// This daemon, in this run or an earlier one.
     ThisDaemon,
     /// Another daemon of flip on this host.
     SiblingDaemon,
@@ -93,8 +94,8 @@ pub(crate) fn marks(siblings: Option<usize>) -> RangeInclusive<u8> {
     }
 }
 
-/// The end of the label of flip's IPv4 addresses, on kernels without IFA_PROTO, and of those that
-/// older releases have left.
+/// The suffix of the label of flip's IPv4 addresses, on kernels without IFA_PROTO, and of those
+/// that older releases have left.
 const LABEL_SUFFIX: &str = ":flip";
 
 /// The longest label, in bytes: IFNAMSIZ without its terminating zero.
@@ -113,15 +114,15 @@ pub(crate) struct AddressOptions {
     pub(crate) noprefixroute: bool,
 }
 
-/// Returns the request that adds `net` to an interface for `seconds` (`Lifetime::FOREVER` for no
-/// end), or gives an existing address that lifetime.
+/// Returns the request that adds `net` to an interface for `seconds` (or `Lifetime::FOREVER`), or
+/// gives an existing address that lifetime.
 pub(crate) fn add_request(
     net: IpNet,
     index: u32,
     interface: &str,
     mark: u8,
     seconds: u32,
-    manner: AddressOptions,
+    options: AddressOptions,
 ) -> AddressMessage {
     let mut message = delete_request(net, index);
     message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(mark)));
@@ -141,13 +142,13 @@ pub(crate) fn add_request(
             if !supports_ifa_proto() {
                 message.attributes.extend(label(interface).map(AddressAttribute::Label));
             }
-            message.header.scope = match manner.scope {
+            message.header.scope = match options.scope {
                 Ipv4Scope::Global => AddressScope::Universe,
                 Ipv4Scope::Site => AddressScope::Site,
                 Ipv4Scope::Link => AddressScope::Link,
                 Ipv4Scope::Host => AddressScope::Host,
             };
-            if manner.noprefixroute {
+            if options.noprefixroute {
                 message.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
             }
         }
@@ -155,7 +156,7 @@ pub(crate) fn add_request(
             // Duplicate address detection would keep the address unusable for a second, and would
             // lose against a former holder that is just leaving.
             let mut flags = AddressFlags::Nodad;
-            if manner.noprefixroute || net.prefix_len() == net.max_prefix_len() {
+            if options.noprefixroute || net.prefix_len() == net.max_prefix_len() {
                 flags |= AddressFlags::Noprefixroute;
             }
             message.attributes.push(AddressAttribute::Flags(flags));
@@ -164,27 +165,27 @@ pub(crate) fn add_request(
     message
 }
 
-/// Returns the request that adds an address to an interface for `seconds`, after its item has left:
-/// it only serves packets that still come here.
+/// Returns the request that adds a hidden address for `seconds`. It only accepts packets that still
+/// arrive here after its item has moved away.
 pub(crate) fn add_hidden_request(
     ip: IpAddr,
     (index, interface): (u32, &str),
     mark: u8,
     seconds: u32,
 ) -> AddressMessage {
-    let manner = AddressOptions { noprefixroute: true, ..AddressOptions::default() };
-    let mut message = add_request(IpNet::from(ip), index, interface, mark, seconds, manner);
+    let options = AddressOptions { noprefixroute: true, ..AddressOptions::default() };
+    let mut message = add_request(IpNet::from(ip), index, interface, mark, seconds, options);
     message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::RoutePriority(_)));
     message.attributes.push(AddressAttribute::RoutePriority(HIDDEN_METRIC_BASE + u32::from(mark - PROTOCOL)));
     message
 }
 
-/// Returns whether an address only serves packets that still come to the daemon with this mark.
+/// Returns whether an address is a hidden one of the daemon with this mark.
 pub(crate) fn is_hidden(message: &AddressMessage, mark: u8) -> bool {
     hidden_by(message) == Some(u32::from(mark - PROTOCOL))
 }
 
-/// Returns the number of the daemon on this host that keeps an address unseen.
+/// For a hidden address, returns the number of the daemon on this host that added it.
 fn hidden_by(message: &AddressMessage) -> Option<u32> {
     message.attributes.iter().find_map(|attribute| match attribute {
         AddressAttribute::RoutePriority(metric) => {
@@ -230,8 +231,7 @@ pub(crate) fn is_dad_failed(message: &AddressMessage) -> bool {
 }
 
 impl InterfaceAddress {
-    /// Parses an address from the view of the daemon with this mark; `None` if its item has left,
-    /// and it only serves packets that still come here.
+    /// Parses an address from the view of the daemon with this mark; `None` for a hidden address.
     pub(crate) fn from_message(message: &AddressMessage, mark: u8) -> Option<Self> {
         if hidden_by(message).is_some() {
             return None;
@@ -241,7 +241,7 @@ impl InterfaceAddress {
             _ => None,
         });
         let labelled = message.attributes.iter().any(|attribute| match attribute {
-            // Only the end is compared, because the label stays when the interface is renamed.
+            // Only the suffix is compared, because the label stays when the interface is renamed.
             AddressAttribute::Label(label) => label.ends_with(LABEL_SUFFIX),
             _ => false,
         });
@@ -251,22 +251,22 @@ impl InterfaceAddress {
         });
         let by_metric = metric.and_then(|nth| u8::try_from(nth).ok()).map(|nth| PROTOCOL.saturating_add(nth));
         let protocol = protocol.filter(|protocol| *protocol > 0).or(by_metric);
-        let maker = match protocol {
+        let owner = match protocol {
             Some(found) if found == mark => AddressOwner::ThisDaemon,
             Some(found) if (PROTOCOL..PROTOCOL + MAX_MARKS).contains(&found) => AddressOwner::SiblingDaemon,
             // The kernel has no IFA_PROTO.
             Some(_) | None if labelled => AddressOwner::ThisDaemon,
             Some(_) | None => AddressOwner::Host,
         };
-        let born = message.attributes.iter().find_map(|attribute| match attribute {
+        let cstamp = message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::CacheInfo(info) => Some(info.cstamp),
             _ => None,
         });
         Some(Self {
             net: address_of(message)?,
             ifindex: message.header.index,
-            owner: maker,
-            cstamp: born.unwrap_or(0),
+            owner,
+            cstamp: cstamp.unwrap_or(0),
             dad_failed: is_dad_failed(message),
         })
     }
@@ -314,10 +314,10 @@ mod tests {
     }
 
     #[test]
-    fn own_addresses_are_known_again() {
+    fn own_addresses_are_recognised() {
         for net in ["192.0.2.7/32", "2001:db8::7/128"] {
             let net: IpNet = net.parse().unwrap();
-            for (siblings, maker) in [
+            for (siblings, owner) in [
                 (0, AddressOwner::ThisDaemon),
                 (1, AddressOwner::SiblingDaemon),
                 (99, AddressOwner::SiblingDaemon),
@@ -326,7 +326,7 @@ mod tests {
                     add_request(net, 3, "a-very-long-one", mark(siblings), 2, AddressOptions::default());
                 assert_eq!(
                     InterfaceAddress::from_message(&message, PROTOCOL),
-                    Some(InterfaceAddress { net, ifindex: 3, owner: maker, cstamp: 0, dad_failed: false })
+                    Some(InterfaceAddress { net, ifindex: 3, owner, cstamp: 0, dad_failed: false })
                 );
             }
             let foreign = InterfaceAddress::from_message(&delete_request(net, 3), PROTOCOL);
@@ -342,12 +342,12 @@ mod tests {
             );
         }
         // Kernels without IFA_PROTO keep the metric.
-        for (nth, maker) in
+        for (nth, owner) in
             [(0, AddressOwner::ThisDaemon), (3, AddressOwner::SiblingDaemon), (99, AddressOwner::Host)]
         {
             let mut message = delete_request("2001:db8::7/128".parse().unwrap(), 3);
             message.attributes.push(AddressAttribute::RoutePriority(MARK_METRIC_BASE + nth));
-            assert_eq!(InterfaceAddress::from_message(&message, PROTOCOL).unwrap().owner, maker, "{nth}");
+            assert_eq!(InterfaceAddress::from_message(&message, PROTOCOL).unwrap().owner, owner, "{nth}");
         }
         for (release, keeps) in [
             ("5.10.0-46-cloud-amd64", false),

@@ -20,8 +20,8 @@ impl IpManager {
     /// there are none.
     pub(crate) fn join_solicited_node_groups(&self, item: usize) -> Option<Socket> {
         let joined = self.lock().join_solicited_node_groups(item);
-        // A failure is tolerable: conflicts of this kind are rare, and answers of hosts that have
-        // the address are sent to all nodes.
+        // A failure is tolerable: conflicts of this kind are rare, and a host that has the address
+        // sends its advertisement to all nodes.
         joined
             .inspect_err(|error| tracing::debug!(%error, "cannot join a solicited-node group"))
             .ok()
@@ -40,7 +40,7 @@ impl AddressState {
                 none => none.insert(Socket::new(Domain::IPV6, Type::DGRAM.cloexec(), None)?),
             };
             match socket.join_multicast_v6(&solicited_node(ip), link.index) {
-                // Addresses with the same ending share a group.
+                // Addresses with the same last three bytes share a group.
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::ADDRINUSE) => {}
                 result => result?,
             }

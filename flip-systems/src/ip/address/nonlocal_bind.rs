@@ -1,11 +1,12 @@
-//! Lets services listen on the addresses of items where these are not.
+//! Sets `ip_nonlocal_bind`, so that services can listen on a virtual address that is currently on
+//! another server.
 //!
-//! A service with `bind 10.0.0.50:443` can start on the holder alone, unless the kernel allows
-//! addresses that the host does not have. Then it would be missing on the server that takes over,
-//! and a check of it would keep the item away for good: each waits for the other.
+//! Without it, a service with `bind 10.0.0.50:443` can start only on the holder. It would not be
+//! running on the server that should take over, and its failing health check would keep the item
+//! away for good.
 //!
-//! The setting counts for the whole host, also for programs that connect from such an address. Who
-//! does not want it writes so where the host has its other settings (sysctl.d(5)).
+//! The sysctl affects the whole host, including programs that connect from such an address. To opt
+//! out, set it to 0 in sysctl.d(5).
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,15 +14,14 @@ use std::sync::OnceLock;
 
 use crate::ip::AddressState;
 
-/// The settings (ip-sysctl.rst), for IPv4 and IPv6.
+/// See ip-sysctl.rst.
 const NONLOCAL_BIND_SYSCTLS: [&str; 2] = ["net/ipv4/ip_nonlocal_bind", "net/ipv6/ip_nonlocal_bind"];
-/// Where a host has its settings.
 const SYSCTL_DIRS: [&str; 3] = ["/etc/sysctl.d", "/run/sysctl.d", "/usr/lib/sysctl.d"];
 
 impl AddressState {
-    /// Switches the settings on, if items may come to this server.
+    /// Enables the sysctls, if items may come to this server.
     pub(crate) fn enable_nonlocal_bind(&self) {
-        if !self.items.iter().any(|held| held.single_holder && !held.trial) {
+        if !self.items.iter().any(|managed| managed.single_holder && !managed.trial) {
             return;
         }
         for (at, name) in NONLOCAL_BIND_SYSCTLS.iter().enumerate() {
@@ -41,8 +41,8 @@ impl AddressState {
     }
 }
 
-/// Returns which of the settings this host forbids. Its files are read once: items may change
-/// several times a second.
+/// Returns which of the sysctls this host's configuration sets to 0. The files are read once: items
+/// may change several times a second.
 fn disabled_by_host() -> &'static [bool; 2] {
     static DISABLED: OnceLock<[bool; 2]> = OnceLock::new();
     DISABLED.get_or_init(|| {
@@ -50,14 +50,14 @@ fn disabled_by_host() -> &'static [bool; 2] {
         NONLOCAL_BIND_SYSCTLS.map(|name| {
             let forbidden = is_set_to_zero(&host, name);
             if forbidden {
-                tracing::info!("{name} is left alone, as the settings of this host say");
+                tracing::info!("{name} is not enabled: this host's sysctl configuration sets it to 0");
             }
             forbidden
         })
     })
 }
 
-/// Returns the text of all files with settings that the host applies at boot.
+/// Returns the text of all sysctl files that the host applies at boot.
 fn read_sysctl_files() -> String {
     let files = SYSCTL_DIRS.iter().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
     let files =
@@ -66,7 +66,7 @@ fn read_sysctl_files() -> String {
     all.filter_map(|path| fs::read_to_string(path).ok()).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns whether a host has this setting at 0. Names may have dots or slashes.
+/// Returns whether `settings` sets this sysctl to 0. Names may have dots or slashes.
 fn is_set_to_zero(settings: &str, name: &str) -> bool {
     settings.lines().any(|line| {
         let given = line.trim_start_matches('-').split_once('=');

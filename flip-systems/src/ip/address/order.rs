@@ -1,7 +1,7 @@
 //! Keeps the host's own IPv4 addresses before those of items on each link.
 //!
-//! `hostname -I`, kubelet and network plugins take the first address of an interface for that of the
-//! host, and so does the kernel for routes without a source. Linux appends each new address. So
+//! `hostname -I`, kubelet and network plugins take the first address of an interface for that of
+//! the host, and so does the kernel for routes without a source. Linux appends each new address. So
 //! after a program has deleted all of them and added its own again, that one comes last.
 
 use std::io;
@@ -21,24 +21,24 @@ use crate::linux::clock;
 
 impl AddressState {
     /// Returns whether an address of the host is on the link of an item.
-    pub(crate) fn shares_link_with_item(&self, bound: &InterfaceAddress) -> bool {
-        let on_link = |installed: InstalledAddress| installed.ifindex() == bound.ifindex;
-        bound.owner == AddressOwner::Host
-            && bound.net.addr().is_ipv4()
+    pub(crate) fn shares_link_with_item(&self, existing: &InterfaceAddress) -> bool {
+        let on_link = |installed: InstalledAddress| installed.ifindex() == existing.ifindex;
+        existing.owner == AddressOwner::Host
+            && existing.net.addr().is_ipv4()
             && self.addresses.iter().any(|part| part.installed.is_some_and(on_link))
     }
 
     /// Moves addresses of items behind those of the host, on all links.
     pub(crate) fn restore_address_order(&mut self) {
         let Ok(all) = self.netlink.addresses() else { return };
-        for bound in misplaced(&all, self.mark) {
-            let parts: Vec<_> = self.conflicts.indexes_of(bound.net.addr()).collect();
+        for existing in misplaced(&all, self.mark) {
+            let parts: Vec<_> = self.conflicts.indexes_of(existing.net.addr()).collect();
             for part in parts {
                 if let Some(installed) =
-                    self.addresses[part].installed.filter(|installed| installed.is_same_as(&bound))
+                    self.addresses[part].installed.filter(|installed| installed.is_same_as(&existing))
                     && let Err(error) = self.move_to_end(part, installed)
                 {
-                    tracing::warn!(%error, "cannot move {} behind the addresses of this host", bound.net);
+                    tracing::warn!(%error, "cannot move {} behind the addresses of this host", existing.net);
                 }
             }
         }
@@ -49,30 +49,31 @@ impl AddressState {
     fn move_to_end(&mut self, part: usize, installed: InstalledAddress) -> io::Result<()> {
         let seconds = match installed.expires_at() {
             None => Lifetime::FOREVER,
-            Some(ends) => u32::try_from(ends.since(clock::now()).as_secs()).unwrap_or(u32::MAX),
+            Some(expiry) => u32::try_from(expiry.since(clock::now()).as_secs()).unwrap_or(u32::MAX),
         };
         let (net, index) = (installed.net(), installed.ifindex());
-        // The lifetime must not become longer, and 0 is none. Then it stays where it is.
+        // The lifetime must not become longer, and 0 is invalid, so the address stays where it is.
         if seconds == 0 {
             return Ok(());
         }
         let name = self.links.get(&index).map_or_else(String::new, |link| link.name.clone());
-        let add =
-            |net, manner: AddressOptions| address::add_request(net, index, &name, self.mark, seconds, manner);
+        let add = |net, options: AddressOptions| {
+            address::add_request(net, index, &name, self.mark, seconds, options)
+        };
         let other = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
         let again = add(net, self.effective_options(part));
-        let mut meanwhile = add(other, self.effective_options(part));
-        meanwhile.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
-        self.set_address(meanwhile)?;
+        let mut temporary = add(other, self.effective_options(part));
+        temporary.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+        self.set_address(temporary)?;
         let moved = self
             .netlink
             .delete_address(address::delete_request(net, index))
             .and_then(|()| self.set_address(again))
             .map(|message| message.and_then(|message| InterfaceAddress::from_message(&message, self.mark)));
         let deleted = self.netlink.delete_address(address::delete_request(other, index));
-        // If it is gone now, the notice of that leads to its repair.
-        if let Some(bound) = moved? {
-            self.addresses[part].installed = Some(installed.recreated_as(&bound));
+        // If the address is gone now, the notification of its deletion triggers a repair.
+        if let Some(existing) = moved? {
+            self.addresses[part].installed = Some(installed.recreated_as(&existing));
         }
         deleted
     }
@@ -82,18 +83,18 @@ impl AddressState {
     }
 }
 
-/// Returns the addresses with this mark that stand before one of the host's own on their link, in a
-/// list as the kernel has it. Addresses of another scope, and secondary ones, have places of their
-/// own there.
+/// Returns the addresses with this mark that precede one of the host's own on their link, in the
+/// kernel's order. The kernel sorts secondary addresses and those of other scopes separately, so
+/// these are ignored.
 fn misplaced(all: &[AddressMessage], mark: u8) -> Vec<InterfaceAddress> {
-    let is_first = |message: &&AddressMessage| {
+    let is_primary = |message: &&AddressMessage| {
         let header = &message.header;
         header.family == AddressFamily::Inet
             && header.scope == AddressScope::Universe
             && !header.flags.contains(AddressHeaderFlags::Secondary)
     };
     let primary =
-        all.iter().filter(is_first).filter_map(|message| InterfaceAddress::from_message(message, mark));
+        all.iter().filter(is_primary).filter_map(|message| InterfaceAddress::from_message(message, mark));
     let primary: Vec<_> = primary.collect();
     let of_host = |one: &InterfaceAddress, other: &InterfaceAddress| {
         other.ifindex == one.ifindex && other.owner == AddressOwner::Host
@@ -138,7 +139,8 @@ mod tests {
             (vec![item("fd00::7/64", 2), own("fd00::1/64", 2)], vec![]),
         ];
         for (all, expected) in table {
-            let found: Vec<_> = misplaced(&all, MARK).iter().map(|bound| bound.net.to_string()).collect();
+            let found: Vec<_> =
+                misplaced(&all, MARK).iter().map(|existing| existing.net.to_string()).collect();
             assert_eq!(found, expected, "{all:?}");
         }
     }

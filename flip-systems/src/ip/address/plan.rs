@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! addresses of an item ─┐
-//! links of the host    ─┼─► take / release / leftovers ─► ordered steps ─► World carries them out
-//! addresses that it has ┘
+//! links of the host    ─┼─► install / remove / leftovers ─► ordered steps ─► AddressState runs them
+//! addresses of the host ┘
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ use crate::linux::interfaces::{KernelLink, no_such_interface};
 pub(crate) type LinkTable = BTreeMap<u32, KernelLink>;
 
 /// The index of the interface `lo`, which is the same in each network namespace. flip's copy of an
-/// address is there while another tool has the address too (the module `both`).
+/// address is there while another tool has the address too (the module `loopback_copy`).
 pub(crate) const LOOPBACK_IFINDEX: u32 = 1;
 
 /// An address that should be here, or may be.
@@ -34,13 +34,13 @@ pub(crate) struct WantedAddress<'a> {
     pub(crate) ifindex: Option<u32>,
     /// The address that was added or found there, and when the kernel created it.
     pub(crate) installed: Option<(IpNet, u32)>,
-    /// The link that is created for it on that interface.
+    /// The macvlan that is created for it on that interface.
     pub(crate) macvlan: Option<&'a MacvlanLink>,
 }
 
 impl WantedAddress<'_> {
-    /// Returns whether flip added an address, and not the host's owner. It recognises its mark, or
-    /// the address that this daemon remembers.
+    /// Returns whether this daemon added an address: it has our mark, or it is the very entry that
+    /// was installed, and another program has changed the mark.
     fn is_ours(&self, b: &InterfaceAddress) -> bool {
         match b.owner {
             AddressOwner::ThisDaemon => true,
@@ -56,24 +56,39 @@ impl WantedAddress<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlanStep {
     /// Adds the address, or extends its lifetime if it exists.
-    Set { part: usize, net: IpNet, index: u32 },
+    Set {
+        part: usize,
+        net: IpNet,
+        index: u32,
+    },
     /// Deletes the address.
-    Delete { part: usize, net: IpNet, index: u32 },
+    Delete {
+        part: usize,
+        net: IpNet,
+        index: u32,
+    },
     /// Announces the address to the neighbours.
-    Announce { part: usize, index: u32 },
-    /// Deletes an item's own link.
-    DeleteMacvlan { index: u32 },
-    /// Creates the address's own link on `parent`.
-    CreateMacvlan { part: usize, parent: u32 },
+    Announce {
+        part: usize,
+        index: u32,
+    },
+    DeleteMacvlan {
+        index: u32,
+    },
+    /// Creates the address's macvlan on `parent`.
+    CreateMacvlan {
+        part: usize,
+        parent: u32,
+    },
 }
 
 /// The reason why an item cannot be brought up: the interface of one of its addresses is unusable.
 /// In this case there are no steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InterfaceError {
-    /// There is no link of this name.
+    /// No link has this name.
     Missing { interface: String, there: Vec<String> },
-    /// The link is switched off.
+    /// The link is administratively down.
     Down { interface: String },
     /// The interface is `auto`, and no link has a network that contains the address.
     NoNetwork { address: IpAddr, networks: Vec<String> },
@@ -107,18 +122,18 @@ impl fmt::Display for InterfaceError {
     }
 }
 
-/// Returns the steps that bring up an item: for all its addresses, or a refusal if one has no
-/// usable link. An address that flip added with another prefix is removed.
+/// Returns the steps that bring up an item: for all its addresses, or an error if one has no usable
+/// link. An address that flip added with another prefix is removed.
 ///
 /// `bound` only has to be complete if an interface is `auto`, or if one of the addresses already
 /// exists.
 pub(crate) fn install_steps(
     wanted: &[WantedAddress<'_>],
     links: &LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Result<Vec<PlanStep>, InterfaceError> {
     let chosen: Vec<_> =
-        wanted.iter().map(|wanted| choose_link(wanted, links, bound)).collect::<Result<_, _>>()?;
+        wanted.iter().map(|wanted| choose_link(wanted, links, existing)).collect::<Result<_, _>>()?;
     let mut steps = Vec::with_capacity(3 * wanted.len());
     let places = || wanted.iter().zip(&chosen).enumerate();
     steps.extend(places().map(|(part, (w, link))| PlanStep::Set {
@@ -127,38 +142,40 @@ pub(crate) fn install_steps(
         index: link.index,
     }));
     for (part, (wanted, link)) in places() {
-        let others = bound.iter().filter(|b| {
+        let others = existing.iter().filter(|b| {
             (b.ifindex, b.net.addr()) == (link.index, wanted.net.addr())
                 && b.net != installed_form(wanted.net)
                 && wanted.is_ours(b)
         });
         steps.extend(others.map(|b| PlanStep::Delete { part, net: b.net, index: b.ifindex }));
     }
-    let told = places().filter(|(_, (_, link))| link.has_arp());
-    steps.extend(told.map(|(part, (_, link))| PlanStep::Announce { part, index: link.index }));
+    let announced = places().filter(|(_, (_, link))| link.has_arp());
+    steps.extend(announced.map(|(part, (_, link))| PlanStep::Announce { part, index: link.index }));
     Ok(steps)
 }
 
-/// Returns the steps that create the item's own links. Existing ones stay if they are correct. All
+/// Returns the steps that create the item's macvlans. Existing ones stay if they are correct. All
 /// addresses on one link use the interface of the first.
 pub(crate) fn macvlan_steps(
     wanted: &[WantedAddress<'_>],
     links: &LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Result<Vec<PlanStep>, InterfaceError> {
     let mut steps = Vec::new();
     let mut made = BTreeSet::new();
     for (part, wanted) in wanted.iter().enumerate() {
-        let Some(own) = wanted.macvlan.filter(|own| made.insert(own.name.as_str())) else { continue };
-        let there = link_by_name(&own.name, links);
+        let Some(macvlan) = wanted.macvlan.filter(|macvlan| made.insert(macvlan.name.as_str())) else {
+            continue;
+        };
+        let there = link_by_name(&macvlan.name, links);
         // An existing link stays on its interface, even if the host's networks have changed.
         let kept = there.and_then(|there| links.get(&there.parent?)).filter(|parent| parent.up);
         let parent = match (wanted.interface, kept) {
             (Interface::Auto, Some(parent)) => parent,
-            (Interface::Auto | Interface::Name(_), _) => parent_link(wanted, links, bound)?,
+            (Interface::Auto | Interface::Name(_), _) => parent_link(wanted, links, existing)?,
         };
         let is_right = |there: &&KernelLink| {
-            (there.mac, there.parent, there.up) == (Some(own.mac), Some(parent.index), true)
+            (there.mac, there.parent, there.up) == (Some(macvlan.mac), Some(parent.index), true)
         };
         if there.filter(is_right).is_some() {
             continue;
@@ -174,18 +191,18 @@ pub(crate) fn macvlan_steps(
 pub(crate) fn removal_steps<'a>(
     wanted: impl Iterator<Item = (usize, WantedAddress<'a>)>,
     links: &LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Vec<PlanStep> {
     let mut places: BTreeMap<(u32, IpAddr), Vec<(usize, WantedAddress<'a>)>> = BTreeMap::new();
     for (part, wanted) in wanted {
-        if let Some(index) = current_ifindex(&wanted, links, bound) {
+        if let Some(index) = current_ifindex(&wanted, links, existing) {
             for index in BTreeSet::from([index, LOOPBACK_IFINDEX]) {
                 places.entry((index, wanted.net.addr())).or_default().push((part, wanted));
             }
         }
     }
     let mut steps = Vec::new();
-    for b in bound {
+    for b in existing {
         let parts = places.get(&(b.ifindex, b.net.addr())).into_iter().flatten();
         let ours = parts.filter(|(_, wanted)| wanted.is_ours(b));
         steps.extend(ours.map(|(part, _)| PlanStep::Delete { part: *part, net: b.net, index: b.ifindex }));
@@ -198,7 +215,7 @@ pub(crate) fn removal_steps<'a>(
 pub(crate) struct AddressMatch {
     /// The one that flip added.
     pub(crate) ours: Option<InterfaceAddress>,
-    /// The one that the host's owner added.
+    /// The one that was added outside of flip.
     pub(crate) host_copy: Option<InterfaceAddress>,
 }
 
@@ -207,12 +224,12 @@ pub(crate) struct AddressMatch {
 pub(crate) fn match_addresses<'a>(
     wanted: impl Iterator<Item = WantedAddress<'a>>,
     links: &LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Vec<AddressMatch> {
     let mut by_place: BTreeMap<(u32, IpAddr), Vec<&InterfaceAddress>> = BTreeMap::new();
     let mut of_host: BTreeMap<IpAddr, &InterfaceAddress> = BTreeMap::new();
     // The host does not answer for an address that failed duplicate address detection.
-    for b in bound.iter().filter(|b| b.owner != AddressOwner::SiblingDaemon && !b.dad_failed) {
+    for b in existing.iter().filter(|b| b.owner != AddressOwner::SiblingDaemon && !b.dad_failed) {
         by_place.entry((b.ifindex, b.net.addr())).or_default().push(b);
         if b.owner == AddressOwner::Host {
             of_host.insert(b.net.addr(), b);
@@ -223,12 +240,12 @@ pub(crate) fn match_addresses<'a>(
             let there = index.and_then(|index| by_place.get(&(index, w.net.addr())));
             there.map_or(&[][..], Vec::as_slice)
         };
-        let there = on(current_ifindex(&w, links, bound));
+        let there = on(current_ifindex(&w, links, existing));
         let find =
             |there: &[&InterfaceAddress], ours| there.iter().find(|b| w.is_ours(b) == ours).map(|b| **b);
         AddressMatch {
             ours: find(there, true).or_else(|| find(on(Some(LOOPBACK_IFINDEX)), true)),
-            // An address with a link of its own may be on one of another tool, with any name.
+            // Another tool may have an address with a virtual MAC on its own macvlan, of any name.
             host_copy: find(there, false).or_else(|| {
                 w.macvlan.and_then(|_| of_host.get(&w.net.addr()).filter(|b| !w.is_ours(b)).map(|b| **b))
             }),
@@ -244,9 +261,9 @@ pub(crate) fn classify_leftovers<'b>(
     wanted: &[WantedAddress<'_>],
     items: impl Iterator<Item = Range<usize>>,
     links: &LinkTable,
-    bound: &'b [InterfaceAddress],
+    existing: &'b [InterfaceAddress],
 ) -> Vec<(&'b InterfaceAddress, bool)> {
-    let places: Vec<_> = wanted.iter().map(|wanted| current_ifindex(wanted, links, bound)).collect();
+    let places: Vec<_> = wanted.iter().map(|wanted| current_ifindex(wanted, links, existing)).collect();
     let has = |part: usize, b: &InterfaceAddress| {
         (places[part] == Some(b.ifindex) || b.ifindex == LOOPBACK_IFINDEX)
             && b.net.addr() == wanted[part].net.addr()
@@ -254,13 +271,13 @@ pub(crate) fn classify_leftovers<'b>(
             // Earlier releases added it with its network.
             && [installed_form(wanted[part].net), wanted[part].net, IpNet::from(b.net.addr())].contains(&b.net)
     };
-    let whole = items.filter(|parts| parts.clone().all(|part| bound.iter().any(|b| has(part, b))));
+    let whole = items.filter(|parts| parts.clone().all(|part| existing.iter().any(|b| has(part, b))));
     let whole: BTreeSet<_> = whole
         .flatten()
-        .flat_map(|part| bound.iter().filter(move |b| has(part, b)))
+        .flat_map(|part| existing.iter().filter(move |b| has(part, b)))
         .map(|b| (b.ifindex, b.net))
         .collect();
-    let ours = bound.iter().filter(|b| b.owner == AddressOwner::ThisDaemon);
+    let ours = existing.iter().filter(|b| b.owner == AddressOwner::ThisDaemon);
     ours.map(|b| (b, whole.contains(&(b.ifindex, b.net)))).collect()
 }
 
@@ -268,11 +285,11 @@ pub(crate) fn classify_leftovers<'b>(
 pub(crate) fn choose_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     match wanted.macvlan {
-        Some(own) => usable_link(&own.name, links),
-        None => parent_link(wanted, links, bound),
+        Some(macvlan) => usable_link(&macvlan.name, links),
+        None => parent_link(wanted, links, existing),
     }
 }
 
@@ -280,11 +297,11 @@ pub(crate) fn choose_link<'l>(
 fn parent_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     match wanted.interface {
         Interface::Name(name) => usable_link(name, links),
-        Interface::Auto => usable_link(&auto_link(wanted.net.addr(), links, bound)?.name, links),
+        Interface::Auto => usable_link(&auto_link(wanted.net.addr(), links, existing)?.name, links),
     }
 }
 
@@ -296,26 +313,26 @@ fn usable_link<'l>(name: &str, links: &'l LinkTable) -> Result<&'l KernelLink, I
     if link.up { Ok(link) } else { Err(InterfaceError::Down { interface: link.name.clone() }) }
 }
 
-/// Returns the link on which an address is, or on which it would be searched.
+/// Returns the link on which an address is, or on which it is expected.
 pub(crate) fn current_ifindex(
     wanted: &WantedAddress<'_>,
     links: &LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Option<u32> {
-    if let Some(own) = wanted.macvlan {
-        return link_by_name(&own.name, links).map(|link| link.index);
+    if let Some(macvlan) = wanted.macvlan {
+        return link_by_name(&macvlan.name, links).map(|link| link.index);
     }
     match wanted.interface {
         Interface::Name(name) => link_by_name(name, links).map(|link| link.index),
         Interface::Auto => wanted
             .ifindex
             .filter(|at| links.contains_key(at))
-            .or_else(|| auto_link(wanted.net.addr(), links, bound).ok().map(|link| link.index))
+            .or_else(|| auto_link(wanted.net.addr(), links, existing).ok().map(|link| link.index))
             .or_else(|| {
                 let ours = |b: &&InterfaceAddress| {
                     b.owner == AddressOwner::ThisDaemon && b.net.addr() == wanted.net.addr()
                 };
-                bound.iter().find(ours).map(|b| b.ifindex)
+                existing.iter().find(ours).map(|b| b.ifindex)
             }),
     }
 }
@@ -330,10 +347,10 @@ pub(crate) fn link_by_name<'l>(name: &str, links: &'l LinkTable) -> Option<&'l K
 fn auto_link<'l>(
     address: IpAddr,
     links: &'l LinkTable,
-    bound: &[InterfaceAddress],
+    existing: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     let networks = || {
-        bound.iter().filter(|b| {
+        existing.iter().filter(|b| {
             b.owner == AddressOwner::Host
                 && b.net.prefix_len() < b.net.max_prefix_len()
                 && b.net.addr() != address

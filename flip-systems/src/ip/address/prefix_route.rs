@@ -1,13 +1,13 @@
-//! The network of an IPv4 address, as a separate route, for a host that has no address there.
+//! Adds a route to the network of a virtual IPv4 address, if the host has no address of its own
+//! there.
 //!
-//! The address itself has no network on its link (`address::on_link`), so that it is never the
-//! first one of its network. If the host has an address in that network, it has the route already,
-//! and ours is removed. So the host always uses its own address as the source, regardless of the
-//! order.
+//! The address itself is a /32 (`address::installed_form`), so that it is never the primary address
+//! of its network. If the host has an address in that network, it has the route already, and ours
+//! is removed. So the host always uses its own address as the source, regardless of the order.
 //!
 //! The route is for clients, and never changes how this server reaches the others. In clouds, hosts
-//! of one network often reach each other through a gateway only. The kernel adds such a route for an
-//! IPv6 address by itself, and is asked not to where that would do harm.
+//! of one network often reach each other through a gateway only. The kernel adds such a route for
+//! an IPv6 address by itself, and is asked not to where that would do harm.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -52,13 +52,13 @@ impl AddressState {
         let has_route = part.net.addr().is_ipv6()
             && part.net.prefix_len() < part.net.max_prefix_len()
             && !part.options.noprefixroute;
-        let astray = has_route && would_divert_traffic(part.net, &self.host_addresses, &self.peer_ips);
-        AddressOptions { noprefixroute: part.options.noprefixroute || astray, ..part.options }
+        let diverts = has_route && would_divert_traffic(part.net, &self.host_addresses, &self.peer_ips);
+        AddressOptions { noprefixroute: part.options.noprefixroute || diverts, ..part.options }
     }
 
     /// Updates the routes after an address of the host came or went.
     pub(crate) fn recheck_prefix_routes(&mut self) {
-        // If the list cannot be read, the next notice or look repeats this.
+        // If the list cannot be read, the next notification or resync repeats this.
         let has_network = |part: &ItemAddress| part.net.prefix_len() < part.net.max_prefix_len();
         if self.addresses.iter().any(has_network) && self.load_addresses().is_ok() {
             self.sync_prefix_routes(0..self.addresses.len());
@@ -88,7 +88,7 @@ impl AddressState {
             };
             match changed.as_ref().map_err(Errno::from_io_error) {
                 Ok(()) | Err(Some(Errno::EXIST)) => self.addresses[at].has_prefix_route = needed,
-                // The address was removed a moment ago, and its notice is on the way.
+                // The address was removed a moment ago, and its notification is on the way.
                 Err(Some(Errno::INVAL)) => {}
                 Err(_) => tracing::warn!("cannot change the route to {to} of an item: {changed:?}"),
             }
@@ -104,9 +104,9 @@ fn is_in_host_network(net: IpNet, own: &[IpNet]) -> bool {
     own.iter().any(holds)
 }
 
-/// Returns whether a route to the network of an address would take packets that now go elsewhere:
-/// to another server that is in none of the host's own networks, or to the neighbours of a host that
-/// has a single address there and no network.
+/// Returns whether a route to the network of an address would divert existing traffic: to another
+/// server that is in none of the host's own networks, or to the neighbours of a host that has only
+/// a /32 or /128 there.
 fn would_divert_traffic(net: IpNet, own: &[IpNet], servers: &[IpAddr]) -> bool {
     let network = net.trunc();
     let is_single = |own: &&IpNet| own.prefix_len() == own.max_prefix_len();
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_for_clients_never_leads_to_a_server() {
+    fn a_prefix_route_never_diverts_traffic_to_servers() {
         let cases = [
             // Hosts of one network, with it.
             ("10.7.0.9/24", &["10.7.0.1/24"][..], &["10.7.0.2"][..], false),
@@ -139,10 +139,10 @@ mod tests {
             // The other server is where only clients should be.
             ("10.8.0.9/24", &["10.7.0.1/24"], &["10.8.0.2"], true),
         ];
-        for (net, own, servers, astray) in cases {
+        for (net, own, servers, diverts) in cases {
             let own: Vec<IpNet> = own.iter().map(|own| own.parse().unwrap()).collect();
             let servers: Vec<IpAddr> = servers.iter().map(|server| server.parse().unwrap()).collect();
-            assert_eq!(would_divert_traffic(net.parse().unwrap(), &own, &servers), astray, "{net} {own:?}");
+            assert_eq!(would_divert_traffic(net.parse().unwrap(), &own, &servers), diverts, "{net} {own:?}");
         }
     }
 }

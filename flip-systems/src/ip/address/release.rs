@@ -24,8 +24,9 @@ pub struct RemovalResult {
 }
 
 /// Removes addresses, rules, routes and links that carry flip's marks from this network namespace:
-/// those of the daemon that has this many `siblings` before it on its host (`system::SystemAssignment`), or
-/// those of every daemon. No such daemon may be running, because it would restore them.
+/// those of the daemon that has this many `siblings` before it on its host
+/// (`system::SystemAssignment`), or those of every daemon. No such daemon may be running, because
+/// it would restore them.
 ///
 /// # Errors
 /// When the kernel cannot list them; then nothing or only a part was removed.
@@ -35,8 +36,8 @@ pub fn release(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> {
     Ok(removed)
 }
 
-/// Like [`release`], but keeps what open connections need that stayed on this host after a planned
-/// move. The kernel ends them in time, and the next daemon takes them over.
+/// Like [`release`], but keeps what is needed for the connections that this host is still draining
+/// after a planned move. The kernel expires that state by itself, and the next daemon adopts it.
 ///
 /// # Errors
 /// As [`release`].
@@ -46,25 +47,27 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     let mark = address::mark(siblings.unwrap_or(0));
     let mut removed: Vec<RemovalResult> = Vec::new();
     for _ in 0..MAX_SCAN_ROUNDS {
-        let ours = |bound: &InterfaceAddress| match bound.owner {
+        let ours = |existing: &InterfaceAddress| match existing.owner {
             AddressOwner::ThisDaemon => true,
             AddressOwner::SiblingDaemon => siblings.is_none(),
             AddressOwner::Host => false,
         };
         let addresses = netlink.addresses()?;
-        let bound =
+        let existing =
             addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, mark)).filter(ours);
         let mut found = false;
-        for bound in bound {
-            let name = links.iter().find(|link| link.index == bound.ifindex).map_or("?", |link| &link.name);
-            let what = format!("{} on {name}", bound.net);
+        for existing in existing {
+            let name =
+                links.iter().find(|link| link.index == existing.ifindex).map_or("?", |link| &link.name);
+            let what = format!("{} on {name}", existing.net);
             if removed.iter().any(|done| done.what == what && done.error.is_some()) {
                 continue;
             }
             found = true;
-            // Without this, deleting it might delete addresses of others too.
+            // Without this, deleting it might delete secondary addresses too.
             super::lifetime::promote_secondaries(name);
-            let error = match netlink.delete_address(address::delete_request(bound.net, bound.ifindex)) {
+            let error = match netlink.delete_address(address::delete_request(existing.net, existing.ifindex))
+            {
                 Ok(()) => None,
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::ADDRNOTAVAIL) => None,
                 Err(error) => Some(error),
@@ -78,7 +81,7 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     }
     let marks = address::marks(siblings);
     if let Err(error) = crate::ip::fence::delete_tables(marks.clone()) {
-        tracing::debug!(%error, "no table of nftables to delete");
+        tracing::debug!(%error, "no nftables table to delete");
     }
     let (mut routes, mut rules) = routes::list_marked(&mut netlink, &marks)?;
     routes.retain(|(route, _)| !marks.clone().any(|mark| hidden_address::is_drain_route(route, mark)));

@@ -1,11 +1,11 @@
-//! Answers for an address of the interface `lo` for a moment after it has left.
+//! Keeps accepting packets for a routed address for a moment after it was removed from `lo`.
 //!
 //! ```text
 //!  the address leaves lo ─► a routing daemon withdraws its route ─► routers send packets elsewhere
 //!  └──────────── this host still answers, from another interface ────────────┘
 //! ```
 //!
-//! The kernel removes the second copy by itself, so a daemon that ends leaves nothing behind.
+//! The kernel removes the second copy by itself, so a daemon that exits leaves nothing behind.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -41,17 +41,18 @@ impl AddressState {
         }
         let added = self.netlink.set_addresses(copies);
         if let Err(error) = added.and_then(|added| added.into_iter().try_for_each(|each| each.map(drop))) {
-            tracing::debug!(%error, "cannot answer until routers know that an address has left");
+            tracing::debug!(%error, "cannot keep an address until its route is withdrawn");
         }
     }
 }
 
-/// Returns the request for a copy. FRR announces the other end of an address, if it has one, and
-/// would go on to announce the address itself.
+/// Returns the request for a copy. It gets localhost as its peer address, because FRR advertises
+/// the peer of an address that has one. Otherwise FRR would continue to advertise the address
+/// itself.
 fn linger_request(ip: IpAddr, link: &KernelLink, mark: u8) -> AddressMessage {
-    let end: IpAddr = if ip.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+    let peer: IpAddr = if ip.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
     let mut message = address::add_hidden_request(ip, (link.index, &link.name), mark, LINGER_SECONDS);
     message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Address(_)));
-    message.attributes.push(AddressAttribute::Address(end));
+    message.attributes.push(AddressAttribute::Address(peer));
     message
 }

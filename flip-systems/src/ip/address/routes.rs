@@ -1,7 +1,7 @@
 //! Routes and rules that exist only together with their address.
 //!
 //! Each carries the mark of the daemon as its protocol number (`ip route show proto 102`), so that
-//! no others are ever deleted, and the next life finds those that this one left.
+//! no others are ever deleted, and a restarted daemon finds its leftovers.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,7 +25,6 @@ use crate::ip::tcp::drain::hidden_address;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
 
-/// The main table (RT_TABLE_MAIN).
 const RT_TABLE_MAIN: u32 = 254;
 
 pub(crate) fn family(address: IpAddr) -> AddressFamily {
@@ -144,8 +143,8 @@ pub(crate) fn list_marked(
 
 /// Describes a route for the operator.
 fn describe_route(message: &RouteMessage) -> String {
-    let place = route_key(message).map(|(to, table, _)| format!(" to {to} in table {table}"));
-    format!("the route{}", place.unwrap_or_default())
+    let key = route_key(message).map(|(to, table, _)| format!(" to {to} in table {table}"));
+    format!("the route{}", key.unwrap_or_default())
 }
 
 /// Describes a rule for the operator.
@@ -163,7 +162,7 @@ pub(crate) fn ignore_not_found(error: io::Error) -> io::Result<()> {
     }
 }
 
-/// Returns whether the kernel refused a route because it knows no way to the gateway.
+/// Returns whether the kernel refused a route because its gateway is unreachable.
 fn is_unreachable(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NETUNREACH | Errno::HOSTUNREACH))
 }
@@ -173,7 +172,7 @@ fn explain_add_error(wanted: &IpRoute, error: &io::Error) -> String {
     let why = match (Errno::from_io_error(error), wanted.via) {
         (Some(Errno::EXIST), _) => "there is another route to it, which is not flip's".to_owned(),
         (_, Some(via)) if is_unreachable(error) => {
-            format!("no route over this interface leads to its gateway {via}: {error}")
+            format!("its gateway {via} is unreachable over this interface: {error}")
         }
         _ => error.to_string(),
     };
@@ -187,24 +186,24 @@ impl AddressState {
     /// Returns the items that are here and lack a route that they need, after another program
     /// deleted a route with our mark.
     pub(crate) fn on_route_deleted(&mut self, deleted: &RouteMessage) -> BTreeSet<usize> {
-        let place = route_key(deleted);
-        self.restore_matching_routes(|route| place.is_some() && route_key(route) == place, |_| false)
+        let key = route_key(deleted);
+        self.restore_matching_routes(|route| key.is_some() && route_key(route) == key, |_| false)
     }
 
     /// Like [`Self::on_route_deleted`], for a rule with any mark.
     pub(crate) fn on_rule_deleted(&mut self, deleted: &RuleMessage) -> BTreeSet<usize> {
-        let is_it = rule_key(deleted);
-        self.restore_matching_routes(|_| false, |rule| rule_key(rule) == is_it)
+        let key = rule_key(deleted);
+        self.restore_matching_routes(|_| false, |rule| rule_key(rule) == key)
     }
 
-    /// Returns the items that are here and lack a route or a rule, after notices were lost.
+    /// Returns the items that are here and lack a route or a rule, after notifications were lost.
     pub(crate) fn restore_all_routes(&mut self) -> BTreeSet<usize> {
         self.restore_matching_routes(|_| true, |_| true)
     }
 
-    /// Checks for a route by adding it, because the list of all routes is long on a router. Rules
-    /// are few, and one without a priority would be added a second time, so these are listed.
-    /// Missing ones are restored by this check; the repair of the item does the rest.
+    /// Restores the matching routes and rules that are missing, and returns their items. A route is
+    /// checked by adding it, because a dump of all routes is long on a router. Rules are dumped:
+    /// they are few, and one without a priority would be added twice.
     fn restore_matching_routes(
         &mut self,
         is_route: impl Fn(&RouteMessage) -> bool,
@@ -258,14 +257,17 @@ impl AddressState {
     fn record_lost_route(&mut self, item: usize, what: &str, items: &mut BTreeSet<usize>) {
         items.insert(item);
         let now = clock::now();
-        if self.route_loss_warned_at.is_none_or(|told| now.since(told) >= ROUTE_LOSS_WARNING_INTERVAL) {
+        if self
+            .route_loss_warned_at
+            .is_none_or(|warned_at| now.since(warned_at) >= ROUTE_LOSS_WARNING_INTERVAL)
+        {
             self.route_loss_warned_at = Some(now);
-            tracing::warn!(item = self.items[item].name, "somebody else deleted {what}: it is put back");
+            tracing::warn!(item = self.items[item].name, "another program deleted {what}: restoring it");
         }
     }
 
-    /// Adds a route of an address. If no route of the host leads to its gateway, the gateway may
-    /// still be on the link itself.
+    /// Adds a route of an address. If the host has no route to the gateway, it retries with
+    /// `onlink` where the gateway must be on the link.
     fn add_route_of(&mut self, part: usize, wanted: &IpRoute, index: u32) -> io::Result<()> {
         let mut message = route_message(wanted, index, self.mark);
         match self.netlink.add_route(message.clone()) {
@@ -277,8 +279,8 @@ impl AddressState {
         }
     }
 
-    /// Returns whether a gateway must be on the link itself: it is in the network of the address, or
-    /// the host has no network there in which it could be.
+    /// Returns whether a gateway must be on the link itself: it is in the network of the address,
+    /// or the host has no network there in which it could be.
     fn is_gateway_on_link(&mut self, part: usize, via: Option<IpAddr>, index: u32) -> bool {
         let Some(via) = via else { return false };
         let has_network = |b: &InterfaceAddress| {
@@ -289,7 +291,7 @@ impl AddressState {
                 && !is_link_local(b.net.addr())
         };
         self.addresses[part].net.contains(&via)
-            || self.load_addresses().is_ok_and(|bound| !bound.iter().any(has_network))
+            || self.load_addresses().is_ok_and(|existing| !existing.iter().any(has_network))
     }
 
     /// Adds the routes and rules of an item that is here. Its existing ones are replaced.
@@ -306,7 +308,7 @@ impl AddressState {
                 self.netlink.delete_route(route_message(wanted, *index, self.mark)).or_else(ignore_not_found);
             deleted.map_err(|error| explain_add_error(wanted, &error))?;
         }
-        // Gateways may be reached by these only.
+        // A gateway may be reachable only through a prefix route.
         self.sync_prefix_routes(parts.clone());
         while !routes.is_empty() {
             let before = routes.len();
@@ -314,7 +316,7 @@ impl AddressState {
             for (part, wanted, index) in std::mem::take(&mut routes) {
                 match self.add_route_of(part, &wanted, index) {
                     Ok(()) => {}
-                    // Another route of the item may lead to the gateway.
+                    // Another route of the item may make the gateway reachable.
                     Err(error) if is_unreachable(&error) => {
                         unreachable.get_or_insert(explain_add_error(&wanted, &error));
                         routes.push((part, wanted, index));
@@ -364,13 +366,13 @@ impl AddressState {
         }
     }
 
-    /// Deletes the routes and rules of an earlier life, unless they belong to items whose addresses
+    /// Deletes the routes and rules of a previous run, unless they belong to items whose addresses
     /// were kept.
     pub(crate) fn remove_leftover_routes(&mut self) -> io::Result<()> {
         let mut routes: Vec<RouteKey> = Vec::new();
         let mut rules: Vec<RuleKey> = Vec::new();
-        for held in self.items.iter().filter(|held| held.present) {
-            for part in &self.addresses[held.addresses.clone()] {
+        for managed in self.items.iter().filter(|managed| managed.present) {
+            for part in &self.addresses[managed.addresses.clone()] {
                 let Some(index) = self.link_of(part).map(|link| link.index) else { continue };
                 let wanted = part.routes.iter().chain(&part.prefix_route);
                 routes.extend(wanted.filter_map(|r| route_key(&route_message(r, index, self.mark))));
@@ -381,7 +383,7 @@ impl AddressState {
         for message in self.netlink.routes()? {
             let ours = u8::from(message.header.protocol) == self.mark;
             let ours = ours && !hidden_address::is_drain_route(&message, self.mark);
-            if ours && route_key(&message).is_none_or(|place| !routes.contains(&place)) {
+            if ours && route_key(&message).is_none_or(|key| !routes.contains(&key)) {
                 self.netlink.delete_route(message).or_else(ignore_not_found)?;
                 removed += 1;
             }
@@ -395,7 +397,7 @@ impl AddressState {
             }
         }
         if removed > 0 {
-            tracing::info!("found {removed} routes and rules of an earlier life: removed");
+            tracing::info!("found {removed} routes and rules from a previous run: removed");
         }
         Ok(())
     }

@@ -26,36 +26,41 @@ const MAX_SCRIPT_ADDRESSES: usize = 10_000;
 /// The addresses of scripts.
 pub(crate) struct ScriptAddresses {
     manager: Arc<IpManager>,
-    /// Settings without individual notifications: these addresses are only announced to all.
+    /// These addresses are announced only by broadcast.
     broadcast_only: Arc<NotifySettings>,
 }
 
 impl ScriptAddresses {
     /// Opens the sockets. `siblings` is the same as in `system::SystemAssignment`.
     pub(crate) fn open(siblings: usize) -> Result<Self, String> {
-        let raw = open_packet_socket().map_err(|error| error.to_string())?;
+        let packet_socket = open_packet_socket().map_err(|error| error.to_string())?;
         let netlink = Netlink::open().map_err(|error| format!("cannot open a netlink socket: {error}"))?;
-        let nobody = NotifySettings { known: false, ..NotifySettings::default() };
-        let voice = AnnouncerState::new(nobody.clone());
-        let outside = AnnouncerHandle::new(None, Vec::new());
-        let mut state =
-            AddressState::new(netlink, address::mark(siblings), AssignedItems::default(), voice, &outside);
+        let broadcast_only = NotifySettings { known: false, ..NotifySettings::default() };
+        let announcer = AnnouncerState::new(broadcast_only.clone());
+        let announcer_handle = AnnouncerHandle::new(None, Vec::new());
+        let mut state = AddressState::new(
+            netlink,
+            address::mark(siblings),
+            AssignedItems::default(),
+            announcer,
+            &announcer_handle,
+        );
         state.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         let drift = Arc::new(Drift::default());
         Ok(Self {
-            broadcast_only: Arc::new(nobody),
-            manager: Arc::new(IpManager::new(state, drift, raw, outside)),
+            broadcast_only: Arc::new(broadcast_only),
+            manager: Arc::new(IpManager::new(state, drift, packet_socket, announcer_handle)),
         })
     }
 
     /// Adds the address to the interface, and announces it as soon as it works. Needs a runtime.
     pub(crate) fn add(&self, net: IpNet, interface: &str) -> Result<(), String> {
-        if let Some(arrival) =
+        if let Some(deferred) =
             self.manager.bring_up(self.find_or_insert(net, interface)?, Lifetime::ENDLESS, Reason::Home)?
         {
-            let world = Arc::clone(&self.manager);
+            let manager = Arc::clone(&self.manager);
             tokio::spawn(async move {
-                if let Err(error) = world.announce_when_ready(arrival, LOCAL_ROUTE_TIMEOUT).await {
+                if let Err(error) = manager.announce_when_ready(deferred, LOCAL_ROUTE_TIMEOUT).await {
                     tracing::debug!("not announced: {error}");
                 }
             });
@@ -71,7 +76,7 @@ impl ScriptAddresses {
     /// Announces the address again; it must be there. Needs a runtime.
     pub(crate) fn announce(&self, net: IpNet, interface: &str) -> Result<(), String> {
         let at = self.find_or_insert(net, interface)?;
-        // An earlier life may have added it.
+        // A previous run may have added it.
         self.manager.observe(&[at])?;
         self.manager.announce(at)
     }
@@ -79,7 +84,7 @@ impl ScriptAddresses {
     /// Returns the position of an address in the list, which grows with each new one.
     fn find_or_insert(&self, net: IpNet, interface: &str) -> Result<usize, String> {
         let mut state = self.manager.lock();
-        // This world receives no notices, so links and addresses may have changed.
+        // This manager receives no notifications, so links and addresses may have changed.
         state.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
         let interface = Interface::of(interface);
@@ -92,7 +97,7 @@ impl ScriptAddresses {
             return Ok(at);
         }
         if state.items.len() >= MAX_SCRIPT_ADDRESSES {
-            return Err(format!("scripts have named {MAX_SCRIPT_ADDRESSES} addresses, expected fewer"));
+            return Err(format!("scripts have reached the limit of {MAX_SCRIPT_ADDRESSES} addresses"));
         }
         let at = state.items.len();
         let item = ItemRef { system: 0, item: at };

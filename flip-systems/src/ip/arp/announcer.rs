@@ -1,12 +1,12 @@
-//! The announcer: sends what the modules `pace` and `neighbours` decide. The module
-//! `takeover_check` handles the check after a takeover.
+//! The announcer: the task that sends announcements at the pace that the module `pace` decides, and
+//! that drives the takeover check, the LAN watch and the exchange of neighbours.
 //!
 //! ```text
-//!  hooks, links, SIGUSR1 ─► start_announcing ─► Pacer ─► frames to all ─► frames to each neighbour
+//!  hooks, links, SIGUSR1 ─► start_announcing ─► Pacer ─► broadcasts ─► unicasts to neighbours
 //!                                                            │
-//!        this server's neighbours ─► bus ─► the others'      └► Proofs ─► bus ─► another server
-//!                                                                                   │ looks
-//!                                       event, status ◄─ answer ◄─ bus ◄────────────┘
+//!                                                     TakeoverChecks ─► bus ─► another server
+//!                                                                                   │ resolves
+//!                                     event, status ◄─ response ◄─ bus ◄────────────┘
 //! ```
 //!
 //! One task does all of this, under the lock that hooks hold too, so that no frame can follow a
@@ -44,13 +44,13 @@ const MAX_TURN_DELAY: Duration = Duration::from_millis(500);
 const MAX_ANNOUNCEMENTS_PER_TURN: usize = 64;
 /// How long a reading of the kernel's caches is reused, however many addresses move.
 const NEIGHBOUR_CACHE_TTL: Duration = Duration::from_secs(1);
-/// The longest sleep of the announcer, so that a new member soon learns of the neighbours.
+/// The longest sleep of the announcer, so that it soon notices a new member.
 const MAX_TURN_INTERVAL: Duration = Duration::from_secs(10);
-/// How soon a new member learns of them.
+/// How soon the neighbours are reported after the start, or after a member has come up.
 const FIRST_NEIGHBOUR_REPORT_DELAY: Duration = Duration::from_millis(500);
 
 /// The announcements of a daemon that are still to be sent and confirmed, with the data that they
-/// need. Addresses are positions in the list of parts.
+/// need. Addresses are indexes into `AddressState::addresses`.
 pub(crate) struct AnnouncerState {
     pub(crate) pacer: Pacer<usize>,
     pub(crate) takeover_checks: TakeoverChecks<usize>,
@@ -61,12 +61,11 @@ pub(crate) struct AnnouncerState {
     settings: NotifySettings,
     /// The last probe for a duplicate of the virtual MAC of each address.
     pub(crate) duplicate_macs: BTreeMap<usize, DuplicateMacProbe>,
-    /// Addresses with a hardware address of their own, for which another host with that has to be
-    /// looked for.
+    /// Addresses with a virtual MAC that still has to be checked for duplicates.
     pending_mac_checks: BTreeSet<usize>,
-    /// Addresses that were announced to all, but not yet to individual neighbours.
+    /// Addresses that were announced by broadcast, and whose unicast targets are yet to be chosen.
     pending_unicast: BTreeSet<usize>,
-    /// Items for which a probe has to be sent when there is time.
+    /// Items whose conflict probe is waiting for the ARP budget.
     pub(crate) pending_probes: BTreeSet<usize>,
     /// Addresses that another server has confirmed, with that server.
     pub(crate) confirmed_by: BTreeMap<usize, usize>,
@@ -79,7 +78,7 @@ pub(crate) struct AnnouncerState {
     pub(crate) members: Vec<usize>,
     /// The time of the announcer's next turn.
     next_turn: Option<Time>,
-    /// Whether a listener for answers runs, for ARP and for NDP.
+    /// Whether a listener for replies is running, for ARP and for NDP.
     pub(crate) has_reply_listener: [bool; 2],
 }
 
@@ -87,8 +86,8 @@ pub(crate) struct AnnouncerState {
 pub(crate) struct AnnouncerHandle {
     /// `None` for addresses that belong to no system: then no other server is involved.
     pub(crate) bus: Option<Arc<Bus>>,
-    /// The other servers that may be asked who answers for an address, in this order, each with its
-    /// own addresses.
+    /// The other servers that can resolve an address for this one, in order of preference, each
+    /// with its own addresses.
     peers: Mutex<Vec<(usize, Vec<IpAddr>)>>,
     /// Wakes the announcer when there is something to do before the end of its sleep.
     pub(crate) wakeup: Arc<Notify>,
@@ -153,7 +152,7 @@ impl AnnouncerState {
         }
     }
 
-    /// Handles an address of this host that came or went, perhaps with its network.
+    /// Invalidates the cached networks if an address with a prefix was added or deleted.
     pub(crate) fn on_address_change(&mut self, net: IpNet) {
         if net.prefix_len() < net.max_prefix_len() {
             self.networks = None;
@@ -172,13 +171,13 @@ impl AnnouncerState {
         }
     }
 
-    /// Takes changed settings, which are those of all systems together.
+    /// Applies the combined settings of all systems.
     pub(crate) fn configure(&mut self, settings: NotifySettings) {
         self.pacer.set_rate(settings.rate);
         self.settings = settings;
     }
 
-    /// Stops all announcements of this address, and the questions about it.
+    /// Stops all announcements of this address, and its pending checks.
     pub(crate) fn stop(&mut self, part: usize) {
         self.pacer.stop(part);
         self.takeover_checks.stop(part);
@@ -221,7 +220,7 @@ impl IpManager {
         self.wake_announcer(state, now);
     }
 
-    /// Wakes the announcer, which sleeps until its next known task, because there is a new one.
+    /// Wakes the announcer because it has new work.
     pub(crate) fn wake_announcer(&self, state: &mut AddressState, now: Time) {
         state.announcer.next_turn = Some(now);
         self.announcer_handle.wakeup.notify_one();
@@ -234,8 +233,8 @@ impl IpManager {
         let mut routers = BTreeMap::new();
         for _ in 0..MAX_ANNOUNCEMENTS_PER_TURN {
             let now = clock::now();
-            let (part, what) = match state.announcer.pacer.poll(now) {
-                PacerAction::Send(part, what) => (part, what),
+            let (part, kind) = match state.announcer.pacer.poll(now) {
+                PacerAction::Send(part, kind) => (part, kind),
                 PacerAction::WaitUntil(at) => return Some(at),
                 PacerAction::Idle => return None,
             };
@@ -243,15 +242,15 @@ impl IpManager {
                 state.announcer.stop(part);
                 continue;
             }
-            let sent = self.send_announcement(state, part, what, &mut routers);
-            state.announcer.pacer.record_sent(part, what, sent, now);
+            let sent = self.send_announcement(state, part, kind, &mut routers);
+            state.announcer.pacer.record_sent(part, kind, sent, now);
             if state.addresses[part].net.addr().is_ipv4() {
                 state.announcer.pacer.record_arp_sent(sent, now);
             }
-            if matches!(what, AnnounceKind::Broadcast(_)) && state.addresses[part].macvlan.is_some() {
+            if matches!(kind, AnnounceKind::Broadcast(_)) && state.addresses[part].macvlan.is_some() {
                 state.announcer.pending_mac_checks.insert(part);
             }
-            if what == AnnounceKind::Broadcast(0) && self.announcer_handle.bus.is_some() {
+            if kind == AnnounceKind::Broadcast(0) && self.announcer_handle.bus.is_some() {
                 state.announcer.pending_unicast.insert(part);
                 self.start_takeover_check(state, part, now);
             }
@@ -259,8 +258,8 @@ impl IpManager {
         Some(now)
     }
 
-    /// Announces an address to all once, regardless of its schedule, because another host claims
-    /// it. Another server is asked who answers now.
+    /// Broadcasts one announcement of an address, regardless of its schedule, because another host
+    /// claims it. Another server is asked who answers now.
     pub(crate) fn defend(&self, state: &mut AddressState, part: usize) {
         self.send_announcement(state, part, AnnounceKind::Broadcast(0), &mut BTreeMap::new());
         let now = clock::now();
@@ -268,10 +267,11 @@ impl IpManager {
         self.wake_announcer(state, now);
     }
 
-    /// Starts to ask who answers for an address that was announced, unless that is under way.
+    /// Starts the takeover check for an address that was announced, unless one is pending.
     fn start_takeover_check(&self, state: &mut AddressState, part: usize, now: Time) {
-        let proven = self.announcer_handle.bus.is_some() && state.items[state.item_of(part)].single_holder;
-        if proven && !state.announcer.takeover_checks.is_pending(part) {
+        let is_checkable =
+            self.announcer_handle.bus.is_some() && state.items[state.item_of(part)].single_holder;
+        if is_checkable && !state.announcer.takeover_checks.is_pending(part) {
             state.announcer.takeover_checks.start(part, now);
         }
     }
@@ -281,7 +281,7 @@ impl IpManager {
         &self,
         state: &AddressState,
         part: usize,
-        what: AnnounceKind,
+        kind: AnnounceKind,
         routers: &mut BTreeMap<u32, bool>,
     ) -> u32 {
         let item = state.item_of(part);
@@ -291,10 +291,11 @@ impl IpManager {
         let address = part.net.addr();
         let router =
             address.is_ipv6() && *routers.entry(link.index).or_insert_with(|| forwards_ipv6(&link.name));
-        let frames = match what {
+        let frames = match kind {
             AnnounceKind::Broadcast(round) => {
                 let mut frames = frames::announcement(address, mac, router);
-                // A request and a reply in turn, unless the config has a schedule of its own.
+                // Alternate between ARP request and reply, unless the config has a schedule of its
+                // own.
                 if state.items[item].announce == AnnounceSchedule::default() {
                     let one = round as usize % frames.len();
                     frames = vec![frames.swap_remove(one)];
@@ -320,30 +321,30 @@ impl IpManager {
         let state = &mut *state;
         let now = clock::now();
         let mut next = now + MAX_TURN_INTERVAL;
-        let mut more = |at: Option<Time>| next = at.map_or(next, |at| next.min(at));
-        more(self.send_due_announcements(state, now));
-        // One address per turn, so that announcements to all are not delayed.
+        let mut wake_by = |at: Option<Time>| next = at.map_or(next, |at| next.min(at));
+        wake_by(self.send_due_announcements(state, now));
+        // One address per turn, so that broadcasts are not delayed.
         if let Some(part) = state.announcer.pending_unicast.pop_first() {
             let targets = state.unicast_targets(part, now);
             state.announcer.pacer.set_unicast_targets(part, targets);
-            more(Some(now));
+            wake_by(Some(now));
         }
         while let Some(part) = state.announcer.pending_mac_checks.pop_first() {
             self.probe_duplicate_mac(state, part);
         }
-        more(self.send_scheduled_probes(state, now));
+        wake_by(self.send_scheduled_probes(state, now));
         if let Some(bus) = &self.announcer_handle.bus {
             self.report_neighbours(state, bus, now);
             self.send_takeover_check_requests(state, bus, now);
-            more(Some(self.watch_lans(state, bus, now)));
+            wake_by(Some(self.watch_lans(state, bus, now)));
             let work = state.announcer.prober.poll(now);
             self.send_requests(state, &work.requests, now);
             self.send_resolve_responses(bus, work.results);
             if !state.announcer.settings.arp_cache.is_zero() {
-                more(Some(state.announcer.next_neighbour_report));
+                wake_by(Some(state.announcer.next_neighbour_report));
             }
-            more(state.announcer.takeover_checks.next_deadline());
-            more(state.announcer.prober.next_deadline());
+            wake_by(state.announcer.takeover_checks.next_deadline());
+            wake_by(state.announcer.prober.next_deadline());
         }
         state.announcer.next_turn = Some(next);
         next
@@ -364,24 +365,25 @@ impl IpManager {
         state.announcer.next_neighbour_report = now + interval;
         let links: BTreeSet<u32> =
             state.addresses.iter().filter_map(|part| Some(state.link_of(part)?.index)).collect();
-        let near = state.cached_neighbours(now);
+        let neighbours = state.cached_neighbours(now);
         // Its own addresses come first: another server may know nobody on that network.
         let own = state.connected_networks().to_vec();
         let own = own.into_iter().filter(|(at, _)| links.contains(at)).filter_map(|(at, net)| {
             let mac = state.links.get(&at)?.mac?;
             (!state.conflicts.is_item_address(net.addr())).then_some((net.addr(), mac))
         });
-        let near = near.iter().filter(|one| links.contains(&one.ifindex)).map(|one| (one.ip, one.mac));
-        for message in neighbour_cache::encode(own.chain(near).filter(|(ip, _)| !is_link_local(*ip))) {
+        let neighbours =
+            neighbours.iter().filter(|one| links.contains(&one.ifindex)).map(|one| (one.ip, one.mac));
+        for message in neighbour_cache::encode(own.chain(neighbours).filter(|(ip, _)| !is_link_local(*ip))) {
             bus.send(None, topic::NEIGHBOURS, message);
         }
     }
 
     /// Handles a message from the announcer of another server.
-    pub(crate) fn handle_announcer_message(self: &Arc<Self>, from: usize, about: u8, message: &[u8]) {
+    pub(crate) fn handle_announcer_message(self: &Arc<Self>, from: usize, message_topic: u8, message: &[u8]) {
         let mut state = self.lock();
         let now = clock::now();
-        match about {
+        match message_topic {
             topic::NEIGHBOURS => {
                 let mut subnets: Vec<_> =
                     state.connected_networks().iter().map(|(_, net)| net.trunc()).collect();
@@ -397,10 +399,10 @@ impl IpManager {
                 }
             }
             topic::RESOLVED => {
-                let Some((number, answers)) = decode_response(message) else { return };
-                for (ip, answer) in answers {
-                    state.announcer.lan_watches.handle_witness_response(number, ip, &answer);
-                    self.handle_resolve_response(&mut state, from, number, ip, &answer, now);
+                let Some((request_id, results)) = decode_response(message) else { return };
+                for (ip, result) in results {
+                    state.announcer.lan_watches.handle_witness_response(request_id, ip, &result);
+                    self.handle_resolve_response(&mut state, from, request_id, ip, &result, now);
                 }
                 self.announcer_handle.wakeup.notify_one();
             }
@@ -412,11 +414,11 @@ impl IpManager {
 impl AddressState {
     /// Returns the item to which an address belongs.
     pub(crate) fn item_of(&self, part: usize) -> usize {
-        // Places that are used again keep the ascending order.
-        self.items.partition_point(|held| held.addresses.end <= part)
+        // The ranges are in ascending order, also after a slot was reused.
+        self.items.partition_point(|managed| managed.addresses.end <= part)
     }
 
-    /// Returns the neighbours to which an address is announced individually.
+    /// Returns the neighbours that get unicast announcements of an address.
     fn unicast_targets(&mut self, part: usize, now: Time) -> Vec<super::pace::UnicastTarget> {
         let address = self.addresses[part].net;
         let Some(index) = self.link_of(&self.addresses[part]).map(|link| link.index) else {
@@ -437,19 +439,27 @@ impl AddressState {
         };
         let Some(subnet) = subnet else { return Vec::new() };
         let own: Vec<_> = self.connected_networks().iter().map(|(_, net)| net.addr()).collect();
-        let near = if notify.known { self.cached_neighbours(now) } else { Arc::default() };
+        let neighbours = if notify.known { self.cached_neighbours(now) } else { Arc::default() };
         let none = ReportedNeighbours::default();
-        let told = if notify.known { &self.announcer.reported_neighbours } else { &none };
-        let seen = near.iter().filter(|one| one.ifindex == index).map(|one| (one.ip, one.mac));
+        let reported = if notify.known { &self.announcer.reported_neighbours } else { &none };
+        let seen = neighbours.iter().filter(|one| one.ifindex == index).map(|one| (one.ip, one.mac));
         let is_mine = |ip: IpAddr| own.contains(&ip) || self.conflicts.is_item_address(ip);
-        let mut targets =
-            neighbour_cache::unicast_targets(address.addr(), subnet, seen, told, &notify.nets, is_mine, now);
+        let mut targets = neighbour_cache::unicast_targets(
+            address.addr(),
+            subnet,
+            seen,
+            reported,
+            &notify.nets,
+            is_mine,
+            now,
+        );
         // Clients come before the other servers.
         targets.sort_by_key(|target| (target.mac.is_none(), self.peer_ips.contains(&target.ip)));
         targets
     }
 
-    /// Returns the networks of this host's links: its own addresses that have one.
+    /// Returns the directly connected networks: each address of this host that has a prefix, with
+    /// the index of its link.
     pub(crate) fn connected_networks(&mut self) -> &[(u32, IpNet)] {
         if self.announcer.networks.is_none() {
             match self.netlink.addresses() {
@@ -467,12 +477,12 @@ impl AddressState {
 
     /// Returns this host's neighbours, from a recent reading.
     pub(crate) fn cached_neighbours(&mut self, now: Time) -> Arc<[neighbour_cache::NeighbourEntry]> {
-        if let Some((read, near)) = &self.announcer.neighbour_cache
+        if let Some((read, neighbours)) = &self.announcer.neighbour_cache
             && now.since(*read) < NEIGHBOUR_CACHE_TTL
         {
-            return Arc::clone(near);
+            return Arc::clone(neighbours);
         }
-        let near: Arc<[_]> = match self.netlink.neighbours() {
+        let neighbours: Arc<[_]> = match self.netlink.neighbours() {
             Ok(all) => all
                 .into_iter()
                 .filter(|(_, ip, mac)| neighbour_cache::is_unicast_host(*ip, *mac))
@@ -483,8 +493,8 @@ impl AddressState {
                 Arc::default()
             }
         };
-        self.announcer.neighbour_cache = Some((now, Arc::clone(&near)));
-        near
+        self.announcer.neighbour_cache = Some((now, Arc::clone(&neighbours)));
+        neighbours
     }
 }
 
@@ -495,10 +505,10 @@ pub(crate) fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Runs the announcer until the world is gone. May be aborted at any time.
-async fn run_announcer(world: Weak<IpManager>, bell: Arc<Notify>) {
+/// Runs the announcer until the manager is dropped. May be aborted at any time.
+async fn run_announcer(manager: Weak<IpManager>, wakeup: Arc<Notify>) {
     loop {
-        let Some(next) = world.upgrade().map(|world| world.run_announcer_turn()) else { return };
+        let Some(next) = manager.upgrade().map(|manager| manager.run_announcer_turn()) else { return };
         let pause = next.since(clock::now());
         if pause.is_zero() {
             tokio::task::yield_now().await;
@@ -506,7 +516,7 @@ async fn run_announcer(world: Weak<IpManager>, bell: Arc<Notify>) {
         }
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = bell.notified() => {}
+            () = wakeup.notified() => {}
         }
     }
 }

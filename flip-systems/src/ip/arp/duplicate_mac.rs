@@ -1,9 +1,8 @@
-//! Finds other hosts with the hardware address that an item brings with it (`"mac"`), such as
-//! routers of somebody else with the same number. A switch sends frames for both to the one that
-//! spoke last.
+//! Detects other hosts that use an item's virtual MAC (`"mac"`), such as VRRP routers with the same
+//! router id. A switch forwards the frames for both to whichever sent last.
 //!
-//! The neighbours that servers know show such a host. They may be out of date, so it counts only if
-//! it answers.
+//! Candidates come from the neighbour caches of all servers. These may be stale, so a duplicate
+//! counts only if it replies to a request.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use crate::linux::clock;
 use crate::linux::interfaces::Mac;
 use crate::system::SystemReport;
 
-/// The shortest time between two questions about an address. A host has answered by then.
+/// The minimum time between two probes for an address. Any reply has arrived by then.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request to a host that appears to have an item's MAC address.
@@ -32,19 +31,20 @@ pub(crate) struct DuplicateMacProbe {
 }
 
 impl IpManager {
-    /// Asks the host that seems to have the hardware address of this part, if there is one.
+    /// Probes the host that appears to have the virtual MAC of this address, if there is one.
     pub(crate) fn probe_duplicate_mac(self: &Arc<Self>, state: &mut AddressState, part: usize) {
         let now = clock::now();
         let Some(mac) = state.addresses[part].macvlan.as_ref().map(|own| own.mac) else { return };
-        let before = state.announcer.duplicate_macs.get(&part).copied().filter(|before| before.mac == mac);
-        if before.is_some_and(|before| now.since(before.sent_at) < MIN_PROBE_INTERVAL) {
+        let previous =
+            state.announcer.duplicate_macs.get(&part).copied().filter(|previous| previous.mac == mac);
+        if previous.is_some_and(|previous| now.since(previous.sent_at) < MIN_PROBE_INTERVAL) {
             return;
         }
-        if before.is_some_and(|before| !before.answered) {
+        if previous.is_some_and(|previous| !previous.answered) {
             state.announcer.duplicate_macs.remove(&part);
             self.drift.report(state.items[state.item_of(part)].item_ref, SystemReport::SameMac(None));
         }
-        let known = before.filter(|before| before.answered).map(|before| before.host);
+        let known = previous.filter(|previous| previous.answered).map(|previous| previous.host);
         let Some(host) = known.or_else(|| state.neighbour_with_mac(mac, part, now)) else { return };
         let probe = DuplicateMacProbe { mac, host, sent_at: now, answered: false };
         state.announcer.duplicate_macs.insert(part, probe);
@@ -67,7 +67,7 @@ impl IpManager {
         }
     }
 
-    /// Returns the message about another host that has the hardware address of an item.
+    /// Returns the message about another host that has the MAC address of an item.
     pub(crate) fn duplicate_mac_error(&self, item: usize) -> Option<String> {
         let state = self.lock();
         let parts = state.items[item].addresses.clone();
@@ -79,11 +79,13 @@ impl IpManager {
 }
 
 impl AddressState {
-    /// Returns a neighbour with this hardware address that is neither an item nor a server.
+    /// Returns a neighbour with this MAC address that is neither an item nor a server.
     fn neighbour_with_mac(&mut self, mac: Mac, part: usize, now: Time) -> Option<IpAddr> {
-        let near = self.cached_neighbours(now);
-        let all =
-            near.iter().map(|one| (one.ip, one.mac)).chain(self.announcer.reported_neighbours.unexpired(now));
+        let neighbours = self.cached_neighbours(now);
+        let all = neighbours
+            .iter()
+            .map(|one| (one.ip, one.mac))
+            .chain(self.announcer.reported_neighbours.unexpired(now));
         let is_other = |ip: &IpAddr| {
             ip.is_ipv4() == self.addresses[part].net.addr().is_ipv4()
                 && !is_link_local(*ip)

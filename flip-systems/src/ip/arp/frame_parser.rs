@@ -8,22 +8,20 @@ use super::frames::{
 };
 use crate::linux::interfaces::Mac;
 
-/// The information in one frame.
+/// A host's use of an address, as seen in one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ObservedAddressUse {
-    /// The address that it is about.
     pub(crate) address: IpAddr,
-    /// The hardware address of the sender.
+    /// The MAC address of the sender.
     pub(crate) mac: Mac,
     pub(crate) kind: AddressUse,
 }
 
-/// The use of an address that a frame shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressUse {
     /// The sender uses it.
     Claim,
-    /// The sender is about to use it, and asks whether another host does.
+    /// The sender is about to use it, and checks whether another host does.
     Probe,
 }
 
@@ -41,10 +39,10 @@ pub(crate) struct NeighbourReply {
 /// The content of an ARP or neighbour discovery frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NeighbourMessage {
-    /// An ARP packet, with its sender and the address that it is about.
+    /// An ARP packet, with its sender and its target address.
     Arp { request: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr },
-    /// A solicitation or an advertisement about `target`, sent `by` a hardware address; `option` is
-    /// the one that the message names.
+    /// A solicitation or an advertisement for `target`. `by` is the source of the Ethernet frame,
+    /// and `option` is the link-layer address option.
     Ndp { advertises: bool, from: Ipv6Addr, to: Ipv6Addr, target: Ipv6Addr, by: Mac, option: Option<Mac> },
 }
 
@@ -77,7 +75,7 @@ pub(crate) fn parse_reply(frame: &[u8]) -> Option<NeighbourReply> {
 /// RFC 5227 §1.1: any ARP packet with a sender address is a claim to it, in requests and in
 /// replies. RFC 4862 §5.4.3 and §5.4.4 define the same for IPv6.
 pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
-    let (address, mac, what): (IpAddr, _, _) = match parse(frame)? {
+    let (address, mac, kind): (IpAddr, _, _) = match parse(frame)? {
         NeighbourMessage::Arp { sender: (mac, ip), .. } if !ip.is_unspecified() => {
             (ip.into(), mac, AddressUse::Claim)
         }
@@ -86,15 +84,15 @@ pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
         }
         NeighbourMessage::Arp { .. } => return None,
         NeighbourMessage::Ndp { advertises, from, target, by, option, .. } => {
-            let (address, what) = match (advertises, from.is_unspecified()) {
+            let (address, kind) = match (advertises, from.is_unspecified()) {
                 (true, _) => (target, AddressUse::Claim),
                 (false, true) => (target, AddressUse::Probe),
                 (false, false) => (from, AddressUse::Claim),
             };
-            (address.into(), option.unwrap_or(by), what)
+            (address.into(), option.unwrap_or(by), kind)
         }
     };
-    (!address.is_unspecified()).then_some(ObservedAddressUse { address, mac, kind: what })
+    (!address.is_unspecified()).then_some(ObservedAddressUse { address, mac, kind })
 }
 
 fn parse_arp(packet: &[u8]) -> Option<NeighbourMessage> {
@@ -141,7 +139,7 @@ fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
     Some(NeighbourMessage::Ndp { advertises, from, to, target, by, option })
 }
 
-/// Returns the hardware address in an option, if there is one.
+/// Returns the MAC address in an option, if there is one.
 fn find_link_layer_option(mut options: &[u8], kind: u8) -> Option<&[u8]> {
     while let [found, length, ..] = *options {
         let length = usize::from(length) * 8;
@@ -199,25 +197,25 @@ mod tests {
     }
 
     #[test]
-    fn what_frames_say() {
+    fn claims_and_probes_are_recognised() {
         let (v4, v6): (IpAddr, IpAddr) = ("192.0.2.7".parse().unwrap(), "2001:db8::5".parse().unwrap());
-        let said = |frame: &[u8]| parse_address_use(frame).map(|s| (s.address, s.mac, s.kind));
+        let parsed = |frame: &[u8]| parse_address_use(frame).map(|s| (s.address, s.mac, s.kind));
         for frame in announcement(v4, MAC, false).iter().chain(&announcement(v6, MAC, true)) {
             let address = if frame.len() == 42 { v4 } else { v6 };
-            assert_eq!(said(frame), Some((address, MAC, AddressUse::Claim)));
+            assert_eq!(parsed(frame), Some((address, MAC, AddressUse::Claim)));
             // A truncated frame shows nothing, wherever it was cut.
             for end in 0..frame.len() {
-                assert_eq!(said(&frame[..end]), None, "{end} bytes");
+                assert_eq!(parsed(&frame[..end]), None, "{end} bytes");
             }
         }
         for address in [v4, v6] {
-            assert_eq!(said(&conflict_probe(address, MAC)), Some((address, MAC, AddressUse::Probe)));
+            assert_eq!(parsed(&conflict_probe(address, MAC)), Some((address, MAC, AddressUse::Probe)));
         }
         // A host that asks for another address claims its own.
         let request =
             "ffffffffffff 02005e0a0b0c 0806 0001080006040001 02005e0a0b0c c0000209 000000000000 c0000207";
         let own: IpAddr = "192.0.2.9".parse().unwrap();
-        assert_eq!(said(&unhex(request)), Some((own, MAC, AddressUse::Claim)));
+        assert_eq!(parsed(&unhex(request)), Some((own, MAC, AddressUse::Claim)));
     }
 
     #[test]
@@ -236,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_by_ipv6_says_its_own_address() {
+    fn a_solicitation_claims_its_source_address() {
         let (from, target): (Ipv6Addr, Ipv6Addr) =
             ("2001:db8::9".parse().unwrap(), "2001:db8::5".parse().unwrap());
         let mut frame = solicitation(target, Ipv6Addr::UNSPECIFIED, MAC);
@@ -258,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_says_nothing() {
+    fn damaged_frames_are_ignored() {
         let v6 = announcement("2001:db8::5".parse().unwrap(), MAC, false).remove(0);
         // Covers each byte of the packet that its checksum or a rule protects; the flow label is
         // not protected.

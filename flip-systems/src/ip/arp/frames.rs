@@ -1,14 +1,14 @@
-//! The frames that tell the neighbours where an address is, and those that ask them.
+//! Builds the Ethernet frames of ARP and neighbour discovery (NDP): announcements and requests.
 //!
-//! Neighbours keep the old holder's hardware address in their caches for up to minutes. IPv4 hosts
+//! Neighbours keep the old holder's MAC address in their caches for up to minutes. IPv4 hosts
 //! correct it when they see an ARP packet from the address (RFC 826, "Packet Reception"; RFC 5227
 //! §3), IPv6 hosts when they see an unsolicited neighbour advertisement with the override flag (RFC
 //! 4861 §7.2.6). Routers among the latter create an entry even for an address that they did not
 //! know (RFC 9131 §4.1). Neither is acknowledged, so both are repeated.
 //!
-//! Some hosts and switches ignore gratuitous ARP, or never see a broadcast. They are addressed
-//! individually ([`unicast_announcement`]), with packets that no host can ignore: a request for its own
-//! address, and an answer to it alone.
+//! Some hosts and switches ignore gratuitous ARP, or never see a broadcast. They get unicast frames
+//! ([`unicast_announcement`]), with packets that no host can ignore: a request for its own address,
+//! and a reply.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -29,12 +29,13 @@ pub fn announcement(address: IpAddr, mac: Mac, router: bool) -> Vec<Vec<u8>> {
     }
 }
 
-/// Returns the frames that tell a single neighbour, `to` at `at`, where `address` is.
+/// Returns the frames that announce `address` to a single neighbour, which has the IP address `to`
+/// and the MAC address `at`.
 ///
 /// IPv4: a request for the neighbour's own address, which it must answer and therefore learns from
 /// (RFC 826, "Packet Reception": the sender is merged, and added as the packet is for this host;
-/// sent to one host as in RFC 1122 §2.3.2.1), and an answer. IPv6: an advertisement with the
-/// override flag (RFC 4861 §7.2.6).
+/// sent to one host as in RFC 1122 §2.3.2.1), and a reply. IPv6: an advertisement with the override
+/// flag (RFC 4861 §7.2.6).
 ///
 /// Returns no frames if the addresses are of different families.
 #[must_use]
@@ -49,16 +50,15 @@ pub fn unicast_announcement(address: IpAddr, mac: Mac, router: bool, to: IpAddr,
     }
 }
 
-/// Returns the frame in which `asker` asks everybody for `wanted`. The host that has the address
-/// answers, and learns where `asker` is (RFC 826; RFC 4861 §7.2.2 and §7.2.3, by the option with
-/// the source's hardware address).
+/// Returns an ARP request or a neighbour solicitation for `target` from `source`. The host that has
+/// `target` replies, and learns the MAC address of `source` (RFC 826; RFC 4861 §7.2.2 and §7.2.3).
 ///
 /// `None` if the addresses are of different families.
 #[must_use]
-pub fn resolve_request(wanted: IpAddr, asker: IpAddr, mac: Mac) -> Option<Vec<u8>> {
-    match (wanted, asker) {
-        (IpAddr::V4(wanted), IpAddr::V4(asker)) => Some(arp_request(wanted, asker, mac, BROADCAST_MAC)),
-        (IpAddr::V6(wanted), IpAddr::V6(asker)) => Some(solicitation(wanted, asker, mac)),
+pub fn resolve_request(target: IpAddr, source: IpAddr, mac: Mac) -> Option<Vec<u8>> {
+    match (target, source) {
+        (IpAddr::V4(target), IpAddr::V4(source)) => Some(arp_request(target, source, mac, BROADCAST_MAC)),
+        (IpAddr::V6(target), IpAddr::V6(source)) => Some(solicitation(target, source, mac)),
         _ => None,
     }
 }
@@ -68,12 +68,11 @@ pub(super) fn arp_request(target: Ipv4Addr, sender: Ipv4Addr, mac: Mac, to: Mac)
     ArpPacket { operation: ARPOP_REQUEST, sender: (mac, sender), target: (Mac([0; 6]), target) }.encode(to)
 }
 
-/// Returns the address that a received frame is about, and the hardware address that it claims for
-/// it. `None` if the frame is neither ARP nor an advertisement, or not one that a host has to
-/// believe (RFC 4861 §7.1.2).
+/// Returns the address that a received frame is about, and the MAC address that it claims for it.
+/// `None` if the frame is neither ARP nor an advertisement, or invalid (RFC 4861 §7.1.2).
 ///
-/// Both kinds of ARP packet tell where their sender is, except for a probe, which has none (RFC
-/// 5227 §1.1).
+/// ARP requests and replies both claim their sender address, except for a probe, which has none
+/// (RFC 5227 §1.1).
 #[must_use]
 pub fn parse_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     frame_parser::parse_reply(frame).map(|reply| (reply.ip, reply.mac))
@@ -111,8 +110,8 @@ impl ArpPacket {
     }
 }
 
-/// Returns an ARP packet that announces the address to everybody (RFC 5227 §3). As a request it has
-/// no target hardware address.
+/// Returns a broadcast that announces the address (RFC 5227 §3). As a request it has no target MAC
+/// address.
 fn gratuitous_arp(operation: u8, ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
     let target = if operation == ARPOP_REQUEST { Mac([0; 6]) } else { mac };
     ArpPacket { operation, sender: (mac, ip), target: (target, ip) }.encode(BROADCAST_MAC)
@@ -127,8 +126,7 @@ pub(super) const ND_NEIGHBOR_SOLICIT: u8 = 135;
 pub(super) const ND_NEIGHBOR_ADVERT: u8 = 136;
 const ND_NA_FLAG_ROUTER: u8 = 0x80;
 const ND_NA_FLAG_OVERRIDE: u8 = 0x20;
-/// The options with the hardware address of the packet's source, and of the address that the packet
-/// is about.
+/// The source and target link-layer address options (RFC 4861 §4.6.1).
 pub(super) const ND_OPT_SOURCE_LINKADDR: u8 = 1;
 pub(super) const ND_OPT_TARGET_LINKADDR: u8 = 2;
 
@@ -144,15 +142,15 @@ fn advertisement(ip: Ipv6Addr, mac: Mac, router: bool, to: Ipv6Addr, at: Mac) ->
     .encode(ip, to, at)
 }
 
-/// Returns the solicitation that asks all hosts with the same last three bytes of the address (RFC
-/// 4291 §2.7.1; their frames: RFC 2464 §7) who has it. A host without an address yet asks from the
-/// unspecified one; then the option with its hardware address is missing (RFC 4861 §4.3).
-pub(super) fn solicitation(wanted: Ipv6Addr, asker: Ipv6Addr, mac: Mac) -> Vec<u8> {
-    let [.., x, y, z] = wanted.octets();
-    let option = (!asker.is_unspecified()).then_some(ND_OPT_SOURCE_LINKADDR);
-    NdpPacket { icmp_type: ND_NEIGHBOR_SOLICIT, flags: 0, target: wanted, option_type: option, mac }.encode(
-        asker,
-        solicited_node(wanted),
+/// Returns a neighbour solicitation to the solicited-node group of `target` (RFC 4291 §2.7.1; its
+/// MAC address: RFC 2464 §7). One from the unspecified address has no source link-layer address
+/// option (RFC 4861 §4.3).
+pub(super) fn solicitation(target: Ipv6Addr, source: Ipv6Addr, mac: Mac) -> Vec<u8> {
+    let [.., x, y, z] = target.octets();
+    let option = (!source.is_unspecified()).then_some(ND_OPT_SOURCE_LINKADDR);
+    NdpPacket { icmp_type: ND_NEIGHBOR_SOLICIT, flags: 0, target, option_type: option, mac }.encode(
+        source,
+        solicited_node(target),
         Mac([0x33, 0x33, 0xff, x, y, z]),
     )
 }
@@ -167,7 +165,7 @@ struct NdpPacket {
     icmp_type: u8,
     flags: u8,
     target: Ipv6Addr,
-    /// The kind of the option with the hardware address, if there is one.
+    /// The type of the link-layer address option, if there is one.
     option_type: Option<u8>,
     mac: Mac,
 }
@@ -258,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn directed_arp_bytes() {
+    fn unicast_arp_bytes() {
         let frames = unicast_announcement(
             "192.0.2.7".parse().unwrap(),
             MAC,
@@ -282,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn directed_advertisement_bytes() {
+    fn unicast_advertisement_bytes() {
         let to: IpAddr = "2001:db8::99".parse().unwrap();
         let frames =
             unicast_announcement("2001:db8::5".parse().unwrap(), MAC, false, to, Mac([0x02, 1, 2, 3, 4, 5]));
@@ -299,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn question_bytes() {
+    fn resolve_request_bytes() {
         let arp = resolve_request("192.0.2.99".parse().unwrap(), "192.0.2.7".parse().unwrap(), MAC).unwrap();
         let golden = "ffffffffffff02005e0a0b0c0806\
              0001080006040001\
@@ -322,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn who_told_what() {
+    fn claims_are_parsed() {
         let at = |frame: &[u8]| parse_claim(frame).map(|(ip, mac)| (ip.to_string(), mac));
         for address in ["192.0.2.7", "2001:db8::5"] {
             let ip: IpAddr = address.parse().unwrap();
@@ -337,12 +335,12 @@ mod tests {
                 }
             }
         }
-        // An ARP request is about its sender, whoever is asked for; a solicitation is not an
+        // An ARP request is about its sender, whatever its target; a solicitation is not an
         // advertisement.
-        let (wanted, asker) = ("192.0.2.99".parse().unwrap(), "192.0.2.7".parse().unwrap());
-        assert_eq!(at(&resolve_request(wanted, asker, MAC).unwrap()), Some(("192.0.2.7".to_owned(), MAC)));
-        let (wanted, asker) = ("2001:db8::9".parse().unwrap(), "2001:db8::5".parse().unwrap());
-        assert_eq!(at(&resolve_request(wanted, asker, MAC).unwrap()), None);
+        let (target, source) = ("192.0.2.99".parse().unwrap(), "192.0.2.7".parse().unwrap());
+        assert_eq!(at(&resolve_request(target, source, MAC).unwrap()), Some(("192.0.2.7".to_owned(), MAC)));
+        let (target, source) = ("2001:db8::9".parse().unwrap(), "2001:db8::5".parse().unwrap());
+        assert_eq!(at(&resolve_request(target, source, MAC).unwrap()), None);
         // A probe (RFC 5227 §1.1) has no sender.
         let probe = resolve_request("192.0.2.7".parse().unwrap(), "0.0.0.0".parse().unwrap(), MAC).unwrap();
         assert_eq!(at(&probe), None);

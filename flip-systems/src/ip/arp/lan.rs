@@ -1,5 +1,6 @@
-//! Finds out whether clients can reach the addresses of this server: asks the hosts on their
-//! networks, as [`LanWatch`] decides. What that shows is reported with the state of the links.
+//! Checks whether clients can reach this server's addresses, by sending ARP or NDP requests to
+//! hosts on their networks when [`LanWatch`] decides so. Problems are reported together with the
+//! state of the links.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,23 +25,23 @@ use crate::system::bus::{Bus, topic};
 
 /// How many other servers are asked whether a host answers them.
 const MAX_WITNESSES: usize = 4;
-/// Set in the numbers of these questions, so that they differ from those of the takeover check.
+/// Set in the ids of these requests, so that they differ from those of the takeover check.
 const LAN_REQUEST_BIT: u32 = 1 << 31;
-/// How soon a new network is found.
+/// The longest time until a new network is noticed.
 const NETWORK_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The index of a link, and a network on it.
 pub(crate) type LinkNetwork = (u32, IpNet);
 
-/// The networks of the items.
+/// One watch for each network with addresses of items.
 #[derive(Debug, Default)]
 pub(crate) struct LanWatches {
     watches: BTreeMap<LinkNetwork, LanWatch>,
-    /// What is wrong on them, as it was last reported.
+    /// The last reported problems.
     problems: BTreeMap<LinkNetwork, LanProblems>,
-    /// When a network needs attention.
+    /// When to call [`IpManager::watch_lans`] next.
     due: Time,
-    /// The number of the last question to other servers.
+    /// The id of the last request to other servers.
     last_request_id: u32,
 }
 
@@ -55,24 +56,24 @@ impl LanWatches {
         }
     }
 
-    /// Takes the answer of another server about a host.
-    pub(crate) fn handle_witness_response(&mut self, number: u32, host: IpAddr, answer: &ResolveResult) {
-        let seen = matches!(answer, ResolveResult::Responders(macs) if !macs.is_empty());
-        if seen && number == self.last_request_id | LAN_REQUEST_BIT {
+    /// Handles the result of another server's attempt to resolve a host.
+    pub(crate) fn handle_witness_response(&mut self, request_id: u32, host: IpAddr, result: &ResolveResult) {
+        let seen = matches!(result, ResolveResult::Responders(macs) if !macs.is_empty());
+        if seen && request_id == self.last_request_id | LAN_REQUEST_BIT {
             for watch in self.watches.values_mut() {
                 watch.seen_elsewhere(host);
             }
         }
     }
 
-    /// Another server sees an address that is here.
+    /// Notes that another server can resolve an address that is here.
     pub(crate) fn on_takeover_confirmed(&mut self, address: IpAddr) {
         for watch in self.watches.values_mut() {
             watch.seen(address);
         }
     }
 
-    /// These links have their carrier again.
+    /// Restarts the watches on links that have regained their carrier.
     pub(crate) fn restart(&mut self, links: &[u32]) {
         for ((ifindex, _), watch) in &mut self.watches {
             if links.contains(ifindex) {
@@ -82,7 +83,7 @@ impl LanWatches {
         self.due = Time::ZERO;
     }
 
-    /// An address has come to this server.
+    /// Brings the next probes forward, because an address has moved to this server.
     pub(crate) fn expedite(&mut self, now: Time) {
         for watch in self.watches.values_mut() {
             watch.hurry(now);
@@ -90,12 +91,12 @@ impl LanWatches {
         }
     }
 
-    /// Logs on which networks nobody answers any more, or somebody does again.
-    fn log_silence_changes(&self, now: &BTreeMap<LinkNetwork, LanProblems>) {
+    /// Logs the networks that have fallen silent, and those that have recovered.
+    fn log_silence_changes(&self, current: &BTreeMap<LinkNetwork, LanProblems>) {
         let silent =
             |all: &BTreeMap<LinkNetwork, LanProblems>, lan| all.get(lan).is_some_and(|lan| lan.silent);
-        for lan @ (_, net) in now.keys() {
-            match (silent(&self.problems, lan), silent(now, lan)) {
+        for lan @ (_, net) in current.keys() {
+            match (silent(&self.problems, lan), silent(current, lan)) {
                 (false, true) => tracing::info!("no host on {net} answers any server: nothing moves"),
                 (true, false) => tracing::info!("hosts on {net} answer again"),
                 _ => {}
@@ -108,26 +109,25 @@ impl LanWatches {
         self.watches.keys().map(|(_, net)| *net)
     }
 
-    /// Returns whether answers of this family are awaited.
+    /// Returns whether any network of this address family is watched.
     pub(crate) fn awaits_replies(&self, v6: bool) -> bool {
         self.watches.keys().any(|(_, net)| net.addr().is_ipv6() == v6)
     }
 }
 
 impl IpManager {
-    /// Asks the hosts on the networks of the items if it is time, and returns when to call this
-    /// again.
+    /// Sends the probes that are due, and returns when to call this again.
     pub(crate) fn watch_lans(self: &Arc<Self>, state: &mut AddressState, bus: &Bus, now: Time) -> Time {
         if now < state.announcer.lan_watches.due {
             return state.announcer.lan_watches.due;
         }
         let mut lans = std::mem::take(&mut state.announcer.lan_watches);
-        let mut here = state.item_lans();
-        // Without answers, all would seem to be silent.
-        here.retain(|(_, net), _| self.ensure_reply_listener(state, net.addr().is_ipv6()));
-        lans.watches.retain(|lan, _| here.contains_key(lan));
+        let mut item_lans = state.item_lans();
+        // Without a listener, every network would appear silent.
+        item_lans.retain(|(_, net), _| self.ensure_reply_listener(state, net.addr().is_ipv6()));
+        lans.watches.retain(|lan, _| item_lans.contains_key(lan));
         lans.due = now + NETWORK_SCAN_INTERVAL;
-        for (lan, items) in here {
+        for (lan, items) in item_lans {
             let own = state.source_address(lan);
             let watch = lans.watches.entry(lan).or_default();
             let work =
@@ -156,12 +156,12 @@ impl IpManager {
                 }
             }
         }
-        let troubles = lans.watches.iter().map(|(lan, watch)| (*lan, watch.problems())).collect();
-        let changed = lans.problems != troubles;
+        let problems = lans.watches.iter().map(|(lan, watch)| (*lan, watch.problems())).collect();
+        let changed = lans.problems != problems;
         if changed {
-            lans.log_silence_changes(&troubles);
+            lans.log_silence_changes(&problems);
         }
-        lans.problems = troubles;
+        lans.problems = problems;
         let due = lans.due;
         state.announcer.lan_watches = lans;
         if changed {
@@ -172,8 +172,8 @@ impl IpManager {
 }
 
 impl AddressState {
-    /// Returns the request for a probe on the link `ifindex`. A probe from an item's address is sent
-    /// on the link that has that address, which may be a macvlan.
+    /// Returns the request for a probe on the link `ifindex`. A probe from an item's address is
+    /// sent on the link that has that address, which may be a macvlan.
     fn lan_request(&self, ifindex: u32, probe: &LanProbe) -> Option<NeighbourRequest> {
         let mut parts = self.conflicts.indexes_of(probe.asker).map(|part| &self.addresses[part]);
         let item_link = parts.find(|part| part.present).and_then(|part| self.link_of(part));
@@ -184,7 +184,7 @@ impl AddressState {
 
     /// Returns the networks of this host's links, each once.
     pub(crate) fn lan_networks(&mut self) -> BTreeSet<LinkNetwork> {
-        self.connected_networks().iter().map(|(at, net)| (*at, net.trunc())).collect()
+        self.connected_networks().iter().map(|(ifindex, net)| (*ifindex, net.trunc())).collect()
     }
 
     /// Returns the networks of the items that can be here, each with the addresses that only this
@@ -192,11 +192,11 @@ impl AddressState {
     fn item_lans(&mut self) -> BTreeMap<LinkNetwork, Vec<IpAddr>> {
         let networks = self.lan_networks();
         let mut lans: BTreeMap<LinkNetwork, Vec<IpAddr>> = BTreeMap::new();
-        for held in self.items.iter().filter(|held| !held.vacant && !held.trial) {
-            for part in held.addresses.clone() {
+        for managed in self.items.iter().filter(|managed| !managed.vacant && !managed.trial) {
+            for part in managed.addresses.clone() {
                 let Some(lan) = self.lan_of(&self.addresses[part], &networks) else { continue };
                 let items = lans.entry(lan).or_default();
-                if held.single_holder && self.announcer.is_announcing(part) {
+                if managed.single_holder && self.announcer.is_announcing(part) {
                     items.push(self.addresses[part].net.addr());
                 }
             }
@@ -217,10 +217,10 @@ impl AddressState {
             Interface::Auto if part.macvlan.is_some() => None,
             Interface::Auto => part.installed.map(|installed| installed.ifindex()),
         };
-        let around = networks
+        let containing = networks
             .iter()
-            .filter(|(at, net)| named.is_none_or(|named| named == *at) && net.contains(&address));
-        let lan = match around.max_by_key(|(_, net)| net.prefix_len()) {
+            .filter(|(ifindex, net)| named.is_none_or(|named| named == *ifindex) && net.contains(&address));
+        let lan = match containing.max_by_key(|(_, net)| net.prefix_len()) {
             Some(lan) => *lan,
             None if part.net.prefix_len() < part.net.max_prefix_len() => (named?, part.net.trunc()),
             None => return None,
@@ -229,14 +229,14 @@ impl AddressState {
         (link.up && link.carrier && link.has_arp()).then_some(lan)
     }
 
-    /// Returns this host's own address on a network, from which it can ask. IPv4 hosts answer also
-    /// who has none yet.
+    /// Returns this host's own address on a network, as the source of requests. IPv4 falls back to
+    /// the unspecified address, which hosts answer too.
     pub(crate) fn source_address(&mut self, lan: LinkNetwork) -> Option<IpAddr> {
         let v6 = lan.1.addr().is_ipv6();
         let there: Vec<_> = self
             .connected_networks()
             .iter()
-            .filter(|(at, _)| *at == lan.0)
+            .filter(|(ifindex, _)| *ifindex == lan.0)
             .map(|(_, net)| net.addr())
             .collect();
         let mut own =
@@ -250,12 +250,13 @@ impl AddressState {
     /// Returns the hosts that may be on a network: those that this host has seen, then the other
     /// servers, then those that other servers have seen.
     fn candidate_hosts(&mut self, lan: LinkNetwork, now: Time) -> Vec<IpAddr> {
-        let near = self.cached_neighbours(now);
-        let is_there =
-            |at: u32| at == lan.0 || self.links.get(&at).is_some_and(|link| link.parent == Some(lan.0));
-        let seen = near.iter().filter(|one| is_there(one.ifindex)).map(|one| one.ip);
-        let told = self.announcer.reported_neighbours.unexpired(now).map(|(ip, _)| ip);
-        let all = seen.chain(self.peer_ips.iter().copied()).chain(told);
+        let neighbours = self.cached_neighbours(now);
+        let is_there = |ifindex: u32| {
+            ifindex == lan.0 || self.links.get(&ifindex).is_some_and(|link| link.parent == Some(lan.0))
+        };
+        let seen = neighbours.iter().filter(|one| is_there(one.ifindex)).map(|one| one.ip);
+        let reported = self.announcer.reported_neighbours.unexpired(now).map(|(ip, _)| ip);
+        let all = seen.chain(self.peer_ips.iter().copied()).chain(reported);
         let mut hosts = Vec::new();
         let mut known = BTreeSet::new();
         for ip in all.filter(|ip| is_host_of(&lan.1, *ip)) {

@@ -1,5 +1,5 @@
-//! Listens for other hosts that use an address, with packet sockets that wake up only for frames
-//! about our addresses.
+//! Packet sockets with BPF filters, which wake up only for the frames that matter: conflicts for
+//! our addresses, replies to our requests, and path probes.
 //!
 //! The kernel does not report that an address is used twice. For IPv4 it does not check, and for
 //! IPv6 flip disables the check (`IFA_F_NODAD`), because it takes a second and would lose against a
@@ -46,18 +46,18 @@ impl FrameListener {
             match address {
                 IpAddr::V4(ip) => v4.push(u32::from(ip)),
                 // Only the last four bytes are compared here. Frames about other addresses with the
-                // same ending are ignored later.
+                // same last bytes are ignored later.
                 IpAddr::V6(ip) => v6.push(u32::try_from(u128::from(ip) & 0xffff_ffff).unwrap_or(0)),
             }
         }
-        let mut ears = Vec::new();
+        let mut listeners = Vec::new();
         if !v4.is_empty() {
-            ears.push(Self::bind(libc::ETH_P_ARP, &arp_filter(&v4))?);
+            listeners.push(Self::bind(libc::ETH_P_ARP, &arp_filter(&v4))?);
         }
         if !v6.is_empty() {
-            ears.push(Self::bind(libc::ETH_P_IPV6, &nd_filter(&v6))?);
+            listeners.push(Self::bind(libc::ETH_P_IPV6, &nd_filter(&v6))?);
         }
-        Ok(ears)
+        Ok(listeners)
     }
 
     fn bind(protocol: i32, filter: &[SockFilter]) -> io::Result<Self> {
@@ -69,9 +69,8 @@ impl FrameListener {
         Ok(Self { socket: sys::register_readable(socket)? })
     }
 
-    /// Opens a listener for answers to questions: the ARP packets, or the neighbour advertisements,
-    /// that are sent to this host alone.
-    /// Call it within a tokio runtime.
+    /// Opens a listener for replies: unicast ARP packets, or unicast neighbour advertisements. Call
+    /// it within a tokio runtime.
     ///
     /// # Errors
     /// As [`FrameListener::for_conflicts`].
@@ -86,7 +85,7 @@ impl FrameListener {
         }
     }
 
-    /// Opens a listener for the segments that prove the way to this host
+    /// Opens a listener for the TCP segments that verify the forwarding path to this host
     /// ([`crate::ip::tcp::drain::path_probe`]). Call it within a tokio runtime.
     ///
     /// # Errors
@@ -94,9 +93,9 @@ impl FrameListener {
     pub(crate) fn for_path_probes(v6: bool) -> io::Result<Self> {
         const IPV4_SOURCE_OFFSET: u32 = 26;
         const IPV6_SOURCE_OFFSET: u32 = 22;
-        let nobody = PROBE_SOURCE_V6.to_bits();
-        let [first, last] = [nobody >> 96, nobody & 0xffff_ffff].map(|word| word as u32);
-        // All of them have to hold, or the frame is dropped by the last instruction.
+        let source = PROBE_SOURCE_V6.to_bits();
+        let [first, last] = [source >> 96, source & 0xffff_ffff].map(|word| word as u32);
+        // Each failed comparison jumps to the last instruction, which drops the frame.
         let mut filter = vec![load_packet_type(), jump_if_equal(PACKET_HOST, 0, if v6 { 5 } else { 3 })];
         if v6 {
             filter.extend([
@@ -113,7 +112,7 @@ impl FrameListener {
     }
 
     /// Waits for a frame. Returns the index of the interface on which it arrived, and its length in
-    /// `buffer`; `None` if there was none after all. May be aborted at any time.
+    /// `buffer`; `None` after a spurious wakeup. May be aborted at any time.
     ///
     /// # Errors
     /// Those of recvfrom(2).
@@ -130,42 +129,43 @@ impl FrameListener {
         }
     }
 
-    /// Passes frames on to `heard` while `goes_on` says so, until the world is gone. `what` names
-    /// them in the log.
+    /// Passes frames to `on_frame` for as long as `should_continue` returns true and the manager
+    /// exists. `what` names the frames in the log.
     pub(crate) async fn run_while(
         self,
         what: &str,
-        world: Weak<IpManager>,
-        heard: impl Fn(&Arc<IpManager>, u32, &[u8]) + Send,
-        goes_on: impl Fn(&IpManager) -> bool + Send,
+        manager: Weak<IpManager>,
+        on_frame: impl Fn(&Arc<IpManager>, u32, &[u8]) + Send,
+        should_continue: impl Fn(&IpManager) -> bool + Send,
     ) {
         let mut buffer = [0; 256];
         loop {
             let frame = tokio::time::timeout(IDLE_CHECK_INTERVAL, self.receive(&mut buffer)).await;
-            let Some(world) = world.upgrade() else { return };
+            let Some(manager) = manager.upgrade() else { return };
             match frame {
-                Ok(Ok(Some((index, length)))) => heard(&world, index, &buffer[..length]),
+                Ok(Ok(Some((index, length)))) => on_frame(&manager, index, &buffer[..length]),
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "cannot listen for {what}");
                     tokio::time::sleep(RECEIVE_ERROR_BACKOFF).await;
                 }
                 Ok(Ok(None)) | Err(_) => {}
             }
-            if !goes_on(&world) {
+            if !should_continue(&manager) {
                 return;
             }
         }
     }
 
-    /// Passes on all frames until the world is gone. May be aborted at any time.
-    pub(crate) async fn run_conflict_detection(self, world: Weak<IpManager>) {
+    /// Passes all frames to conflict detection until the manager is dropped. May be aborted at any
+    /// time.
+    pub(crate) async fn run_conflict_detection(self, manager: Weak<IpManager>) {
         let mut buffer = [0; FRAME_BUFFER_LEN];
         loop {
             match self.receive(&mut buffer).await {
                 Ok(None) => {}
                 Ok(Some((index, length))) => {
-                    let Some(world) = world.upgrade() else { return };
-                    world.handle_conflict_frame(index, &buffer[..length]);
+                    let Some(manager) = manager.upgrade() else { return };
+                    manager.handle_conflict_frame(index, &buffer[..length]);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot detect other hosts that use an address");
@@ -223,7 +223,7 @@ fn arp_filter(addresses: &[u32]) -> Vec<SockFilter> {
     filter
 }
 
-/// Accepts the neighbour advertisements that are sent to this host alone.
+/// Accepts the neighbour advertisements that are unicast to this host.
 fn unicast_advertisement_filter() -> [SockFilter; 8] {
     [
         load_packet_type(),
@@ -237,12 +237,12 @@ fn unicast_advertisement_filter() -> [SockFilter; 8] {
     ]
 }
 
-/// PACKET_HOST: the frame is sent to the hardware address of the interface.
+/// The frame is addressed to the MAC address of the interface.
 const PACKET_HOST: u32 = 0;
 
-/// Loads the kind of the frame's receiver (packet(7), `sll_pkttype`).
+/// Loads the packet type (packet(7), `sll_pkttype`).
 fn load_packet_type() -> SockFilter {
-    // The kernel takes offsets from SKF_AD_OFF up as questions about the frame.
+    // Offsets from SKF_AD_OFF up select metadata of the frame.
     load_byte((libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32)
 }
 
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_lets_through_what_is_about_ours() {
+    fn the_arp_filter_accepts_only_our_addresses() {
         let ours: Vec<u32> = (1..=MAX_FILTER_ADDRESSES as u32).map(|n| v4("192.0.2.0") + n).collect();
         let few = arp_filter(&[v4("192.0.2.7"), v4("192.0.2.8")]);
         let many = arp_filter(&ours);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_lets_through_neighbour_discovery_about_ours() {
+    fn the_ndp_filter_accepts_only_our_addresses() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let few = nd_filter(&[5, 6]);
         let many = nd_filter(&(1..=MAX_FILTER_ADDRESSES as u32).collect::<Vec<_>>());
@@ -347,13 +347,13 @@ mod tests {
             }
         }
         // A neighbour resolves our address.
-        let mut asks = conflict_probe(ip("2001:db8::5"), MAC);
-        asks[22..38].copy_from_slice(&[0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 99]);
-        assert!(!passes(&few, &asks));
+        let mut solicitation = conflict_probe(ip("2001:db8::5"), MAC);
+        solicitation[22..38].copy_from_slice(&[0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 99]);
+        assert!(!passes(&few, &solicitation));
         // A host resolves another address, and uses ours as its own.
-        asks[37] = 5;
-        asks[77] = 99;
-        assert!(passes(&few, &asks));
+        solicitation[37] = 5;
+        solicitation[77] = 99;
+        assert!(passes(&few, &solicitation));
         let mut other = conflict_probe(ip("2001:db8::5"), MAC);
         for (at, byte) in [(20, 6), (54, 128)] {
             let before = std::mem::replace(&mut other[at], byte);

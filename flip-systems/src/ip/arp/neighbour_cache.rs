@@ -1,9 +1,9 @@
 //! The neighbours that this server's interfaces have seen, and those that other servers reported.
 //!
-//! Every server tells the others which neighbours it knows (vippy's `arp-cache`), so that a new
-//! holder of an address can notify those that communicated with the former one. These reports are
-//! bounded and expire. They only decide to whom a frame is sent, so a wrong entry costs no more
-//! than that frame.
+//! Every server sends its neighbours to the others (vippy's `arp-cache`), so that a new holder of
+//! an address can notify those that communicated with the former one. These reports are bounded and
+//! expire. They only decide to whom a frame is sent, so a wrong entry costs no more than that
+//! frame.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ pub(crate) struct ReportedNeighbours {
 }
 
 impl ReportedNeighbours {
-    /// Takes a message of another server. Addresses outside of these subnets are ignored, because
+    /// Stores a report from another server. Addresses outside of these subnets are ignored, because
     /// they are not neighbours of anything here.
     pub(crate) fn receive_report(
         &mut self,
@@ -69,7 +69,7 @@ impl ReportedNeighbours {
     }
 }
 
-/// Returns the neighbours to which an address is announced individually: the known ones in its
+/// Returns the neighbours that get unicast announcements of an address: the known ones in its
 /// subnet, and the hosts of the networks that the config wants to be notified. Hosts outside its
 /// subnet and on this host are never included.
 ///
@@ -79,32 +79,32 @@ pub(crate) fn unicast_targets(
     address: IpAddr,
     subnet: IpNet,
     own: impl Iterator<Item = (IpAddr, Mac)>,
-    told: &ReportedNeighbours,
+    reported: &ReportedNeighbours,
     nets: &[IpNet],
     is_mine: impl Fn(IpAddr) -> bool,
     now: Time,
 ) -> Vec<UnicastTarget> {
     let mut found: BTreeMap<IpAddr, Option<Mac>> = BTreeMap::new();
-    let may = |ip: IpAddr| ip != address && !is_mine(ip);
+    let is_eligible = |ip: IpAddr| ip != address && !is_mine(ip);
     for host in nets
         .iter()
         .flat_map(|net| hosts_in_both(*net, subnet))
-        .filter(|ip| may(*ip))
+        .filter(|ip| is_eligible(*ip))
         .take(MAX_UNICAST_TARGETS)
     {
         found.insert(host, None);
     }
     let link_local =
         |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) && address.is_ipv6();
-    for (ip, mac) in told.unexpired(now).filter(|(ip, _)| is_host_of(&subnet, *ip) && may(*ip)) {
+    for (ip, mac) in reported.unexpired(now).filter(|(ip, _)| is_host_of(&subnet, *ip) && is_eligible(*ip)) {
         found.insert(ip, Some(mac));
     }
     // An entry that this host has seen itself takes precedence.
-    for (ip, mac) in own.filter(|(ip, _)| (is_host_of(&subnet, *ip) || link_local(*ip)) && may(*ip)) {
+    for (ip, mac) in own.filter(|(ip, _)| (is_host_of(&subnet, *ip) || link_local(*ip)) && is_eligible(*ip)) {
         found.insert(ip, Some(mac));
     }
     let mut targets: Vec<_> = found.into_iter().map(|(ip, mac)| UnicastTarget { ip, mac }).collect();
-    // Targets with a known hardware address come first, because their frames reach nobody else.
+    // Targets with a known MAC address come first, because their frames reach nobody else.
     targets.sort_by_key(|target| target.mac.is_none());
     targets.truncate(MAX_UNICAST_TARGETS);
     targets
@@ -135,8 +135,8 @@ pub(crate) fn is_host_of(subnet: &IpNet, ip: IpAddr) -> bool {
     subnet.contains(&ip) && !reserved
 }
 
-/// Returns the messages that report these neighbours, at most [`MAX_NEIGHBOURS_PER_REPORT`] of them. Each message fits
-/// on the bus.
+/// Returns the messages that report these neighbours, at most [`MAX_NEIGHBOURS_PER_REPORT`] of
+/// them. Each message fits on the bus.
 pub(crate) fn encode(neighbours: impl Iterator<Item = (IpAddr, Mac)>) -> Vec<Vec<u8>> {
     let entries = neighbours.take(MAX_NEIGHBOURS_PER_REPORT);
     let entries = entries.map(|(ip, mac)| [&encode_address(ip)[..], &mac.0].concat());
@@ -187,17 +187,17 @@ mod tests {
         Mac([2, 0, 0, 0, 0, last])
     }
 
-    fn told(entries: &[(&str, u8)], subnets: &[&str]) -> ReportedNeighbours {
-        let mut told = ReportedNeighbours::default();
+    fn reported(entries: &[(&str, u8)], subnets: &[&str]) -> ReportedNeighbours {
+        let mut reported = ReportedNeighbours::default();
         let subnets: Vec<_> = subnets.iter().map(|text| net(text)).collect();
         for message in encode(entries.iter().map(|(text, last)| (ip(text), mac(*last)))) {
-            told.receive_report(&message, &subnets, MINUTE, AT);
+            reported.receive_report(&message, &subnets, MINUTE, AT);
         }
-        told
+        reported
     }
 
     #[test]
-    fn messages_are_short_and_come_back() {
+    fn reports_fit_the_bus_and_round_trip() {
         let v4 = (0..2000u16).map(|n| (IpAddr::from([10, 0, (n >> 8) as u8, n as u8]), mac(1)));
         let messages = encode(v4.clone());
         assert!(messages.iter().all(|message| message.len() <= limits::MAX_USER_MESSAGE_LEN));
@@ -235,37 +235,38 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_of_a_subnet_and_grows_old() {
-        let mut told = told(&[("192.0.2.1", 1), ("198.51.100.1", 2), ("192.0.2.255", 3)], &["192.0.2.0/24"]);
-        assert_eq!(told.unexpired(AT).collect::<Vec<_>>(), [(ip("192.0.2.1"), mac(1))]);
-        assert_eq!(told.unexpired(AT + MINUTE * 3).count(), 0);
+    fn reports_are_filtered_by_subnet_and_expire() {
+        let mut reported =
+            reported(&[("192.0.2.1", 1), ("198.51.100.1", 2), ("192.0.2.255", 3)], &["192.0.2.0/24"]);
+        assert_eq!(reported.unexpired(AT).collect::<Vec<_>>(), [(ip("192.0.2.1"), mac(1))]);
+        assert_eq!(reported.unexpired(AT + MINUTE * 3).count(), 0);
         // A newer report replaces the old one, and extends its validity.
         let message = encode([(ip("192.0.2.1"), mac(9))].into_iter()).concat();
-        told.receive_report(&message, &[net("192.0.2.0/24")], MINUTE, AT + MINUTE);
-        assert_eq!(told.unexpired(AT + MINUTE * 3).collect::<Vec<_>>(), [(ip("192.0.2.1"), mac(9))]);
+        reported.receive_report(&message, &[net("192.0.2.0/24")], MINUTE, AT + MINUTE);
+        assert_eq!(reported.unexpired(AT + MINUTE * 3).collect::<Vec<_>>(), [(ip("192.0.2.1"), mac(9))]);
         // Reports beyond the limit are ignored until older ones expire.
         let subnet = [net("10.0.0.0/8")];
         for n in 0..2 * MAX_STORED_NEIGHBOURS / MAX_NEIGHBOURS_PER_REPORT {
             let address = |k: usize| IpAddr::from([10, n as u8, (k >> 8) as u8, (k & 0xff) as u8]);
             for message in encode((1..=MAX_NEIGHBOURS_PER_REPORT).map(|k| (address(k), mac(1)))) {
-                told.receive_report(&message, &subnet, MINUTE, AT + MINUTE);
+                reported.receive_report(&message, &subnet, MINUTE, AT + MINUTE);
             }
         }
-        assert!(told.by_ip.len() == MAX_STORED_NEIGHBOURS);
+        assert!(reported.by_ip.len() == MAX_STORED_NEIGHBOURS);
         let message = encode([(ip("10.9.9.9"), mac(1))].into_iter()).concat();
-        told.receive_report(&message, &subnet, MINUTE, AT + MINUTE);
-        assert!(!told.by_ip.contains_key(&ip("10.9.9.9")));
-        told.receive_report(&message, &subnet, MINUTE, AT + MINUTE * 10);
-        assert!(told.by_ip.contains_key(&ip("10.9.9.9")));
+        reported.receive_report(&message, &subnet, MINUTE, AT + MINUTE);
+        assert!(!reported.by_ip.contains_key(&ip("10.9.9.9")));
+        reported.receive_report(&message, &subnet, MINUTE, AT + MINUTE * 10);
+        assert!(reported.by_ip.contains_key(&ip("10.9.9.9")));
     }
 
     #[test]
-    fn who_is_told_of_an_address() {
+    fn unicast_targets_of_an_address() {
         struct Case {
             address: &'static str,
             subnet: &'static str,
             own: &'static [(&'static str, u8)],
-            told: &'static [(&'static str, u8)],
+            reported: &'static [(&'static str, u8)],
             nets: &'static [&'static str],
             expected: &'static [(&'static str, u8)],
         }
@@ -276,17 +277,17 @@ mod tests {
                 address: "192.0.2.7",
                 subnet: "192.0.2.0/24",
                 own: &[("192.0.2.1", 1), ("198.51.100.1", 2), ("192.0.2.7", 3), ("fe80::1", 4)],
-                told: &[("192.0.2.1", 99), ("192.0.2.9", 5), ("192.0.2.200", 6)],
+                reported: &[("192.0.2.1", 99), ("192.0.2.9", 5), ("192.0.2.200", 6)],
                 nets: &[],
                 expected: &[("192.0.2.1", 1), ("192.0.2.9", 5)],
             },
-            // The hosts of a network: those with a known hardware address come first, and network
-            // and broadcast addresses are left out.
+            // The hosts of a network: those with a known MAC address come first, and network and
+            // broadcast addresses are left out.
             Case {
                 address: "192.0.2.6",
                 subnet: "192.0.2.0/29",
                 own: &[("192.0.2.3", 1)],
-                told: &[],
+                reported: &[],
                 nets: &["192.0.2.0/24", "10.0.0.0/24"],
                 expected: &[
                     ("192.0.2.3", 1),
@@ -300,7 +301,7 @@ mod tests {
                 address: "192.0.2.7",
                 subnet: "192.0.0.0/16",
                 own: &[],
-                told: &[],
+                reported: &[],
                 nets: &["192.0.2.4/30"],
                 expected: &[("192.0.2.4", 0), ("192.0.2.5", 0), ("192.0.2.6", 0)],
             },
@@ -309,7 +310,7 @@ mod tests {
                 address: "2001:db8::7",
                 subnet: "2001:db8::/64",
                 own: &[("fe80::1", 1), ("2001:db8::9", 2), ("2001:db8:1::9", 3), ("192.0.2.1", 4)],
-                told: &[("2001:db8::8", 5)],
+                reported: &[("2001:db8::8", 5)],
                 nets: &["2001:db8::/127"],
                 expected: &[
                     ("2001:db8::8", 5),
@@ -322,10 +323,10 @@ mod tests {
         ];
         for case in cases {
             let own = case.own.iter().map(|(text, last)| (ip(text), mac(*last)));
-            let told = told(case.told, &[case.subnet]);
+            let reported = reported(case.reported, &[case.subnet]);
             let nets: Vec<_> = case.nets.iter().map(|text| net(text)).collect();
             let mine = |address| address == ip("192.0.2.200");
-            let found = unicast_targets(ip(case.address), net(case.subnet), own, &told, &nets, mine, AT);
+            let found = unicast_targets(ip(case.address), net(case.subnet), own, &reported, &nets, mine, AT);
             let expected: Vec<_> = case
                 .expected
                 .iter()
@@ -337,7 +338,7 @@ mod tests {
 
     /// The same behaviour as vippy since its PR 12.
     #[test]
-    fn networks_larger_than_24_bits_are_told_whole() {
+    fn networks_larger_than_a_slash_24_are_notified_completely() {
         let none = std::iter::empty();
         let found = unicast_targets(
             ip("10.0.0.9"),

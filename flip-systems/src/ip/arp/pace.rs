@@ -1,7 +1,7 @@
-//! Decides which announcement is sent next, and when. This is pure logic, driven with the time.
+//! Decides which announcement is sent next, and when. Pure logic: time is an argument.
 //!
 //! ```text
-//!  start ──▶ due ──▶ sent: round n ──▶ due: round n + 1 … for as long as the schedule goes on
+//!  start ──▶ due ──▶ sent: round n ──▶ due: round n + 1 … until the schedule is exhausted
 //!             │            └ round 0 is sent: the known neighbours, one by one
 //!             └ waits while the daemon has sent as many frames as it may
 //! ```
@@ -9,12 +9,12 @@
 //! Many addresses may move at once, and a switch forwards only so many broadcasts a second to its
 //! hosts, or to its own processor. So the frames of the whole daemon go through one leaky bucket.
 //! The most important frames are sent first: the first announcement of every address comes before
-//! the second of any. Neighbours are notified individually when nothing else is due, one for each
-//! address in turn.
+//! the second of any. Unicast announcements are sent when nothing else is due, one for each address
+//! in turn.
 //!
-//! Some switches shut a port that sends more than 15 ARP packets within a second. Only the first
-//! announcement of an address is urgent, and those that the config plans. Everything else is
-//! *patient*: it also waits until the port has been quiet for a while ([`ArpBudget`]).
+//! Some switches shut down a port that sends more than 15 ARP packets within a second. Only the
+//! first announcement of an address is urgent, and those of a schedule from the config. Everything
+//! else is *deferrable*: it also waits for the [`ArpBudget`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -25,35 +25,32 @@ use flip_core::config::AnnounceSchedule;
 
 use crate::linux::interfaces::Mac;
 
-/// How many neighbours are notified individually of one address. The others depend on the
+/// How many neighbours get unicast announcements of one address. The others depend on the
 /// broadcasts.
 pub(crate) const MAX_UNICAST_TARGETS: usize = 8192;
 
-/// How many ARP packets a second the patient ones may add up to with all others. This leaves room
-/// for those of the kernel.
+/// The ARP packets a second, of all kinds, above which deferrable ones wait. This leaves room for
+/// those of the kernel.
 const ARP_BUDGET_PER_SECOND: usize = 7;
 /// With more addresses than this, their first announcements alone are too many for a switch that
-/// limits ARP. Then patient frames only have to stay in proportion.
+/// limits ARP. The budget then grows with the number of addresses.
 const MAX_ADDRESSES_FOR_FIXED_BUDGET: usize = 12;
 
 /// A neighbour that is notified of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct UnicastTarget {
     pub(crate) ip: IpAddr,
-    /// Its hardware address, if known; then no other host gets the frame.
+    /// Its MAC address, if known; then no other host gets the frame.
     pub(crate) mac: Option<Mac>,
 }
 
-/// The kind of announcement to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AnnounceKind {
-    /// The announcement with this number, starting from 0, to everybody.
+    /// A broadcast, with its round, counted from 0.
     Broadcast(u32),
-    /// To one neighbour.
     Unicast(UnicastTarget),
 }
 
-/// The next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PacerAction<K> {
     /// Send this now.
@@ -76,44 +73,43 @@ pub(crate) struct Pacer<K> {
     waiting: BTreeSet<(Time, K)>,
     /// Announcements that are due; the earliest rounds come first.
     urgent: BTreeSet<(u32, Time, K)>,
-    /// The same for patient ones.
+    /// The same for deferrable ones.
     deferrable: BTreeSet<(u32, Time, K)>,
     arp_budget: ArpBudget,
-    /// Addresses whose neighbours still have to be notified individually.
+    /// Addresses whose neighbours still await unicast announcements.
     unicast_queue: VecDeque<K>,
 }
 
-/// A leaky bucket for patient frames, which counts all others as well. It holds three fifths of what
-/// may be sent in a second and leaks the rest, so that no second has more.
+/// A leaky bucket that counts all ARP packets and limits the deferrable ones. It holds three fifths
+/// of the budget of a second and leaks two fifths a second, so that no second exceeds the budget.
 #[derive(Debug, Default)]
 struct ArpBudget {
-    /// The content, in parts of a frame ([`ArpBudget::UNITS_PER_FRAME`]).
+    /// The fill level, in fractions of a frame ([`ArpBudget::UNITS_PER_FRAME`]).
     level: u64,
-    /// When it had this content.
     updated_at: Time,
 }
 
 impl ArpBudget {
-    /// The parts of a frame. With these, all shares are whole numbers.
+    /// Chosen so that the capacity and the leak per millisecond are whole numbers.
     const UNITS_PER_FRAME: u64 = 5000;
 
-    /// Lets out what has leaked. `each_second` is the limit.
-    fn leak(&mut self, each_second: u64, now: Time) {
+    /// Subtracts what has leaked since the last update. `per_second` is the budget.
+    fn leak(&mut self, per_second: u64, now: Time) {
         let passed = u64::try_from(now.since(self.updated_at).as_millis()).unwrap_or(u64::MAX);
-        self.level = self.level.saturating_sub(passed.saturating_mul(each_second * 2));
+        self.level = self.level.saturating_sub(passed.saturating_mul(per_second * 2));
         self.updated_at = if self.level == 0 { now } else { self.updated_at + Duration::from_millis(passed) };
     }
 
-    fn add(&mut self, frames: u32, each_second: u64, now: Time) {
-        self.leak(each_second, now);
+    fn add(&mut self, frames: u32, per_second: u64, now: Time) {
+        self.leak(per_second, now);
         self.level += u64::from(frames) * Self::UNITS_PER_FRAME;
     }
 
-    /// Returns until when no patient frame may be sent; `None` if one may.
-    fn blocked_until(&mut self, each_second: u64, now: Time) -> Option<Time> {
-        self.leak(each_second, now);
-        let over = (self.level + Self::UNITS_PER_FRAME).saturating_sub(each_second * 3000);
-        (over > 0).then(|| now + Duration::from_millis(over.div_ceil(each_second * 2)))
+    /// Returns until when no deferrable frame may be sent; `None` if one may.
+    fn blocked_until(&mut self, per_second: u64, now: Time) -> Option<Time> {
+        self.leak(per_second, now);
+        let over = (self.level + Self::UNITS_PER_FRAME).saturating_sub(per_second * 3000);
+        (over > 0).then(|| now + Duration::from_millis(over.div_ceil(per_second * 2)))
     }
 }
 
@@ -128,15 +124,14 @@ struct AnnounceProgress {
 }
 
 impl AnnounceProgress {
-    /// Returns whether this announcement can wait. Those of a schedule from the config are sent as
-    /// it says.
+    /// Returns whether this announcement can wait. Those of a schedule from the config are sent on
+    /// time.
     fn is_deferrable(&self, round: u32) -> bool {
         round > 0 && self.schedule == AnnounceSchedule::default()
     }
 }
 
 impl<K: Copy + Ord> Pacer<K> {
-    /// Changes the rate.
     pub(crate) fn set_rate(&mut self, rate: u32) {
         self.rate = rate.max(1);
     }
@@ -154,12 +149,12 @@ impl<K: Copy + Ord> Pacer<K> {
         }
     }
 
-    /// Returns how many frames a second are still quiet.
+    /// Returns the ARP budget in frames a second.
     fn arp_budget_rate(&self) -> u64 {
         let addresses = self.announcements.len();
-        let quiet =
+        let budget =
             if addresses <= MAX_ADDRESSES_FOR_FIXED_BUDGET { ARP_BUDGET_PER_SECOND } else { 2 * addresses };
-        u64::try_from(quiet).unwrap_or(u64::MAX).min(self.rate.into()).max(2)
+        u64::try_from(budget).unwrap_or(u64::MAX).min(self.rate.into()).max(2)
     }
 
     /// Counts ARP packets that were sent, for whatever purpose.
@@ -167,7 +162,7 @@ impl<K: Copy + Ord> Pacer<K> {
         self.arp_budget.add(frames, self.arp_budget_rate(), now);
     }
 
-    /// Returns until when frames that can wait should do so; `None` if they need not.
+    /// Returns until when deferrable frames must wait; `None` if they may be sent now.
     pub(crate) fn defer_until(&mut self, now: Time) -> Option<Time> {
         self.arp_budget.blocked_until(self.arp_budget_rate(), now)
     }
@@ -176,33 +171,32 @@ impl<K: Copy + Ord> Pacer<K> {
     /// schedule is dropped.
     pub(crate) fn start(&mut self, key: K, schedule: AnnounceSchedule, now: Time) {
         self.stop(key);
-        let burst =
+        let progress =
             AnnounceProgress { schedule, start: None, next: Some((0, now)), targets: VecDeque::new() };
         self.urgent.insert((0, now, key));
-        self.announcements.insert(key, burst);
+        self.announcements.insert(key, progress);
     }
 
-    /// Sets the neighbours that are notified individually of an address, after it was announced to
-    /// all.
+    /// Sets the neighbours that get unicast announcements of an address after its first broadcast.
     pub(crate) fn set_unicast_targets(&mut self, key: K, targets: Vec<UnicastTarget>) {
-        let Some(burst) = self.announcements.get_mut(&key) else { return };
-        burst.targets = targets.into();
-        burst.targets.truncate(MAX_UNICAST_TARGETS);
+        let Some(progress) = self.announcements.get_mut(&key) else { return };
+        progress.targets = targets.into();
+        progress.targets.truncate(MAX_UNICAST_TARGETS);
         self.unicast_queue.retain(|turn| *turn != key);
-        if burst.start.is_some() && !burst.targets.is_empty() {
+        if progress.start.is_some() && !progress.targets.is_empty() {
             self.unicast_queue.push_back(key);
         }
     }
 
     /// Stops announcing an address: nothing about it is sent after this.
     pub(crate) fn stop(&mut self, key: K) {
-        let Some(burst) = self.announcements.remove(&key) else { return };
-        if let Some((round, due)) = burst.next {
+        let Some(progress) = self.announcements.remove(&key) else { return };
+        if let Some((round, due)) = progress.next {
             self.waiting.remove(&(due, key));
             self.urgent.remove(&(round, due, key));
             self.deferrable.remove(&(round, due, key));
         }
-        if !burst.targets.is_empty() {
+        if !progress.targets.is_empty() {
             self.unicast_queue.retain(|turn| *turn != key);
         }
     }
@@ -218,58 +212,59 @@ impl<K: Copy + Ord> Pacer<K> {
             && due <= now
         {
             self.waiting.remove(&(due, key));
-            let Some(burst) = self.announcements.get(&key) else { continue };
-            if let Some((round, due)) = burst.next {
-                let set = if burst.is_deferrable(round) { &mut self.deferrable } else { &mut self.urgent };
+            let Some(progress) = self.announcements.get(&key) else { continue };
+            if let Some((round, due)) = progress.next {
+                let set = if progress.is_deferrable(round) { &mut self.deferrable } else { &mut self.urgent };
                 set.insert((round, due, key));
             }
         }
-        let to_all = |set: &BTreeSet<(u32, Time, K)>| {
+        let next_broadcast = |set: &BTreeSet<(u32, Time, K)>| {
             set.first().map(|(round, _, key)| (*key, AnnounceKind::Broadcast(*round)))
         };
-        let to_one = |key: &K| {
+        let next_unicast = |key: &K| {
             let target = self.announcements.get(key)?.targets.front()?;
             Some((*key, AnnounceKind::Unicast(*target)))
         };
-        if let Some((key, what)) = to_all(&self.urgent) {
-            return self.blocked_until(now).map_or(PacerAction::Send(key, what), PacerAction::WaitUntil);
+        if let Some((key, kind)) = next_broadcast(&self.urgent) {
+            return self.blocked_until(now).map_or(PacerAction::Send(key, kind), PacerAction::WaitUntil);
         }
         let next = self.waiting.first().map(|(due, _)| *due);
-        let patient = to_all(&self.deferrable).or_else(|| self.unicast_queue.front().and_then(to_one));
-        let Some((key, what)) = patient else {
+        let deferrable =
+            next_broadcast(&self.deferrable).or_else(|| self.unicast_queue.front().and_then(next_unicast));
+        let Some((key, kind)) = deferrable else {
             return next.map_or(PacerAction::Idle, PacerAction::WaitUntil);
         };
         match self.blocked_until(now).max(self.defer_until(now)) {
             Some(until) => PacerAction::WaitUntil(next.map_or(until, |next| next.min(until))),
-            None => PacerAction::Send(key, what),
+            None => PacerAction::Send(key, kind),
         }
     }
 
     /// Notes that the announcement from [`Pacer::poll`] was sent, in this many frames.
-    pub(crate) fn record_sent(&mut self, key: K, what: AnnounceKind, frames: u32, now: Time) {
+    pub(crate) fn record_sent(&mut self, key: K, kind: AnnounceKind, frames: u32, now: Time) {
         self.refilled_at = self.refilled_at.max(now) + self.frame_cost() * frames;
-        let Some(burst) = self.announcements.get_mut(&key) else { return };
-        match what {
+        let Some(progress) = self.announcements.get_mut(&key) else { return };
+        match kind {
             AnnounceKind::Broadcast(round) => {
-                if let Some((round, due)) = burst.next.take() {
+                if let Some((round, due)) = progress.next.take() {
                     self.urgent.remove(&(round, due, key));
                     self.deferrable.remove(&(round, due, key));
                 }
-                if round == 0 && !burst.targets.is_empty() {
+                if round == 0 && !progress.targets.is_empty() {
                     self.unicast_queue.push_back(key);
                 }
-                let start = *burst.start.get_or_insert(now);
-                burst.next = burst.schedule.due(round + 1).map(|after| (round + 1, start + after));
-                if let Some((_, due)) = burst.next {
+                let start = *progress.start.get_or_insert(now);
+                progress.next = progress.schedule.due(round + 1).map(|after| (round + 1, start + after));
+                if let Some((_, due)) = progress.next {
                     self.waiting.insert((due, key));
                 }
             }
             AnnounceKind::Unicast(_) => {
-                burst.targets.pop_front();
+                progress.targets.pop_front();
                 if self.unicast_queue.front() == Some(&key) {
                     self.unicast_queue.pop_front();
                 }
-                if !burst.targets.is_empty() {
+                if !progress.targets.is_empty() {
                     self.unicast_queue.push_back(key);
                 }
             }
@@ -282,16 +277,16 @@ impl<K: Copy + Ord> Pacer<K> {
         self.unicast_queue.clear();
         self.urgent.clear();
         self.deferrable.clear();
-        for (key, burst) in &mut self.announcements {
-            burst.targets.clear();
-            let start = *burst.start.get_or_insert(now);
-            while let Some((round, due)) = burst.next
+        for (key, progress) in &mut self.announcements {
+            progress.targets.clear();
+            let start = *progress.start.get_or_insert(now);
+            while let Some((round, due)) = progress.next
                 && due <= now
             {
                 self.waiting.remove(&(due, *key));
-                burst.next = burst.schedule.due(round + 1).map(|after| (round + 1, start + after));
+                progress.next = progress.schedule.due(round + 1).map(|after| (round + 1, start + after));
             }
-            if let Some((_, due)) = burst.next {
+            if let Some((_, due)) = progress.next {
                 self.waiting.insert((due, *key));
             }
         }
@@ -351,20 +346,20 @@ mod tests {
         let mut sent = Vec::new();
         loop {
             match pacer.poll(now) {
-                PacerAction::Send(key, what) => {
-                    pacer.record_sent(key, what, frames, now);
+                PacerAction::Send(key, kind) => {
+                    pacer.record_sent(key, kind, frames, now);
                     pacer.record_arp_sent(frames, now);
-                    let what = match what {
+                    let kind = match kind {
                         AnnounceKind::Broadcast(round) => Ok(round),
                         AnnounceKind::Unicast(UnicastTarget { ip: IpAddr::V4(ip), .. }) => {
                             Err(ip.octets()[3])
                         }
                         AnnounceKind::Unicast(_) => unreachable!("only IPv4 here"),
                     };
-                    sent.push((u64::try_from(now.since(AT).as_millis()).unwrap(), key, what));
+                    sent.push((u64::try_from(now.since(AT).as_millis()).unwrap(), key, kind));
                 }
                 PacerAction::WaitUntil(at) if at <= AT + until => {
-                    assert!(at > now, "time goes on");
+                    assert!(at > now, "time advances");
                     now = at;
                 }
                 PacerAction::WaitUntil(_) | PacerAction::Idle => return sent,
@@ -377,7 +372,7 @@ mod tests {
         let mut pacer = Pacer::new(1000);
         start(&mut pacer, 7, schedule(2000), vec![], AT);
         let times: Vec<_> =
-            run(&mut pacer, AT, ms(6000), 2).into_iter().map(|(at, _, what)| (at, what)).collect();
+            run(&mut pacer, AT, ms(6000), 2).into_iter().map(|(at, _, kind)| (at, kind)).collect();
         assert_eq!(times, [(0, Ok(0)), (100, Ok(1)), (1000, Ok(2)), (3000, Ok(3)), (5000, Ok(4))]);
         let mut pacer = Pacer::new(1000);
         start(&mut pacer, 7, schedule(0), vec![], AT);
@@ -396,7 +391,7 @@ mod tests {
         }
         let sent = run(&mut pacer, AT, ms(60_000), 1);
         assert_eq!(sent.len(), 300);
-        let rounds: Vec<_> = sent.iter().map(|(_, _, what)| what.unwrap()).collect();
+        let rounds: Vec<_> = sent.iter().map(|(_, _, kind)| kind.unwrap()).collect();
         let second = rounds.iter().position(|round| *round == 1).unwrap();
         assert_eq!(second, 100, "all firsts, then the seconds");
         assert_eq!(sent.iter().filter(|(at, ..)| *at == 0).count(), 20, "the bucket at once");
@@ -414,21 +409,21 @@ mod tests {
     /// A switch that inspects ARP shuts a port after 15 packets within a second, and some of them
     /// are the kernel's.
     #[test]
-    fn only_the_first_announcements_are_loud() {
+    fn only_first_announcements_exceed_the_arp_budget() {
         for addresses in [1, 2, 5, 12, 20, 256] {
             let mut pacer = Pacer::new(1000);
             for key in 0..addresses {
                 start(&mut pacer, key, AnnounceSchedule::default(), (1..=20).map(target).collect(), AT);
             }
             let sent = run(&mut pacer, AT, ms(20_000), 1);
-            let firsts = sent.iter().filter(|(at, _, what)| (*at, *what) == (0, Ok(0))).count();
+            let firsts = sent.iter().filter(|(at, _, kind)| (*at, *kind) == (0, Ok(0))).count();
             assert_eq!(firsts, addresses as usize, "at once");
             let within = |from: u64| sent.iter().filter(|(at, ..)| (from..from + 1000).contains(at)).count();
             let most = sent.iter().map(|(at, ..)| within(*at)).max().unwrap();
             let allowed = if addresses <= 12 { addresses.max(7) } else { 2 * addresses };
             assert!(most <= allowed as usize, "{most} frames in a second for {addresses} addresses");
-            let told = sent.iter().filter(|(_, _, what)| what.is_err()).count();
-            assert!(addresses > 1 || told == 20, "all neighbours: {told}");
+            let unicasts = sent.iter().filter(|(_, _, kind)| kind.is_err()).count();
+            assert!(addresses > 1 || unicasts == 20, "all neighbours: {unicasts}");
         }
     }
 
@@ -455,12 +450,12 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_told_in_turn_and_after_all_else() {
+    fn unicasts_are_sent_round_robin_and_last() {
         let mut pacer = Pacer::new(1000);
         start(&mut pacer, 1, schedule(0), (1..=3).map(target).collect(), AT);
         start(&mut pacer, 2, schedule(0), (11..=12).map(target).collect(), AT);
         let sent: Vec<_> =
-            run(&mut pacer, AT, ms(60_000), 1).into_iter().map(|(_, key, what)| (key, what)).collect();
+            run(&mut pacer, AT, ms(60_000), 1).into_iter().map(|(_, key, kind)| (key, kind)).collect();
         let expected = [
             (1, Ok(0)),
             (2, Ok(0)),
@@ -479,13 +474,13 @@ mod tests {
         let mut pacer = Pacer::new(4);
         start(&mut pacer, 1, schedule(0), (1..=9).map(target).collect(), AT);
         let sent = run(&mut pacer, AT, ms(60_000), 1);
-        let second = sent.iter().find(|(_, _, what)| *what == Ok(1)).unwrap();
+        let second = sent.iter().find(|(_, _, kind)| *kind == Ok(1)).unwrap();
         assert!(second.0 <= 600, "{sent:?}");
-        assert_eq!(sent.iter().filter(|(_, _, what)| what.is_err()).count(), 9);
+        assert_eq!(sent.iter().filter(|(_, _, kind)| kind.is_err()).count(), 9);
     }
 
     #[test]
-    fn nothing_follows_a_stop_and_a_new_burst_begins_anew() {
+    fn stop_cancels_and_start_resets_the_schedule() {
         let mut pacer = Pacer::new(6);
         start(&mut pacer, 1, schedule(1000), (1..=9).map(target).collect(), AT);
         start(&mut pacer, 2, schedule(1000), (1..=9).map(target).collect(), AT);
@@ -499,12 +494,12 @@ mod tests {
         let now = AT + ms(30_000);
         start(&mut pacer, 2, schedule(1000), vec![target(5)], now);
         let rounds: Vec<_> =
-            run(&mut pacer, now, ms(31_050), 1).into_iter().map(|(_, _, what)| what).collect();
+            run(&mut pacer, now, ms(31_050), 1).into_iter().map(|(_, _, kind)| kind).collect();
         assert_eq!(rounds, [Ok(0), Err(5), Ok(1), Ok(2)], "from the first on, and only the new neighbours");
         // Neighbours that are added later are notified as well.
         pacer.set_unicast_targets(2, vec![target(6), target(7)]);
         let more: Vec<_> =
-            run(&mut pacer, now + ms(1050), ms(31_500), 1).into_iter().map(|(_, _, what)| what).collect();
+            run(&mut pacer, now + ms(1050), ms(31_500), 1).into_iter().map(|(_, _, kind)| kind).collect();
         assert_eq!(more, [Err(6), Err(7)]);
         pacer.set_unicast_targets(9, vec![target(6)]);
         pacer.stop(2);
@@ -512,35 +507,35 @@ mod tests {
     }
 
     #[test]
-    fn what_became_due_during_a_stop_is_left_out() {
+    fn announcements_due_during_a_stall_are_skipped() {
         let mut pacer = Pacer::new(1000);
         start(&mut pacer, 1, schedule(60_000), vec![target(1)], AT);
         assert_eq!(pacer.poll(AT), PacerAction::Send(1, AnnounceKind::Broadcast(0)));
         pacer.record_sent(1, AnnounceKind::Broadcast(0), 1, AT);
         // An address whose first announcement was not sent yet.
         start(&mut pacer, 2, schedule(60_000), vec![target(1)], AT + ms(50));
-        let thawed = AT + ms(10_000);
-        pacer.skip_overdue(thawed);
+        let resumed = AT + ms(10_000);
+        pacer.skip_overdue(resumed);
         assert_eq!(
-            pacer.poll(thawed),
-            PacerAction::WaitUntil(thawed + ms(100)),
+            pacer.poll(resumed),
+            PacerAction::WaitUntil(resumed + ms(100)),
             "the second of the one that began late"
         );
-        let sent = run(&mut pacer, thawed, ms(70_000), 1);
+        let sent = run(&mut pacer, resumed, ms(70_000), 1);
         assert_eq!(sent, [(10_100, 2, Ok(1)), (11_000, 2, Ok(2)), (61_000, 1, Ok(3))]);
     }
 
     /// A thousand addresses for a day: no announcement is lost or doubled, and the rate is kept.
     #[test]
-    fn refreshes_of_many_go_on() {
+    fn refreshes_of_many_addresses_continue() {
         let mut pacer = Pacer::new(1000);
         for key in 0..1000 {
             start(&mut pacer, key, schedule(60_000), vec![], AT);
         }
         let sent = run(&mut pacer, AT, Duration::from_secs(3600), 2);
         let mut by_key = BTreeMap::<u32, Vec<u32>>::new();
-        for (_, key, what) in &sent {
-            by_key.entry(*key).or_default().push(what.unwrap());
+        for (_, key, kind) in &sent {
+            by_key.entry(*key).or_default().push(kind.unwrap());
         }
         assert_eq!(by_key.len(), 1000);
         for rounds in by_key.values() {

@@ -1,19 +1,19 @@
-//! The guard: a separate process that deletes the addresses whose lease has ended if this process was
-//! killed, was stopped or hangs.
+//! The guard: a separate process that deletes addresses when their lease expires, in case the
+//! daemon was killed, is stopped or hangs.
 //!
-//! On kernels with nftables, the fence silences them in any case. There the guard acts only when this
-//! process is gone. It deletes the fence too, because an older release, started next, does not know
-//! it. If a later life of this process has built a fence of its own, nothing is deleted.
+//! With nftables, the fence blocks such addresses anyway, so the guard acts only after the daemon
+//! has died. It then deletes the fence too, because an older release that is started next would not
+//! know it. If a restarted daemon has already built its own fence, nothing is deleted.
 //!
 //! ```text
 //!  this process ── deadline, requests in shared memory ──► guard: sleeps until the deadline
 //!        │ renews the lease: a later deadline                  │ it has passed: sends the requests
-//!        └ ends: no addresses                                  └ none is left, parent gone: ends
+//!        └ exits: no addresses                                 └ none left, parent dead: exits
 //! ```
 //!
 //! The guard is forked and makes only system calls on memory that existed before. So the other
 //! threads of this process, and the locks that they held, do not matter. It has its own session. A
-//! supervisor that ends all processes of a service also ends the guard, and runs `flip release`
+//! supervisor that kills all processes of a service also kills the guard, and runs `flip release`
 //! afterwards (`ExecStopPost` of the shipped unit).
 
 use std::io;
@@ -23,11 +23,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use flip_core::Time;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 
-/// Room for the requests of all addresses that a config may have, 64 bytes each. The kernel
-/// provides only what is written.
+/// Room for the netlink requests that delete all addresses that a config may have, 64 bytes each.
+/// Only pages that are written to use memory.
 const REQUEST_BUFFER_LEN: usize = 2 * 1024 * 1024;
 
-/// The longest pause of the guard between two looks at the deadline, in nanoseconds.
+/// The longest time between two checks of the deadline, in nanoseconds.
 const POLL_INTERVAL_NANOS: u64 = 50_000_000;
 
 /// The memory that both processes share.
@@ -51,8 +51,8 @@ pub(crate) struct GuardProcess {
 unsafe impl Send for GuardProcess {}
 
 impl GuardProcess {
-    /// Starts the guard. `fence` has the transactions of nftables that delete the fence of this
-    /// process and fail with any other one; it is empty if there is none.
+    /// Starts the guard. `fence` holds the nftables transactions that delete this daemon's fence,
+    /// and that fail on any other fence. It is empty if there is no fence.
     ///
     /// # Errors
     /// Those of mmap(2), socket(2) and fork(2).
@@ -70,9 +70,9 @@ impl GuardProcess {
         let protocol = NETLINK_ROUTE as libc::c_int;
         // SAFETY: takes no pointer.
         let socket = unsafe { libc::socket(libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol) };
-        // SAFETY: the child does nothing but what `watch` says.
-        let process = if socket < 0 { -1 } else { unsafe { libc::fork() } };
-        if process == 0 {
+        // SAFETY: the child does nothing but `run_guard`.
+        let pid = if socket < 0 { -1 } else { unsafe { libc::fork() } };
+        if pid == 0 {
             // SAFETY: this is the child, and both are its own.
             unsafe { run_guard(shared, socket, fence) };
         }
@@ -81,12 +81,12 @@ impl GuardProcess {
             // SAFETY: opened above, and nobody else has it.
             unsafe { libc::close(socket) };
         }
-        if process < 0 {
+        if pid < 0 {
             // SAFETY: mapped above, and nobody else has it.
             unsafe { libc::munmap(shared.cast(), size_of::<GuardMemory>()) };
             return Err(error);
         }
-        Ok(Self { shared, pid: process, has_fence: !fence.is_empty() })
+        Ok(Self { shared, pid, has_fence: !fence.is_empty() })
     }
 
     /// Returns whether it was started for a kernel with a fence.
@@ -102,7 +102,7 @@ impl GuardProcess {
 
     /// Schedules these requests for `deadline`, instead of the previous ones. Returns false if
     /// there are too many; then as many as fit are scheduled, or none if there is a fence, which
-    /// silences them all.
+    /// blocks all addresses anyway.
     pub(crate) fn schedule(&mut self, deadline: Time, requests: &[u8]) -> bool {
         // SAFETY: mapped for as long as this lives.
         let shared = unsafe { &*self.shared };
@@ -114,14 +114,14 @@ impl GuardProcess {
             let to = (&raw mut (*self.shared).requests).cast::<u8>();
             std::ptr::copy_nonoverlapping(requests.as_ptr(), to, length);
         }
-        let is_whole = length == requests.len();
-        let none = length == 0 || self.has_fence && !is_whole;
-        shared.length.store(if none { 0 } else { length as u64 }, Ordering::SeqCst);
-        shared.deadline.store(if none { 0 } else { deadline.as_nanos() }, Ordering::SeqCst);
-        is_whole
+        let all_fit = length == requests.len();
+        let is_disarmed = length == 0 || self.has_fence && !all_fit;
+        shared.length.store(if is_disarmed { 0 } else { length as u64 }, Ordering::SeqCst);
+        shared.deadline.store(if is_disarmed { 0 } else { deadline.as_nanos() }, Ordering::SeqCst);
+        all_fit
     }
 
-    /// Schedules the present requests for another deadline.
+    /// Moves the deadline of the scheduled requests.
     pub(crate) fn set_deadline(&mut self, deadline: Time) {
         // SAFETY: mapped for as long as this lives.
         let shared = unsafe { &*self.shared };
@@ -169,12 +169,13 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
             let mut now: libc::timespec = std::mem::zeroed();
             libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now);
             let now = now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64;
-            // Asked first: a process that is gone renews nothing.
-            let is_alone = libc::getppid() != parent;
+            // Checked before the deadline is read: a dead parent cannot move it afterwards.
+            let is_orphan = libc::getppid() != parent;
             let deadline = (*shared).deadline.load(Ordering::SeqCst);
             let is_due = deadline > 0 && deadline <= now;
-            // With a fence, the guard acts only after the daemon has died, and only if the fence is still that daemon's.
-            let may_delete = is_due && (fence.is_empty() || is_alone);
+            // With a fence, the guard acts only after the daemon has died, and only if the fence is
+            // still that daemon's.
+            let may_delete = is_due && (fence.is_empty() || is_orphan);
             if may_delete && fence.iter().all(|table| commit_transaction(nftables, table)) {
                 let length = (*shared).length.load(Ordering::SeqCst) as usize;
                 let requests = (&raw const (*shared).requests).cast::<u8>();
@@ -182,7 +183,7 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
                     send_all(NETLINK_FD, requests, length);
                 }
             }
-            if is_alone && (deadline == 0 || is_due) {
+            if is_orphan && (deadline == 0 || is_due) {
                 libc::_exit(0);
             }
             let left = if deadline > now { deadline - now } else { POLL_INTERVAL_NANOS };
@@ -192,7 +193,7 @@ unsafe fn run_guard(shared: *mut GuardMemory, socket: libc::c_int, fence: &[Vec<
     }
 }
 
-/// Sends a transaction of nftables, and returns whether the kernel has applied it.
+/// Sends an nftables transaction, and returns whether the kernel has applied it.
 fn commit_transaction(socket: libc::c_int, transaction: &[u8]) -> bool {
     const NLMSG_HDRLEN: usize = 16;
     let mut answer = [0_u8; 1024];

@@ -1,4 +1,4 @@
-//! The fence: no packet reaches an address whose lease has ended, whatever happens to this daemon
+//! The fence: no packet reaches an address whose lease has expired, whatever happens to this daemon
 //! or to the kernel's timers (rule R5).
 //!
 //! The kernel removes an address only some time after its lifetime has ended; on an idle machine,
@@ -8,15 +8,15 @@
 //!
 //! ```text
 //!  held4, held6   the addresses that are here under a lease
-//!  live           the token, until the first of their leases ends
+//!  live           the token, until the first of their leases expires
 //!
-//!  packet or ARP question for an address in held, or packet from it, and live is empty ──► dropped
+//!  packet or ARP request for an address in held, or packet from it, and live is empty ──► dropped
 //! ```
 //!
-//! An IPv6 neighbour may still ask for such an address: the answer comes from the address, and is
-//! dropped.
+//! Neighbour solicitations for such an IPv6 address still arrive, but the advertisement is sent
+//! from the address, and is dropped.
 //!
-//! One token serves all addresses: a running daemon removes the item whose lease ends first, and
+//! One token serves all addresses: a running daemon removes the item whose lease expires first, and
 //! one that does not run renews no lease. If another program deletes the table (`nft flush
 //! ruleset`), it is restored at once, see [`watch`].
 
@@ -50,13 +50,14 @@ use crate::linux::nftables::{
     split_messages,
 };
 
-/// How long before the lease the token ends, because timeouts are counted in the kernel's ticks.
+/// How much earlier than the lease the token expires, because the kernel counts timeouts in
+/// jiffies.
 const TOKEN_EXPIRY_MARGIN: Duration = Duration::from_millis(20);
 
 /// A token is not renewed if that would extend it by less than this.
 const MIN_TOKEN_RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long to wait before asking a kernel again that refused the table.
+/// How long to wait before another attempt after the kernel has refused the table.
 const TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The sets of both tables.
@@ -64,7 +65,6 @@ const HELD4_SET: &str = "held4";
 const HELD6_SET: &str = "held6";
 const TOKEN_SET: &str = "live";
 
-/// The protocol families of packets (NFPROTO).
 const NFPROTO_IPV4: u8 = 2;
 const NFPROTO_IPV6: u8 = 10;
 
@@ -88,22 +88,23 @@ pub(crate) type LinkAddress = (IpNet, u32);
 pub(crate) struct Fence {
     table: String,
     nftables: Option<Nftables>,
-    /// For each item, the end of its lease, and its addresses.
+    /// For each item, the expiry of its lease, and its addresses.
     items: BTreeMap<usize, (Time, Vec<LinkAddress>)>,
-    /// The same items, ordered by the end of the lease.
+    /// The same items, ordered by the expiry of the lease.
     items_by_expiry: BTreeSet<(Time, usize)>,
-    /// The end of the table's token; `None` if this life of the daemon has no table.
+    /// When the token expires; `None` if this run of the daemon has no table.
     token_expiry: Option<Time>,
-    /// True if the kernel can tell which addresses are its own.
+    /// True if nftables has the `fib` expression, which matches local addresses.
     has_fib_expression: bool,
     /// The reason for a missing table, with the time of the last attempt.
     last_failure: Option<(String, Time)>,
     is_watched: bool,
-    /// Deletes the addresses in time if there is no table, and both if this daemon is gone.
+    /// Deletes the addresses at their expiry if there is no table. If this daemon dies, it deletes
+    /// the addresses and the table.
     guard: Option<GuardProcess>,
-    /// True if the guard does not know the present addresses.
+    /// True if the guard does not know the current addresses.
     is_guard_stale: bool,
-    /// The name of an empty set in the table, by which the guard knows the table of this life.
+    /// The name of an empty set in the table, by which the guard recognises the table of this run.
     generation_set: String,
     /// True if the kernel supports the table. The code that chooses the length of leases reads
     /// this.
@@ -111,9 +112,9 @@ pub(crate) struct Fence {
 }
 
 impl Fence {
-    pub(crate) fn new(mark: u8, works: Arc<AtomicBool>) -> Self {
+    pub(crate) fn new(mark: u8, is_supported: Arc<AtomicBool>) -> Self {
         Self {
-            is_supported: works,
+            is_supported,
             table: table_name(mark),
             nftables: None,
             items: BTreeMap::new(),
@@ -136,27 +137,27 @@ impl Fence {
             Some((why, _)) if self.guard.is_some() => {
                 Some(format!("a process of its own (flip-guard): {why}"))
             }
-            Some((why, _)) => Some(format!("lifetimes alone, which an idle kernel may end late: {why}")),
+            Some((why, _)) => Some(format!("lifetimes alone, which an idle kernel may expire late: {why}")),
             None => Some("nftables".to_owned()),
         }
     }
 
-    /// Blocks the addresses that an earlier life left of items that need a lease, until they are
-    /// removed. `needed` is true if other such items may come.
-    pub(crate) fn start(&mut self, left: Vec<(usize, Vec<LinkAddress>)>, needed: bool, mark: u8) {
-        if !left.is_empty() {
-            self.protect(left.into_iter(), Time::ZERO);
+    /// Blocks the leftover addresses of items that need a lease, until they are removed. `needed`
+    /// is true if such items may be taken later.
+    pub(crate) fn start(&mut self, leftovers: Vec<(usize, Vec<LinkAddress>)>, needed: bool, mark: u8) {
+        if !leftovers.is_empty() {
+            self.protect(leftovers.into_iter(), Time::ZERO);
         } else if needed || Path::new("/sys/module/nf_tables").exists() {
             // This request loads the kernel module, without which there can be no table.
             self.check_support(mark);
         }
         if needed {
-            // Before an address has to be added in a hurry.
+            // Fork now, rather than during a failover.
             self.update_guard();
         }
     }
 
-    /// Finds out whether the kernel supports the table, by deleting the one of an earlier life.
+    /// Finds out whether the kernel supports the table, by deleting that of the previous run.
     pub(crate) fn check_support(&self, mark: u8) {
         if self.token_expiry.is_none() && self.last_failure.is_none() {
             self.is_supported.store(delete_tables(std::iter::once(mark)).is_ok(), Ordering::Relaxed);
@@ -168,26 +169,26 @@ impl Fence {
         self.token_expiry.is_some() && !std::mem::replace(&mut self.is_watched, true)
     }
 
-    /// Protects the addresses of these items until their lease ends. Must be called before an
+    /// Protects the addresses of these items until their lease expires. Must be called before an
     /// address is added.
-    pub(crate) fn protect(&mut self, items: impl Iterator<Item = (usize, Vec<LinkAddress>)>, ends: Time) {
-        let mut fresh = Vec::new();
+    pub(crate) fn protect(&mut self, items: impl Iterator<Item = (usize, Vec<LinkAddress>)>, expiry: Time) {
+        let mut added = Vec::new();
         for (item, addresses) in items {
             match self.items.get_mut(&item) {
                 Some((before, known)) if *known == addresses => {
                     self.items_by_expiry.remove(&(*before, item));
-                    *before = ends;
+                    *before = expiry;
                 }
                 Some(_) | None => {
                     self.remove_item(item);
-                    fresh.extend(addresses.iter().map(|(net, _)| net.addr()));
-                    self.items.insert(item, (ends, addresses));
+                    added.extend(addresses.iter().map(|(net, _)| net.addr()));
+                    self.items.insert(item, (expiry, addresses));
                     self.is_guard_stale = true;
                 }
             }
-            self.items_by_expiry.insert((ends, item));
+            self.items_by_expiry.insert((expiry, item));
         }
-        self.sync_table(&fresh);
+        self.sync_table(&added);
     }
 
     /// Releases items that have left, or that need no lease any more.
@@ -199,7 +200,7 @@ impl Fence {
         if has_changed && self.items.is_empty() {
             self.update_guard();
             if self.token_expiry.take().is_some() {
-                self.commit_or_log(|fence, change| fence.delete_table(change));
+                self.commit_or_log(|fence, transaction| fence.delete_table(transaction));
             }
         } else if has_changed {
             // An address that has moved to another server may stay in the table for a while,
@@ -209,36 +210,38 @@ impl Fence {
     }
 
     fn addresses(&self) -> impl Iterator<Item = &LinkAddress> {
-        self.items.values().flat_map(|(_, places)| places)
+        self.items.values().flat_map(|(_, addresses)| addresses)
     }
 
-    /// Keeps another process ready that deletes the addresses when the first lease ends.
+    /// Starts the guard if necessary, and gives it the addresses and the earliest expiry of a
+    /// lease.
     fn update_guard(&mut self) {
         let has_fence = self.last_failure.is_none();
         if self.guard.as_ref().is_none_or(|guard| guard.has_fence() != has_fence || !guard.is_running()) {
             let fence = if has_fence { self.delete_transactions() } else { Vec::new() };
             self.guard = GuardProcess::start(&fence)
-                .inspect_err(|error| tracing::warn!(%error, "cannot start a guard"))
+                .inspect_err(|error| tracing::warn!(%error, "cannot start the guard process"))
                 .ok();
             self.is_guard_stale = true;
         }
-        let ends = self.items_by_expiry.first().map_or(Time::ZERO, |(ends, _)| *ends - TOKEN_EXPIRY_MARGIN);
+        let expiry =
+            self.items_by_expiry.first().map_or(Time::ZERO, |(expiry, _)| *expiry - TOKEN_EXPIRY_MARGIN);
         let requests = std::mem::take(&mut self.is_guard_stale).then(|| {
             encode_deletions(self.addresses().map(|(net, index)| address::delete_request(*net, *index)))
         });
         let Some(guard) = &mut self.guard else { return };
         match requests {
-            None => guard.set_deadline(ends),
+            None => guard.set_deadline(expiry),
             Some(requests) => {
-                if !guard.schedule(ends, &requests) {
+                if !guard.schedule(expiry, &requests) {
                     let addresses = self.addresses().count();
-                    tracing::warn!(addresses, "the guard has no room for so many addresses");
+                    tracing::warn!(addresses, "too many addresses for the guard process");
                 }
             }
         }
     }
 
-    /// Returns the transactions that delete the table of this life, and no other one.
+    /// Returns the transactions that delete the table of this run, and no other one.
     fn delete_transactions(&self) -> Vec<Vec<u8>> {
         let delete = |family| {
             let mut transaction = NftTransaction::new();
@@ -252,7 +255,7 @@ impl Fence {
     fn remove_item(&mut self, item: usize) -> bool {
         let known = self.items.remove(&item);
         self.is_guard_stale |= known.is_some();
-        known.is_some_and(|(ends, _)| self.items_by_expiry.remove(&(ends, item)))
+        known.is_some_and(|(expiry, _)| self.items_by_expiry.remove(&(expiry, item)))
     }
 
     /// Restores the table after another program deleted a part of it.
@@ -262,30 +265,32 @@ impl Fence {
         }
     }
 
-    /// Updates the table to match the leases. `fresh` are addresses that it may lack.
-    fn sync_table(&mut self, fresh: &[IpAddr]) {
-        let Some((ends, _)) = self.items_by_expiry.first().copied() else { return };
+    /// Updates the table to match the leases. `added` are addresses that it may lack.
+    fn sync_table(&mut self, added: &[IpAddr]) {
+        let Some((expiry, _)) = self.items_by_expiry.first().copied() else { return };
         let now = clock::now();
         if self.last_failure.as_ref().is_some_and(|(_, since)| now.since(*since) < TABLE_RETRY_INTERVAL) {
             return self.update_guard();
         }
-        let enough = self
+        let is_recent = self
             .token_expiry
-            .is_some_and(|until| until <= ends && ends.since(until) < MIN_TOKEN_RENEWAL_INTERVAL);
-        if fresh.is_empty() && enough {
+            .is_some_and(|until| until <= expiry && expiry.since(until) < MIN_TOKEN_RENEWAL_INTERVAL);
+        if added.is_empty() && is_recent {
             return;
         }
-        let lives = self.token_expiry.is_some_and(|until| until > now + TOKEN_EXPIRY_MARGIN);
+        let has_token = self.token_expiry.is_some_and(|until| until > now + TOKEN_EXPIRY_MARGIN);
         let renewed = self.token_expiry.is_some()
-            && (self.renew_token(fresh, ends, lives).is_ok()
-                || self.renew_token(fresh, ends, !lives).is_ok());
-        let made = if renewed { Ok(()) } else { self.create_table(ends) };
-        match made {
+            && (self.renew_token(added, expiry, has_token).is_ok()
+                || self.renew_token(added, expiry, !has_token).is_ok());
+        let result = if renewed { Ok(()) } else { self.create_table(expiry) };
+        match result {
             Ok(()) => {
                 if self.last_failure.take().is_some() {
-                    tracing::info!("the fence is in place: nftables cuts off an address when its lease ends");
+                    tracing::info!(
+                        "the fence is in place: nftables blocks an address when its lease expires"
+                    );
                 }
-                self.token_expiry = Some(ends);
+                self.token_expiry = Some(expiry);
                 self.is_supported.store(true, Ordering::Relaxed);
             }
             Err(error) => self.record_failure(&error, now),
@@ -294,8 +299,8 @@ impl Fence {
         // The process may have been stopped between reading the clock and the system call.
         if clock::now().since(now) > TOKEN_EXPIRY_MARGIN && self.token_expiry.is_some() {
             self.token_expiry = Some(Time::ZERO);
-            drop(self.renew_token(&[], ends, true));
-            self.token_expiry = Some(ends);
+            drop(self.renew_token(&[], expiry, true));
+            self.token_expiry = Some(expiry);
         }
     }
 
@@ -303,8 +308,8 @@ impl Fence {
         let why = explain_error(error);
         if self.last_failure.is_none() {
             tracing::warn!(
-                "no fence of nftables for addresses under a lease: {why}; a process of its own deletes them if this daemon \
-                 is killed or stopped"
+                "cannot fence leased addresses with nftables: {why}; the flip-guard process deletes them if this \
+                 daemon is killed or stopped"
             );
         }
         self.token_expiry = None;
@@ -312,7 +317,6 @@ impl Fence {
         self.is_supported.store(false, Ordering::Relaxed);
     }
 
-    /// Commits a change of the table.
     fn commit(&mut self, fill: impl FnOnce(&Self, &mut NftTransaction)) -> io::Result<()> {
         if self.nftables.is_none() {
             self.nftables = Some(Nftables::open()?);
@@ -324,40 +328,40 @@ impl Fence {
 
     fn commit_or_log(&mut self, fill: impl FnOnce(&Self, &mut NftTransaction)) {
         if let Err(error) = self.commit(fill) {
-            tracing::debug!(%error, table = self.table, "cannot change the table of nftables");
+            tracing::debug!(%error, table = self.table, "cannot change the nftables table");
         }
     }
 
-    /// Renews the token and adds new addresses. `lives` tells whether the previous token still
-    /// exists.
-    fn renew_token(&mut self, fresh: &[IpAddr], ends: Time, lives: bool) -> io::Result<()> {
-        self.add_addresses(fresh)?;
-        self.commit(|fence, change| {
+    /// Renews the token and adds new addresses. `has_token` is true if the previous token has not
+    /// expired.
+    fn renew_token(&mut self, added: &[IpAddr], expiry: Time, has_token: bool) -> io::Result<()> {
+        self.add_addresses(added)?;
+        self.commit(|fence, transaction| {
             for (family, keys) in TOKEN_KEYS {
                 let set = (family, fence.table.as_str(), TOKEN_SET);
-                if lives {
-                    change.delete_elements(set, keys.iter().copied());
+                if has_token {
+                    transaction.delete_elements(set, keys.iter().copied());
                 }
-                fence.add_token(change, family, keys, ends);
+                fence.add_token(transaction, family, keys, expiry);
             }
         })
     }
 
-    /// Builds the table. The remains of an earlier life are removed in the same transaction.
-    fn create_table(&mut self, ends: Time) -> io::Result<()> {
-        let made = self.commit(|fence, change| fence.define_table(change, ends));
-        let errno = made.as_ref().err().and_then(Errno::from_io_error);
+    /// Builds the table. What the previous run left behind is removed in the same transaction.
+    fn create_table(&mut self, expiry: Time) -> io::Result<()> {
+        let result = self.commit(|fence, transaction| fence.define_table(transaction, expiry));
+        let errno = result.as_ref().err().and_then(Errno::from_io_error);
         if self.has_fib_expression && matches!(errno, Some(Errno::NOENT | Errno::OPNOTSUPP)) {
             self.has_fib_expression = false;
-            self.commit(|fence, change| fence.define_table(change, ends))?;
+            self.commit(|fence, transaction| fence.define_table(transaction, expiry))?;
         } else {
-            made?;
+            result?;
         }
         let held: BTreeSet<IpAddr> = self.addresses().map(|(net, _)| net.addr()).collect();
         self.add_addresses(&held.into_iter().collect::<Vec<_>>())
     }
 
-    /// Returns whether the table exists, as far as the kernel tells.
+    /// Returns whether the table exists; true also if the query fails.
     fn table_exists(&mut self) -> bool {
         let Some(nftables) = &mut self.nftables else { return false };
         [NftFamily::Inet, NftFamily::Arp]
@@ -365,17 +369,17 @@ impl Fence {
             .all(|family| nftables.has_table(*family, &self.table).unwrap_or(true))
     }
 
-    fn delete_table(&self, change: &mut NftTransaction) {
+    fn delete_table(&self, transaction: &mut NftTransaction) {
         for family in [NftFamily::Inet, NftFamily::Arp] {
             // Created first, so that deleting it cannot fail.
-            change.add_table(family, &self.table);
-            change.delete_table(family, &self.table);
+            transaction.add_table(family, &self.table);
+            transaction.delete_table(family, &self.table);
         }
     }
 
-    fn define_table(&self, change: &mut NftTransaction, ends: Time) {
+    fn define_table(&self, transaction: &mut NftTransaction, expiry: Time) {
         use NftExpression::{Drop, FamilyNotIn, HasLocalDestination, IsFamily, NetworkIn, NetworkNotIn};
-        // Before and after everything that changes a packet's addresses.
+        // Before DNAT and after SNAT.
         const FIRST_PRIORITY: i32 = -300;
         const LAST_PRIORITY: i32 = 300;
         const NF_INET_PRE_ROUTING: u32 = 0;
@@ -383,7 +387,7 @@ impl Fence {
         const NF_ARP_IN: u32 = 0;
         const NF_ARP_OUT: u32 = 1;
         let table = self.table.as_str();
-        self.delete_table(change);
+        self.delete_table(transaction);
         let hook = |number, priority| ChainHook { number, priority };
         let chains = [
             (NftFamily::Inet, "in", hook(NF_INET_PRE_ROUTING, FIRST_PRIORITY)),
@@ -395,40 +399,39 @@ impl Fence {
             (NftFamily::Inet, SetKeyType::FamilyWithTimeout),
             (NftFamily::Arp, SetKeyType::OperationWithTimeout),
         ] {
-            change.add_table(family, table);
-            change.add_set(family, table, HELD4_SET, SetKeyType::Ipv4);
-            change.add_set(family, table, TOKEN_SET, tokens);
-            change.add_set(family, table, &self.generation_set, SetKeyType::Ipv4);
+            transaction.add_table(family, table);
+            transaction.add_set(family, table, HELD4_SET, SetKeyType::Ipv4);
+            transaction.add_set(family, table, TOKEN_SET, tokens);
+            transaction.add_set(family, table, &self.generation_set, SetKeyType::Ipv4);
         }
-        change.add_set(NftFamily::Inet, table, HELD6_SET, SetKeyType::Ipv6);
+        transaction.add_set(NftFamily::Inet, table, HELD6_SET, SetKeyType::Ipv6);
         for (family, name, hook) in chains {
-            change.add_chain(family, table, name, hook);
+            transaction.add_chain(family, table, name, hook);
         }
         // A router may forward packets for the next holder.
         let own: &[NftExpression<'_>] = if self.has_fib_expression { &[HasLocalDestination] } else { &[] };
-        let over = [FamilyNotIn(TOKEN_SET), Drop];
-        let to4 = [&[IsFamily(NFPROTO_IPV4), NetworkIn(16, 4, HELD4_SET)], own, &over].concat();
-        let to6 = [&[IsFamily(NFPROTO_IPV6), NetworkIn(24, 16, HELD6_SET)], own, &over].concat();
-        let from4 = [&[IsFamily(NFPROTO_IPV4), NetworkIn(12, 4, HELD4_SET)], &over[..]].concat();
-        let from6 = [&[IsFamily(NFPROTO_IPV6), NetworkIn(8, 16, HELD6_SET)], &over[..]].concat();
+        let drop_if_expired = [FamilyNotIn(TOKEN_SET), Drop];
+        let to4 = [&[IsFamily(NFPROTO_IPV4), NetworkIn(16, 4, HELD4_SET)], own, &drop_if_expired].concat();
+        let to6 = [&[IsFamily(NFPROTO_IPV6), NetworkIn(24, 16, HELD6_SET)], own, &drop_if_expired].concat();
+        let from4 = [&[IsFamily(NFPROTO_IPV4), NetworkIn(12, 4, HELD4_SET)], &drop_if_expired[..]].concat();
+        let from6 = [&[IsFamily(NFPROTO_IPV6), NetworkIn(8, 16, HELD6_SET)], &drop_if_expired[..]].concat();
         for rule in [&to4, &to6] {
-            change.add_rule(NftFamily::Inet, table, "in", rule);
+            transaction.add_rule(NftFamily::Inet, table, "in", rule);
         }
         for rule in [&from4, &from6] {
-            change.add_rule(NftFamily::Inet, table, "out", rule);
+            transaction.add_rule(NftFamily::Inet, table, "out", rule);
         }
         // The offsets of the target's and the sender's address, and of the operation, in ARP for
         // IPv4 over Ethernet (RFC 826).
         for (chain, offset) in [("in", 24), ("out", 14)] {
             let rule = [NetworkIn(offset, 4, HELD4_SET), NetworkNotIn(6, 2, TOKEN_SET), Drop];
-            change.add_rule(NftFamily::Arp, table, chain, &rule);
+            transaction.add_rule(NftFamily::Arp, table, chain, &rule);
         }
         for (family, keys) in TOKEN_KEYS {
-            self.add_token(change, family, keys, ends);
+            self.add_token(transaction, family, keys, expiry);
         }
     }
 
-    /// Adds addresses to the table.
     fn add_addresses(&mut self, addresses: &[IpAddr]) -> io::Result<()> {
         for addresses in addresses.chunks(MAX_ADDRESSES_PER_TRANSACTION) {
             let (mut v4, mut v6) = (Vec::new(), Vec::new());
@@ -438,12 +441,16 @@ impl Fence {
                     IpAddr::V6(ip) => v6.push(ip.octets()),
                 }
             }
-            self.commit(|fence, change| {
+            self.commit(|fence, transaction| {
                 let table = fence.table.as_str();
                 for family in [NftFamily::Inet, NftFamily::Arp] {
-                    change.add_elements((family, table, HELD4_SET), v4.iter().map(<[u8; 4]>::as_slice), None);
+                    transaction.add_elements(
+                        (family, table, HELD4_SET),
+                        v4.iter().map(<[u8; 4]>::as_slice),
+                        None,
+                    );
                 }
-                change.add_elements(
+                transaction.add_elements(
                     (NftFamily::Inet, table, HELD6_SET),
                     v6.iter().map(<[u8; 16]>::as_slice),
                     None,
@@ -453,12 +460,12 @@ impl Fence {
         Ok(())
     }
 
-    /// Adds a token that ends with the lease, or none if the lease has ended.
-    fn add_token(&self, change: &mut NftTransaction, family: NftFamily, keys: &[&[u8]], ends: Time) {
-        let left = ends.since(clock::now()).saturating_sub(TOKEN_EXPIRY_MARGIN);
+    /// Adds a token that expires with the lease, or none if the lease has expired.
+    fn add_token(&self, transaction: &mut NftTransaction, family: NftFamily, keys: &[&[u8]], expiry: Time) {
+        let left = expiry.since(clock::now()).saturating_sub(TOKEN_EXPIRY_MARGIN);
         if left >= Duration::from_millis(1) {
             let set = (family, self.table.as_str(), TOKEN_SET);
-            change.add_elements(set, keys.iter().copied(), Some(left));
+            transaction.add_elements(set, keys.iter().copied(), Some(left));
         }
     }
 }
@@ -489,7 +496,7 @@ pub(crate) fn delete_tables(marks: impl Iterator<Item = u8>) -> io::Result<()> {
 /// Checks whether this kernel supports the fence, as far as possible without creating one.
 ///
 /// # Errors
-/// The reason why not, for the operator.
+/// The reason why it does not, as a message for the operator.
 pub fn can_fence() -> Result<(), String> {
     // No daemon has this mark.
     delete_tables(std::iter::once(u8::MAX)).map_err(|error| explain_error(&error))
@@ -500,15 +507,14 @@ fn explain_error(error: &io::Error) -> String {
     match Errno::from_io_error(error) {
         Some(Errno::PERM) => "CAP_NET_ADMIN is missing".to_owned(),
         Some(Errno::PROTONOSUPPORT | Errno::OPNOTSUPP | Errno::NOENT | Errno::INVAL) => {
-            format!("this kernel has no nftables, or not all of it (modprobe nf_tables): {error}")
+            format!("nftables support in this kernel is missing or incomplete (modprobe nf_tables): {error}")
         }
         Some(_) | None => error.to_string(),
     }
 }
 
-/// Subscribes to notices about changes of nftables.
+/// Subscribes to notifications about changes of nftables.
 pub(crate) fn subscribe_to_nftables() -> io::Result<TokioSocket> {
-    /// The notices of nftables (NFNLGRP_NFTABLES).
     const NFNLGRP_NFTABLES: u32 = 7;
     let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
     // A smaller buffer overflows more often while somebody loads a large firewall.
@@ -517,25 +523,25 @@ pub(crate) fn subscribe_to_nftables() -> io::Result<TokioSocket> {
     Ok(socket)
 }
 
-/// Restores the table whenever another program deletes it, until the world is gone. May be aborted
-/// at any time.
-pub(crate) async fn watch(world: Weak<IpManager>) {
+/// Restores the table whenever another program deletes it, until the manager is dropped. May be
+/// aborted at any time.
+pub(crate) async fn watch(manager: Weak<IpManager>) {
     let mut buffer = Vec::with_capacity(MAX_DATAGRAM_LEN);
     loop {
         let socket = match subscribe_to_nftables() {
             Ok(socket) => socket,
             Err(error) => return tracing::warn!(%error, "cannot watch changes of nftables"),
         };
-        if let Some(world) = world.upgrade() {
+        if let Some(manager) = manager.upgrade() {
             // The table may have been deleted before this started to listen.
-            world.lock().fence.restore();
+            manager.lock().fence.restore();
         }
         loop {
             buffer.clear();
-            // More notices arrived than the socket holds, and their content is lost.
+            // More notifications arrived than the socket holds, and their content is lost.
             let lost = socket.recv(&mut buffer).await.is_err();
-            let Some(world) = world.upgrade() else { return };
-            let mut state = world.lock();
+            let Some(manager) = manager.upgrade() else { return };
+            let mut state = manager.lock();
             let own = state.fence.nftables.as_ref().map(Nftables::port);
             let table = state.fence.table.clone();
             let deleted = split_messages(&buffer).any(|(kind, _, from, message)| {
@@ -543,7 +549,7 @@ pub(crate) async fn watch(world: Weak<IpManager>) {
             });
             let needs_check = lost && state.fence.token_expiry.is_some();
             if deleted || (needs_check && !state.fence.table_exists()) {
-                tracing::info!(table, "somebody else changed the fence in nftables: it is put back");
+                tracing::info!(table, "another program changed the fence in nftables: restoring it");
                 state.fence.restore();
             }
             if lost {

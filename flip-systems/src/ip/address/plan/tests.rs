@@ -5,7 +5,7 @@ use flip_core::config::IpItem;
 use super::*;
 use crate::linux::interfaces::Mac;
 
-/// `lo`, `eth0` and `eth1`, and `off`, which is switched off.
+/// `lo`, `eth0` and `eth1`, and `off`, which is down.
 fn links() -> LinkTable {
     let link = |index, name: &str, up| {
         KernelLink::of_kind(index, name, up, index > 1, Some(Mac([2, 0, 0, 0, 0, 1])))
@@ -35,11 +35,11 @@ fn wanted(item: &IpItem) -> Vec<WantedAddress<'_>> {
 }
 
 /// Parses existing addresses: `us 10.0.0.1/24@2`, with the index of the link.
-fn bound(text: &str) -> Vec<InterfaceAddress> {
+fn existing(text: &str) -> Vec<InterfaceAddress> {
     let one = |text: &str| {
-        let (maker, place) = text.split_once(' ').unwrap();
+        let (owner, place) = text.split_once(' ').unwrap();
         let (net, index) = place.split_once('@').unwrap();
-        let maker = match maker {
+        let owner = match owner {
             "us" => AddressOwner::ThisDaemon,
             "sibling" => AddressOwner::SiblingDaemon,
             _ => AddressOwner::Host,
@@ -47,7 +47,7 @@ fn bound(text: &str) -> Vec<InterfaceAddress> {
         InterfaceAddress {
             net: net.parse().unwrap(),
             ifindex: index.parse().unwrap(),
-            owner: maker,
+            owner,
             cstamp: 0,
             dad_failed: false,
         }
@@ -93,13 +93,13 @@ fn taking_an_item() {
         ("10.0.0.1@auto", "other 10.0.0.7/24@3", "set 0 10.0.0.1/32@3, announce 0@3"),
     ] {
         let item = item(item_text);
-        let steps = install_steps(&wanted(&item), &links(), &bound(there));
+        let steps = install_steps(&wanted(&item), &links(), &existing(there));
         assert_eq!(steps.map(|steps| show(&steps)).as_deref(), Ok(expected), "{item_text} where {there}");
     }
 }
 
 #[test]
-fn an_item_of_which_one_address_has_no_link_is_not_begun() {
+fn an_item_with_an_unusable_link_has_no_steps() {
     for (item_text, there, expected) in [
         ("10.0.0.1@wan", "", "no interface wan; there are: lo, eth0, eth1, off"),
         ("10.0.0.1 fd00::1@wan", "", "no interface wan; there are: lo, eth0, eth1, off"),
@@ -123,8 +123,8 @@ fn an_item_of_which_one_address_has_no_link_is_not_begun() {
         ("10.0.0.1@auto", "other 10.0.0.7/24@4", "interface off is down: bring it up"),
     ] {
         let item = item(item_text);
-        let refusal = install_steps(&wanted(&item), &links(), &bound(there));
-        assert_eq!(refusal.map_err(|r| r.to_string()), Err(expected.to_owned()), "{item_text} where {there}");
+        let error = install_steps(&wanted(&item), &links(), &existing(there));
+        assert_eq!(error.map_err(|r| r.to_string()), Err(expected.to_owned()), "{item_text} where {there}");
     }
 }
 
@@ -143,13 +143,14 @@ fn auto_is_the_link_with_the_longest_network() {
         // The link has vanished meanwhile.
         ("10.0.0.1", "other 10.0.0.7/24@77", None),
     ] {
-        let found = auto_link(address.parse().unwrap(), &links(), &bound(there)).ok().map(|link| link.index);
+        let found =
+            auto_link(address.parse().unwrap(), &links(), &existing(there)).ok().map(|link| link.index);
         assert_eq!(found, expected, "{address} where {there}");
     }
 }
 
 #[test]
-fn an_automatic_place_is_kept() {
+fn an_automatically_chosen_link_is_kept() {
     let (links, auto) = (links(), Interface::Auto);
     let net: IpNet = "10.0.0.1/32".parse().unwrap();
     for (at, there, expected) in [
@@ -159,13 +160,13 @@ fn an_automatic_place_is_kept() {
         // added.
         (Some(3), "other 10.0.0.7/24@2", Some(3)),
         (Some(77), "other 10.0.0.7/24@2", Some(2)),
-        // Added by an earlier life.
+        // Added by a previous run.
         (None, "us 10.0.0.1/32@3", Some(3)),
         (None, "us 10.0.0.1/32@3, other 10.0.0.7/24@2", Some(2)),
         (None, "other 10.0.0.1/32@3", None),
     ] {
         let wanted = WantedAddress { net, interface: &auto, ifindex: at, installed: None, macvlan: None };
-        assert_eq!(current_ifindex(&wanted, &links, &bound(there)), expected, "{at:?} where {there}");
+        assert_eq!(current_ifindex(&wanted, &links, &existing(there)), expected, "{at:?} where {there}");
     }
 }
 
@@ -186,25 +187,25 @@ fn releasing_an_item() {
         ("10.0.0.1@wan", "us 10.0.0.1/32@2", ""),
     ] {
         let item = item(item_text);
-        let steps = removal_steps(wanted(&item).into_iter().enumerate(), &links(), &bound(there));
+        let steps = removal_steps(wanted(&item).into_iter().enumerate(), &links(), &existing(there));
         assert_eq!(show(&steps), expected, "{item_text} where {there}");
     }
 }
 
 #[test]
-fn what_is_there_is_ours_or_the_hosts() {
+fn existing_addresses_are_ours_or_the_hosts() {
     let item = item("10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4@wan 10.0.0.5");
-    let mut there = bound(
+    let mut there = existing(
         "other 10.0.0.1/24@2, us 10.0.0.1/32@2, sibling 10.0.0.2/32@2, us 10.0.0.3/32@3, us 10.0.0.4/32@2, \
          other 10.0.0.5/32@2",
     );
     let nothing = AddressMatch::default();
     let both = AddressMatch { ours: Some(there[1]), host_copy: Some(there[0]) };
     let of_host = AddressMatch { ours: None, host_copy: Some(there[5]) };
-    let look = |wanted: Vec<WantedAddress<'_>>, there: &[InterfaceAddress]| {
+    let matches = |wanted: Vec<WantedAddress<'_>>, there: &[InterfaceAddress]| {
         match_addresses(wanted.into_iter(), &links(), there)
     };
-    assert_eq!(look(wanted(&item), &there), [both, nothing, nothing, nothing, of_host]);
+    assert_eq!(matches(wanted(&item), &there), [both, nothing, nothing, nothing, of_host]);
     // Another program changed an address that this daemon had added, and with it the mark. It still
     // counts as the same one until the kernel creates it again.
     let known = || {
@@ -212,14 +213,14 @@ fn what_is_there_is_ours_or_the_hosts() {
         (wanted[4].ifindex, wanted[4].installed) = (Some(2), Some((wanted[4].net, 0)));
         wanted
     };
-    assert_eq!(look(known(), &there)[4], AddressMatch { ours: Some(there[5]), host_copy: None });
+    assert_eq!(matches(known(), &there)[4], AddressMatch { ours: Some(there[5]), host_copy: None });
     there[5].cstamp = 7;
-    assert_eq!(look(known(), &there)[4].host_copy, Some(there[5]));
+    assert_eq!(matches(known(), &there)[4].host_copy, Some(there[5]));
 }
 
 /// Items are separated by `;`. Addresses that are kept have a `+`.
 #[test]
-fn leftovers_of_an_earlier_life() {
+fn leftovers_of_a_previous_run() {
     for (items, there, expected) in [
         ("10.0.0.1", "us 10.0.0.1/32@2", "+10.0.0.1/32@2"),
         (
@@ -250,7 +251,7 @@ fn leftovers_of_an_earlier_life() {
             next += item.parts.len();
             next - item.parts.len()..next
         });
-        let there = bound(there);
+        let there = existing(there);
         let sorted = classify_leftovers(&all, ranges, &links(), &there);
         let show = |(b, kept): &(&InterfaceAddress, bool)| {
             format!("{}{}@{}", if *kept { '+' } else { '-' }, b.net, b.ifindex)
@@ -260,7 +261,7 @@ fn leftovers_of_an_earlier_life() {
 }
 
 #[test]
-fn links_of_its_own() {
+fn macvlans_are_planned() {
     let mac = Mac([0, 0, 0x5e, 0, 1, 7]);
     let own = [MacvlanLink { name: "flip-0".into(), mac }, MacvlanLink { name: "flip-1".into(), mac }];
     let there = |mac, parent, up| {
@@ -287,28 +288,28 @@ fn links_of_its_own() {
         wanted.iter_mut().zip(owns).for_each(|(wanted, at)| wanted.macvlan = Some(&own[*at]));
         let mut links = links();
         links.extend(there.map(|link| (link.index, link)));
-        let steps = macvlan_steps(&wanted, &links, &bound(addresses));
-        let told = steps.map_or_else(|refusal| refusal.to_string(), |steps| show(&steps));
-        assert_eq!(told, expected, "{item_text} where {addresses}");
+        let steps = macvlan_steps(&wanted, &links, &existing(addresses));
+        let shown = steps.map_or_else(|error| error.to_string(), |steps| show(&steps));
+        assert_eq!(shown, expected, "{item_text} where {addresses}");
     }
 }
 
 #[test]
-fn an_address_with_a_link_of_its_own_is_on_that_link_alone() {
+fn an_address_with_a_virtual_mac_is_only_on_its_macvlan() {
     let own = MacvlanLink { name: "flip-0".into(), mac: Mac([0, 0, 0x5e, 0, 1, 7]) };
     let item = item("10.0.0.1");
     let wanted = [WantedAddress { macvlan: Some(&own), ..wanted(&item)[0] }];
-    let there = bound("us 10.0.0.1/32@2, us 10.0.0.1/32@9");
+    let there = existing("us 10.0.0.1/32@2, us 10.0.0.1/32@9");
     let mut links = links();
-    let refusal = install_steps(&wanted, &links, &there).unwrap_err();
-    assert_eq!(refusal.to_string(), "no interface flip-0; there are: lo, eth0, eth1, off");
+    let error = install_steps(&wanted, &links, &there).unwrap_err();
+    assert_eq!(error.to_string(), "no interface flip-0; there are: lo, eth0, eth1, off");
     assert_eq!(removal_steps(wanted.into_iter().enumerate(), &links, &there), []);
     links.insert(9, KernelLink::of_kind(9, "flip-0", true, true, Some(own.mac)));
     let steps = install_steps(&wanted, &links, &there).unwrap();
     assert_eq!(show(&steps), "set 0 10.0.0.1/32@9, announce 0@9");
     let steps = removal_steps(wanted.into_iter().enumerate(), &links, &there);
     assert_eq!(show(&steps), "delete 0 10.0.0.1/32@9");
-    // The same address without an own link, from an earlier life, does not belong to it.
+    // The same address without an own link, from a previous run, does not belong to it.
     let left = classify_leftovers(&wanted, std::iter::once(0..1), &links, &there);
     assert_eq!(left.iter().map(|(b, kept)| (b.ifindex, *kept)).collect::<Vec<_>>(), [(2, false), (9, true)]);
 }

@@ -2,25 +2,25 @@
 //! RFC 4862 §5.4).
 //!
 //! ```text
-//!          asked         the wait ends, nobody answered         bound
-//!  Idle ───────▶ Probing ───────────────────────────────▶ Idle ───────▶ Held ──▶ let go: Idle
+//!       start_probe         timeout without a reply             hold        release
+//!  Idle ───────▶ Probing ───────────────────────────────▶ Idle ───────▶ Held ──────▶ Idle
 //!                  │                                                     │
-//!                  │ a foreign host uses it, or asks for it too          │ a foreign host uses it
+//!                  │ a foreign host uses it, or probes for it too        │ a foreign host uses it
 //!                  ▼                                                     ▼
-//!        Taken: the hook fails, and says by whom          defend: announce, at most once in 10 s
+//!        InUse: the hook fails, and names the host        defend: announce, at most once in 10 s
 //!                                                         release: give the item up
 //! ```
 //!
-//! In an overlapping move the present holder answers, as it should. So it matters whose answer it
-//! is: members send each other their hardware addresses ([`MemberMacs`]). As long as some member has
-//! not done so, an unknown host may be that member; it is asked for them, and ignored until it is
-//! identified. If that member does not run, a host that does not answer for the member's own address
-//! is another one. A member may also have changed a network card since, so all members that are up
-//! are asked once more before a host counts as foreign.
+//! In a make-before-break move the current holder replies, as it should. So it matters who replied,
+//! and members send each other their MAC addresses ([`MemberMacs`]). Until a member has done so, an
+//! unknown host may be that member: the member is asked for its MAC addresses, and the host is
+//! ignored until it is identified. If that member is down, a host that does not reply for the
+//! member's own IP address is a different one. A member may also have replaced a network card, so
+//! all members that are up are asked once more before a host counts as foreign.
 //!
-//! A gateway or the switch of a cloud may answer for every address of its network (proxy ARP). So an
-//! unknown host is also asked about addresses that are known to be those of others. If it answers
-//! for all of them, its answers say nothing about ours.
+//! A gateway or a cloud's virtual switch may reply for every address of its network (proxy ARP). So
+//! requests are also sent for addresses that are known to belong to other hosts. If the unknown
+//! host replies for all of them, its replies for ours mean nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,24 +38,24 @@ pub(super) const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two reports of a conflict for which an item is given up.
 const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long after the start an unknown host may be a member that has not sent its hardware
-/// addresses. A member that was not heard by then has no daemon, and none of its addresses are left
+/// How long after the start an unknown host may be a member that has not sent its MAC addresses. A
+/// member that is still silent by then has no running daemon, and none of its addresses are left
 /// either (`on_daemon_death`).
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// How long members may take to say whether an unknown hardware address is theirs.
+/// How long members may take to report whether an unknown MAC address is theirs.
 pub(super) const MAC_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long an unknown host may take to answer for the addresses of others.
+/// How long an unknown host may take to reply for the addresses of other hosts.
 const PROXY_ARP_TEST_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long a host that no member knew is not asked about again.
+/// How long the result of a query is cached.
 const MAC_QUERY_TTL: Duration = Duration::from_secs(60);
 
-/// How long a host is known to answer for every address.
+/// How long a host is remembered as an ARP proxy.
 const PROXY_ARP_TTL: Duration = Duration::from_secs(3600);
 
-/// How many unknown hosts may be asked about at a time. Further ones count as foreign at once.
+/// How many unknown hosts may be queried at a time. Further ones count as foreign at once.
 const MAX_MAC_QUERIES: usize = 16;
 
 /// The reaction to a foreign host while the address is held: `conflict` in the config.
@@ -70,7 +70,7 @@ pub(crate) enum ConflictPolicy {
     Ignore,
 }
 
-/// The owner of a hardware address.
+/// The owner of a MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MacOwner {
     /// This host.
@@ -85,7 +85,7 @@ pub(crate) enum MacOwner {
     Foreign,
 }
 
-/// The state of one address with regard to foreign hosts.
+/// The state of address conflict detection (ACD) for one address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum AcdState {
     /// The address is not here, and no probe is running.
@@ -113,10 +113,9 @@ pub(super) enum ConflictProbeResult {
     Foreign(Mac),
 }
 
-/// The reaction to a sighting.
+/// The reaction to a frame about one of our addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConflictAction {
-    /// Nothing.
     Nothing,
     /// Announce the address once, and report the conflict.
     Defend,
@@ -141,7 +140,6 @@ impl AcdState {
         }
     }
 
-    /// Ends a probe.
     pub(super) fn finish_probe(&mut self) {
         if !matches!(self, Self::Held { .. }) {
             *self = Self::Idle;
@@ -165,13 +163,13 @@ impl AcdState {
     /// Handles a host that uses the address, or is about to, and returns the reaction.
     pub(super) fn on_address_use(
         &mut self,
-        what: AddressUse,
+        usage: AddressUse,
         mac: Mac,
-        who: MacOwner,
+        owner: MacOwner,
         policy: ConflictPolicy,
         now: Time,
     ) -> ConflictAction {
-        match (*self, who) {
+        match (*self, owner) {
             (_, MacOwner::Foreign) => {}
             (Self::Probing(_), MacOwner::Unknown) => {
                 *self = Self::Probing(Some(mac));
@@ -181,7 +179,7 @@ impl AcdState {
                 return ConflictAction::Nothing;
             }
         }
-        match (*self, what) {
+        match (*self, usage) {
             // Two hosts that probe at the same time must both give way (RFC 5227 §2.1.1, RFC 4862
             // §5.4.3).
             (Self::Probing(_), AddressUse::Claim | AddressUse::Probe) => {
@@ -193,7 +191,7 @@ impl AcdState {
                 ConflictAction::Nothing
             }
             (Self::Held { acted }, AddressUse::Claim) => {
-                let (pause, act) = match policy {
+                let (pause, action) = match policy {
                     ConflictPolicy::Defend => (DEFEND_INTERVAL, ConflictAction::Defend),
                     ConflictPolicy::Release => (CONFLICT_REPORT_INTERVAL, ConflictAction::GiveUp),
                     ConflictPolicy::Ignore => return ConflictAction::Nothing,
@@ -202,24 +200,24 @@ impl AcdState {
                     return ConflictAction::Nothing;
                 }
                 *self = Self::Held { acted: Some(now) };
-                act
+                action
             }
         }
     }
 }
 
-/// The hardware addresses that other members reported as theirs.
+/// The MAC addresses that other members reported as theirs.
 #[derive(Debug)]
 pub(crate) struct MemberMacs {
     started_at: Time,
     reported: BTreeMap<usize, BTreeSet<[u8; 6]>>,
     /// Servers that may have addresses of this system and have not reported theirs.
     unreported: BTreeSet<usize>,
-    /// Unknown hardware addresses.
+    /// The queries for unknown MAC addresses.
     queries: BTreeMap<[u8; 6], MacQuery>,
     /// Hosts that answer for every address, with the time of the last proof.
     proxies: BTreeMap<[u8; 6], Time>,
-    /// Members that may not know this host's current hardware addresses.
+    /// Members that may not know this host's current MAC addresses.
     outdated: BTreeSet<usize>,
 }
 
@@ -229,7 +227,7 @@ struct MacQuery {
     started_at: Time,
     /// The members that were asked whether it is theirs, and have not answered.
     awaited_members: BTreeSet<usize>,
-    /// The addresses of others about which it was asked, and for which it has not answered.
+    /// The addresses of the proxy ARP test for which it has not replied yet.
     proxy_test_addresses: BTreeSet<IpAddr>,
 }
 
@@ -252,7 +250,7 @@ impl MacQuery {
     }
 }
 
-/// How many hardware addresses one member can report: as many as fit into one message.
+/// How many MAC addresses one member can report: as many as fit into one message.
 pub(super) const MAX_REPORTED_MACS: usize = (limits::MAX_USER_MESSAGE_LEN - 1) / 6;
 
 impl MemberMacs {
@@ -268,85 +266,85 @@ impl MemberMacs {
         }
     }
 
-    /// Takes a member's report, which replaces its previous one. Invalid reports are ignored.
+    /// Stores a member's report, which replaces its previous one. Invalid reports are ignored.
     /// Returns whether the member asks for ours in return.
-    pub(super) fn receive_report(&mut self, server: usize, text: &[u8]) -> bool {
-        let Some((wants @ (0 | 1), macs)) = text.split_first() else { return false };
+    pub(super) fn receive_report(&mut self, server: usize, report: &[u8]) -> bool {
+        let Some((wants_reply @ (0 | 1), macs)) = report.split_first() else { return false };
         if !macs.len().is_multiple_of(6) || macs.len() > 6 * MAX_REPORTED_MACS {
             return false;
         }
         let macs = macs.chunks_exact(6).filter_map(|mac| mac.try_into().ok()).collect();
         self.reported.insert(server, macs);
         self.unreported.remove(&server);
-        for doubt in self.queries.values_mut() {
-            doubt.awaited_members.remove(&server);
+        for query in self.queries.values_mut() {
+            query.awaited_members.remove(&server);
         }
-        if *wants == 0 {
-            // It answers a question, which contained ours.
+        if *wants_reply == 0 {
+            // This is the response to our request, which contained our MAC addresses.
             self.outdated.remove(&server);
         }
-        *wants == 1
+        *wants_reply == 1
     }
 
-    /// Notes members that may not know this host's hardware addresses, because these have changed
-    /// or the members have come up again.
+    /// Notes members that may not know this host's MAC addresses, because these have changed or the
+    /// members have come up again.
     pub(super) fn mark_outdated(&mut self, members: impl IntoIterator<Item = usize>) {
         self.outdated.extend(members);
     }
 
-    /// Returns the members that are up and still have to learn this host's hardware addresses.
+    /// Returns the members that are up and still have to learn this host's MAC addresses.
     pub(super) fn outdated_members<'a>(&'a self, up: &'a [usize]) -> impl Iterator<Item = usize> + 'a {
         self.outdated.iter().copied().filter(|server| up.contains(server))
     }
 
-    /// Returns whether an unknown host may be one of the members that are `up`, with a network card
-    /// that it could not report yet, or a proxy. The second value is true if the members have to be
-    /// asked, and the host about the addresses `controls`, each of another host.
+    /// Starts to identify an unknown host, unless a query exists. It may be a proxy, or one of the
+    /// members that are `up`, with a network card that was not reported yet. `test_addresses`
+    /// belong to different hosts, and serve for the proxy ARP test.
     pub(super) fn query_owner(
         &mut self,
         mac: Mac,
         up: &[usize],
-        controls: &BTreeSet<IpAddr>,
+        test_addresses: &BTreeSet<IpAddr>,
         now: Time,
     ) -> MacQueryStatus {
-        self.queries.retain(|_, doubt| now.since(doubt.started_at) < MAC_QUERY_TTL);
-        if let Some(doubt) = self.queries.get(&mac.0) {
-            return if doubt.is_pending(now) { MacQueryStatus::Pending } else { MacQueryStatus::Finished };
+        self.queries.retain(|_, query| now.since(query.started_at) < MAC_QUERY_TTL);
+        if let Some(query) = self.queries.get(&mac.0) {
+            return if query.is_pending(now) { MacQueryStatus::Pending } else { MacQueryStatus::Finished };
         }
-        let doubt = MacQuery {
+        let query = MacQuery {
             started_at: now,
             awaited_members: up.iter().copied().collect(),
-            proxy_test_addresses: controls.clone(),
+            proxy_test_addresses: test_addresses.clone(),
         };
-        if !doubt.is_pending(now) || self.queries.len() >= MAX_MAC_QUERIES {
+        if !query.is_pending(now) || self.queries.len() >= MAX_MAC_QUERIES {
             return MacQueryStatus::Finished;
         }
-        self.queries.insert(mac.0, doubt);
+        self.queries.insert(mac.0, query);
         MacQueryStatus::Started
     }
 
-    /// Takes a host's answer for an address. Returns true if that shows that it answers for every
-    /// address, and this was not known before.
+    /// Records a host's reply for an address. Returns true if this newly identifies it as an ARP
+    /// proxy.
     pub(crate) fn record_proxy_test_reply(&mut self, mac: Mac, address: IpAddr, now: Time) -> bool {
-        let Some(doubt) = self.queries.get_mut(&mac.0) else { return false };
-        if !doubt.proxy_test_addresses.remove(&address) || !doubt.proxy_test_addresses.is_empty() {
+        let Some(query) = self.queries.get_mut(&mac.0) else { return false };
+        if !query.proxy_test_addresses.remove(&address) || !query.proxy_test_addresses.is_empty() {
             return false;
         }
         self.queries.remove(&mac.0);
         self.proxies.insert(mac.0, now).is_none()
     }
 
-    /// Returns whether a host was asked about one of these addresses, and did not answer for it. Then
-    /// it is not the server that has them.
+    /// Returns whether a host was asked about one of these addresses, and did not answer for it.
+    /// Then it is not the server that has them.
     pub(super) fn did_not_answer_for(&self, mac: Mac, addresses: &[IpAddr], now: Time) -> bool {
-        let closed = self.queries.get(&mac.0).filter(|doubt| !doubt.is_pending(now));
-        closed
-            .is_some_and(|doubt| addresses.iter().any(|address| doubt.proxy_test_addresses.contains(address)))
+        let finished = self.queries.get(&mac.0).filter(|query| !query.is_pending(now));
+        finished
+            .is_some_and(|query| addresses.iter().any(|address| query.proxy_test_addresses.contains(address)))
     }
 
     /// Returns whether some host is still being identified.
     pub(crate) fn has_pending_query(&self, now: Time) -> bool {
-        self.queries.values().any(|doubt| doubt.is_pending(now))
+        self.queries.values().any(|query| query.is_pending(now))
     }
 
     /// Sets the other servers. New ones have not reported yet.
@@ -362,12 +360,12 @@ impl MemberMacs {
         self.unreported.iter().copied()
     }
 
-    /// Returns the number of the member that reported a hardware address.
+    /// Returns the number of the member that reported a MAC address.
     pub(super) fn member_with(&self, mac: Mac) -> Option<usize> {
         self.reported.iter().find(|(_, macs)| macs.contains(&mac.0)).map(|(server, _)| *server)
     }
 
-    /// Returns the owner of a hardware address; `own` are this host's.
+    /// Returns the owner of a MAC address. `own` are this host's.
     pub(super) fn owner_of(&self, mac: Mac, mut own: impl Iterator<Item = Mac>, now: Time) -> MacOwner {
         if own.any(|own| own == mac) {
             MacOwner::ThisHost
@@ -383,17 +381,17 @@ impl MemberMacs {
     }
 }
 
-/// Encodes the report of this node's hardware addresses: one byte that is 1 if it asks for those of
-/// the receiver, then six for each. If there are too many, only the first ones are included.
-pub(super) fn encode_mac_report(macs: impl Iterator<Item = Mac>, wants: bool) -> Vec<u8> {
-    let mut told = BTreeSet::new();
+/// Encodes the report of this node's MAC addresses: one byte that is 1 if it asks for those of the
+/// receiver, then six for each. If there are too many, only the first ones are included.
+pub(super) fn encode_mac_report(macs: impl Iterator<Item = Mac>, wants_reply: bool) -> Vec<u8> {
+    let mut reported = BTreeSet::new();
     for mac in macs.map(|mac| mac.0).filter(|mac| *mac != [0; 6]) {
-        if told.len() == MAX_REPORTED_MACS {
+        if reported.len() == MAX_REPORTED_MACS {
             break;
         }
-        told.insert(mac);
+        reported.insert(mac);
     }
-    std::iter::once(u8::from(wants)).chain(told.into_iter().flatten()).collect()
+    std::iter::once(u8::from(wants_reply)).chain(reported.into_iter().flatten()).collect()
 }
 
 #[cfg(test)]
@@ -405,7 +403,7 @@ mod tests {
     const FOREIGN: Mac = Mac([2, 0, 0, 0, 0, 9]);
 
     #[test]
-    fn every_state_meets_every_sighting() {
+    fn every_state_handles_every_address_use() {
         let now = Time::from_millis(60_000);
         let before = |ms: u64| AcdState::Held { acted: Some(Time::from_millis(60_000 - ms)) };
         let fresh = AcdState::Held { acted: None };
@@ -435,16 +433,16 @@ mod tests {
             (before(999), Claim, R, before(999), Nothing),
             (before(1_000), Claim, R, acted, GiveUp),
         ];
-        for (state, what, policy, after, act) in table {
-            let mut guard = state;
-            let found = guard.on_address_use(what, FOREIGN, MacOwner::Foreign, policy, now);
-            assert_eq!((guard, found), (after, act), "{state:?} {what:?} {policy:?}");
-            for who in [MacOwner::ThisHost, MacOwner::Member, MacOwner::ArpProxy, MacOwner::Unknown] {
-                let mut guard = state;
-                assert_eq!(guard.on_address_use(what, FOREIGN, who, policy, now), Nothing, "{who:?}");
-                let suspected = matches!(state, AcdState::Probing(_)) && who == MacOwner::Unknown;
+        for (state, usage, policy, after, action) in table {
+            let mut acd = state;
+            let found = acd.on_address_use(usage, FOREIGN, MacOwner::Foreign, policy, now);
+            assert_eq!((acd, found), (after, action), "{state:?} {usage:?} {policy:?}");
+            for owner in [MacOwner::ThisHost, MacOwner::Member, MacOwner::ArpProxy, MacOwner::Unknown] {
+                let mut acd = state;
+                assert_eq!(acd.on_address_use(usage, FOREIGN, owner, policy, now), Nothing, "{owner:?}");
+                let suspected = matches!(state, AcdState::Probing(_)) && owner == MacOwner::Unknown;
                 let expected = if suspected { AcdState::Probing(Some(FOREIGN)) } else { state };
-                assert_eq!(guard, expected, "{who:?}");
+                assert_eq!(acd, expected, "{owner:?}");
             }
         }
     }
@@ -454,7 +452,8 @@ mod tests {
         let held = AcdState::Held { acted: Some(Time::from_millis(5)) };
         let fresh = AcdState::Held { acted: None };
         use AcdState::{Idle, InUse, Probing};
-        // Columns: state, after ask, answer, after done, after hold, after let_go.
+        // Columns: the state, after `start_probe`, `probe_result`, after `finish_probe`, after
+        // `hold`, after `release`.
         let table = [
             (Idle, Probing(None), ConflictProbeResult::NoConflict, Idle, fresh, Idle),
             (Probing(None), Probing(None), ConflictProbeResult::NoConflict, Idle, fresh, Probing(None)),
@@ -487,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_who() {
+    fn mac_owners_are_classified() {
         let mac = |n| Mac([2, 0, 0, 0, 0, n]);
         let own = || [mac(1), mac(2)].into_iter();
         let (start, none) = (Time::from_millis(1000), BTreeSet::new());
@@ -503,7 +502,7 @@ mod tests {
         assert_eq!(
             members.owner_of(FOREIGN, own(), start + STARTUP_GRACE_PERIOD),
             MacOwner::Foreign,
-            "it would have been heard"
+            "a member would have reported it by now"
         );
         for nonsense in [&[][..], &[1; 5], &[1; 12], &[2; 7], &[1; 6 * (MAX_REPORTED_MACS + 1) + 1]] {
             assert!(!members.receive_report(2, nonsense));
@@ -514,12 +513,12 @@ mod tests {
         assert_eq!(members.owner_of(FOREIGN, own(), start), MacOwner::Foreign);
         // A network card was replaced.
         members.receive_report(1, &encode_mac_report([mac(6)].into_iter(), false));
-        let who = |members: &MemberMacs, n| members.owner_of(mac(n), own(), start);
-        assert_eq!((who(&members, 6), who(&members, 3)), (MacOwner::Member, MacOwner::Foreign));
+        let owner = |members: &MemberMacs, n| members.owner_of(mac(n), own(), start);
+        assert_eq!((owner(&members, 6), owner(&members, 3)), (MacOwner::Member, MacOwner::Foreign));
         let many = encode_mac_report((0..=u8::MAX).rev().map(mac), false);
         assert_eq!(many.len(), 1 + 6 * MAX_REPORTED_MACS);
         members.receive_report(2, &many);
-        assert_eq!((who(&members, u8::MAX), who(&members, 7)), (MacOwner::Member, MacOwner::Foreign));
+        assert_eq!((owner(&members, u8::MAX), owner(&members, 7)), (MacOwner::Member, MacOwner::Foreign));
         // A member has another card and could not report it: it is asked before the host counts as
         // foreign.
         assert_eq!(
@@ -555,7 +554,7 @@ mod tests {
             Finished,
             "too many to ask for"
         );
-        // A member that answers a question knows the addresses that the question contained.
+        // A member that responds to a request knows the addresses that the request contained.
         members.mark_outdated([1, 2]);
         members.receive_report(1, &encode_mac_report(std::iter::empty(), true));
         members.receive_report(2, &encode_mac_report(std::iter::empty(), false));
@@ -573,12 +572,12 @@ mod tests {
         let (proxy, other) = (Mac([2, 0, 0, 0, 0, 8]), FOREIGN);
         let now = Time::from_millis(1000);
         let ip = |last: u8| IpAddr::from([192, 0, 2, last]);
-        let controls = BTreeSet::from([ip(2), ip(3)]);
+        let test_addresses = BTreeSet::from([ip(2), ip(3)]);
         let mut members = MemberMacs::new([], now);
-        let who = |members: &MemberMacs, mac, now| members.owner_of(mac, std::iter::empty(), now);
+        let owner = |members: &MemberMacs, mac, now| members.owner_of(mac, std::iter::empty(), now);
         // Even a server without others has to ask.
         for mac in [proxy, other] {
-            assert_eq!(members.query_owner(mac, &[], &controls, now), Started);
+            assert_eq!(members.query_owner(mac, &[], &test_addresses, now), Started);
             assert!(members.has_pending_query(now));
         }
         assert!(
@@ -586,21 +585,21 @@ mod tests {
                 && !members.record_proxy_test_reply(other, ip(7), now)
         );
         assert!(!members.record_proxy_test_reply(proxy, ip(2), now));
-        assert_eq!(who(&members, proxy, now), MacOwner::Foreign, "one host may have two addresses");
+        assert_eq!(owner(&members, proxy, now), MacOwner::Foreign, "one host may have two addresses");
         assert!(members.record_proxy_test_reply(proxy, ip(3), now), "new");
         assert_eq!(
-            (who(&members, proxy, now), who(&members, other, now)),
+            (owner(&members, proxy, now), owner(&members, other, now)),
             (MacOwner::ArpProxy, MacOwner::Foreign)
         );
-        assert_eq!(members.query_owner(other, &[], &controls, now + PROXY_ARP_TEST_TIMEOUT), Finished);
+        assert_eq!(members.query_owner(other, &[], &test_addresses, now + PROXY_ARP_TEST_TIMEOUT), Finished);
         // This is checked again after a while, and reported once.
         let now = now + PROXY_ARP_TTL;
-        assert_eq!(who(&members, proxy, now), MacOwner::Foreign);
-        assert_eq!(members.query_owner(proxy, &[], &controls, now), Started);
+        assert_eq!(owner(&members, proxy, now), MacOwner::Foreign);
+        assert_eq!(members.query_owner(proxy, &[], &test_addresses, now), Started);
         assert!(
             !members.record_proxy_test_reply(proxy, ip(2), now)
                 && !members.record_proxy_test_reply(proxy, ip(3), now)
         );
-        assert_eq!(who(&members, proxy, now), MacOwner::ArpProxy);
+        assert_eq!(owner(&members, proxy, now), MacOwner::ArpProxy);
     }
 }

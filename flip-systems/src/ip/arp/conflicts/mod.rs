@@ -1,5 +1,5 @@
-//! Finds conflicts, which are other hosts that use our addresses: by asking before an address is
-//! taken, and by listening while it is held. The module `decision` decides on the reaction.
+//! Address conflict detection (RFC 5227): probes before an address is taken, and listens while it
+//! is held. The module `decision` decides on the reaction.
 
 mod decision;
 
@@ -25,14 +25,13 @@ use crate::linux::interfaces::{KernelLink, Mac};
 use crate::system::bus::topic;
 use crate::system::{OpenError, RespondingHost, SystemReport};
 
-/// How many probes are sent within the wait.
+/// How many probes are sent within `probe_wait`.
 const PROBE_NUM: u32 = 3;
 
-/// How often the probes are repeated at most while an unknown host that answered may be a member.
+/// The most rounds of probes while an unknown host that replied may still turn out to be a member.
 const MAX_PROBE_ROUNDS: u32 = 5;
 
-/// How often members that have not sent their hardware addresses are asked for them, if they are
-/// up.
+/// How often members that have not sent their MAC addresses are asked for them, if they are up.
 const MAC_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After how many of these rounds all members get ours again: one may have lost them since.
@@ -51,16 +50,16 @@ pub(crate) struct ConflictSettings {
 }
 
 impl ConflictSettings {
-    /// Reads `conflict` and `probe`. They do not count for global items: the federation decides on
+    /// Reads `conflict` and `probe`. They do not apply to global items: the federation decides on
     /// their site, and two sites may have one for a moment.
     pub(crate) fn read(
         system: &flip_core::config::System,
         item: &flip_core::config::Item,
     ) -> Result<Self, OpenError> {
-        let breaks = item.policy.isolated == IsolationPolicy::Drop;
+        let is_exclusive = item.policy.isolated == IsolationPolicy::Drop;
         // Then the federation or the other tool decides which host has the item.
         if system.trial || item.global || system.both {
-            let is_exclusive = breaks && !system.trial;
+            let is_exclusive = is_exclusive && !system.trial;
             return Ok(Self { policy: ConflictPolicy::Ignore, probe_wait: Duration::ZERO, is_exclusive });
         }
         let wrong = |key, what| OpenError::Setting { system: system.name.clone(), key, what };
@@ -76,49 +75,49 @@ impl ConflictSettings {
                 })
             })?;
         let policy = if gives_up { ConflictPolicy::Release } else { ConflictPolicy::Defend };
-        Ok(Self { policy, probe_wait: probe, is_exclusive: breaks })
+        Ok(Self { policy, probe_wait: probe, is_exclusive })
     }
 }
 
-/// The knowledge about other hosts that may use the addresses of this server.
+/// The state of conflict detection for all addresses of this server.
 pub(crate) struct ConflictDetector {
     pub(crate) member_macs: MemberMacs,
     /// The members' own addresses, by their numbers.
     peers: BTreeMap<usize, Vec<IpAddr>>,
-    /// By part.
+    /// Indexed like `AddressState::addresses`.
     acd_states: Vec<AcdState>,
     /// By item.
     settings: Vec<ConflictSettings>,
-    /// Items and parts by address.
+    /// For each IP address, the indexes of its item and of its entry in `AddressState::addresses`.
     indexes_by_ip: BTreeMap<IpAddr, Vec<(usize, usize)>>,
     /// Items that were taken although an unknown host answered, which may have been a member.
     inconclusive: BTreeSet<usize>,
-    /// Items whose holder is being looked for, with the member that was found to have each.
+    /// Items whose current holder is being probed for, each with the host that has replied.
     holder_probes: BTreeMap<usize, Option<RespondingHost>>,
-    /// The last report of our hardware addresses to all members.
+    /// The last report of our MAC addresses to all members.
     last_mac_report: Vec<u8>,
-    /// The members that were up at the last look.
+    /// The members that were up at the last check.
     members_up: Vec<usize>,
 }
 
 impl ConflictDetector {
     pub(crate) fn new(
         peers: BTreeMap<usize, Vec<IpAddr>>,
-        rules: Vec<ConflictSettings>,
+        settings: Vec<ConflictSettings>,
         parts: impl Iterator<Item = (usize, IpAddr)>,
     ) -> Self {
-        let mut places: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let mut guards = Vec::new();
+        let mut indexes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut acd_states = Vec::new();
         for (part, (item, address)) in parts.enumerate() {
-            places.entry(address).or_default().push((item, part));
-            guards.push(AcdState::Idle);
+            indexes.entry(address).or_default().push((item, part));
+            acd_states.push(AcdState::Idle);
         }
         Self {
             member_macs: MemberMacs::new(peers.keys().copied(), clock::now()),
             peers,
-            acd_states: guards,
-            settings: rules,
-            indexes_by_ip: places,
+            acd_states,
+            settings,
+            indexes_by_ip: indexes,
             inconclusive: BTreeSet::new(),
             holder_probes: BTreeMap::new(),
             last_mac_report: Vec::new(),
@@ -132,17 +131,17 @@ impl ConflictDetector {
         self.member_macs.set_members(self.peers.keys().copied());
     }
 
-    /// Sets the rules and addresses of an item that is new at this position, which is vacant.
+    /// Adds an item in a vacant or new slot.
     pub(crate) fn insert_item(
         &mut self,
         item: usize,
-        rules: ConflictSettings,
+        settings: ConflictSettings,
         parts: impl Iterator<Item = (usize, IpAddr)>,
     ) {
         if self.settings.len() <= item {
-            self.settings.resize(item + 1, rules);
+            self.settings.resize(item + 1, settings);
         }
-        self.settings[item] = rules;
+        self.settings[item] = settings;
         for (part, address) in parts {
             if self.acd_states.len() <= part {
                 self.acd_states.resize(part + 1, AcdState::Idle);
@@ -154,13 +153,12 @@ impl ConflictDetector {
 
     /// Returns whether an item must never be on two servers, not even for a moment.
     pub(crate) fn is_exclusive(&self, item: usize) -> bool {
-        self.settings.get(item).is_some_and(|rules| rules.is_exclusive)
+        self.settings.get(item).is_some_and(|settings| settings.is_exclusive)
     }
 
-    /// Changes the rules of an item that stays.
-    pub(crate) fn set_settings(&mut self, item: usize, rules: ConflictSettings) {
+    pub(crate) fn set_settings(&mut self, item: usize, settings: ConflictSettings) {
         if let Some(known) = self.settings.get_mut(item) {
-            *known = rules;
+            *known = settings;
         }
     }
 
@@ -169,15 +167,15 @@ impl ConflictDetector {
         self.inconclusive.remove(&item);
         self.holder_probes.remove(&item);
         for address in addresses {
-            let Some(places) = self.indexes_by_ip.get_mut(address) else { continue };
-            places.retain(|(known, _)| *known != item);
-            if places.is_empty() {
+            let Some(indexes) = self.indexes_by_ip.get_mut(address) else { continue };
+            indexes.retain(|(known, _)| *known != item);
+            if indexes.is_empty() {
                 self.indexes_by_ip.remove(address);
             }
         }
     }
 
-    /// Returns the positions of the parts with this address.
+    /// Returns the indexes in `AddressState::addresses` that have this IP address.
     pub(crate) fn indexes_of(&self, address: IpAddr) -> impl Iterator<Item = usize> {
         self.indexes_by_ip.get(&address).into_iter().flatten().map(|(_, part)| *part)
     }
@@ -193,12 +191,12 @@ impl ConflictDetector {
 }
 
 /// Returns whether there is time for probes before an address is taken for this reason. There is if
-/// nobody had the address, or if its present holder keeps it until it is here. There is none after
-/// a verdict, or when an address must be put back.
-const fn has_time_to_probe(reason: Reason, breaks: bool) -> bool {
+/// nobody had the address, or if its current holder keeps it until it is here. There is none in a
+/// failover, or when an address must be restored.
+const fn has_time_to_probe(reason: Reason, is_exclusive: bool) -> bool {
     match reason {
         Reason::Home | Reason::Confirmed | Reason::Conflict | Reason::HookFailed => true,
-        Reason::Leave | Reason::Failback | Reason::Drain | Reason::Inactive => !breaks,
+        Reason::Leave | Reason::Failback | Reason::Drain | Reason::Inactive => !is_exclusive,
         Reason::Failover
         | Reason::Adopted
         | Reason::Shutdown
@@ -215,24 +213,25 @@ const fn has_time_to_probe(reason: Reason, breaks: bool) -> bool {
 }
 
 impl IpManager {
-    /// Asks whether a foreign host has one of an item's addresses, before the item is taken.
+    /// Probes whether a foreign host has one of an item's addresses, before the item is taken.
     ///
     /// # Errors
-    /// When one has: a line that names the host.
+    /// If one has, a message that names the host.
     pub(crate) async fn probe_before_taking(
         self: &Arc<Self>,
         item: usize,
         reason: Reason,
     ) -> Result<(), String> {
-        let breaks = self.lock().conflicts.settings[item].is_exclusive;
-        if !has_time_to_probe(reason, breaks) {
+        let is_exclusive = self.lock().conflicts.settings[item].is_exclusive;
+        if !has_time_to_probe(reason, is_exclusive) {
             return Ok(());
         }
         let Some(wait) = self.start_probing(item) else { return Ok(()) };
-        // In a planned move, the present holder has the same trouble.
-        let is_nowhere =
+        // A duplicate MAC does not block a planned move, because it affects the current holder as
+        // well.
+        let is_unheld =
             !matches!(reason, Reason::Leave | Reason::Failback | Reason::Drain | Reason::Inactive);
-        if is_nowhere {
+        if is_unheld {
             let mut state = self.lock();
             for part in state.items[item].addresses.clone() {
                 self.probe_duplicate_mac(&mut state, part);
@@ -240,13 +239,13 @@ impl IpManager {
         }
         // Another host may send probes at the same time.
         let _groups = self.join_solicited_node_groups(item);
-        // Repeated while a member has yet to say whether it was the one that answered. An item
-        // under a lease has less time.
-        let rounds = if breaks { 2 } else { MAX_PROBE_ROUNDS };
+        // Repeat while a member has yet to report whether the reply was its own. An item under a
+        // lease has less time.
+        let rounds = if is_exclusive { 2 } else { MAX_PROBE_ROUNDS };
         let deadline = clock::now() + 2 * decision::MAC_QUERY_TIMEOUT;
         for round in 1.. {
             for nth in 0..PROBE_NUM {
-                // The repetitions are left out where many items come at once.
+                // When many items arrive at once, the ARP budget suppresses the repetitions.
                 if nth == 0 || self.has_arp_budget() {
                     self.send_probes(&mut self.lock(), item, clock::now());
                 }
@@ -254,22 +253,23 @@ impl IpManager {
                 if let Some(error) = self.take_conflict_error(item) {
                     return Err(error);
                 }
-                if is_nowhere && let Some(error) = self.duplicate_mac_error(item) {
+                if is_unheld && let Some(error) = self.duplicate_mac_error(item) {
                     return Err(error);
                 }
             }
-            // Where nobody has the item, a member on a busy host is waited for.
-            let is_patient = is_nowhere && !breaks && clock::now() < deadline && self.awaits_mac_report();
-            let has_rounds_left = round < rounds || is_patient;
+            // If no server holds the item, wait longer for a member on a busy host.
+            let waits_for_member =
+                is_unheld && !is_exclusive && clock::now() < deadline && self.awaits_mac_report();
+            let has_rounds_left = round < rounds || waits_for_member;
             if !self.is_probe_inconclusive(item) || !has_rounds_left {
                 break;
             }
             self.request_missing_macs();
             self.start_probing(item);
         }
-        let unsure = self.is_probe_inconclusive(item);
+        let inconclusive = self.is_probe_inconclusive(item);
         let mut state = self.lock();
-        if unsure {
+        if inconclusive {
             state.conflicts.inconclusive.insert(item);
         }
         for part in state.items[item].addresses.clone() {
@@ -278,13 +278,13 @@ impl IpManager {
         Ok(())
     }
 
-    /// Asks whether a member that is not heard still answers for its item, which is to be taken
-    /// over, and reports the result (rule K6).
+    /// Probes whether an unreachable member still answers for an item that is to be taken over, and
+    /// reports the result (rule K6).
     pub(crate) async fn probe_for_holder(self: &Arc<Self>, item: usize) {
         let wait = {
             let mut state = self.lock();
             if state.conflicts.holder_probes.contains_key(&item) {
-                // The search in progress will report the result.
+                // The probe in progress will report the result.
                 return;
             }
             state.conflicts.holder_probes.insert(item, None);
@@ -298,9 +298,9 @@ impl IpManager {
             tokio::time::sleep(wait / PROBE_NUM).await;
             let state = self.lock();
             found = state.conflicts.holder_probes.get(&item).copied().flatten();
-            // A host that may answer for every address is asked again when that is clear.
-            let is_clear = !state.conflicts.member_macs.has_pending_query(clock::now());
-            if is_clear && (found.is_some() || nth >= PROBE_NUM) {
+            // A reply may be from an ARP proxy, so continue until the host is identified.
+            let is_identified = !state.conflicts.member_macs.has_pending_query(clock::now());
+            if is_identified && (found.is_some() || nth >= PROBE_NUM) {
                 break;
             }
         }
@@ -311,8 +311,8 @@ impl IpManager {
         }
     }
 
-    /// Sends one probe for an item that is taken without waiting, as soon as the announcements
-    /// leave room. The answers are handled like any other sighting.
+    /// Sends one probe for an item that is taken without waiting, as soon as the ARP budget allows.
+    /// Replies are handled like any other frame about the address.
     pub(crate) fn probe_after_failover(&self, item: usize, reason: Reason) {
         let mut state = self.lock();
         if state.conflicts.settings[item].probe_wait > Duration::ZERO && matches!(reason, Reason::Failover) {
@@ -326,8 +326,8 @@ impl IpManager {
         self.wake_announcer(state, clock::now());
     }
 
-    /// Sends the scheduled probes, as long as the port is quiet. Returns when to go on, if some are
-    /// left.
+    /// Sends the scheduled probes, as far as the ARP budget allows. Returns when to continue, if
+    /// some are left.
     pub(crate) fn send_scheduled_probes(&self, state: &mut AddressState, now: Time) -> Option<Time> {
         while !state.announcer.pending_probes.is_empty() {
             if let Some(until) = state.announcer.pacer.defer_until(now) {
@@ -344,15 +344,15 @@ impl IpManager {
         self.lock().announcer.pacer.defer_until(clock::now()).is_none()
     }
 
-    /// Starts the probes of an item, and returns how long to wait for answers; `None` if nothing
-    /// has to be asked.
+    /// Starts the probes of an item, and returns how long to wait for answers; `None` if no probe
+    /// is needed.
     fn start_probing(&self, item: usize) -> Option<Duration> {
         let mut state = self.lock();
         let wait = state.conflicts.settings[item].probe_wait;
         let parts = state.items[item].addresses.clone();
         let has_neighbours = |part: &ItemAddress| state.arp_link_of(part).is_some_and(KernelLink::has_arp);
-        let somebody = state.addresses[parts.clone()].iter().any(has_neighbours);
-        if wait.is_zero() || state.items[item].present || !somebody {
+        let any_neighbours = state.addresses[parts.clone()].iter().any(has_neighbours);
+        if wait.is_zero() || state.items[item].present || !any_neighbours {
             return None;
         }
         for part in parts {
@@ -393,7 +393,7 @@ impl IpManager {
         ))
     }
 
-    /// Returns whether a member that is up has yet to report its hardware addresses.
+    /// Returns whether a member that is up has yet to report its MAC addresses.
     fn awaits_mac_report(&self) -> bool {
         let up = self.peers_up();
         let members = &self.lock().conflicts.member_macs;
@@ -410,38 +410,39 @@ impl IpManager {
 
     /// Handles a frame of another host about one of our addresses, which arrived on this link.
     pub(crate) fn handle_conflict_frame(self: &Arc<Self>, index: u32, frame: &[u8]) {
-        let Some(seen) = parse_address_use(frame) else { return };
+        let Some(observed) = parse_address_use(frame) else { return };
         let up = self.peers_up();
         let mut state = self.lock();
-        for (item, part) in state.conflicts.indexes_by_ip.get(&seen.address).cloned().unwrap_or_default() {
+        for (item, part) in state.conflicts.indexes_by_ip.get(&observed.address).cloned().unwrap_or_default()
+        {
             if state.arp_link_of(&state.addresses[part]).is_none_or(|link| link.index != index) {
                 continue;
             }
-            match state.on_address_use(item, part, seen, &up, clock::now()) {
+            match state.on_address_use(item, part, observed, &up, clock::now()) {
                 FrameOutcome::Nothing => {}
-                FrameOutcome::Conflict => self.handle_conflict(&mut state, item, part, seen.mac),
-                FrameOutcome::IdentifySender(controls) => {
-                    self.identify_mac_owner(&mut state, part, &controls)
+                FrameOutcome::Conflict => self.handle_conflict(&mut state, item, part, observed.mac),
+                FrameOutcome::IdentifySender(test_addresses) => {
+                    self.identify_mac_owner(&mut state, part, &test_addresses)
                 }
             }
         }
     }
 
-    /// Asks whose an unknown hardware address is: the members, because one of them may have a new
-    /// card, or had no chance to report it; and the host itself, whether it also answers for these
-    /// addresses of others.
+    /// Sends the requests that identify an unknown MAC address. The members are asked for theirs,
+    /// because one of them may have an unreported network card. Requests for `test_addresses` show
+    /// whether the host is an ARP proxy.
     pub(crate) fn identify_mac_owner(
         self: &Arc<Self>,
         state: &mut AddressState,
         part: usize,
-        controls: &BTreeSet<IpAddr>,
+        test_addresses: &BTreeSet<IpAddr>,
     ) {
-        let text = decision::encode_mac_report(state.macs_to_report(), true);
-        self.send_mac_report(None, text);
-        self.resolve_on_lan(state, part, controls);
+        let report = decision::encode_mac_report(state.macs_to_report(), true);
+        self.send_mac_report(None, report);
+        self.resolve_on_lan(state, part, test_addresses);
     }
 
-    /// Returns the members that are up and report hardware addresses.
+    /// Returns the members that are up and report MAC addresses.
     pub(crate) fn peers_up(&self) -> Vec<usize> {
         let peers = self.announcer_handle.peer_numbers();
         let mut up = self.announcer_handle.bus.as_ref().map_or_else(Vec::new, |bus| bus.members());
@@ -459,11 +460,11 @@ impl IpManager {
         self.drift.report(state.items[item].item_ref, SystemReport::Conflict { with, give_up });
     }
 
-    /// Handles a member's report of its hardware addresses.
-    pub(crate) fn handle_mac_report(&self, from: usize, text: &[u8]) {
-        let wants = self.lock().conflicts.member_macs.receive_report(from, text);
+    /// Handles a member's report of its MAC addresses.
+    pub(crate) fn handle_mac_report(&self, from: usize, report: &[u8]) {
+        let wants_reply = self.lock().conflicts.member_macs.receive_report(from, report);
         self.reprobe_inconclusive();
-        if wants {
+        if wants_reply {
             self.report_macs(Some(from), false);
         }
     }
@@ -474,15 +475,15 @@ impl IpManager {
         let mut state = self.lock();
         let members = &state.conflicts.member_macs;
         if members.unreported_members().next().is_none() && !members.has_pending_query(clock::now()) {
-            let unsure = std::mem::take(&mut state.conflicts.inconclusive);
-            if !unsure.is_empty() {
-                self.schedule_probes(&mut state, unsure);
+            let inconclusive = std::mem::take(&mut state.conflicts.inconclusive);
+            if !inconclusive.is_empty() {
+                self.schedule_probes(&mut state, inconclusive);
             }
         }
     }
 
-    /// Sends our hardware addresses to members that may not know them or have not reported theirs,
-    /// and asks for theirs.
+    /// Sends our MAC addresses to members that may not know them or have not reported theirs, and
+    /// asks for theirs.
     fn request_missing_macs(&self) {
         let up = self.peers_up();
         let to: BTreeSet<_> = {
@@ -498,29 +499,29 @@ impl IpManager {
         }
     }
 
-    /// Reports our hardware addresses if a card was added or changed: until members know them, they
-    /// take its frames for those of a foreign host.
+    /// Reports our MAC addresses if a card was added or changed: until members know them, they take
+    /// its frames for those of a foreign host.
     pub(crate) fn report_macs_if_changed(&self, state: &mut AddressState) {
-        let text = decision::encode_mac_report(state.macs_to_report(), false);
-        if text != state.conflicts.last_mac_report {
-            state.conflicts.last_mac_report.clone_from(&text);
+        let report = decision::encode_mac_report(state.macs_to_report(), false);
+        if report != state.conflicts.last_mac_report {
+            state.conflicts.last_mac_report.clone_from(&report);
             // The network may have gone with the previous card, so this is repeated until the
             // members confirm it.
             state.conflicts.member_macs.mark_outdated(self.peers_up());
-            self.send_mac_report(None, text);
+            self.send_mac_report(None, report);
         }
     }
 
-    /// Reports this host's hardware addresses to one member, or to all.
-    fn report_macs(&self, to: Option<usize>, wants: bool) {
-        let text = decision::encode_mac_report(self.lock().macs_to_report(), wants);
-        self.send_mac_report(to, text);
+    /// Reports this host's MAC addresses to one member, or to all.
+    fn report_macs(&self, to: Option<usize>, wants_reply: bool) {
+        let report = decision::encode_mac_report(self.lock().macs_to_report(), wants_reply);
+        self.send_mac_report(to, report);
     }
 
-    fn send_mac_report(&self, to: Option<usize>, text: Vec<u8>) {
+    fn send_mac_report(&self, to: Option<usize>, report: Vec<u8>) {
         if let Some(bus) = &self.announcer_handle.bus {
             // A lost report is repeated after a while.
-            let _ = bus.send(to, topic::MACS, text);
+            let _ = bus.send(to, topic::MACS, report);
         }
     }
 }
@@ -530,15 +531,16 @@ impl AddressState {
         self.links.values().filter_map(|link| link.mac)
     }
 
-    /// Returns the hardware addresses to report. A host with many containers has more than fit into
-    /// a report, so those that answer for the addresses of items come first.
+    /// Returns the MAC addresses to report. A host with many containers has more than fit into a
+    /// report, so those that answer for the addresses of items come first.
     fn macs_to_report(&self) -> impl Iterator<Item = Mac> {
         let parts = if self.links.len() > decision::MAX_REPORTED_MACS { &self.addresses[..] } else { &[] };
         parts.iter().filter_map(|part| self.arp_link_of(part)?.mac).chain(self.local_macs())
     }
 
-    /// Returns whose hardware address answers for one of our addresses, while the members `up` are
-    /// up. If nobody was asked yet, the second value has the addresses for [`IpManager::identify_mac_owner`].
+    /// Returns the owner of a MAC address that replies for one of our addresses. `up` are the
+    /// members that are up. If this starts a query, the second value has the test addresses for
+    /// [`IpManager::identify_mac_owner`].
     pub(crate) fn classify_mac(
         &mut self,
         mac: Mac,
@@ -546,83 +548,88 @@ impl AddressState {
         up: &[usize],
         now: Time,
     ) -> (MacOwner, Option<BTreeSet<IpAddr>>) {
-        let who = self.conflicts.member_macs.owner_of(mac, self.local_macs(), now);
-        if !matches!(who, MacOwner::Unknown | MacOwner::Foreign) {
-            return (who, None);
+        let owner = self.conflicts.member_macs.owner_of(mac, self.local_macs(), now);
+        if !matches!(owner, MacOwner::Unknown | MacOwner::Foreign) {
+            return (owner, None);
         }
-        let controls = self.proxy_test_addresses(part, now);
-        let query = self.conflicts.member_macs.query_owner(mac, up, &controls, now);
+        let test_addresses = self.proxy_test_addresses(part, now);
+        let query = self.conflicts.member_macs.query_owner(mac, up, &test_addresses, now);
         let ConflictDetector { member_macs: members, peers, .. } = &self.conflicts;
         let is_ruled_out = |server: usize| {
             !up.contains(&server)
                 && peers.get(&server).is_some_and(|own| members.did_not_answer_for(mac, own, now))
         };
         let is_foreign = query == MacQueryStatus::Finished
-            && (who == MacOwner::Foreign || members.unreported_members().all(is_ruled_out));
-        let who = if is_foreign { MacOwner::Foreign } else { MacOwner::Unknown };
-        (who, (query == MacQueryStatus::Started).then_some(controls))
+            && (owner == MacOwner::Foreign || members.unreported_members().all(is_ruled_out));
+        let owner = if is_foreign { MacOwner::Foreign } else { MacOwner::Unknown };
+        (owner, (query == MacQueryStatus::Started).then_some(test_addresses))
     }
 
-    /// Returns two addresses on the network of one of ours that different hosts have, this one
-    /// among them if need be. Only a proxy answers for both.
+    /// Returns two addresses of different hosts on the network of this address, one of them this
+    /// host's if necessary. Only an ARP proxy replies for both.
     fn proxy_test_addresses(&mut self, part: usize, now: Time) -> BTreeSet<IpAddr> {
         let networks = self.lan_networks();
         let Some(lan) = self.lan_of(&self.addresses[part], &networks) else { return BTreeSet::new() };
         let own = self.source_address(lan).filter(|own| own.is_ipv4() && !own.is_unspecified());
         let is_there = |ip: &IpAddr| is_host_of(&lan.1, *ip);
         let mut others: Vec<_> = self.peer_ips.iter().copied().filter(is_there).collect();
-        // Those of members without a report come first: the answer also tells whether it is one of them.
+        // Members without a MAC report come first: a reply then also shows whether the host is that
+        // member.
         let ConflictDetector { member_macs: members, peers, .. } = &self.conflicts;
-        let silent: Vec<_> =
+        let unreported: Vec<_> =
             members.unreported_members().filter_map(|server| peers.get(&server)).flatten().collect();
-        others.sort_by_key(|ip| !silent.contains(&ip));
+        others.sort_by_key(|ip| !unreported.contains(&ip));
         if others.is_empty() {
             // The servers reach each other by another network, and report their addresses on this
             // one. Each may have several.
-            let told = self.announcer.reported_neighbours.unexpired(now).filter(|(ip, _)| is_there(ip));
-            let told: BTreeMap<_, _> =
-                told.filter_map(|(ip, mac)| Some((members.member_with(mac)?, ip))).collect();
-            others.extend(told.into_values());
+            let reported = self.announcer.reported_neighbours.unexpired(now).filter(|(ip, _)| is_there(ip));
+            let reported: BTreeMap<_, _> =
+                reported.filter_map(|(ip, mac)| Some((members.member_with(mac)?, ip))).collect();
+            others.extend(reported.into_values());
         }
         others.into_iter().chain(own).take(2).collect()
     }
 
-    /// Handles a sighting while the members `up` are up.
+    /// Handles a frame about one of our addresses. `up` are the members that are up.
     fn on_address_use(
         &mut self,
         item: usize,
         part: usize,
-        seen: frame_parser::ObservedAddressUse,
+        observed: frame_parser::ObservedAddressUse,
         up: &[usize],
         now: Time,
     ) -> FrameOutcome {
-        let (who, controls) = self.classify_mac(seen.mac, part, up, now);
-        if who == MacOwner::Unknown && self.addresses[part].present {
+        let (owner, test_addresses) = self.classify_mac(observed.mac, part, up, now);
+        if owner == MacOwner::Unknown && self.addresses[part].present {
             // This is checked again when it is identified.
             self.conflicts.inconclusive.insert(item);
         }
         if let Some(found) = self.conflicts.holder_probes.get_mut(&item)
-            && who != MacOwner::ThisHost
-            && seen.kind == AddressUse::Claim
+            && owner != MacOwner::ThisHost
+            && observed.kind == AddressUse::Claim
         {
             // This includes unknown hosts: a member that is cut off, or has not been started yet,
-            // cannot report its hardware addresses.
-            let holder =
-                RespondingHost { server: self.conflicts.member_macs.member_with(seen.mac), mac: seen.mac.0 };
-            *found = (who != MacOwner::ArpProxy).then_some(holder);
+            // cannot report its MAC addresses.
+            let holder = RespondingHost {
+                server: self.conflicts.member_macs.member_with(observed.mac),
+                mac: observed.mac.0,
+            };
+            *found = (owner != MacOwner::ArpProxy).then_some(holder);
         }
-        let guard = &mut self.conflicts.acd_states[part];
-        // If the host has it by other means too, whatever set it up there deals with conflicts.
+        let acd = &mut self.conflicts.acd_states[part];
+        // If the address is also configured outside of flip, conflicts are left to whatever
+        // configured it.
         if self.addresses[part].present && self.items[item].host_copy.is_none() {
-            guard.hold();
+            acd.hold();
         } else {
-            guard.release();
+            acd.release();
         }
-        let act = guard.on_address_use(seen.kind, seen.mac, who, self.conflicts.settings[item].policy, now);
-        if let Some(controls) = controls {
-            return FrameOutcome::IdentifySender(controls);
+        let action =
+            acd.on_address_use(observed.kind, observed.mac, owner, self.conflicts.settings[item].policy, now);
+        if let Some(test_addresses) = test_addresses {
+            return FrameOutcome::IdentifySender(test_addresses);
         }
-        match act {
+        match action {
             ConflictAction::Nothing => FrameOutcome::Nothing,
             ConflictAction::Defend | ConflictAction::GiveUp => FrameOutcome::Conflict,
         }
@@ -635,14 +642,16 @@ enum FrameOutcome {
     Nothing,
     /// A foreign host uses an address that is here.
     Conflict,
-    /// It is to be found out who that is, with these addresses of others.
+    /// The sender is unknown, and has to be identified with these test addresses.
     IdentifySender(BTreeSet<IpAddr>),
 }
 
-/// Keeps members informed of this host's hardware addresses until the world is gone. A member that
+/// Keeps members informed of this host's MAC addresses until the manager is dropped. A member that
 /// comes up gets them at once.
-pub(crate) async fn run_mac_exchange(world: Weak<IpManager>) {
-    let Some(bus) = world.upgrade().and_then(|world| world.announcer_handle.bus.clone()) else { return };
+pub(crate) async fn run_mac_exchange(manager: Weak<IpManager>) {
+    let Some(bus) = manager.upgrade().and_then(|manager| manager.announcer_handle.bus.clone()) else {
+        return;
+    };
     let mut rounds = tokio::time::interval(MAC_REQUEST_INTERVAL);
     let mut round = 0_u32;
     loop {
@@ -650,14 +659,14 @@ pub(crate) async fn run_mac_exchange(world: Weak<IpManager>) {
             _ = rounds.tick() => true,
             () = bus.members_changed() => false,
         };
-        let Some(world) = world.upgrade() else { return };
-        world.request_missing_macs();
+        let Some(manager) = manager.upgrade() else { return };
+        manager.request_missing_macs();
         if due {
             // A member that was asked may have gone down.
-            world.reprobe_inconclusive();
+            manager.reprobe_inconclusive();
             round = round.wrapping_add(1);
             if round.is_multiple_of(MAC_REPORT_REFRESH_ROUNDS) {
-                world.report_macs(None, false);
+                manager.report_macs(None, false);
             }
         }
     }

@@ -1,8 +1,8 @@
-//! Checks a takeover: the server that announced an address asks another one which hardware address
+//! Checks a takeover: the server that announced an address asks another one which MAC address
 //! answers for it.
 //!
-//! This module handles the sockets for both sides. The module `protocol` decides which server is
-//! asked and when, and `look` finds the answer.
+//! This module exchanges the messages for both sides. The module `protocol` decides which server is
+//! asked and when, and `arp::probe` resolves the address on that server.
 
 mod protocol;
 
@@ -26,13 +26,13 @@ use crate::linux::interfaces::Mac;
 use crate::system::bus::{Bus, TakeoverCheckResult, topic};
 
 impl IpManager {
-    /// Sends the questions that are due, about addresses that are announced here.
+    /// Sends the requests that are due, about addresses that are announced here.
     pub(crate) fn send_takeover_check_requests(&self, state: &mut AddressState, bus: &Bus, now: Time) {
         let members = self.witnesses(state);
-        let questions = state.announcer.takeover_checks.poll_requests(&members, now);
-        for ((member, number), parts) in questions {
+        let requests = state.announcer.takeover_checks.poll_requests(&members, now);
+        for ((member, request_id), parts) in requests {
             let addresses: Vec<_> = parts.iter().map(|part| state.addresses[*part].net.addr()).collect();
-            for message in protocol::encode_request(number, &addresses) {
+            for message in protocol::encode_request(request_id, &addresses) {
                 bus.send(Some(member), topic::RESOLVE, message);
             }
         }
@@ -50,64 +50,65 @@ impl IpManager {
     pub(crate) fn send_resolve_responses(
         &self,
         bus: &Bus,
-        found: Vec<(ProbeRequester, IpAddr, ResolveResult)>,
+        finished: Vec<(ProbeRequester, IpAddr, ResolveResult)>,
     ) {
-        let mut answers: BTreeMap<ProbeRequester, Vec<(IpAddr, ResolveResult)>> = BTreeMap::new();
-        for (asker, ip, answer) in found {
-            answers.entry(asker).or_default().push((ip, answer));
+        let mut results: BTreeMap<ProbeRequester, Vec<(IpAddr, ResolveResult)>> = BTreeMap::new();
+        for (requester, ip, result) in finished {
+            results.entry(requester).or_default().push((ip, result));
         }
-        for (ProbeRequester { member, request_id }, answers) in answers {
-            for message in protocol::encode_response(request_id, &answers) {
+        for (ProbeRequester { member, request_id }, results) in results {
+            for message in protocol::encode_response(request_id, &results) {
                 bus.send(Some(member), topic::RESOLVED, message);
             }
         }
     }
 
-    /// Starts to look for addresses, because another server wants to know who answers for them.
+    /// Starts to resolve addresses on behalf of another server.
     pub(crate) fn handle_resolve_request(
         self: &Arc<Self>,
         state: &mut AddressState,
-        asker: ProbeRequester,
+        requester: ProbeRequester,
         addresses: &[IpAddr],
         now: Time,
     ) {
-        let mut found = Vec::new();
+        let mut finished = Vec::new();
         state.announcer.prober.adjust_pace(addresses.len());
         for &ip in addresses {
-            // A link-local address may be on each of several links, and the question names none.
+            // A link-local address may be on each of several links, and the request names none.
             if is_link_local(ip) && state.conflicts.indexes_of(ip).nth(1).is_some() {
-                found.push((asker, ip, ResolveResult::NotOnLink));
+                finished.push((requester, ip, ResolveResult::NotOnLink));
                 continue;
             }
             let here =
                 state.conflicts.indexes_of(ip).map(|part| &state.addresses[part]).find(|part| part.present);
             if let Some(mac) = here.and_then(|part| state.link_of(part)?.mac) {
-                found.push((asker, ip, ResolveResult::Responders(vec![mac])));
+                finished.push((requester, ip, ResolveResult::Responders(vec![mac])));
                 continue;
             }
             if let Some(request) = state.request_for(ip)
                 && self.ensure_reply_listener(state, ip.is_ipv6())
             {
-                // Beyond the limit of pending probes, the requester times out and tries another server.
-                state.announcer.prober.start(request, asker, now);
+                // Beyond the limit of pending probes, the requester times out and tries another
+                // server.
+                state.announcer.prober.start(request, requester, now);
             } else {
-                found.push((asker, ip, ResolveResult::NotOnLink));
+                finished.push((requester, ip, ResolveResult::NotOnLink));
             }
         }
         if let Some(bus) = &self.announcer_handle.bus {
-            self.send_resolve_responses(bus, found);
+            self.send_resolve_responses(bus, finished);
         }
         self.announcer_handle.wakeup.notify_one();
     }
 
-    /// Handles the answer of another server.
+    /// Handles another server's result for one address.
     pub(crate) fn handle_resolve_response(
         self: &Arc<Self>,
         state: &mut AddressState,
         from: usize,
-        number: u32,
+        request_id: u32,
         ip: IpAddr,
-        answer: &ResolveResult,
+        result: &ResolveResult,
         now: Time,
     ) {
         let announced = |part: &usize| state.announcer.is_announcing(*part);
@@ -116,18 +117,18 @@ impl IpManager {
             let Some(ours) = state.link_of(&state.addresses[part]).and_then(|link| link.mac) else {
                 continue;
             };
-            let Some(answer) = self.normalize_responders(state, part, answer, ours, now) else {
-                state.announcer.takeover_checks.retry_later(part, from, number, now);
+            let Some(result) = self.normalize_responders(state, part, result, ours, now) else {
+                state.announcer.takeover_checks.retry_later(part, from, request_id, now);
                 continue;
             };
             let Some(outcome) =
-                state.announcer.takeover_checks.handle_response(part, from, number, &answer, ours, now)
+                state.announcer.takeover_checks.handle_response(part, from, request_id, &result, ours, now)
             else {
                 continue;
             };
             let item = state.item_of(part);
             let at = state.items[item].item_ref;
-            let tell = |answered| {
+            let report = |answered| {
                 if let Some(bus) = &self.announcer_handle.bus {
                     bus.confirm(TakeoverCheckResult { item: at, by: from, answered });
                 }
@@ -141,12 +142,12 @@ impl IpManager {
                     let mut announced =
                         state.items[item].addresses.clone().filter(|part| announcer.is_announcing(*part));
                     if announced.all(|part| announcer.confirmed_by.contains_key(&part)) {
-                        tell(AddressResponder::Here);
+                        report(AddressResponder::Here);
                     }
                 }
                 TakeoverCheckOutcome::WrongMac { mac: Mac(mac), again } => {
                     state.announcer.confirmed_by.remove(&part);
-                    tell(AddressResponder::Other(mac));
+                    report(AddressResponder::Other(mac));
                     if again {
                         state.announcer.pacer.start(part, state.items[item].announce.clone(), now);
                         self.send_due_announcements(state, now);
@@ -157,25 +158,25 @@ impl IpManager {
         }
     }
 
-    /// Returns an answer about an address as far as it says which host has it: another card of this
-    /// host counts as `ours`, and a proxy does not count. `None` if a host is still being identified.
+    /// Normalizes a result: any other network card of this host counts as `ours`, and ARP proxies
+    /// are left out. `None` while a responder is still being identified.
     fn normalize_responders(
         self: &Arc<Self>,
         state: &mut AddressState,
         part: usize,
-        answer: &ResolveResult,
+        result: &ResolveResult,
         ours: Mac,
         now: Time,
     ) -> Option<ResolveResult> {
-        let ResolveResult::Responders(seen) = answer else { return Some(answer.clone()) };
+        let ResolveResult::Responders(responders) = result else { return Some(result.clone()) };
         let up = self.peers_up();
         let mut hosts = Vec::new();
-        for &mac in seen {
-            let (who, controls) = state.classify_mac(mac, part, &up, now);
-            if let Some(controls) = controls {
-                self.identify_mac_owner(state, part, &controls);
+        for &mac in responders {
+            let (owner, test_addresses) = state.classify_mac(mac, part, &up, now);
+            if let Some(test_addresses) = test_addresses {
+                self.identify_mac_owner(state, part, &test_addresses);
             }
-            match who {
+            match owner {
                 MacOwner::ThisHost => hosts.push(ours),
                 MacOwner::ArpProxy => {}
                 MacOwner::Unknown if state.conflicts.member_macs.has_pending_query(now) => return None,

@@ -34,18 +34,18 @@ use crate::shared::api::{ErrorBody, ErrorDetail, FEDERATION_PREFIX, UNACKNOWLEDG
 use crate::shared::certificates::read_certificates;
 use crate::shared::outcome::Failure;
 
-/// How long a daemon may take to answer. The daemon itself waits for less time for its loop, so
-/// that its own error arrives before this limit.
+/// The time limit for a response. The daemon's own limit for its event loop is shorter, so that its
+/// error arrives first.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The exit code when a daemon refuses.
 pub const EXIT_REFUSED: u8 = 1;
 /// The exit code when there is no daemon.
 pub const EXIT_NO_DAEMON: u8 = 2;
-/// The exit code when a command is in effect, but part of its outcome is still open.
+/// The exit code when a command is in effect, but has not been acknowledged yet.
 pub const EXIT_PENDING: u8 = 3;
-/// The time between two questions for the status of a federation.
+/// The interval at which the status of a federation is polled.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a connection may take.
+/// The time limit for the TCP handshake, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 type ResponseBody = UnsyncBoxBody<Bytes, hyper::Error>;
@@ -88,7 +88,7 @@ impl From<ClientError> for Failure {
 pub struct ApiClient {
     runtime: Runtime,
     target: ApiTarget,
-    /// The beginning of all paths: not empty if the federation is asked.
+    /// The prefix of all request paths; empty unless the requests are for the federation.
     path_prefix: &'static str,
 }
 
@@ -100,7 +100,7 @@ enum ApiTarget {
 struct TcpTarget {
     host: String,
     port: u16,
-    /// The header `Host`.
+    /// The value of the `Host` header.
     authority: HeaderValue,
     tls: Option<Arc<ClientConfig>>,
     token: Option<HeaderValue>,
@@ -139,17 +139,17 @@ impl ApiClient {
         })
     }
 
-    /// Returns the content of a path as text.
+    /// Sends a GET request and returns the body as text.
     pub fn get_text(&self, path: &str) -> Result<String, ClientError> {
         self.request_text(Method::GET, path, None, REQUEST_TIMEOUT)
     }
 
-    /// Returns the content of a path.
+    /// Sends a GET request and parses the JSON response.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         parse_response(&self.get_text(path)?)
     }
 
-    /// Sends a command and returns the answer.
+    /// Sends a request and parses the JSON response.
     pub fn send<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -160,21 +160,22 @@ impl ApiClient {
         parse_response(&self.request_text(method, path, body, limit)?)
     }
 
-    /// Receives the current status, every later one, and an event of another kind with the reason
-    /// if the stream ends. The channel closes when the daemon ends.
+    /// Subscribes to the status. The channel gets the current status and every later one. If the
+    /// daemon closes the stream, the reason comes as an event of another kind. The channel closes
+    /// when the daemon stops.
     pub fn watch_status(self) -> Result<Receiver<ServerSentEvent>, ClientError> {
         if !self.path_prefix.is_empty() {
             return self.poll_status();
         }
         let mut stream = self.stream("/v1/status/watch")?;
-        let (events, inbox) = channel();
+        let (events, receiver) = channel();
         std::thread::spawn(move || stream.all(|event| events.send(event).is_ok()));
-        Ok(inbox)
+        Ok(receiver)
     }
 
-    /// The same for a federation, which has no streams.
+    /// Like [`Self::watch_status`], by polling: the API of a federation has no streams.
     fn poll_status(self) -> Result<Receiver<ServerSentEvent>, ClientError> {
-        let (events, inbox) = channel();
+        let (events, receiver) = channel();
         let mut data = self.get_text("/v1/status")?;
         std::thread::spawn(move || {
             while events.send(ServerSentEvent { kind: String::new(), data }).is_ok() {
@@ -185,7 +186,7 @@ impl ApiClient {
                 }
             }
         });
-        Ok(inbox)
+        Ok(receiver)
     }
 
     /// Opens the stream of server-sent events at a path. It ends with the daemon.
@@ -196,7 +197,7 @@ impl ApiClient {
         });
         let response = response.map_err(|error| self.no_response_error(error))?;
         if !response.status().is_success() {
-            return Err(self.runtime.block_on(async { error_from_response(response).await }));
+            return Err(self.runtime.block_on(error_from_response(response)));
         }
         Ok(SseStream {
             client: self,
@@ -220,8 +221,8 @@ impl ApiClient {
             if !response.status().is_success() {
                 return Ok(Err(error_from_response(response).await));
             }
-            let whole = response.into_body().collect().await.context("the answer was cut off")?.to_bytes();
-            Ok(Ok(String::from_utf8(whole.to_vec()).context("the answer is not text")?))
+            let body = response.into_body().collect().await.context("the answer was cut off")?.to_bytes();
+            Ok(Ok(String::from_utf8(body.to_vec()).context("the answer is not text")?))
         }));
         answer.map_err(|error| self.no_response_error(error))?
     }
@@ -245,8 +246,10 @@ impl ApiClient {
         request = match &self.target {
             ApiTarget::Socket(_) => request.header(HOST, "localhost"),
             ApiTarget::Url(url) => {
-                let request = request.header(HOST, &url.authority);
-                url.token.iter().fold(request, |request, token| request.header(AUTHORIZATION, token))
+                if let Some(token) = &url.token {
+                    request = request.header(AUTHORIZATION, token);
+                }
+                request.header(HOST, &url.authority)
             }
         };
         let body = match body {
@@ -271,10 +274,10 @@ impl ApiClient {
                 let stream = stream.with_context(|| format!("no daemon at {}", self.target))?;
                 let Some(tls) = &url.tls else { return Ok(Box::new(stream)) };
                 let name = ServerName::try_from(url.host.clone())
-                    .with_context(|| format!("{} is not a name that a certificate can have", url.host))?;
-                let shaken = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
-                let shaken = async { shaken.await.map_err(|error| anyhow!(tls::explain(&error))) };
-                let stream = with_timeout(CONNECT_TIMEOUT, shaken).await;
+                    .with_context(|| format!("{} is not a valid TLS server name", url.host))?;
+                let handshake = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
+                let handshake = async { handshake.await.map_err(|error| anyhow!(tls::explain(&error))) };
+                let stream = with_timeout(CONNECT_TIMEOUT, handshake).await;
                 Ok(Box::new(stream.with_context(|| format!("no TLS with {}", self.target))?))
             }
         }
@@ -295,9 +298,9 @@ impl std::error::Error for ConnectError {}
 
 fn no_socket_message(path: &Path) -> String {
     let help = match path.try_exists() {
-        Ok(true) => "the daemon that made it has ended, or you may not ask it",
+        Ok(true) => "the daemon that created it has stopped, or you lack permission to connect",
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            "ask as root, or as the daemon's user"
+            "run this as root, or as the daemon's user"
         }
         Ok(false) | Err(_) => "start one with `flip --config FILE`, or name its socket with --socket",
     };
@@ -306,9 +309,9 @@ fn no_socket_message(path: &Path) -> String {
 
 async fn with_timeout<T>(
     limit: Duration,
-    what: impl Future<Output = anyhow::Result<T>>,
+    future: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    timeout(limit, what).await.unwrap_or_else(|_| Err(anyhow!("nothing came within {limit:?}")))
+    timeout(limit, future).await.unwrap_or_else(|_| Err(anyhow!("timed out after {limit:?}")))
 }
 
 /// Returns the daemon's reason for a refusal.
@@ -325,14 +328,14 @@ async fn error_from_response(response: Response<ResponseBody>) -> ClientError {
     }
 }
 
-/// Parses an answer of the daemon. An error means that it has another version.
+/// Parses a response. An error means that the daemon runs another version.
 pub fn parse_response<T: DeserializeOwned>(text: &str) -> Result<T, ClientError> {
     serde_json::from_str(text)
         .context("the daemon runs another version of flip")
         .map_err(ClientError::NoDaemon)
 }
 
-/// Encodes a name as part of a path.
+/// Percent-encodes a name for use as one path segment.
 pub fn percent_encode(name: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-~".contains(&byte);
     let byte = |byte: u8| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
@@ -348,9 +351,10 @@ impl TcpTarget {
             Some(scheme) if *scheme == Scheme::HTTP => false,
             _ => bail!("--api {text}: {EXPECTED}"),
         };
-        let Some(authority) = uri.authority().filter(|_| matches!(uri.path(), "" | "/")) else {
+        let Some(authority) = uri.authority() else { bail!("--api {text}: {EXPECTED}") };
+        if !matches!(uri.path(), "" | "/") {
             bail!("--api {text}: {EXPECTED}");
-        };
+        }
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
         let token = args.token_file.as_deref().map(read_token).transpose()?;
@@ -375,12 +379,12 @@ fn read_token(file: &Path) -> anyhow::Result<HeaderValue> {
     let token = line.and_then(|line| line.split_whitespace().last());
     let token = token.with_context(|| format!("there is no token in {shown}"))?;
     let mut header = HeaderValue::from_str(&format!("Bearer {token}"))
-        .with_context(|| format!("the token in {shown} has characters that a token cannot have"))?;
+        .with_context(|| format!("the token in {shown} contains invalid characters"))?;
     header.set_sensitive(true);
     Ok(header)
 }
 
-fn tls_client_config(ca: Option<&Path>, own: Option<&Path>) -> anyhow::Result<ClientConfig> {
+fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> anyhow::Result<ClientConfig> {
     let verifier = match ca {
         Some(file) => tls::verifier(read_certificates(file)?)
             .map_err(|error| anyhow!("cannot use the certificates in {}: {error}", file.display()))?,
@@ -393,12 +397,12 @@ fn tls_client_config(ca: Option<&Path>, own: Option<&Path>) -> anyhow::Result<Cl
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let Some(own) = own else { return Ok(builder.with_no_client_auth()) };
-    let key = PrivateKeyDer::from_pem_file(own)
-        .map_err(|error| anyhow!("cannot use the private key in {}: {error}", own.display()))?;
+    let Some(client_cert) = client_cert else { return Ok(builder.with_no_client_auth()) };
+    let key = PrivateKeyDer::from_pem_file(client_cert)
+        .map_err(|error| anyhow!("cannot use the private key in {}: {error}", client_cert.display()))?;
     builder
-        .with_client_auth_cert(read_certificates(own)?, key)
-        .with_context(|| format!("cannot use the certificate in {}", own.display()))
+        .with_client_auth_cert(read_certificates(client_cert)?, key)
+        .with_context(|| format!("cannot use the certificate in {}", client_cert.display()))
 }
 
 /// One event of a stream.
@@ -415,7 +419,7 @@ pub struct SseStream {
     body: ResponseBody,
     /// The bytes after the last complete event.
     buffer: Vec<u8>,
-    /// The number of bytes in `rest` that have been searched for the end of an event.
+    /// The number of bytes in `buffer` that have been searched for the end of an event.
     searched: usize,
     events: VecDeque<ServerSentEvent>,
 }
@@ -423,7 +427,7 @@ pub struct SseStream {
 impl Iterator for SseStream {
     type Item = ServerSentEvent;
 
-    /// Returns none when the daemon has ended.
+    /// Returns `None` when the daemon has stopped.
     fn next(&mut self) -> Option<ServerSentEvent> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -473,7 +477,7 @@ mod tests {
 
     #[test]
     fn a_server_may_have_the_certificate_that_is_trusted() {
-        // Like a certificate of `openssl req -x509`, it is also one of an authority.
+        // Like a certificate of `openssl req -x509`, it is also a CA certificate.
         let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let key = rcgen::KeyPair::generate().unwrap();
@@ -508,11 +512,11 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         std::fs::write(&other, params.self_signed(&key).unwrap().pem()).unwrap();
         let Err(ClientError::NoDaemon(refused)) = ask(&["--ca", other.to_str().unwrap()]) else { panic!() };
-        assert!(format!("{refused:#}").contains("it signed itself"), "{refused:#}");
+        assert!(format!("{refused:#}").contains("it is self-signed"), "{refused:#}");
     }
 
     #[test]
-    fn events_are_read_and_comments_are_not() {
+    fn events_are_parsed_and_comments_are_skipped() {
         let read = |kind: &str, data: &str| Some(ServerSentEvent { kind: kind.into(), data: data.into() });
         assert_eq!(parse_event("data: {}\n\n"), read("", "{}"));
         assert_eq!(parse_event("id: 7\nevent: lost\ndata: one\ndata:two\n\n"), read("lost", "one\ntwo"));

@@ -1,7 +1,7 @@
-//! Health checks: each kind asks once, and reports in one line what was wrong.
+//! Health checks: each run probes once, and reports a failure in one line.
 //!
-//! Nothing is kept between two runs: no connection is reused, no redirect followed, no proxy asked.
-//! So a check finds what a new client would find. Dropping the future of a run ends it, together
+//! Nothing is kept between two runs: no connection is reused, no redirect followed, no proxy used.
+//! So a check sees what a new client would see. Dropping the future of a run cancels it, together
 //! with everything that it started, such as a program or a query.
 
 #[cfg(feature = "http")]
@@ -29,7 +29,7 @@ pub type ScriptRun = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 /// Runs the checks of kind `lua`.
 pub trait Scripts: Send + Sync {
     /// Runs the function `check` of a script for the check at `at`, within `timeout`. Dropping the
-    /// future ends the script.
+    /// future cancels the script.
     fn check(&self, script: &str, at: CheckRef, timeout: Duration) -> ScriptRun;
 
     /// Switches to another config: the positions in later checks refer to it.
@@ -51,7 +51,7 @@ impl Checks {
     /// # Errors
     /// One line, if the config has a check that this program cannot run.
     pub fn new(config: Arc<Config>, scripts: Option<Arc<dyn Scripts>>) -> Result<Self, String> {
-        let lacks = |kind: &CheckKind| match kind {
+        let missing_feature = |kind: &CheckKind| match kind {
             CheckKind::Lua { .. } if scripts.is_none() => {
                 Some("a check of type \"lua\", and this program runs no scripts: use \"exec\"")
             }
@@ -63,8 +63,10 @@ impl Checks {
             _ => None,
         };
         for system in &config.systems {
-            let own = system.items.iter().flat_map(|item| &item.checks);
-            if let Some(what) = system.checks.iter().chain(own).find_map(|check| lacks(&check.kind)) {
+            let item_checks = system.items.iter().flat_map(|item| &item.checks);
+            if let Some(what) =
+                system.checks.iter().chain(item_checks).find_map(|check| missing_feature(&check.kind))
+            {
                 return Err(format!("system `{}` has {what}", system.name));
             }
         }
@@ -81,24 +83,22 @@ impl Checks {
 
     /// Runs a check once, like [`Self::probe`], and returns only the line for the operator.
     pub fn run(&self, call: CheckCall) -> impl Future<Output = Result<(), String>> + Send + use<> {
-        let looked = self.probe(call);
-        async move { looked.await.map_err(CheckFault::text) }
+        let probe = self.probe(call);
+        async move { probe.await.map_err(CheckFault::text) }
     }
 
-    /// Runs a check once. The future ends by itself at the call's timeout. It needs a tokio runtime
-    /// with time and IO.
+    /// Runs a check once. The future fails when the call's timeout expires. It needs a tokio
+    /// runtime with time and IO.
     pub fn probe(&self, call: CheckCall) -> impl Future<Output = Result<(), CheckFault>> + Send + use<> {
         let this = self.clone();
         async move {
             let Some(check) = this.config.check(call.check) else {
                 return Err("no such check in the config".to_owned().into());
             };
-            let asked = this.run_kind(&check.kind, call);
-            let late = format!("no answer within {} ms", call.timeout.as_millis());
-            let result = external::with_timeout(call.timeout, &late, asked).await;
-            result
-                .unwrap_or_else(|late| Err(late.into()))
-                .map_err(|fault| fault.map(|error| one_line(&error)))
+            let run = this.run_kind(&check.kind, call);
+            let timeout_message = format!("no answer within {} ms", call.timeout.as_millis());
+            let result = external::with_timeout(call.timeout, &timeout_message, run).await;
+            result.unwrap_or_else(|why| Err(why.into())).map_err(|fault| fault.map(|error| one_line(&error)))
         }
     }
 

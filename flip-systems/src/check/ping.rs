@@ -1,4 +1,4 @@
-//! Check by an ICMP echo request, like the one that a witness gets.
+//! The ping check: one ICMP echo request, sent like those to a witness.
 
 use std::io;
 use std::net::IpAddr;
@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use crate::linux::errno::describe_os_error;
 use crate::net::witness::Witness;
 
-/// The nonce of the only request on this socket. Answers to other sockets lack its cookie.
+/// The nonce of the only request on this socket. Replies to other sockets are told apart by their
+/// cookie.
 const NONCE: u16 = 1;
 
 pub(super) async fn probe(ip: IpAddr) -> Result<(), String> {

@@ -30,7 +30,7 @@ use crate::net::tls::{self, TrustAnchors};
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long closing a session may take. It only waits for room in the socket's buffer.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long pgbouncer may take to let its first client in.
+/// How long pgbouncer may take to accept or refuse the first client of a database.
 const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The beginning of every login error.
 const LOGIN_ERROR_PREFIX: &str = "cannot log in: ";
@@ -101,8 +101,8 @@ impl PostgresConnector {
     /// Returns whether to retry without TLS after a failed login. Like libpq, `prefer` retries even
     /// if the server agreed to TLS, because its rules may admit a client only without it.
     fn may_fall_back(&self) -> bool {
-        let begun = self.tls.as_ref().is_some_and(|tls| tls.started.load(Relaxed));
-        begun && matches!(self.login.tls, DatabaseTlsMode::Prefer)
+        let tls_started = self.tls.as_ref().is_some_and(|tls| tls.started.load(Relaxed));
+        tls_started && matches!(self.login.tls, DatabaseTlsMode::Prefer)
     }
 
     /// The same server without TLS.
@@ -179,7 +179,7 @@ impl TlsStream for PostgresStream {
     }
 }
 
-/// A session that ends with the run of the check, together with the server's work for it.
+/// A session for one run of a check. Dropping it closes the connection and cancels its query.
 struct PostgresSession {
     client: Client,
     connection: ConnectionTask,
@@ -208,15 +208,15 @@ impl Drop for RunningQuery {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             // Without cancelling, a slow server would get one more query at each run.
-            let way = self.connector.clone();
-            runtime.spawn(async move { tokio::time::timeout(CANCEL_TIMEOUT, way.cancel(token)).await });
+            let connector = self.connector.clone();
+            runtime.spawn(async move { tokio::time::timeout(CANCEL_TIMEOUT, connector.cancel(token)).await });
         }
     }
 }
 
 impl PostgresSession {
     async fn open(login: &DatabaseLogin, source: Option<IpAddr>) -> Result<Self, CheckFault> {
-        let way = PostgresConnector::new(login, source).await?;
+        let connector = PostgresConnector::new(login, source).await?;
         let mut config = tokio_postgres::Config::new();
         config.user(&login.user).dbname(&login.database).application_name("flip");
         if let Some(file) = &login.password_file {
@@ -233,12 +233,12 @@ impl PostgresSession {
             })?;
             config.password(content.trim_ascii());
         }
-        let error = match Self::log_in(way.clone(), &mut config).await {
-            Err(error) if way.may_fall_back() => error,
+        let error = match Self::log_in(connector.clone(), &mut config).await {
+            Err(error) if connector.may_fall_back() => error,
             result => return result,
         };
         let error = error.text();
-        Self::log_in(way.without_tls(), &mut config).await.map_err(|second| {
+        Self::log_in(connector.without_tls(), &mut config).await.map_err(|second| {
             second.map(|second| {
                 let second = second.strip_prefix(LOGIN_ERROR_PREFIX).unwrap_or(&second);
                 if error.ends_with(second) { error } else { format!("{error}; without TLS: {second}") }
@@ -246,19 +246,22 @@ impl PostgresSession {
         })
     }
 
-    async fn log_in(way: PostgresConnector, config: &mut tokio_postgres::Config) -> Result<Self, CheckFault> {
-        config.ssl_mode(way.ssl_mode());
-        let stream = way.connect().await?;
+    async fn log_in(
+        connector: PostgresConnector,
+        config: &mut tokio_postgres::Config,
+    ) -> Result<Self, CheckFault> {
+        config.ssl_mode(connector.ssl_mode());
+        let stream = connector.connect().await?;
         let failed = |error: tokio_postgres::Error| {
             let why = format!("{LOGIN_ERROR_PREFIX}{}", describe(&error));
-            // A server without a free connection works for all that have one.
+            // A server at its connection limit still works for its existing clients.
             match error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
                 true => CheckFault::NotAsked(why),
                 false => CheckFault::Failed(why),
             }
         };
         // The client also gets the errors of the connection.
-        let (client, connection) = match way.tls.clone() {
+        let (client, connection) = match connector.tls.clone() {
             None => {
                 let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(failed)?;
                 (client, tokio::spawn(async move { drop(connection.await) }))
@@ -271,15 +274,15 @@ impl PostgresSession {
         Ok(Self {
             client,
             connection: ConnectionTask(connection),
-            running: RunningQuery { connector: way, cancel_token: None },
+            running: RunningQuery { connector, cancel_token: None },
         })
     }
 
     async fn rows(&mut self, query: &str) -> Result<Vec<SimpleQueryRow>, String> {
         self.running.cancel_token = Some(self.client.cancel_token());
-        let answer = self.client.simple_query(query).await;
+        let result = self.client.simple_query(query).await;
         self.running.cancel_token = None;
-        let messages = answer.map_err(|error| format!("the query failed: {}", describe(&error)))?;
+        let messages = result.map_err(|error| format!("the query failed: {}", describe(&error)))?;
         let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(row),
             _ => None,
@@ -289,10 +292,10 @@ impl PostgresSession {
 
     /// Closes the session properly: servers log a line for each client that disconnects without it.
     async fn close(self) {
-        let Self { client, mut connection, running: _work } = self;
-        // The connection sends its last message once the client is dropped.
+        let Self { client, mut connection, running: _running } = self;
+        // The connection sends its Terminate message once the client is dropped.
         drop(client);
-        let _late = tokio::time::timeout(CLOSE_TIMEOUT, &mut connection.0).await;
+        let _elapsed = tokio::time::timeout(CLOSE_TIMEOUT, &mut connection.0).await;
     }
 }
 
@@ -304,9 +307,9 @@ pub(super) async fn probe(
     role: Option<PostgresRole>,
 ) -> Result<(), CheckFault> {
     let mut session = PostgresSession::open(login, source).await?;
-    let answer = check_role_and_query(&mut session, query, role).await;
+    let result = check_role_and_query(&mut session, query, role).await;
     session.close().await;
-    answer
+    result
 }
 
 async fn check_role_and_query(
@@ -321,10 +324,10 @@ async fn check_role_and_query(
             Some("t") => PostgresRole::Standby,
             other => return Err(format!("pg_is_in_recovery() is {other:?}, expected t or f").into()),
         };
-        let word =
-            |role| PostgresRole::NAMES.iter().find(|(_, known)| *known == role).map_or("", |(word, _)| word);
+        let name =
+            |role| PostgresRole::NAMES.iter().find(|(_, known)| *known == role).map_or("", |(name, _)| name);
         if found != expected {
-            let why = format!("it is a {}, expected a {}", word(found), word(expected));
+            let why = format!("it is a {}, expected a {}", name(found), name(expected));
             return Err(CheckFault::OtherRole(why));
         }
     }
@@ -339,9 +342,9 @@ pub(super) async fn probe_pgbouncer(
     max_waiting: Option<u64>,
 ) -> Result<(), CheckFault> {
     let mut console = PostgresSession::open(login, source).await?;
-    let answer = check_pooler(&mut console, login, source, pool, max_waiting).await;
+    let result = check_pooler(&mut console, login, source, pool, max_waiting).await;
     console.close().await;
-    Ok(answer?)
+    Ok(result?)
 }
 
 async fn check_pooler(
@@ -364,26 +367,28 @@ async fn check_pooler(
                     session.close().await;
                 }
             };
-            let _late = tokio::time::timeout(FIRST_CLIENT_TIMEOUT, client).await;
+            let _elapsed = tokio::time::timeout(FIRST_CLIENT_TIMEOUT, client).await;
             databases = console.rows("SHOW DATABASES").await?;
         }
         let Some(row) = databases.iter().find(|row| named(row)) else {
             return Err(format!("pgbouncer has no database \"{pool}\""));
         };
-        for trouble in ["paused", "disabled"] {
-            if value(row, trouble).is_some_and(|value| value != "0") {
-                return Err(format!("the database \"{pool}\" is {trouble} in pgbouncer"));
+        for state in ["paused", "disabled"] {
+            if value(row, state).is_some_and(|value| value != "0") {
+                return Err(format!("the database \"{pool}\" is {state} in pgbouncer"));
             }
         }
         if let Some(state) = paused_state(console, &version, pool).await? {
             return Err(format!("pgbouncer is {state}, with all its databases"));
         }
     }
-    if let Some(most) = max_waiting {
+    if let Some(max_waiting) = max_waiting {
         let pools = console.rows("SHOW POOLS").await?;
         let waiting = sum(&pools, pool, |column| column == "cl_waiting");
-        if waiting > most {
-            return Err(format!("{waiting} clients wait for a connection, expected at most {most}"));
+        if waiting > max_waiting {
+            return Err(format!(
+                "{waiting} clients are waiting for a connection, expected at most {max_waiting}"
+            ));
         }
     }
     Ok(())
@@ -399,8 +404,8 @@ async fn paused_state(
     if version.first().and_then(|row| row.get(0)).is_some_and(supports_show_state) {
         let states = console.rows("SHOW STATE").await?;
         let state = states.iter().find(|row| value(row, "value") == Some("yes"));
-        let word = state.and_then(|row| value(row, "key")).filter(|word| *word != "active");
-        return Ok(word.map(str::to_owned));
+        let name = state.and_then(|row| value(row, "key")).filter(|name| *name != "active");
+        return Ok(name.map(str::to_owned));
     }
     // Older versions reveal it only as the reason for refusing a command. They log each refusal, so
     // this is tried only while clients wait and no connection to the server exists or is being
@@ -424,8 +429,9 @@ fn supports_show_state(version: &str) -> bool {
 
 /// Returns the sum of these columns over the pools of one database, or of all.
 fn sum(pools: &[SimpleQueryRow], database: Option<&str>, wanted: impl Fn(&str) -> bool) -> u64 {
-    let own = pools.iter().filter(|row| database.is_none_or(|name| value(row, "database") == Some(name)));
-    own.flat_map(|row| row.columns().iter().map(move |column| (row, column.name())))
+    let pools = pools.iter().filter(|row| database.is_none_or(|name| value(row, "database") == Some(name)));
+    pools
+        .flat_map(|row| row.columns().iter().map(move |column| (row, column.name())))
         .filter(|(_, column)| wanted(column))
         .filter_map(|(row, column)| value(row, column)?.parse::<u64>().ok())
         .sum()
@@ -437,8 +443,8 @@ fn value<'r>(row: &'r SimpleQueryRow, column: &str) -> Option<&'r str> {
 
 /// Returns the message of the server or the operating system, which is in the cause.
 fn describe(error: &tokio_postgres::Error) -> String {
-    if let Some(said) = error.as_db_error() {
-        return format!("{} ({})", said.message(), said.code().code());
+    if let Some(db_error) = error.as_db_error() {
+        return format!("{} ({})", db_error.message(), db_error.code().code());
     }
     match error.source() {
         Some(cause) => {

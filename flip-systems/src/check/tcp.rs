@@ -1,4 +1,4 @@
-//! Check by a TCP connection.
+//! The TCP check, and the connections of other checks.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,15 +18,15 @@ pub(super) async fn connect(to: &CheckEndpoint) -> Result<TcpStream, CheckFault>
 /// Like [`connect`], but from the given address of this host, if any, and with an error that gives
 /// only the reason.
 pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<TcpStream, CheckFault> {
-    let found = tokio::net::lookup_host((to.host.as_str(), to.port)).await;
-    // Without an address, nobody was asked.
-    let found = found.map_err(|error| CheckFault::NotAsked(describe_os_error(&error)))?;
-    let mut last = None;
-    for address in found.filter(|address| source.is_none_or(|own| own.is_ipv4() == address.is_ipv4())) {
+    let addresses = tokio::net::lookup_host((to.host.as_str(), to.port)).await;
+    // A failed lookup says nothing about the service.
+    let addresses = addresses.map_err(|error| CheckFault::NotAsked(describe_os_error(&error)))?;
+    let mut last_fault = None;
+    for address in addresses.filter(|address| source.is_none_or(|own| own.is_ipv4() == address.is_ipv4())) {
         let connected = match source {
             None => TcpStream::connect(address).await,
             Some(source) => {
-                let socket = bound(source).map_err(|error| {
+                let socket = bind_socket(source).map_err(|error| {
                     fault(&error).map(|why| format!("cannot connect from {source}: {why}"))
                 })?;
                 socket.connect(address).await
@@ -34,14 +34,14 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
         };
         match connected {
             Ok(stream) => {
-                // An answer in several parts must not wait for acknowledgements.
+                // Without this, Nagle's algorithm would delay a request that is written in parts.
                 let _ = stream.set_nodelay(true);
                 return Ok(stream);
             }
-            Err(error) => last = Some(fault(&error)),
+            Err(error) => last_fault = Some(fault(&error)),
         }
     }
-    Err(match (last, source) {
+    Err(match (last_fault, source) {
         (Some(fault), None) => fault,
         (Some(fault), Some(source)) => fault.map(|why| format!("{why} (from {source})")),
         (None, None) => CheckFault::NotAsked(format!("{} has no address", to.host)),
@@ -54,14 +54,14 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
 /// Returns the fault for an error of the kernel. If this process has too many files open, or the
 /// host lacks memory, that says nothing about the service.
 fn fault(error: &io::Error) -> CheckFault {
-    let own = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS];
+    let local_limits = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS];
     match Errno::from_io_error(error) {
-        Some(errno) if own.contains(&errno) => CheckFault::NotAsked(describe_os_error(error)),
+        Some(errno) if local_limits.contains(&errno) => CheckFault::NotAsked(describe_os_error(error)),
         _ => CheckFault::Failed(describe_os_error(error)),
     }
 }
 
-fn bound(source: IpAddr) -> io::Result<TcpSocket> {
+fn bind_socket(source: IpAddr) -> io::Result<TcpSocket> {
     let socket = if source.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.bind(SocketAddr::new(source, 0))?;
     Ok(socket)

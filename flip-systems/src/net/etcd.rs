@@ -1,12 +1,12 @@
-//! The pool of a system: a folder of etcd that lists addresses.
+//! A client for address pools in etcd: directories that list the addresses of a system.
 //!
-//! etcd keeps the entries of its two APIs apart, so both are asked.
+//! etcd keeps the entries of its two APIs apart, so both are queried.
 //!
 //! | | version 3 | version 2, if the server has it |
 //! | --- | --- | --- |
 //! | an address | keys below `SERVICE/ips/ADDRESS` | the entry `SERVICE/ips/ADDRESS` |
-//! | its holder | `SERVICE/ips/ADDRESS/marked` | the same, which ends by itself |
-//! | a healthy server | | `SERVICE/nodes/SERVER`, which ends by itself |
+//! | its holder | `SERVICE/ips/ADDRESS/marked` | the same, with a TTL |
+//! | a healthy server | | `SERVICE/nodes/SERVER`, with a TTL |
 //!
 //! Newer servers have no version 2, and an API that is missing is not an empty list. So
 //! [`Etcd::align`] copies to version 3 what only version 2 lists, while both are there.
@@ -25,14 +25,14 @@ use serde_json::{Value, json};
 use crate::net::http::{self, HttpRequest, HttpResponse};
 use crate::net::one_line;
 
-/// How long a member may take for an answer. It hashes the password for each request of version 2,
-/// which takes a busy server long.
+/// The time limit for one request. For version 2, etcd hashes the password on each request, which
+/// is slow on a busy server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// How many bytes an answer may have.
+/// The maximum size of a response, in bytes.
 const MAX_RESPONSE_LEN: usize = 16 << 20;
-/// The code of version 2 for an entry that is not there.
+/// The error code of version 2 for a missing key.
 const ECODE_KEY_NOT_FOUND: u64 = 100;
-/// The code of version 2 for an entry that is not a folder.
+/// The error code of version 2 for a key that is not a directory.
 const ECODE_NOT_DIR: u64 = 104;
 /// The value of an entry of version 3 that was copied from version 2.
 const V2_COPY_MARKER: &str = "from version 2";
@@ -42,9 +42,9 @@ const V2_COPY_MARKER: &str = "from version 2";
 pub struct PoolListing {
     /// The addresses, each with the name of its holder, if one has marked it.
     pub addresses: BTreeMap<IpAddr, Option<String>>,
-    /// Entries that are no addresses.
+    /// The names of entries that are not addresses.
     pub strange: Vec<String>,
-    /// The state of the database.
+    /// The revision at which the pool was read.
     pub at: Revision,
     /// True if holders can mark their addresses: the server has version 2 of the API.
     pub has_marks: bool,
@@ -57,7 +57,7 @@ pub struct PoolListing {
     pub remains: BTreeMap<IpAddr, String>,
 }
 
-/// A state of a database.
+/// The revision of an etcd database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Revision {
     /// The id of the cluster. A restored backup has a new one.
@@ -74,7 +74,8 @@ impl Revision {
     }
 }
 
-/// A client of one pool. It asks the member that answered last, and the others if that one fails.
+/// A client of one pool. It uses the etcd member that responded last, and the others if that one
+/// fails.
 #[derive(Debug)]
 pub struct Etcd {
     pool: Arc<EtcdPool>,
@@ -82,16 +83,15 @@ pub struct Etcd {
     credentials: Option<EtcdCredentials>,
 }
 
-/// The proofs of the user's identity, for both versions of the API. Each version has users of its
-/// own.
+/// The credentials for both versions of the API. Each version has users of its own.
 #[derive(Clone, Debug)]
 struct EtcdCredentials {
-    /// None if version 3 knows no users.
+    /// `None` if authentication is disabled for version 3.
     token: Option<String>,
     basic: String,
 }
 
-/// An answer of version 3.
+/// The response of version 3 to a range request.
 #[derive(Debug, Deserialize)]
 struct RangeResponse {
     header: EtcdResponseHeader,
@@ -112,7 +112,7 @@ struct EtcdKeyValue {
     value: String,
 }
 
-/// The answer to a request with a condition.
+/// The response to a transaction.
 #[derive(Debug, Deserialize)]
 struct TxnResponse {
     #[serde(default)]
@@ -126,7 +126,7 @@ struct TxnResponseOp {
     response_range: Option<TxnRangeResponse>,
 }
 
-/// Entries without the state of the database.
+/// A range response inside a transaction, which needs no header.
 #[derive(Debug, Deserialize)]
 struct TxnRangeResponse {
     #[serde(default)]
@@ -134,7 +134,7 @@ struct TxnRangeResponse {
 }
 
 impl Etcd {
-    /// Returns a client that has asked nothing yet.
+    /// Creates a client. It connects with the first request.
     #[must_use]
     pub const fn new(pool: Arc<EtcdPool>) -> Self {
         Self { pool, member: 0, credentials: None }
@@ -143,12 +143,12 @@ impl Etcd {
     /// Returns the content of the pool.
     ///
     /// # Errors
-    /// The reason of the last member, if none answers as expected.
+    /// The error of the last member tried, if all fail.
     pub async fn list(&mut self) -> Result<PoolListing, String> {
         self.try_members(Self::list_from_member).await
     }
 
-    /// Returns the value of an entry, and makes the entry with this value if there is none.
+    /// Returns the value of an entry, and creates the entry with this value if there is none.
     ///
     /// # Errors
     /// As [`Etcd::list`].
@@ -170,7 +170,7 @@ impl Etcd {
         decode(&entry.value)
     }
 
-    /// Makes an entry, or replaces its value.
+    /// Creates an entry, or replaces its value.
     ///
     /// # Errors
     /// As [`Etcd::list`].
@@ -193,27 +193,27 @@ impl Etcd {
         range.kvs.into_iter().map(entry).collect()
     }
 
-    /// Returns the key of an entry as version 3 has it in JSON.
+    /// Returns the full key of an entry in base64, as the JSON gateway of version 3 expects it.
     fn key(&self, name: &str) -> String {
         STANDARD.encode(format!("{}{name}", self.pool.service))
     }
 
-    /// Asks one member after the other, until one answers as expected.
-    async fn try_members<T>(&mut self, ask: impl AsyncFn(&Self) -> Result<T, String>) -> Result<T, String> {
-        let mut why = "it has no members".to_owned();
+    /// Tries the request on one member after the other, until it succeeds.
+    async fn try_members<T>(
+        &mut self,
+        request: impl AsyncFn(&Self) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let mut why = "no etcd endpoint is configured".to_owned();
         for _ in 0..self.pool.etcd.len() {
-            let ready = match &self.pool.login {
-                Some(_) if self.credentials.is_none() => {
-                    self.log_in().await.map(|access| self.credentials = Some(access))
+            let attempt = async {
+                if self.pool.login.is_some() && self.credentials.is_none() {
+                    self.credentials = Some(self.log_in().await?);
                 }
-                _ => Ok(()),
+                request(self).await
             };
-            let answer = match ready {
-                Ok(()) => ask(self).await,
-                Err(error) => Err(error),
-            };
-            match answer {
-                Ok(answer) => return Ok(answer),
+            let result = attempt.await;
+            match result {
+                Ok(result) => return Ok(result),
                 Err(error) => why = error,
             }
             self.member = (self.member + 1) % self.pool.etcd.len();
@@ -222,7 +222,7 @@ impl Etcd {
         Err(why)
     }
 
-    /// Asks for all entries whose keys begin with a folder, which ends with a slash.
+    /// Gets all entries whose keys begin with `folder`, which ends with a slash.
     async fn range(&self, folder: &str) -> Result<RangeResponse, String> {
         // The first key after all that begin with the folder: `0` follows the slash.
         let end = format!("{}0", folder.trim_end_matches('/'));
@@ -244,38 +244,38 @@ impl Etcd {
             cluster: number(&range.header.cluster_id)?,
             revision: number(&range.header.revision)?,
         };
-        let mut listed = PoolListing { at, ..PoolListing::default() };
+        let mut listing = PoolListing { at, ..PoolListing::default() };
         for EtcdKeyValue { key, value } in range.kvs {
             let (key, value) = (decode(&key)?, decode(&value)?);
             let path = key.strip_prefix(&folder).unwrap_or_default();
             let is_copy = value == V2_COPY_MARKER;
-            if let Some(address) = listed.add(path, Some(value)) {
-                listed.in_3.insert(address, is_copy);
+            if let Some(address) = listing.add(path, Some(value)) {
+                listing.in_3.insert(address, is_copy);
             }
         }
         let path = format!("/v2/keys{}ips?recursive=true&quorum=true", self.pool.service);
-        let answered = self.request("GET", &path, String::new()).await?;
-        let answer: Option<Value> = serde_json::from_slice(&answered.body).ok();
-        let is_empty = answer.as_ref().is_some_and(|answer| answer["errorCode"] == ECODE_KEY_NOT_FOUND);
-        match (answered.status, answer) {
-            (200, Some(answer)) => listed.add_v2_tree(&answer["node"], &folder),
+        let response = self.request("GET", &path, String::new()).await?;
+        let json: Option<Value> = serde_json::from_slice(&response.body).ok();
+        let is_empty = json.as_ref().is_some_and(|json| json["errorCode"] == ECODE_KEY_NOT_FOUND);
+        match (response.status, json) {
+            (200, Some(json)) => listing.add_v2_tree(&json["node"], &folder),
             // The server has only version 3.
-            (404, None) => return Ok(listed),
+            (404, None) => return Ok(listing),
             (404, Some(_)) if is_empty => {}
-            _ => return Err(describe_unexpected(&answered)),
+            _ => return Err(describe_unexpected(&response)),
         }
-        listed.has_marks = true;
-        Ok(listed)
+        listing.has_marks = true;
+        Ok(listing)
     }
 
-    /// Makes the two versions list the same addresses, as far as an operator changed only one of
-    /// them since `before`. So no address is lost when etcd is started without version 2, and an
-    /// address that was removed from one version goes from the other too.
+    /// Synchronises the addresses of the two API versions, where only one of them has changed since
+    /// `before`. So no address is lost when etcd is started without version 2, and an address that
+    /// was removed from one version is removed from the other too.
     ///
     /// # Errors
     /// The reason, if an entry could not be copied or removed.
-    pub async fn align(&self, listed: &mut PoolListing, before: Option<&PoolListing>) -> Result<(), String> {
-        for (address, step) in listed.sync_steps(before) {
+    pub async fn align(&self, listing: &mut PoolListing, before: Option<&PoolListing>) -> Result<(), String> {
+        for (address, step) in listing.sync_steps(before) {
             let key = STANDARD.encode(format!("{}ips/{address}", self.pool.service));
             let (compare, change) = match step {
                 SyncStep::Copy => (
@@ -294,8 +294,8 @@ impl Etcd {
             let body = json!({ "compare": [compare], "success": [change] }).to_string();
             let _: TxnResponse = self.request_v3("/v3/kv/txn", &body).await?;
             if step == SyncStep::Copy {
-                // It may be removed before the next look.
-                listed.in_3.insert(address, true);
+                // Recorded now, so that the next listing notices if it is removed in between.
+                listing.in_3.insert(address, true);
             }
         }
         Ok(())
@@ -303,28 +303,29 @@ impl Etcd {
 
     async fn delete_v2(&self, address: IpAddr) -> Result<(), String> {
         let path = format!("/v2/keys{}ips/{address}?recursive=true", self.pool.service);
-        let answered = self.request("DELETE", &path, String::new()).await?;
-        if matches!(answered.status, 200 | 404) { Ok(()) } else { Err(describe_unexpected(&answered)) }
+        let response = self.request("DELETE", &path, String::new()).await?;
+        if matches!(response.status, 200 | 404) { Ok(()) } else { Err(describe_unexpected(&response)) }
     }
 
-    /// Tells other programs that a server is healthy, and which addresses of the pool it holds.
-    /// That ends by itself after `seconds`. An address that another server has marked is left to it.
+    /// Publishes that a server is healthy, and which addresses of the pool it holds. The entries
+    /// expire after `seconds`. The mark of another server is never overwritten.
     ///
     /// # Errors
-    /// The reason, if an entry could not be made.
+    /// The reason, if an entry could not be written.
     pub async fn mark(
         &self,
         server: &str,
         held: &[IpAddr],
-        listed: &PoolListing,
+        listing: &PoolListing,
         seconds: u64,
     ) -> Result<(), String> {
         let node = format!("/v2/keys{}nodes/{server}", self.pool.service);
         self.put_v2(&node, &format!("value=healthy&ttl={seconds}")).await?;
-        self.mark_held(server, held, listed, seconds).await
+        self.mark_held(server, held, listing, seconds).await
     }
 
-    /// Does the same for a server that is not healthy: tells only which addresses it holds.
+    /// Like [`Etcd::mark`], for a server that is not healthy: publishes only which addresses it
+    /// holds.
     ///
     /// # Errors
     /// As [`Etcd::mark`].
@@ -332,29 +333,29 @@ impl Etcd {
         &self,
         server: &str,
         held: &[IpAddr],
-        listed: &PoolListing,
+        listing: &PoolListing,
         seconds: u64,
     ) -> Result<(), String> {
-        for (address, _) in listed.remains.iter().filter(|(_, by)| *by == server) {
+        for (address, _) in listing.remains.iter().filter(|(_, by)| *by == server) {
             self.delete_v2(*address).await?;
         }
         for address in held {
-            let Some(condition) = listed.mark_condition(*address, server) else { continue };
+            let Some(condition) = listing.mark_condition(*address, server) else { continue };
             let path = format!("/v2/keys{}ips/{address}/marked?{condition}", self.pool.service);
             self.put_v2(&path, &format!("value={server}&ttl={seconds}")).await?;
         }
         Ok(())
     }
 
-    /// Sends an entry. It is not an error if its condition does not hold, or if its folder is an
-    /// entry without a place for marks.
+    /// Writes an entry of version 2. It is not an error if its condition does not hold, or if its
+    /// parent is a plain key, which cannot hold a mark.
     async fn put_v2(&self, path: &str, body: &str) -> Result<(), String> {
-        let answered = self.request("PUT", path, body.to_owned()).await?;
-        let code = serde_json::from_slice::<Value>(&answered.body).map(|answer| answer["errorCode"].clone());
-        match answered.status {
+        let response = self.request("PUT", path, body.to_owned()).await?;
+        let code = serde_json::from_slice::<Value>(&response.body).map(|json| json["errorCode"].clone());
+        match response.status {
             200 | 201 | 404 | 412 => Ok(()),
             _ if code.is_ok_and(|code| code == ECODE_NOT_DIR) => Ok(()),
-            _ => Err(describe_unexpected(&answered)),
+            _ => Err(describe_unexpected(&response)),
         }
     }
 
@@ -363,7 +364,9 @@ impl Etcd {
         struct AuthenticateResponse {
             token: String,
         }
-        let Some([user, file]) = self.pool.login.clone() else { return Err("it has no user".to_owned()) };
+        let Some([user, file]) = self.pool.login.clone() else {
+            return Err("no etcd user is configured".to_owned());
+        };
         let content = tokio::task::spawn_blocking(move || {
             std::fs::read_to_string(&file)
                 .map_err(|error| format!("cannot read the password file {file}: {error}"))
@@ -371,12 +374,12 @@ impl Etcd {
         let password = content.await.map_err(|error| error.to_string())??;
         let password = password.trim_end_matches(['\r', '\n']);
         let body = json!({ "name": user, "password": password });
-        let answered = self.request("POST", "/v3/auth/authenticate", body.to_string()).await?;
-        // With this answer, version 3 says that it has no users. Version 2 may have some.
-        let token = if answered.status == 412 {
+        let response = self.request("POST", "/v3/auth/authenticate", body.to_string()).await?;
+        // 412 means that authentication is disabled for version 3. Version 2 may still need it.
+        let token = if response.status == 412 {
             None
         } else {
-            Some(parse_response::<AuthenticateResponse>(&answered)?.token)
+            Some(parse_response::<AuthenticateResponse>(&response)?.token)
         };
         Ok(EtcdCredentials {
             token,
@@ -388,11 +391,14 @@ impl Etcd {
         let version_2 = path.starts_with("/v2/");
         let kind = if version_2 { "application/x-www-form-urlencoded" } else { "application/json" };
         let mut headers = vec![("Content-Type".to_owned(), kind.as_bytes().to_vec())];
-        let proof = self.credentials.as_ref().and_then(|access| match version_2 {
-            true => Some(&access.basic),
-            false => access.token.as_ref(),
+        let authorization = self.credentials.as_ref().and_then(|credentials| match version_2 {
+            true => Some(&credentials.basic),
+            false => credentials.token.as_ref(),
         });
-        headers.extend(proof.map(|proof| ("Authorization".to_owned(), proof.as_bytes().to_vec())));
+        headers.extend(
+            authorization
+                .map(|authorization| ("Authorization".to_owned(), authorization.as_bytes().to_vec())),
+        );
         http::send(HttpRequest {
             method: method.to_owned(),
             url: format!("{}{path}", self.pool.etcd[self.member]),
@@ -457,8 +463,8 @@ impl PoolListing {
         None
     }
 
-    /// Returns the condition under which a server may mark an address. A mark makes the entry of
-    /// the address anew, so it must not be written where there is none.
+    /// Returns the condition under which a server may mark an address. Writing a mark would
+    /// recreate the entry of the address, so an address without one gets no mark.
     fn mark_condition(&self, address: IpAddr, server: &str) -> Option<String> {
         if !self.in_2.contains(&address) {
             return None;
@@ -471,11 +477,13 @@ impl PoolListing {
 
     /// Adds an entry of version 2, and all below it.
     fn add_v2_tree(&mut self, node: &Value, folder: &str) {
-        let below = || node["nodes"].as_array().into_iter().flatten();
+        let children = || node["nodes"].as_array().into_iter().flatten();
         if let Some(path) = node["key"].as_str().and_then(|key| key.strip_prefix(folder)) {
-            // A folder that was made in the same step as the mark in it is not an entry of its own.
-            let made = &node["createdIndex"];
-            let mark = below().find(|mark| made.is_u64() && mark["createdIndex"] == *made);
+            // A folder with the same `createdIndex` as the mark in it was created by writing that
+            // mark, and does not count as an entry.
+            let created_index = &node["createdIndex"];
+            let mark =
+                children().find(|mark| created_index.is_u64() && mark["createdIndex"] == *created_index);
             if let (Some(by), Ok(address)) = (mark.and_then(|mark| mark["value"].as_str()), path.parse()) {
                 self.remains.insert(address, by.to_owned());
                 return;
@@ -483,33 +491,35 @@ impl PoolListing {
             let address = self.add(path, node["value"].as_str().map(str::to_owned));
             self.in_2.extend(address);
         }
-        below().for_each(|node| self.add_v2_tree(node, folder));
+        for child in children() {
+            self.add_v2_tree(child, folder);
+        }
     }
 }
 
-fn parse_response<T: serde::de::DeserializeOwned>(answered: &HttpResponse) -> Result<T, String> {
-    let answer = (answered.status == 200).then(|| serde_json::from_slice(&answered.body).ok());
-    answer.flatten().ok_or_else(|| describe_unexpected(answered))
+fn parse_response<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Result<T, String> {
+    let json = (response.status == 200).then(|| serde_json::from_slice(&response.body).ok());
+    json.flatten().ok_or_else(|| describe_unexpected(response))
 }
 
 /// Returns a key or value of version 3 as text.
-fn decode(coded: &str) -> Result<String, String> {
-    let bytes = STANDARD.decode(coded).map_err(|_| "etcd answered a text that is not base64".to_owned())?;
+fn decode(encoded: &str) -> Result<String, String> {
+    let bytes = STANDARD.decode(encoded).map_err(|_| "etcd answered a text that is not base64".to_owned())?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Describes an answer that nobody expects.
-fn describe_unexpected(answered: &HttpResponse) -> String {
-    let body = String::from_utf8_lossy(&answered.body);
-    let begin: String = body.trim().chars().take(100).collect();
-    let help = match (answered.status, serde_json::from_slice::<Value>(&answered.body)) {
-        // Without its gateway, etcd answers as if it had no such page.
+/// Describes an unexpected response.
+fn describe_unexpected(response: &HttpResponse) -> String {
+    let body = String::from_utf8_lossy(&response.body);
+    let excerpt: String = body.trim().chars().take(100).collect();
+    let help = match (response.status, serde_json::from_slice::<Value>(&response.body)) {
+        // Without the JSON gateway, etcd responds with a plain 404 page.
         (404, Err(_)) => {
             "; it has no JSON gateway: set `enable-grpc-gateway: true` in its config file, and use etcd 3.4 or later"
         }
         _ => "",
     };
-    format!("etcd answered {}: {}{help}", answered.status, one_line(&begin))
+    format!("etcd answered {}: {}{help}", response.status, one_line(&excerpt))
 }
 
 #[cfg(test)]
@@ -519,11 +529,11 @@ mod tests {
     #[test]
     fn entries_of_both_versions_are_addresses_with_their_holders() {
         let folder = "/yaim_service/ips/";
-        let mut listed = PoolListing { has_marks: true, ..PoolListing::default() };
+        let mut listing = PoolListing { has_marks: true, ..PoolListing::default() };
         for (path, value) in
             [("10.0.0.1", ""), ("10.0.0.2/marked", "db1"), ("web", "x"), ("web/marked", "x"), ("", "")]
         {
-            listed.add(path, Some(value.to_owned()));
+            listing.add(path, Some(value.to_owned()));
         }
         let node = json!({"key": "/yaim_service/ips", "dir": true, "nodes": [
             {"key": "/yaim_service/ips/10.0.0.3", "dir": true, "nodes": [
@@ -531,35 +541,35 @@ mod tests {
             ]},
             {"key": "/yaim_service/ips/fd00::4", "dir": true},
         ]});
-        listed.add_v2_tree(&node, folder);
-        let found: Vec<_> = listed
+        listing.add_v2_tree(&node, folder);
+        let found: Vec<_> = listing
             .addresses
             .iter()
             .map(|(address, holder)| (address.to_string(), holder.as_deref().unwrap_or("-")))
             .map(|(address, holder)| format!("{address} {holder}"))
             .collect();
         assert_eq!(found, ["10.0.0.1 -", "10.0.0.2 db1", "10.0.0.3 db2", "fd00::4 -"]);
-        assert_eq!(listed.strange, ["web"]);
-        let may_mark = |address: &str| listed.mark_condition(address.parse().unwrap(), "db1");
+        assert_eq!(listing.strange, ["web"]);
+        let may_mark = |address: &str| listing.mark_condition(address.parse().unwrap(), "db1");
         assert_eq!(may_mark("10.0.0.1"), None, "version 2 does not list it, and the mark would stay there");
         assert_eq!(may_mark("fd00::4").as_deref(), Some("prevExist=false"));
         assert_eq!(may_mark("10.0.0.3"), None, "it is another's");
         assert_eq!(may_mark("10.0.0.9"), None, "its entry was removed");
-        listed.in_2.insert("10.0.0.2".parse().unwrap());
+        listing.in_2.insert("10.0.0.2".parse().unwrap());
         assert_eq!(
-            listed.mark_condition("10.0.0.2".parse().unwrap(), "db1").as_deref(),
+            listing.mark_condition("10.0.0.2".parse().unwrap(), "db1").as_deref(),
             Some("prevValue=db1")
         );
     }
 
     #[test]
     fn a_folder_that_a_mark_made_is_not_an_entry() {
-        let folder = |made: u64, marked: u64| {
+        let folder = |created_index: u64, marked: u64| {
             let mark = json!({"key": "/s/ips/10.0.0.9/marked", "value": "db1", "createdIndex": marked});
-            let node = json!({"key": "/s/ips/10.0.0.9", "dir": true, "createdIndex": made, "nodes": [mark]});
-            let mut listed = PoolListing::default();
-            listed.add_v2_tree(&node, "/s/ips/");
-            (listed.addresses.len(), listed.in_2.len(), listed.remains.len())
+            let node = json!({"key": "/s/ips/10.0.0.9", "dir": true, "createdIndex": created_index, "nodes": [mark]});
+            let mut listing = PoolListing::default();
+            listing.add_v2_tree(&node, "/s/ips/");
+            (listing.addresses.len(), listing.in_2.len(), listing.remains.len())
         };
         assert_eq!(folder(4, 5), (1, 1, 0));
         assert_eq!(folder(5, 5), (0, 0, 1));
@@ -569,7 +579,7 @@ mod tests {
     fn what_one_version_lists_or_loses_counts_for_both() {
         let address = "10.0.0.9".parse().unwrap();
         // What each version lists: an entry of its own, a copy, or nothing.
-        let listed = |in_3: &str, in_2: &str, revision| PoolListing {
+        let listing = |in_3: &str, in_2: &str, revision| PoolListing {
             at: Revision { cluster: 1, revision },
             has_marks: in_2 != "missing",
             in_3: (in_3 != "-").then_some((address, in_3 == "copy")).into_iter().collect(),
@@ -588,8 +598,8 @@ mod tests {
             (Some(("copy", "entry")), ("-", "entry", 1), Some(SyncStep::Copy)),
             (None, ("copy", "-", 5), None),
         ] {
-            let before = before.map(|(in_3, in_2)| listed(in_3, in_2, 5));
-            let steps = listed(now.0, now.1, now.2).sync_steps(before.as_ref());
+            let before = before.map(|(in_3, in_2)| listing(in_3, in_2, 5));
+            let steps = listing(now.0, now.1, now.2).sync_steps(before.as_ref());
             assert_eq!(steps, step.map(|step| (address, step)).into_iter().collect::<Vec<_>>(), "{now:?}");
         }
     }

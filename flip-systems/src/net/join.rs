@@ -1,5 +1,5 @@
-//! Asks the members of a cluster to admit this server, and gets the catalog from them. Also asks the
-//! programs that run their nodes.
+//! The client side of joining: asks the members of a cluster to admit this server, and fetches the
+//! catalog. It also sends requests to the program that runs a node ([`ask_program`]).
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,19 +17,18 @@ use crate::net::lookup::resolve_with_port;
 use crate::net::stream;
 use crate::net::stream::StuckExchange;
 
-/// Pause before the same question is repeated while an edit is in progress.
+/// The interval at which a request is repeated while the member is still working on it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Pause before another attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Added after a round in which no member has answered: they may all wait for each other.
 const NO_CLUSTER_HINT: &str =
     ". If there is no cluster yet, begin it on one server, whose config has `servers` and `cluster`";
 
-/// Has this server admitted to a cluster by one of `members`, which are tried in turn, and returns
-/// the catalog to start with. `config` and `entry` come from the server's own file
-/// ([`flip_core::config::JoinConfig`]). Failures that may be temporary are retried for as long as
-/// `patience`. `told` is called with each new reason.
+/// Joins a cluster through one of `members`, which are tried in turn, and returns the catalog to
+/// start with. `config` and `entry` come from the server's own file
+/// ([`flip_core::config::JoinConfig`]). Failures that may be temporary are retried until `timeout`
+/// has passed. `on_failure` is called whenever the reason for failing changes.
 ///
 /// # Errors
 /// One line for the operator: why the server was not admitted.
@@ -37,14 +36,15 @@ pub async fn join(
     members: &[SocketAddr],
     config: &Config,
     entry: &Map<String, Value>,
-    patience: Duration,
-    told: impl FnMut(&str),
+    timeout: Duration,
+    on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    try_members(SeedMembers::Addresses(members), Joiner::new(config, entry, random()?), patience, told).await
+    try_members(SeedMembers::Addresses(members), Joiner::new(config, entry, random()?), timeout, on_failure)
+        .await
 }
 
-/// Like [`join`], for members with host names. They are looked up again for each round, because a
-/// name may lead elsewhere by then, and all of its addresses are tried.
+/// Like [`join`], for members with host names. They are resolved again for each round, because
+/// their addresses may have changed, and all of its addresses are tried.
 ///
 /// # Errors
 /// As [`join`].
@@ -52,22 +52,23 @@ pub async fn join_by_name(
     members: &[SeedAddress],
     config: &Config,
     entry: &Map<String, Value>,
-    patience: Duration,
-    told: impl FnMut(&str),
+    timeout: Duration,
+    on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    try_members(SeedMembers::HostNames(members), Joiner::new(config, entry, random()?), patience, told).await
+    try_members(SeedMembers::HostNames(members), Joiner::new(config, entry, random()?), timeout, on_failure)
+        .await
 }
 
 /// Fetches the current catalog of a cluster from one of `members`, for a server that belongs to it.
 ///
 /// # Errors
 /// One line for the operator: why there is no catalog.
-pub async fn catalog(members: &[SocketAddr], config: &Config, patience: Duration) -> Result<Catalog, String> {
-    try_members(SeedMembers::Addresses(members), Joiner::of_member(config, random()?), patience, |_| {}).await
+pub async fn catalog(members: &[SocketAddr], config: &Config, timeout: Duration) -> Result<Catalog, String> {
+    try_members(SeedMembers::Addresses(members), Joiner::of_member(config, random()?), timeout, |_| {}).await
 }
 
-/// Asks the program that runs the node at an address, and returns its answer. The node's cluster has
-/// this key and id; this server need not be in it.
+/// Sends a request to the program that runs the node at an address, and returns its response. The
+/// node's cluster has this key and id; this server need not be in it.
 ///
 /// # Errors
 /// One line for the operator: why there is no answer.
@@ -75,139 +76,146 @@ pub async fn ask_program(
     to: SocketAddr,
     (key, cluster_id): (&ClusterKey, &str),
     text: &str,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<String, String> {
-    let end = Instant::now() + patience;
-    let mut asking = ProgramQuery::new(key, cluster_id, text, random()?);
+    let deadline = Instant::now() + timeout;
+    let mut query = ProgramQuery::new(key, cluster_id, text, random()?);
     loop {
-        // A host without power says nothing at all, and the caller has no more time than this.
-        let question = asking.question(random()?);
-        let exchange = timeout_at(end.into(), stream::exchange(None, to, &question));
+        // A host that is down sends no reset, so the exchange is limited to the caller's deadline.
+        let request = query.question(random()?);
+        let exchange = timeout_at(deadline.into(), stream::exchange(None, to, &request));
         let why = match exchange.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(answer) => match asking.answer(&answer) {
+            Ok(response) => match query.answer(&response) {
                 Ok(ProgramQueryStep::Answer(text)) => return Ok(text),
                 Ok(ProgramQueryStep::Refused(why)) => return Err(why),
                 Ok(ProgramQueryStep::Ask) => continue,
                 Ok(ProgramQueryStep::Wait) => "it has not answered in time".to_owned(),
-                Err(InvalidResponse) => "it answered something else".to_owned(),
+                Err(InvalidResponse) => "it sent an invalid response".to_owned(),
             },
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Err(
-                    "it closed the connection: it has another key, or is of an older release".to_owned()
+                    "it closed the connection: it has another key, or runs an older release".to_owned()
                 );
             }
             Err(error) => format!("it does not answer: {error}"),
         };
-        if Instant::now() + POLL_INTERVAL >= end {
+        if Instant::now() + POLL_INTERVAL >= deadline {
             return Err(why);
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The members to ask, as they are known.
+/// The members to contact, by address or by host name.
 enum SeedMembers<'a> {
     Addresses(&'a [SocketAddr]),
     HostNames(&'a [SeedAddress]),
 }
 
 impl SeedMembers<'_> {
-    /// Returns the present addresses of all members, or why there is none.
+    /// Returns the current addresses of all members, or why there is none.
     async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
         let members = match self {
             Self::Addresses(members) => return Ok(members.to_vec()),
             Self::HostNames(members) => members,
         };
-        let (mut all, mut faults) = (Vec::new(), Vec::new());
+        let (mut all, mut errors) = (Vec::new(), Vec::new());
         for SeedAddress { host, port } in *members {
             match resolve_with_port(host, *port).await {
                 Ok(found) => all.extend(found),
-                Err(why) => faults.push(format!("cannot find the address of {host}: {why}")),
+                Err(why) => errors.push(format!("cannot find the address of {host}: {why}")),
             }
         }
-        if all.is_empty() && !faults.is_empty() { Err(faults.join("; ")) } else { Ok(all) }
+        if all.is_empty() && !errors.is_empty() { Err(errors.join("; ")) } else { Ok(all) }
     }
 }
 
 async fn try_members(
-    asked: SeedMembers<'_>,
+    seeds: SeedMembers<'_>,
     mut joiner: Joiner,
-    patience: Duration,
-    mut told: impl FnMut(&str),
+    timeout: Duration,
+    mut on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    let end = Instant::now() + patience;
-    let (mut last, mut members) = (String::new(), VecDeque::new());
-    // Whether a member has answered anything in this round, and whether none has in the last one.
-    let (mut answered, mut silent) = (true, false);
+    let deadline = Instant::now() + timeout;
+    let mut last_reason = String::new();
+    let mut members = VecDeque::new();
+    // Starts as true, so that the first round does not count as following a silent one.
+    let mut answered_in_round = true;
+    let mut last_round_was_silent = false;
     loop {
-        let mut fault = String::new();
+        let mut resolve_error = String::new();
         if members.is_empty() {
-            silent = !std::mem::take(&mut answered);
-            match timeout_at(end.into(), asked.resolve()).await {
+            last_round_was_silent = !std::mem::take(&mut answered_in_round);
+            match timeout_at(deadline.into(), seeds.resolve()).await {
                 Ok(Ok(found)) if found.is_empty() => {
                     return Err("no address of a member was given".to_owned());
                 }
                 Ok(Ok(found)) => members = found.into(),
-                Ok(Err(why)) => fault = why,
-                Err(_) => return Err("the resolver of this host does not answer".to_owned()),
+                Ok(Err(why)) => resolve_error = why,
+                Err(_) => return Err("the DNS resolver of this host timed out".to_owned()),
             }
         }
         let why = match members.pop_front() {
-            Some(member) => match try_member(member, &mut joiner, end).await? {
+            Some(member) => match try_member(member, &mut joiner, deadline).await? {
                 JoinAttempt::Joined(catalog) => return Ok(*catalog),
                 JoinAttempt::Unreachable(error) => {
-                    let begin = if silent { NO_CLUSTER_HINT } else { "" };
-                    format!("{member}: it does not answer: {error}{begin}")
+                    let hint = if last_round_was_silent { NO_CLUSTER_HINT } else { "" };
+                    format!("{member}: it does not answer: {error}{hint}")
                 }
                 JoinAttempt::Failed(why) => {
-                    (answered, silent) = (true, false);
+                    answered_in_round = true;
+                    last_round_was_silent = false;
                     format!("{member}: {why}")
                 }
             },
-            None => fault,
+            None => resolve_error,
         };
-        if Instant::now() + RETRY_DELAY >= end {
+        if Instant::now() + RETRY_DELAY >= deadline {
             return Err(why);
         }
-        if why != last {
-            told(&why);
-            last = why;
+        if why != last_reason {
+            on_failure(&why);
+            last_reason = why;
         }
         sleep(RETRY_DELAY).await;
         joiner.again(random()?);
     }
 }
 
-/// The end of an attempt with one member. A failure may go away with time, or with another member.
+/// The outcome of an attempt with one member. A failure may go away with time, or with another
+/// member.
 enum JoinAttempt {
     Joined(Box<Catalog>),
-    /// The member is not reached.
     Unreachable(io::Error),
-    /// It is reached, and does not admit this server now.
+    /// The member is reachable, but does not admit this server now.
     Failed(String),
 }
 
 /// Makes one attempt with one member. After an error, no other attempt can succeed.
-async fn try_member(member: SocketAddr, joiner: &mut Joiner, end: Instant) -> Result<JoinAttempt, String> {
+async fn try_member(
+    member: SocketAddr,
+    joiner: &mut Joiner,
+    deadline: Instant,
+) -> Result<JoinAttempt, String> {
     let why = loop {
-        let answer = match stream::exchange(None, member, &joiner.question(random()?)).await {
-            Ok(answer) => answer,
+        let response = match stream::exchange(None, member, &joiner.question(random()?)).await {
+            Ok(response) => response,
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                break "it closed the connection: `key` or `cluster_id` differs from its own, or it is of an \
+                break "it closed the connection: `key` or `cluster_id` differs from its own, or it runs an \
                        older release"
                     .to_owned();
             }
             Err(error) if StuckExchange::is(&error) => break error.to_string(),
             Err(error) => return Ok(JoinAttempt::Unreachable(error)),
         };
-        match joiner.answer(&answer) {
+        match joiner.answer(&response) {
             Ok(JoinStep::Ask) => {}
-            Ok(JoinStep::Wait) if Instant::now() < end => sleep(POLL_INTERVAL).await,
+            Ok(JoinStep::Wait) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             Ok(JoinStep::Wait) => break "it is still adding this server".to_owned(),
             Ok(JoinStep::Refused { why, again: true }) => break why,
             Ok(JoinStep::Refused { why, again: false }) => return Err(format!("{member}: {why}")),
             Ok(JoinStep::Joined(catalog)) => return Ok(JoinAttempt::Joined(catalog)),
-            Err(InvalidResponse) => break "it answered something else".to_owned(),
+            Err(InvalidResponse) => break "it sent an invalid response".to_owned(),
         }
     };
     Ok(JoinAttempt::Failed(why))

@@ -1,4 +1,4 @@
-//! Lookups of host names, as other programs of this host do them: by `/etc/hosts`, then by DNS.
+//! Resolves host names with the system resolver (getaddrinfo(3)): by `/etc/hosts`, then by DNS.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -16,22 +16,25 @@ use crate::linux::errno::describe_os_error;
 /// # Errors
 /// One line for the operator: why there is no address.
 pub async fn resolve_host(name: &str) -> Result<Vec<IpAddr>, String> {
-    let (done, found) = oneshot::channel();
-    let of = name.to_owned();
+    let (sender, result) = oneshot::channel();
+    let name = name.to_owned();
     let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
-        // The daemon may give up privileges meanwhile, and a thread keeps its own.
+        // Capabilities are per thread, so this one would keep them if the daemon drops its own
+        // meanwhile.
         let none = CapabilitySet::empty();
         let _ =
             set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none });
         // The caller may be gone.
-        let _ = done.send((of.as_str(), 0).to_socket_addrs().map(|all| all.map(|addr| addr.ip()).collect()));
+        let _ =
+            sender.send((name.as_str(), 0).to_socket_addrs().map(|all| all.map(|addr| addr.ip()).collect()));
     });
     let thread = thread.map_err(|error| format!("cannot start a thread: {}", describe_os_error(&error)))?;
-    let found: io::Result<Vec<IpAddr>> =
-        found.await.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()));
-    // It has nothing left to do. The caller may need to be the only thread.
+    let result: io::Result<Vec<IpAddr>> =
+        result.await.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()));
+    // The thread has finished its work. It is joined because the caller may need a single-threaded
+    // process.
     let _ = thread.join();
-    found.map_err(|error| {
+    result.map_err(|error| {
         let text = describe_os_error(&error);
         text.strip_prefix("failed to lookup address information: ").unwrap_or(&text).to_owned()
     })

@@ -13,10 +13,10 @@ pub mod tls;
 pub mod udp;
 pub mod witness;
 
-/// The longest text from outside that an error quotes, in characters.
+/// The longest external text that an error quotes, in characters.
 const MAX_ERROR_CHARS: usize = 300;
 
-/// Turns a text from outside into one line for a log.
+/// Turns external text, such as a server's response, into one line for a log.
 pub(crate) fn one_line(text: &str) -> String {
     let mut line: String =
         text.trim().chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_ERROR_CHARS).collect();

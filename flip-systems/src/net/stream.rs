@@ -1,5 +1,5 @@
-//! Frames over TCP: one request and one answer per connection, for messages that are too long for a
-//! datagram.
+//! Frames over TCP: one request and one response per connection, for messages that are too long for
+//! a datagram.
 //!
 //! A frame consists of its length (u32, big-endian) and its bytes, which are sealed like a
 //! datagram. A client is unknown until the seal is checked, so a connection passes the cheapest
@@ -8,7 +8,7 @@
 //! connections per address → length and header, within a second → one of few slots → the rest of
 //! the frame
 //!
-//! A server that joins comes from an unknown address, so strangers are served as well. But they
+//! A server that joins comes from an unknown address, so non-members are served as well. But they
 //! have connections and slots of their own: however many there are, members of the cluster do not
 //! have to wait for them.
 
@@ -30,14 +30,14 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-use limiter::{ConnectionLimiter, ConnectionPermit};
+use self::limiter::{ConnectionLimiter, ConnectionPermit};
 
 /// How long the length and the header of a request may take.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long one exchange may take, on either side.
 pub const EXCHANGE_TIMEOUT: Duration = limits::STREAM_TIMEOUT;
 
-/// The error of an exchange that began and did not end.
+/// The error of an exchange that timed out after the connection was established.
 #[derive(Debug)]
 pub(crate) struct StuckExchange;
 
@@ -74,14 +74,14 @@ pub enum StreamEvent {
     Reply(Vec<u8>),
     /// No answer came: `Input::StreamFailed`.
     Failed {
-        /// The address to which the question was sent.
+        /// The address to which the request was sent.
         to: SocketAddr,
         /// How far the exchange got.
         fault: StreamFault,
     },
 }
 
-/// Listens at an address that this host may only get later.
+/// Listens with `IP_FREEBIND`, at an address that this host may only get later.
 pub(crate) fn listen_freebind(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM.nonblocking().cloexec(), None)?;
     if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
@@ -98,19 +98,19 @@ pub async fn serve(
     filter: watch::Receiver<Arc<HeaderFilter>>,
     frames: mpsc::Sender<StreamEvent>,
 ) {
-    let door = Arc::new(ConnectionLimiter::default());
+    let limiter = Arc::new(ConnectionLimiter::default());
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
                 let servers = filter.borrow().servers_at(from.ip());
-                let Some(place) = door.admit(from.ip(), servers) else {
-                    tracing::debug!(%from, "closed a connection: too many come from that address");
+                let Some(permit) = limiter.admit(from.ip(), servers) else {
+                    tracing::debug!(%from, "closed a connection: too many connections from that address");
                     continue;
                 };
                 let (filter, frames) = (filter.clone(), frames.clone());
                 tokio::spawn(async move {
-                    // A peer asks again after a failure.
-                    if let Err(error) = serve_connection(stream, &place, &filter, frames).await {
+                    // The peer retries after a failure.
+                    if let Err(error) = serve_connection(stream, &permit, &filter, frames).await {
                         tracing::debug!(%from, %error, "closed a connection");
                     }
                 });
@@ -126,7 +126,7 @@ pub async fn serve(
 
 async fn serve_connection(
     mut stream: TcpStream,
-    place: &ConnectionPermit,
+    permit: &ConnectionPermit,
     filter: &watch::Receiver<Arc<HeaderFilter>>,
     frames: mpsc::Sender<StreamEvent>,
 ) -> io::Result<()> {
@@ -137,7 +137,7 @@ async fn serve_connection(
     let admitted = filter.borrow().frame(head, len);
     admitted.map_err(|why| io::Error::other(format!("a frame of {len} bytes is refused: {why:?}")))?;
     let exchange = async {
-        let _slot = place.acquire_slot().await;
+        let _slot = permit.acquire_slot().await;
         let data = read_frame_rest(&mut stream, head.to_vec(), len).await?;
         let (reply, answer) = oneshot::channel();
         if frames.send(StreamEvent::Request { data, reply }).await.is_err() {
@@ -152,17 +152,17 @@ async fn serve_connection(
     timeout(EXCHANGE_TIMEOUT, exchange).await?
 }
 
-/// Sends one frame to a peer, and hands in its answer or the reason why there is none. `from` is
-/// the address of this server in the config, by which the peer recognises a member.
+/// Sends one frame to a peer, and passes its response or the failure to the loop. `from` is the
+/// address of this server in the config, by which the peer recognises a member.
 pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: mpsc::Sender<StreamEvent>) {
     let frame = match connect_and_exchange(Some(from), to, &data).await {
         Ok(data) => StreamEvent::Reply(data),
         Err((error, connected)) => {
-            tracing::debug!(%to, %error, "no answer to a stream");
+            tracing::debug!(%to, %error, "no response to a TCP request");
             let fault = match connected {
                 None => StreamFault::Unreachable(error.to_string()),
                 // A peer that refuses to answer closes the connection at once. One that gives up
-                // after `HEADER_TIMEOUT` did not receive the question.
+                // after `HEADER_TIMEOUT` did not receive the request.
                 Some(since) if since.elapsed() < HEADER_TIMEOUT * 9 / 10 => StreamFault::Closed,
                 Some(_) => StreamFault::Stuck,
             };
@@ -176,11 +176,12 @@ pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: mpsc::Send
 /// Sends one frame, from the given address or one that the kernel chooses, and returns the answer.
 ///
 /// # Errors
-/// When there is no answer within [`EXCHANGE_TIMEOUT`], with a text of its own if the peer was reached. A peer
-/// that refuses the frame closes the connection: [`io::ErrorKind::UnexpectedEof`].
+/// When there is no answer within [`EXCHANGE_TIMEOUT`], with a hint about the MTU if the connection
+/// was established. A peer that refuses the frame closes the connection:
+/// [`io::ErrorKind::UnexpectedEof`].
 pub async fn exchange(from: Option<IpAddr>, to: SocketAddr, data: &[u8]) -> io::Result<Vec<u8>> {
     connect_and_exchange(from, to, data).await.map_err(|(error, connected)| match error.kind() {
-        late @ io::ErrorKind::TimedOut if connected.is_some() => io::Error::new(late, StuckExchange),
+        kind @ io::ErrorKind::TimedOut if connected.is_some() => io::Error::new(kind, StuckExchange),
         _ => error,
     })
 }

@@ -51,8 +51,8 @@ pub(crate) fn client_config(trust: TrustAnchors<'_>) -> Result<ClientConfig, Str
     Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
-/// Adds the certificate and the key that a client shows to its servers, from PEM files. They are
-/// read each time, so that they may be replaced.
+/// Adds a client certificate and its key, from PEM files. They are read each time, so that they may
+/// be replaced.
 pub(crate) fn with_identity(
     mut client: ClientConfig,
     certificate: &str,
@@ -76,8 +76,7 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// Converts a name to the form that rustls uses.
 pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, String> {
-    ServerName::try_from(name.to_owned())
-        .map_err(|_| format!("\"{name}\" is not a name that a certificate can have"))
+    ServerName::try_from(name.to_owned()).map_err(|_| format!("\"{name}\" is not a valid TLS server name"))
 }
 
 /// Runs TLS over a connection to a server of this name.
@@ -91,13 +90,12 @@ pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     connected.map_err(|error| format!("no TLS with {name}: {}", explain(&error)))
 }
 
-/// The place for trusted certificates: the key of a config or script, and the option of the command
-/// line.
+/// The end of hints that say where to put a trusted certificate.
 const CA_FILE_HINT: &str = "into `ca_file` (or --ca)";
 /// The remedy for a certificate without a subjectAltName; [`CA_FILE_HINT`] follows.
-const REISSUE_HINT: &str = "make it anew with one, or put the server's certificate itself";
+const REISSUE_HINT: &str = "reissue it with one, or put the server's certificate itself";
 
-/// Explains why there is no TLS with a server, and what helps.
+/// Explains why a TLS handshake failed, and how to fix it.
 #[must_use]
 pub fn explain(error: &io::Error) -> String {
     let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
@@ -106,7 +104,7 @@ pub fn explain(error: &io::Error) -> String {
     let remedy = match cause {
         rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) => {
             return format!(
-                "{cause}: the server has nothing in common with flip, which needs TLS 1.2 or later and a key of RSA, \
+                "{cause}: the server offers no protocol or cipher that flip supports; flip needs TLS 1.2 or later and a key of RSA, \
                  P-256, P-384 or Ed25519 (others with TLS 1.3, where no certificate is verified)"
             );
         }
@@ -142,7 +140,7 @@ fn bare_name(name: &str) -> &str {
 fn wrong_name<'a>(names: impl Iterator<Item = &'a str>, expected: &ServerName<'_>) -> String {
     let names: Vec<_> = names.take(3).collect();
     let (names, expected) = (names.join(", "), expected.to_str());
-    format!("it is for {names}, not for {expected}; ask by a name that it has (a check by `tls_name`)")
+    format!("it is for {names}, not for {expected}; connect by one of its names (in a check, set `tls_name`)")
 }
 
 /// Returns a verifier with the certificates that this host trusts, which are read once; `None` if
@@ -158,11 +156,11 @@ fn cached_host_verifier() -> Option<Arc<dyn ServerCertVerifier>> {
 }
 
 fn file_verifier(file: &str) -> Result<Arc<dyn ServerCertVerifier>, String> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    verifier(read.map_err(|error| describe_pem_error(&error))?)
+    let parsed = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
+    verifier(parsed.map_err(|error| describe_pem_error(&error))?)
 }
 
-/// Returns why a PEM file is of no use.
+/// Describes why a PEM file cannot be used.
 fn describe_pem_error(error: &pem::Error) -> String {
     match error {
         pem::Error::Io(error) => why_unreadable(error),
@@ -176,9 +174,9 @@ fn describe_pem_error(error: &pem::Error) -> String {
 /// When the host trusts none.
 pub fn host_verifier() -> Result<Arc<dyn ServerCertVerifier>, String> {
     let mut roots = RootCertStore::empty();
-    let own = rustls_native_certs::load_native_certs().certs;
-    roots.add_parsable_certificates(own.iter().cloned());
-    Ok(Arc::new(TrustStoreVerifier::new(roots, own)?))
+    let certificates = rustls_native_certs::load_native_certs().certs;
+    roots.add_parsable_certificates(certificates.iter().cloned());
+    Ok(Arc::new(TrustStoreVerifier::new(roots, certificates)?))
 }
 
 /// Returns a verifier that accepts servers by these certificates; each may be an authority's or a
@@ -216,20 +214,20 @@ impl TrustStoreVerifier {
     /// Verifies a server whose own certificate is trusted: checks the dates and the name.
     fn verify_trusted(
         der: &CertificateDer<'_>,
-        read: &Certificate<'_>,
+        parsed: &Certificate<'_>,
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        if !read.is_valid_at(now) {
+        if !parsed.is_valid_at(now) {
             return Err(rejection("it is expired, or not valid yet"));
         }
-        if read.has_alt_names {
+        if parsed.has_alt_names {
             return verify_server_name(&ParsedCertificate::try_from(der)?, name);
         }
-        if read.matches_common_name(&name.to_str()) {
+        if parsed.matches_common_name(&name.to_str()) {
             return Ok(());
         }
-        Err(rejection(wrong_name(read.common_name.into_iter(), name)))
+        Err(rejection(wrong_name(parsed.common_name.into_iter(), name)))
     }
 }
 
@@ -252,25 +250,25 @@ impl ServerCertVerifier for TrustStoreVerifier {
             Ok(verified) => return Ok(verified),
             Err(error) => error,
         };
-        let Some(read) = Certificate::parse(end_entity) else { return Err(error) };
-        let purpose = matches!(
+        let Some(parsed) = Certificate::parse(end_entity) else { return Err(error) };
+        let has_wrong_purpose = matches!(
             error,
             rustls::Error::InvalidCertificate(
                 CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
             )
         );
-        if self.trusted.contains(end_entity) && !purpose {
-            Self::verify_trusted(end_entity, &read, server_name, now)?;
+        if self.trusted.contains(end_entity) && !has_wrong_purpose {
+            Self::verify_trusted(end_entity, &parsed, server_name, now)?;
             return Ok(ServerCertVerified::assertion());
         }
-        // These errors come from the library below rustls, without a readable message.
+        // These errors come from webpki, the library below rustls, without a readable message.
         let rustls::Error::InvalidCertificate(CertificateError::Other(_)) = error else { return Err(error) };
-        Err(if read.is_pre_v3 {
+        Err(if parsed.is_pre_v3 {
             rejection(format!(
                 "it is of X.509 version 1, without a subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"
             ))
-        } else if read.self_issued {
-            rejection(format!("it signed itself, and is not trusted; put it {CA_FILE_HINT}"))
+        } else if parsed.self_issued {
+            rejection(format!("it is self-signed, and not trusted; put it {CA_FILE_HINT}"))
         } else {
             error
         })
@@ -282,10 +280,10 @@ impl ServerCertVerifier for TrustStoreVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let Some(old) = Certificate::parse(cert).filter(|read| read.is_pre_v3) else {
+        let Some(pre_v3) = Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) else {
             return self.authorities.verify_tls12_signature(message, cert, dss);
         };
-        let (algorithm, key) = old.key_parts().ok_or(CertificateError::BadEncoding)?;
+        let (algorithm, key) = pre_v3.key_parts().ok_or(CertificateError::BadEncoding)?;
         let known = provider().signature_verification_algorithms.mapping.iter();
         let mut fitting = known.filter(|(scheme, _)| *scheme == dss.scheme).flat_map(|(_, verify)| *verify);
         let signed = fitting.any(|verify| {
@@ -305,11 +303,11 @@ impl ServerCertVerifier for TrustStoreVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        match Certificate::parse(cert).filter(|read| read.is_pre_v3) {
+        match Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) {
             None => self.authorities.verify_tls13_signature(message, cert, dss),
-            Some(old) => {
+            Some(pre_v3) => {
                 let known = provider().signature_verification_algorithms;
-                verify_tls13_signature_with_raw_key(message, &old.key(), dss, &known)
+                verify_tls13_signature_with_raw_key(message, &pre_v3.key(), dss, &known)
             }
         }
     }
@@ -319,7 +317,7 @@ impl ServerCertVerifier for TrustStoreVerifier {
     }
 }
 
-/// The reason for refusing a certificate, and what helps.
+/// The reason for rejecting a certificate, with the remedy.
 #[derive(Debug)]
 struct CertificateRejection(String);
 
@@ -407,7 +405,7 @@ mod tests {
             (&other, "other.test", good, None),
             (&other, "10.0.0.1", good, None),
             (&other, "db.test", good, Some("it is for other.test, 10.0.0.1, not for db.test")),
-            (&unknown, "db.test", good, Some("it signed itself")),
+            (&unknown, "db.test", good, Some("it is self-signed")),
         ] {
             let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
             let name = server_name(name).unwrap();

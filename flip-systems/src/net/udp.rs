@@ -34,16 +34,16 @@ const PRIORITY: u32 = 6;
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// use flip_systems::udp::{BUFFER, Received, UdpPort};
+/// use flip_systems::udp::{RECV_BUFFER_SIZE, UdpEvent, UdpPort};
 ///
 /// let port = UdpPort::bind("192.0.2.1:2200".parse()?)?;
-/// let mut buffer = [0; BUFFER];
+/// let mut buffer = [0; RECV_BUFFER_SIZE];
 /// loop {
 ///     port.readable().await?;
 ///     while let Some(received) = port.try_recv(&mut buffer) {
 ///         match received {
-///             Received::Datagram { from, len } => println!("{from}: {:?}", &buffer[..len]),
-///             Received::Unreachable { addr } => println!("nobody listens at {addr}"),
+///             UdpEvent::Datagram { from, len } => println!("{from}: {:?}", &buffer[..len]),
+///             UdpEvent::Unreachable { addr } => println!("nobody listens at {addr}"),
 ///         }
 ///     }
 /// }
@@ -56,7 +56,8 @@ pub struct UdpPort {
     counters: AtomicUdpCounters,
 }
 
-// It has no state that a panic could leave half changed, but `AsyncFd` does not say so.
+// It has no state that a panic could leave half changed, but `AsyncFd` does not implement these
+// traits.
 impl std::panic::UnwindSafe for UdpPort {}
 impl std::panic::RefUnwindSafe for UdpPort {}
 
@@ -119,7 +120,7 @@ fn count(counter: &AtomicU64) {
 }
 
 /// Returns whether this host has an address on which it can listen. If the attempt fails for
-/// another reason, it counts as here.
+/// another reason, the address counts as local.
 #[must_use]
 pub fn is_local_address(ip: IpAddr) -> bool {
     let tried = std::net::UdpSocket::bind((ip, 0));
@@ -136,7 +137,7 @@ pub(crate) fn first_local_address(server: &flip_core::config::Server) -> IpAddr 
     }
 }
 
-/// Returns whether an address is on an interface. A bind alone does not tell: with
+/// Returns whether an address is on an interface. A successful bind does not prove it: with
 /// `ip_nonlocal_bind`, which flip switches on itself, it succeeds for every address.
 #[cfg(feature = "ip")]
 fn is_on_interface(ip: IpAddr) -> bool {
@@ -163,7 +164,7 @@ impl fmt::Display for BindError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cannot listen on UDP {}", self.addr)?;
         match self.source.kind() {
-            io::ErrorKind::AddrInUse => f.write_str(": another process, perhaps another flip, does"),
+            io::ErrorKind::AddrInUse => f.write_str(": another process, perhaps another flip, is using the port"),
             // The address exists, but cannot be used.
             io::ErrorKind::AddrNotAvailable if self.source.get_ref().is_some() => {
                 write!(f, ": {}", self.source)
@@ -200,24 +201,20 @@ impl UdpPort {
                 .map_or(source, |why| io::Error::new(io::ErrorKind::AddrNotAvailable, why)),
             _ => source,
         };
-        let socket = Self::open(addr).map_err(|source| BindError { addr, source: explain(source) })?;
+        let socket = Self::open(addr, false).map_err(|source| BindError { addr, source: explain(source) })?;
         Ok(Self { socket, counters: AtomicUdpCounters::default() })
     }
 
-    /// Binds a socket to an address that this machine may only get later.
+    /// Binds a socket with `IP_FREEBIND`, to an address that this machine may only get later.
     ///
     /// # Errors
     /// As [`UdpPort::bind`].
     pub(crate) fn bind_freebind(addr: SocketAddr) -> Result<Self, BindError> {
-        let socket = Self::open_at(addr, true).map_err(|source| BindError { addr, source })?;
+        let socket = Self::open(addr, true).map_err(|source| BindError { addr, source })?;
         Ok(Self { socket, counters: AtomicUdpCounters::default() })
     }
 
-    fn open(addr: SocketAddr) -> io::Result<AsyncFd<Socket>> {
-        Self::open_at(addr, false)
-    }
-
-    fn open_at(addr: SocketAddr, ahead: bool) -> io::Result<AsyncFd<Socket>> {
+    fn open(addr: SocketAddr, freebind: bool) -> io::Result<AsyncFd<Socket>> {
         let socket =
             Socket::new(Domain::for_address(addr), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
         sys::enable_error_queue(socket.as_fd(), addr.is_ipv6())?;
@@ -234,10 +231,10 @@ impl UdpPort {
         }
         // Must follow the traffic class, which sets a priority too.
         drop(socket.set_priority(PRIORITY));
-        if !ahead && !is_on_interface(addr.ip()) {
+        if !freebind && !is_on_interface(addr.ip()) {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
-        if ahead {
+        if freebind {
             if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
         }
         socket.bind(&addr.into())?;
@@ -411,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_listening_is_heard() {
+    fn a_closed_port_is_reported() {
         for bind in ["127.0.0.1:0", "[::1]:0"] {
             on_runtime(async {
                 let addr = bind.parse().unwrap();

@@ -1,4 +1,4 @@
-//! Asks a witness whether it answers, by ICMP echo like ping(8).
+//! Pings a witness with ICMP echo requests, like ping(8).
 //!
 //! A witness is an address outside of the cluster, such as the default gateway. Its answer shows
 //! that this host's own network works.
@@ -22,8 +22,8 @@ pub struct Witness {
     addr: IpAddr,
     /// Declared as UDP because the runtime has no type for ICMP sockets.
     socket: UdpSocket,
-    /// Identifies answers to this socket: other processes on this host ping too, and a stranger
-    /// can't guess it.
+    /// Identifies answers to this socket: other processes on this host ping too, and an off-path
+    /// attacker cannot guess it.
     cookie: [u8; COOKIE_LEN],
     /// True if the kernel also passes on the IP header.
     includes_ip_header: bool,
@@ -74,7 +74,7 @@ impl Witness {
         if socket.send_to(&message, &to).is_err() {
             // This may be the error of an earlier request, and is cleared by reporting it.
             if let Err(error) = socket.send_to(&message, &to) {
-                tracing::debug!(witness = %self.addr, %error, "cannot ask the witness");
+                tracing::debug!(witness = %self.addr, %error, "cannot ping the witness");
             }
         }
     }
@@ -112,9 +112,9 @@ impl Witness {
             true => packet.get(usize::from(packet.first()? & 0xf) * 4..)?,
             false => packet,
         };
-        let answers = message.first() == Some(&self.types().1) && message.get(HEADER_LEN..)? == self.cookie;
+        let is_reply = message.first() == Some(&self.types().1) && message.get(HEADER_LEN..)? == self.cookie;
         let nonce = message.get(6..HEADER_LEN)?.try_into().ok()?;
-        answers.then_some(u16::from_be_bytes(nonce))
+        is_reply.then_some(u16::from_be_bytes(nonce))
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_answers_whom_it_was_asked_by() {
+    fn each_socket_gets_only_its_own_replies() {
         for addr in ["127.0.0.1", "::1"] {
             let addr = addr.parse().unwrap();
             on_runtime(async move {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_answer_is_not_taken_for_one() {
+    fn other_packets_are_not_taken_for_replies() {
         on_runtime(async {
             let Ok(witness) = Witness::open("127.0.0.1".parse().unwrap()) else {
                 return eprintln!("SKIPPED: no ICMP socket");

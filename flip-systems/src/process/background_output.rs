@@ -1,8 +1,8 @@
 //! The outputs of programs that a script has left in the background.
 //!
-//! Such a program still writes into the pipe that its script had. Without a reader, the kernel ends
-//! it at its next line. So this process reads on until the last writer is gone, and leaves that to
-//! a `cat` when it ends itself.
+//! Such a program still writes into the pipe that its script had. Without a reader, SIGPIPE kills
+//! it at its next write. So this process keeps reading until the last writer is gone, and hands the
+//! pipe to a `cat` when it exits.
 
 use std::process::{Command, Stdio};
 
@@ -13,23 +13,23 @@ use tokio::sync::Semaphore;
 const MAX_BACKGROUND_PIPES: usize = 256;
 static PIPE_PERMITS: Semaphore = Semaphore::const_new(MAX_BACKGROUND_PIPES);
 
-/// Reads a pipe to its end in the background, and forgets what comes. Needs a runtime.
+/// Reads a pipe to its end in the background, and discards the data. Needs a runtime.
 pub(crate) fn drain_in_background<P>(pipe: Option<P>)
 where
     P: AsyncRead + TryInto<Stdio> + Send + Unpin + 'static,
 {
     let Some(pipe) = pipe else { return };
-    let Ok(place) = PIPE_PERMITS.try_acquire() else {
+    let Ok(permit) = PIPE_PERMITS.try_acquire() else {
         tracing::warn!(
-            "{MAX_BACKGROUND_PIPES} programs run in the background of scripts and checks: the outputs of another one are closed, which \
-             ends it at its next line"
+            "{MAX_BACKGROUND_PIPES} background processes of scripts and checks are already running: closing the \
+             output of another one, which gets SIGPIPE at its next write"
         );
         return;
     };
-    let mut left = BackgroundPipe(Some(pipe));
+    let mut pipe = BackgroundPipe(Some(pipe));
     tokio::spawn(async move {
-        left.drain().await;
-        drop(place);
+        pipe.drain().await;
+        drop(permit);
     });
 }
 
@@ -48,10 +48,10 @@ impl<P: AsyncRead + TryInto<Stdio> + Unpin> BackgroundPipe<P> {
 }
 
 impl<P: AsyncRead + TryInto<Stdio>> Drop for BackgroundPipe<P> {
-    /// Runs only if the pipe has not ended, because the runtime has.
+    /// Hands a pipe that is still open to `cat`. This happens only when the runtime shuts down.
     fn drop(&mut self) {
         if let Some(Ok(pipe)) = self.0.take().map(TryInto::try_into) {
-            // Without it, the programs end at their next line, as if they had never been left.
+            // If this fails, the writers get SIGPIPE at their next write.
             let _ = Command::new("cat").stdin(pipe).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         }
     }
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_in_the_background_may_write_on() {
+    fn a_program_in_the_background_can_keep_writing() {
         let dir = tempfile::tempdir().unwrap();
         let runtime = leave(dir.path());
         assert!(lives(dir.path(), Some(&runtime)), "while flip runs");

@@ -1,14 +1,14 @@
 //! The processes that this one has started, and those that it inherited.
 //!
-//! The first process of a container inherits the processes that checks and hooks leave behind, and
-//! so does one that replaced a shell. A process that has ended stays in the process table until its
-//! parent waits for it. [`reap`] does so for the inherited ones. The exit codes of the others
-//! belong to the code that started them.
+//! PID 1 of a container inherits the orphans that checks and hooks leave behind, and a process that
+//! replaced a shell inherits its children. They stay as zombies until their parent waits for them.
+//! [`reap`] does so for the inherited ones only: the exit status of the others belongs to the code
+//! that started them.
 //!
 //! ```text
-//!  start: read lock on STARTING ─► fork ─► number into OWN
-//!  wait:  ended ─► number out of OWN ─► CHANGED
-//!  reap:  write lock on STARTING ─► look, do not take ─► in OWN? stop, look again after CHANGED
+//!  spawn: read lock on SPAWN_LOCK ─► fork ─► add the PID to OWN_PIDS
+//!  wait:  exited ─► remove the PID from OWN_PIDS ─► OWN_PIDS_CHANGED
+//!  reap:  write lock on SPAWN_LOCK ─► peek at a zombie ─► in OWN_PIDS? retry after a change
 //! ```
 
 use std::collections::BTreeMap;
@@ -26,30 +26,30 @@ use tokio::sync::Notify;
 use crate::linux::sys;
 use crate::process::trust;
 
-/// Held for reading while a process is started, so that [`reap`] does not look at it before its
-/// number is known.
+/// Held for reading while a process is started, so that [`reap`] does not look at it before its PID
+/// is registered.
 static SPAWN_LOCK: RwLock<()> = RwLock::new(());
-/// The numbers of processes for which code in this program waits. A number may be there twice for a
-/// moment: the kernel reuses it as soon as it is free.
+/// The PIDs for which code in this program waits, with a count: a PID may be registered twice for a
+/// moment, because the kernel reuses it as soon as it is free.
 static OWN_PIDS: Mutex<BTreeMap<u32, usize>> = Mutex::new(BTreeMap::new());
 /// Notified after each start, and after each wait for such a process.
 static OWN_PIDS_CHANGED: Notify = Notify::const_new();
 
-/// A process that was started here. Dropping it ends the process, and waits for it.
+/// A process that was started here. Dropping it kills and reaps the process.
 #[derive(Debug)]
 pub(crate) struct ChildProcess {
     child: Option<Child>,
     pid: Option<RegisteredPid>,
 }
 
-/// The number of a process, registered from its start until it was waited for.
+/// An entry in [`OWN_PIDS`], from the start of a process until it is reaped.
 #[derive(Debug)]
 struct RegisteredPid(u32);
 
 impl RegisteredPid {
-    fn new(number: u32) -> Self {
-        *OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner).entry(number).or_default() += 1;
-        Self(number)
+    fn new(pid: u32) -> Self {
+        *OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner).entry(pid).or_default() += 1;
+        Self(pid)
     }
 }
 
@@ -91,19 +91,19 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<ChildProcess> {
     }
     let starting = SPAWN_LOCK.read().unwrap_or_else(PoisonError::into_inner);
     let child = command.spawn()?;
-    let number = child.id().map(RegisteredPid::new);
+    let pid = child.id().map(RegisteredPid::new);
     drop(starting);
     OWN_PIDS_CHANGED.notify_one();
-    Ok(ChildProcess { child: Some(child), pid: number })
+    Ok(ChildProcess { child: Some(child), pid })
 }
 
 impl ChildProcess {
-    /// Returns the process, for its number and its pipes.
+    /// Returns the process, for its PID and its pipes.
     pub(crate) const fn child(&mut self) -> Option<&mut Child> {
         self.child.as_mut()
     }
 
-    /// Waits until the process ends. The future may be dropped, and this called again.
+    /// Waits until the process exits. Cancel safe.
     pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let Some(child) = &mut self.child else { return Err(io::ErrorKind::NotFound.into()) };
         let status = child.wait().await;
@@ -114,46 +114,49 @@ impl ChildProcess {
 
 impl Drop for ChildProcess {
     fn drop(&mut self) {
-        let (Some(mut child), Some(number)) = (self.child.take(), self.pid.take()) else { return };
+        let (Some(mut child), Some(pid)) = (self.child.take(), self.pid.take()) else { return };
         // The process may have ended by itself.
         let _ = child.start_kill();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 // Its exit status does not matter.
                 let _ = child.wait().await;
-                drop(number);
+                drop(pid);
             });
         }
     }
 }
 
-/// Waits for inherited processes for as long as the future is polled. Run it in parallel with
-/// everything else in a program that may be the first process of a container.
+/// Reaps inherited processes for as long as the future is polled. Run it in parallel with
+/// everything else in a program that may be PID 1 of a container.
 ///
 /// # Errors
-/// When the kernel does not report processes that end.
+/// When no handler for SIGCHLD can be installed.
 pub async fn reap() -> io::Result<Infallible> {
-    let mut ended = signal(SignalKind::child())?;
+    let mut sigchld = signal(SignalKind::child())?;
     loop {
         reap_zombies();
         tokio::select! {
-            _ = ended.recv() => {}
+            _ = sigchld.recv() => {}
             () = OWN_PIDS_CHANGED.notified() => {}
         }
     }
 }
 
-/// Waits for inherited processes that have ended. If one of our own is first in the queue and its
+/// Reaps inherited processes that have exited. If one of our own is first in the queue and its
 /// starter has not waited for it yet, those behind it stay until then.
 fn reap_zombies() {
     // A start in progress notifies `OWN_PIDS_CHANGED` when it is done.
     let Ok(_nobody_starts) = SPAWN_LOCK.try_write() else { return };
-    while let Ok(Some(number)) = sys::peek_exited_child() {
-        let own = OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&number);
-        let pid = i32::try_from(number).ok().and_then(Pid::from_raw);
-        let Some(pid) = pid.filter(|_| !own) else { return };
+    while let Ok(Some(raw_pid)) = sys::peek_exited_child() {
+        let is_own = OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&raw_pid);
+        let pid = i32::try_from(raw_pid).ok().and_then(Pid::from_raw);
+        if is_own {
+            return;
+        }
+        let Some(pid) = pid else { return };
         if let Err(error) = waitpid(Some(pid), WaitOptions::NOHANG) {
-            tracing::debug!(%error, number, "cannot wait for a process that was handed to this one");
+            tracing::debug!(%error, number = raw_pid, "cannot reap an orphaned process");
             return;
         }
     }
@@ -173,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn exit_codes_are_those_who_started_the_process() {
+    async fn the_reaper_leaves_exit_codes_to_their_owners() {
         let reaper = tokio::spawn(reap());
         // This one is not registered, as if it were inherited.
         let foreign = std::process::Command::new("true").spawn().unwrap().id();

@@ -1,4 +1,4 @@
-//! Runs programs for checks, hooks and notices. A program succeeds if it exits with code 0.
+//! Runs programs for checks, hooks and `notify`. A program succeeds if it exits with code 0.
 
 use std::future::Future;
 use std::os::unix::process::ExitStatusExt as _;
@@ -22,7 +22,7 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The exit code of `env` and of shells for a program that is not there.
 const EXIT_NOT_FOUND: i32 = 127;
 
-/// The variables that tell two runs of a program from each other.
+/// The variables that distinguish runs of the same program.
 const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
 
 /// The end of what a program has written to standard error.
@@ -45,31 +45,32 @@ impl StderrTail {
 }
 
 tokio::task_local! {
-    /// Where [`run`] puts the output, so that it outlives a program that is ended.
-    static SAID: StderrTail;
+    /// Where [`run`] puts the output, so that [`with_timeout`] still has it after the program was
+    /// killed.
+    static STDERR_TAIL: StderrTail;
 }
 
 /// Waits for a future that may run a program, but not longer than `limit`.
 ///
 /// # Errors
-/// If the time is up, the program is ended. The error is `what`, with the last line that the
+/// If the time is up, the program is killed. The error is `message`, with the last line that the
 /// program wrote to standard error.
 pub(crate) async fn with_timeout<T>(
     limit: Duration,
-    what: &str,
+    message: &str,
     work: impl Future<Output = T>,
 ) -> Result<T, String> {
-    let said = StderrTail::default();
-    let done = tokio::time::timeout(limit, SAID.scope(said.clone(), work)).await;
-    done.map_err(|_elapsed| match said.last_line() {
-        Some(line) => format!("{what}: {line}"),
-        None => what.to_owned(),
+    let stderr = StderrTail::default();
+    let done = tokio::time::timeout(limit, STDERR_TAIL.scope(stderr.clone(), work)).await;
+    done.map_err(|_elapsed| match stderr.last_line() {
+        Some(line) => format!("{message}: {line}"),
+        None => message.to_owned(),
     })
 }
 
 /// Runs a program without a shell, in a process group of its own, with `input` on its standard
-/// input. Dropping the future kills the whole group. Returns the last line that the program wrote to
-/// standard error, if any.
+/// input. Dropping the future kills the whole group. Returns the last line that the program wrote
+/// to standard error, if any.
 ///
 /// # Errors
 /// One line for the operator, with that last line. [`CheckFault::NotAsked`] if the program does not
@@ -88,7 +89,7 @@ pub(crate) async fn run(
     process.args(args).envs(environment.iter().cloned()).current_dir("/").stdout(Stdio::null());
     let options =
         RunOptions { input: input.as_bytes(), drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: Some(key) };
-    let stderr = SAID.try_with(StderrTail::clone).unwrap_or_default();
+    let stderr = STDERR_TAIL.try_with(StderrTail::clone).unwrap_or_default();
     let on_stderr = |chunk: &[u8]| {
         stderr.append(chunk);
         Ok(())
@@ -98,11 +99,11 @@ pub(crate) async fn run(
         Err(RunError::NotStarted(why)) => return Err(CheckFault::NotAsked(why)),
         Err(RunError::Aborted(why)) => return Err(format!("{command}: {why}").into()),
     };
-    let said = stderr.last_line();
+    let last_line = stderr.last_line();
     if status.success() {
-        return Ok(said);
+        return Ok(last_line);
     }
-    // `#!/usr/bin/env sh` with a Windows line end starts, and does not find the interpreter.
+    // `#!/usr/bin/env sh` with a Windows line end starts, but `env` does not find the interpreter.
     if status.code() == Some(EXIT_NOT_FOUND)
         && let Some(why) = spawn_error::diagnose(Path::new(command))
     {
@@ -113,27 +114,30 @@ pub(crate) async fn run(
         (None, Some(signal)) => format!("was ended by signal {signal}"),
         (None, None) => "ended".to_owned(),
     };
-    Err(said.map_or_else(|| format!("{command} {how}"), |line| format!("{command} {how}: {line}")).into())
+    Err(last_line
+        .map_or_else(|| format!("{command} {how}"), |line| format!("{command} {how}: {line}"))
+        .into())
 }
 
-/// Returns a text that tells this run from those of other programs, and for other items.
+/// Returns the key under which a killed run is recorded. It is equal for runs of the same program
+/// with the same arguments, action and item.
 fn run_key(command: &str, args: &[String], environment: &[(&'static str, String)]) -> String {
-    let about: Vec<_> = environment.iter().filter(|(name, _)| RUN_KEY_VARIABLES.contains(name)).collect();
-    format!("{command} {args:?} {about:?}")
+    let variables: Vec<_> = environment.iter().filter(|(name, _)| RUN_KEY_VARIABLES.contains(name)).collect();
+    format!("{command} {args:?} {variables:?}")
 }
 
-/// Returns why a program is not started while its last run, which was killed, has not ended.
+/// Returns why a program is not started while its last run, which was killed, has not exited yet.
 async fn still_running_fault(command: &str, group: Pid) -> CheckFault {
-    let at_disk = tokio::task::spawn_blocking(move || stuck_processes::is_in_disk_sleep(group)).await;
-    if at_disk.unwrap_or(false) {
+    let in_disk_sleep = tokio::task::spawn_blocking(move || stuck_processes::is_in_disk_sleep(group)).await;
+    if in_disk_sleep.unwrap_or(false) {
         // Another run would hang as well.
         return CheckFault::Failed(format!(
-            "cannot run {command}: its last run waits for a disk or a network file system that does not answer: \
-             mend that first"
+            "cannot run {command}: its last run is blocked on a disk or network file system that does not respond: \
+             fix that first"
         ));
     }
     CheckFault::NotAsked(format!(
-        "cannot run {command}: this server is too busy, and its last run has not ended yet, although it was killed"
+        "cannot run {command}: this server is too busy, and its last run was killed but has not exited yet"
     ))
 }
 

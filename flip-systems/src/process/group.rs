@@ -25,7 +25,7 @@ impl ProcessGroup {
         Self { leader: Some(leader), key: Some(key.to_owned()) }
     }
 
-    /// Notes that the leader was waited for: its number may belong to another process from here on.
+    /// Notes that the leader was waited for: its PID may belong to another process from here on.
     pub(crate) const fn mark_reaped(&mut self) {
         self.leader = None;
     }
@@ -34,11 +34,11 @@ impl ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(leader) = self.leader {
-            // The whole group may be gone already. The leader is not reaped yet, so the number is
+            // The whole group may be gone already. The leader is not reaped yet, so the PID is
             // still its own.
             let _ = kill_process_group(leader, Signal::KILL);
-            if let Some(what) = self.key.take() {
-                stuck_processes::record(what, leader);
+            if let Some(key) = self.key.take() {
+                stuck_processes::record(key, leader);
             }
         }
     }

@@ -8,8 +8,8 @@ use crate::linux::errno::describe_os_error;
 /// How much of a file the kernel reads to find out how to run it (BINPRM_BUF_SIZE).
 const BINPRM_BUF_SIZE: u64 = 256;
 
-/// Returns the problem with the beginning of a program, and its remedy; `None` if there is no
-/// problem or the file cannot be read.
+/// Returns the problem with a script's shebang line, and its remedy; `None` if there is no problem
+/// or the file cannot be read.
 #[must_use]
 pub fn diagnose(path: &Path) -> Option<String> {
     let mut head = Vec::new();

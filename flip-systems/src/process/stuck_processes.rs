@@ -1,6 +1,7 @@
-//! Programs that were killed and have not ended. A process that waits for a disk or a network file
-//! system dies only when that answers, and on a busy host, the others take a while too. Until then,
-//! the same program is not started again: each run would leave one more such process.
+//! Programs that were killed but have not exited. A process in uninterruptible sleep, waiting for a
+//! disk or a network file system, dies only when the I/O completes; on a busy host, other processes
+//! take a while too. Until then, the same program is not started again: each run would leave one
+//! more such process.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -8,28 +9,28 @@ use std::sync::{Mutex, PoisonError};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process_group};
 
-/// The process groups of such programs, by what was run.
+/// The process groups of such programs, by the key of their run.
 static STUCK_GROUPS: Mutex<BTreeMap<String, Pid>> = Mutex::new(BTreeMap::new());
 
 /// Notes a process group that was killed.
-pub(crate) fn record(what: String, group: Pid) {
-    STUCK_GROUPS.lock().unwrap_or_else(PoisonError::into_inner).insert(what, group);
+pub(crate) fn record(key: String, group: Pid) {
+    STUCK_GROUPS.lock().unwrap_or_else(PoisonError::into_inner).insert(key, group);
 }
 
-/// Returns the process group of the last run of `what`, if it was killed and has not ended.
-pub(crate) fn surviving_group(what: &str) -> Option<Pid> {
-    let mut unkilled = STUCK_GROUPS.lock().unwrap_or_else(PoisonError::into_inner);
-    let group = *unkilled.get(what)?;
+/// Returns the process group of the last run with this key, if it was killed and has not exited.
+pub(crate) fn surviving_group(key: &str) -> Option<Pid> {
+    let mut groups = STUCK_GROUPS.lock().unwrap_or_else(PoisonError::into_inner);
+    let group = *groups.get(key)?;
     if test_kill_process_group(group) == Err(Errno::SRCH) {
-        unkilled.remove(what);
+        groups.remove(key);
         return None;
     }
     Some(group)
 }
 
 /// Returns whether a process of this group waits for a disk or a network file system. If not, a
-/// killed one needs only the processor to end. Reads about all processes of the host, so do not
-/// call it on the thread of a loop.
+/// killed one only needs CPU time to exit. This reads all of `/proc`, so do not call it on the
+/// thread of a loop.
 pub(crate) fn is_in_disk_sleep(group: Pid) -> bool {
     let Ok(processes) = std::fs::read_dir("/proc") else { return false };
     let stats = processes.flatten().filter_map(|process| std::fs::read(process.path().join("stat")).ok());

@@ -12,7 +12,7 @@ use rustix::thread::capabilities;
 /// The owner of the config, who decides anyway which programs run. Before a config was read, this
 /// is a number that no user has.
 static CONFIG_OWNER: AtomicU32 = AtomicU32::new(u32::MAX);
-/// The owner that the kernel reports for files of users that a container does not have.
+/// The owner that the kernel reports for files whose UID is not mapped in this user namespace.
 const OVERFLOW_UID: u32 = 65_534;
 
 /// The relevant properties of a file or directory.
@@ -32,8 +32,8 @@ struct TrustedWriters {
 
 /// Allows the owner of the config to change scripts and programs.
 pub(crate) fn trust_owner_of(config: &Path) {
-    if let Ok(found) = std::fs::metadata(config) {
-        CONFIG_OWNER.store(found.uid(), Ordering::Relaxed);
+    if let Ok(metadata) = std::fs::metadata(config) {
+        CONFIG_OWNER.store(metadata.uid(), Ordering::Relaxed);
     }
 }
 
@@ -47,7 +47,8 @@ pub fn refusal(file: &Path) -> Option<String> {
 /// The same check, regardless of this process's privileges.
 fn others_may_write(file: &Path) -> Option<String> {
     // A missing file is reported elsewhere.
-    let folder = std::fs::canonicalize(file.parent().filter(|above| !above.as_os_str().is_empty())?).ok()?;
+    let folder =
+        std::fs::canonicalize(file.parent().filter(|parent| !parent.as_os_str().is_empty())?).ok()?;
     let file = std::fs::canonicalize(file).ok()?;
     let mut owners = vec![0, geteuid().as_raw(), CONFIG_OWNER.load(Ordering::Relaxed)];
     owners.extend(owners_of_program());
@@ -56,21 +57,22 @@ fn others_may_write(file: &Path) -> Option<String> {
     }
     let trusted = TrustedWriters { owners, groups: [0, getegid().as_raw()] };
     // A link can be replaced as well as its target.
-    let places = file.ancestors().chain(folder.ancestors()).filter_map(|path| {
-        let found = std::fs::metadata(path).ok()?;
-        let place = PathPermissions {
-            owner: found.uid(),
-            group: found.gid(),
-            mode: found.mode(),
-            is_dir: found.is_dir(),
+    let paths = file.ancestors().chain(folder.ancestors()).filter_map(|path| {
+        let metadata = std::fs::metadata(path).ok()?;
+        let permissions = PathPermissions {
+            owner: metadata.uid(),
+            group: metadata.gid(),
+            mode: metadata.mode(),
+            is_dir: metadata.is_dir(),
         };
-        Some((path.to_owned(), place))
+        Some((path.to_owned(), permissions))
     });
-    let mut wrong = places.filter_map(|(path, place)| check_permissions(&path, place, &trusted));
-    let (culprit, command) = wrong.next()?;
+    let mut violations =
+        paths.filter_map(|(path, permissions)| check_permissions(&path, permissions, &trusted));
+    let (culprit, command) = violations.next()?;
     let what = if culprit == file { "it".to_owned() } else { culprit.display().to_string() };
     Some(format!(
-        "{} is not run with the rights of this process, because others may change {what}; run: {command}",
+        "{} is not run with the rights of this process, because other users may change {what}; run: {command}",
         file.display()
     ))
 }
@@ -78,23 +80,23 @@ fn others_may_write(file: &Path) -> Option<String> {
 /// Returns the command that removes write access of others, if they have it.
 fn check_permissions(
     path: &Path,
-    place: PathPermissions,
+    permissions: PathPermissions,
     trusted: &TrustedWriters,
 ) -> Option<(PathBuf, String)> {
     let shown = path.display();
-    if !trusted.owners.contains(&place.owner) {
+    if !trusted.owners.contains(&permissions.owner) {
         return Some((path.to_owned(), format!("chown root {shown}")));
     }
     // In a sticky directory, users can change only their own files.
-    let is_sticky = place.is_dir && place.mode & 0o1000 != 0;
-    let by_group = place.mode & 0o020 != 0 && !trusted.groups.contains(&place.group);
-    let by_all = place.mode & 0o002 != 0;
+    let is_sticky = permissions.is_dir && permissions.mode & 0o1000 != 0;
+    let by_group = permissions.mode & 0o020 != 0 && !trusted.groups.contains(&permissions.group);
+    let by_all = permissions.mode & 0o002 != 0;
     (!is_sticky && (by_group || by_all)).then(|| (path.to_owned(), format!("chmod go-w {shown}")))
 }
 
 /// Returns the owners of the running program and of the directories above it. They could replace
-/// it, so they have its privileges already: a program that was built at home and started with
-/// `sudo` runs the scripts next to it.
+/// it, so they have its privileges already: a program that was built in a home directory and
+/// started with `sudo` runs the scripts next to it.
 fn owners_of_program() -> &'static [u32] {
     static OWNERS: OnceLock<Vec<u32>> = OnceLock::new();
     OWNERS.get_or_init(|| {
@@ -107,8 +109,7 @@ fn is_privileged() -> bool {
     geteuid().is_root() || capabilities(None).is_ok_and(|has| !has.effective.is_empty())
 }
 
-/// Returns whether the kernel shows the owners of all users' files here; in some containers it does
-/// not.
+/// Returns whether all UIDs are mapped in this user namespace; in some containers they are not.
 fn has_full_uid_map() -> bool {
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     map.split_whitespace().last().is_none_or(|count| count == "4294967295")

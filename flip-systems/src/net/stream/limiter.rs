@@ -13,11 +13,11 @@ pub(super) const MEMBER_SLOTS: usize = 8;
 /// Connections from one address at a time. An address that several servers share gets this many for
 /// each.
 pub(super) const MAX_CONNECTIONS_PER_ADDRESS: usize = 4;
-/// Connections of members at a time, and equally many of strangers. One that waits for a slot costs
-/// only a socket.
+/// Connections of members at a time, and equally many of non-members. One that waits for a slot
+/// costs only a socket.
 const MAX_CONNECTIONS_PER_CLASS: usize = 128;
 
-/// Keeps account of the open connections.
+/// Counts the open connections, and hands out the slots for reading frames.
 pub(super) struct ConnectionLimiter {
     counts: Mutex<ConnectionCounts>,
     shared_slots: Semaphore,
@@ -48,20 +48,20 @@ impl Default for ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
-    /// Admits a connection from an address that `servers` servers of the config have; `None` if
-    /// there is no room.
+    /// Admits a connection; `None` if a limit is reached. `servers` is the number of configured
+    /// servers with that source address: zero for a non-member.
     pub(super) fn admit(self: &Arc<Self>, from: IpAddr, servers: usize) -> Option<ConnectionPermit> {
         let member = servers > 0;
         let source = if member { from } else { source_prefix(from) };
-        let mut inside = self.counts();
-        let here = inside.by_source.get(&source).copied().unwrap_or(0);
-        if here >= MAX_CONNECTIONS_PER_ADDRESS * servers.max(1)
-            || *inside.count_mut(member) >= MAX_CONNECTIONS_PER_CLASS
+        let mut counts = self.counts();
+        let from_source = counts.by_source.get(&source).copied().unwrap_or(0);
+        if from_source >= MAX_CONNECTIONS_PER_ADDRESS * servers.max(1)
+            || *counts.count_mut(member) >= MAX_CONNECTIONS_PER_CLASS
         {
             return None;
         }
-        inside.by_source.insert(source, here + 1);
-        *inside.count_mut(member) += 1;
+        counts.by_source.insert(source, from_source + 1);
+        *counts.count_mut(member) += 1;
         Some(ConnectionPermit { limiter: Arc::clone(self), source, member })
     }
 
@@ -79,7 +79,7 @@ fn source_prefix(from: IpAddr) -> IpAddr {
     }
 }
 
-/// The place of a connection; dropping it frees the place.
+/// The permit of one admitted connection. Dropping it makes room for another.
 pub(super) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     source: IpAddr,
@@ -100,12 +100,12 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut inside = self.limiter.counts();
-        *inside.count_mut(self.member) -= 1;
-        if let Some(here) = inside.by_source.get_mut(&self.source) {
-            *here -= 1;
-            if *here == 0 {
-                inside.by_source.remove(&self.source);
+        let mut counts = self.limiter.counts();
+        *counts.count_mut(self.member) -= 1;
+        if let Some(from_source) = counts.by_source.get_mut(&self.source) {
+            *from_source -= 1;
+            if *from_source == 0 {
+                counts.by_source.remove(&self.source);
             }
         }
     }
@@ -120,10 +120,10 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_the_places_of_others() {
-        let door = Arc::new(ConnectionLimiter::default());
+    fn no_source_uses_up_the_permits_of_others() {
+        let limiter = Arc::new(ConnectionLimiter::default());
         let enter = |from: &str, servers, count: usize| -> Vec<_> {
-            (0..count).map_while(|_| door.admit(ip(from), servers)).collect()
+            (0..count).map_while(|_| limiter.admit(ip(from), servers)).collect()
         };
         let one = enter("192.0.2.1", 0, 100);
         assert_eq!(one.len(), MAX_CONNECTIONS_PER_ADDRESS);
@@ -143,19 +143,20 @@ mod tests {
         drop((one, network));
         assert_eq!(enter("192.0.2.1", 0, 100).len(), MAX_CONNECTIONS_PER_ADDRESS, "they are free again");
 
-        let horde: Vec<_> = (0..100).flat_map(|n| enter(&format!("198.51.100.{n}"), 0, 100)).collect();
-        assert_eq!(horde.len(), MAX_CONNECTIONS_PER_CLASS);
-        assert!(door.admit(ip("192.0.2.1"), 0).is_none());
-        assert!(door.admit(ip("192.0.2.1"), 1).is_some(), "members have places of their own");
-        drop(horde);
-        let inside = door.counts();
-        assert_eq!((inside.by_source.len(), inside.members, inside.non_members), (0, 0, 0));
+        let flood: Vec<_> = (0..100).flat_map(|n| enter(&format!("198.51.100.{n}"), 0, 100)).collect();
+        assert_eq!(flood.len(), MAX_CONNECTIONS_PER_CLASS);
+        assert!(limiter.admit(ip("192.0.2.1"), 0).is_none());
+        assert!(limiter.admit(ip("192.0.2.1"), 1).is_some(), "members have places of their own");
+        drop(flood);
+        let counts = limiter.counts();
+        assert_eq!((counts.by_source.len(), counts.members, counts.non_members), (0, 0, 0));
     }
 
     #[tokio::test]
     async fn members_have_slots_of_their_own() {
-        let door = Arc::new(ConnectionLimiter::default());
-        let [stranger, member] = [0, 1].map(|servers| door.admit(ip("192.0.2.1"), servers).expect("a place"));
+        let limiter = Arc::new(ConnectionLimiter::default());
+        let [stranger, member] =
+            [0, 1].map(|servers| limiter.admit(ip("192.0.2.1"), servers).expect("a place"));
         let mut slots = Vec::new();
         for _ in 0..SHARED_SLOTS {
             slots.push(stranger.acquire_slot().await);

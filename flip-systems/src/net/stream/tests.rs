@@ -79,19 +79,19 @@ async fn the_largest_frame_comes_back() {
 }
 
 #[tokio::test]
-async fn a_refused_request_closes_the_connection_without_a_word() {
+async fn a_refused_request_closes_the_connection_without_a_response() {
     let (addr, mut inbox, _server) = served().await;
     let (frames, mut answers) = mpsc::channel(1);
     tokio::spawn(ask(B.into(), addr, frame(100), frames));
     let (asked, reply) = request(&mut inbox).await;
     assert_eq!(asked, frame(100));
     drop(reply);
-    let told = timeout(EXCHANGE_TIMEOUT, answers.recv()).await.expect("in time");
-    assert!(matches!(told, Some(StreamEvent::Failed { to, .. }) if to == addr), "no reply is handed in");
+    let event = timeout(EXCHANGE_TIMEOUT, answers.recv()).await.expect("in time");
+    assert!(matches!(event, Some(StreamEvent::Failed { to, .. }) if to == addr), "no reply is handed in");
 }
 
 #[tokio::test]
-async fn what_is_no_frame_of_this_cluster_is_refused_by_its_first_bytes() {
+async fn a_foreign_frame_is_refused_by_its_first_bytes() {
     let (addr, mut inbox, _server) = served().await;
     let huge = u32::try_from(MAX_FRAME_LEN).expect("small").to_be_bytes();
     let too_long = u32::try_from(MAX_FRAME_LEN + 1).expect("small").to_be_bytes();
@@ -132,22 +132,22 @@ async fn a_frame_that_ends_early_is_not_handed_in() {
 
 /// An eavesdropper on the network knows the header of a frame, and can send the beginning of one.
 #[tokio::test]
-async fn hordes_do_not_keep_a_member_waiting() {
+async fn a_flood_of_connections_does_not_keep_a_member_waiting() {
     let (addr, mut inbox, _server) = served().await;
     let data = frame(100);
-    let begun =
+    let prefix =
         [&u32::try_from(MAX_FRAME_LEN).expect("small").to_be_bytes()[..], &data[..HEADER_LEN]].concat();
-    let mut horde = Vec::new();
+    let mut flood = Vec::new();
     for host in 0..2 * limiter::SHARED_SLOTS {
         let from = [127, 0, 1, u8::try_from(host).expect("few")];
         for _ in 0..limiter::MAX_CONNECTIONS_PER_ADDRESS {
             let mut stream = connect(from, addr).await;
-            stream.write_all(&begun).await.expect("sent");
-            horde.push(stream);
+            stream.write_all(&prefix).await.expect("sent");
+            flood.push(stream);
         }
     }
     for _ in 0..10 * limiter::MAX_CONNECTIONS_PER_ADDRESS {
-        horde.push(connect(STRANGER, addr).await);
+        flood.push(connect(STRANGER, addr).await);
     }
     let start = Instant::now();
     let (frames, mut answers) = mpsc::channel(1);
@@ -178,7 +178,7 @@ async fn silent_peers_of_one_address_do_not_keep_strangers_waiting() {
 }
 
 #[tokio::test]
-async fn nobody_to_ask_is_no_answer() {
+async fn a_closed_port_is_reported_as_a_failure() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let addr = listener.local_addr().expect("bound");
     drop(listener);
@@ -189,7 +189,7 @@ async fn nobody_to_ask_is_no_answer() {
 
 /// The network drops full packets: the question arrives, and the answer does not.
 #[tokio::test]
-async fn an_answer_that_gets_stuck_is_no_silence() {
+async fn a_stuck_response_is_told_apart_from_an_unreachable_peer() {
     let (addr, mut inbox, _server) = served().await;
     let asked = tokio::spawn(async move { exchange(Some(B.into()), addr, &frame(100)).await });
     let _kept = request(&mut inbox).await;

@@ -1,7 +1,7 @@
 //! Parses the parts of an X.509 certificate that rustls does not expose, also of version 1.
 //!
-//! It is used only for certificates that are trusted themselves, and for messages. Nothing here
-//! proves anything.
+//! It is used only for certificates that are trusted themselves, and for messages. It verifies no
+//! signatures.
 
 use std::net::IpAddr;
 
@@ -78,7 +78,7 @@ impl<'a> Certificate<'a> {
     pub(super) fn matches_common_name(&self, name: &str) -> bool {
         let Some(own) = self.common_name else { return false };
         match (own.parse::<IpAddr>(), name.parse::<IpAddr>()) {
-            (Ok(own), Ok(asked)) => own == asked,
+            (Ok(own), Ok(wanted)) => own == wanted,
             _ => own.eq_ignore_ascii_case(name),
         }
     }
@@ -222,11 +222,14 @@ mod tests {
         params.distinguished_name.push(rcgen::DnType::CommonName, "db.test");
         let made = params.self_signed(&key).unwrap();
         let der = made.der();
-        let read = Certificate::parse(der).unwrap();
-        assert!(!read.is_pre_v3 && read.self_issued && read.has_alt_names, "{read:?}");
-        assert!(read.matches_common_name("DB.test") && !read.matches_common_name("other.test"), "{read:?}");
-        assert!(read.is_valid_at(UnixTime::now()));
-        let (_, bits) = read.key_parts().unwrap();
+        let parsed = Certificate::parse(der).unwrap();
+        assert!(!parsed.is_pre_v3 && parsed.self_issued && parsed.has_alt_names, "{parsed:?}");
+        assert!(
+            parsed.matches_common_name("DB.test") && !parsed.matches_common_name("other.test"),
+            "{parsed:?}"
+        );
+        assert!(parsed.is_valid_at(UnixTime::now()));
+        let (_, bits) = parsed.key_parts().unwrap();
         assert_eq!(bits, rcgen::PublicKeyData::der_bytes(&key));
         for end in 0..der.len() {
             assert_eq!(Certificate::parse(&der[..end]), None, "{end} bytes");

@@ -9,7 +9,7 @@ use flip_core::PostCall;
 use flip_core::config::Config;
 use flip_core::id::CheckRef;
 
-use crate::check::{ScriptRun, Scripts as RunsChecks};
+use crate::check::{ScriptRun, Scripts as ScriptChecks};
 use crate::system::post::Post;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 
@@ -33,7 +33,7 @@ impl Scripts {
     }
 }
 
-/// The items of a script.
+/// A system whose hooks are scripts.
 pub struct LuaSystem(Infallible);
 
 impl LuaSystem {
@@ -84,7 +84,7 @@ impl LuaChecks {
     }
 }
 
-impl RunsChecks for LuaChecks {
+impl ScriptChecks for LuaChecks {
     fn check(&self, _: &str, _: CheckRef, _: Duration) -> ScriptRun {
         match self.0 {}
     }

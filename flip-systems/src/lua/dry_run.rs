@@ -26,7 +26,7 @@ impl Log for NullLog {
     fn line(&self, _: &ScriptLogLine<'_>) {}
 }
 
-/// Returns the form, and whether the chunk ended without an action and without a value.
+/// Returns the form, and whether the chunk finished without a side effect and returned nothing.
 pub(super) fn detect_form(bytecode: &[u8], file: &str, libraries: StdLib) -> (Form, bool) {
     match run_chunk(bytecode, file, libraries) {
         Some(ChunkResult::Functions(names)) => (Form::Functions(names), false),
@@ -35,7 +35,7 @@ pub(super) fn detect_form(bytecode: &[u8], file: &str, libraries: StdLib) -> (Fo
     }
 }
 
-/// The end of a chunk that had no effect.
+/// The result of a chunk that had no side effect.
 enum ChunkResult {
     Nothing,
     /// It returned a table with functions of these names.
@@ -60,18 +60,18 @@ fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<ChunkResu
     let chunk = sandbox.load_bytes(bytecode, file).ok()?;
     let thread = sandbox.lua.create_thread(chunk).ok()?;
     sandbox.meter.start(DRY_RUN_TIMEOUT);
-    let end = Instant::now() + DRY_RUN_TIMEOUT;
-    let mut given = thread.resume::<MultiValue>(("", sandbox.lua.create_table().ok()?)).ok()?;
+    let deadline = Instant::now() + DRY_RUN_TIMEOUT;
+    let mut returned = thread.resume::<MultiValue>(("", sandbox.lua.create_table().ok()?)).ok()?;
     while thread.status() == ThreadStatus::Resumable
         && sandbox.meter.stop_reason().is_none()
-        && Instant::now() < end
+        && Instant::now() < deadline
     {
-        given = thread.resume::<MultiValue>(()).ok()?;
+        returned = thread.resume::<MultiValue>(()).ok()?;
     }
     if thread.status() != ThreadStatus::Finished {
         return None;
     }
-    let table = match given.front() {
+    let table = match returned.front() {
         None | Some(Value::Nil) => return Some(ChunkResult::Nothing),
         Some(Value::Table(table)) => table,
         Some(_) => return None,

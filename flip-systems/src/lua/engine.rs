@@ -1,10 +1,10 @@
-//! Runs hooks of scripts: each call has its own state, on the engine's own threads.
+//! Runs the hooks of scripts. Each call gets a new Lua state, and runs on the engine's own threads.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::task::{Context as Task, Poll};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use flip_core::config::Config;
@@ -36,7 +36,7 @@ pub enum ScriptHook {
     Check,
     /// Checks whether the item is here.
     Observe,
-    /// Follows a whole plan.
+    /// Runs once after all changes of a plan.
     Post,
 }
 
@@ -60,7 +60,7 @@ impl ScriptHook {
     }
 }
 
-/// One call.
+/// One call of a script's hook.
 #[derive(Clone, Debug)]
 pub struct ScriptCall {
     /// The script to run.
@@ -75,7 +75,7 @@ pub struct ScriptCall {
     pub own: Option<Map<String, serde_json::Value>>,
     /// Settings: cluster, then system, then server. The call adds those of the item.
     pub config: Arc<Map<String, serde_json::Value>>,
-    /// The reason, as `flip.reason`.
+    /// The reason for the call, which the script sees as `flip.reason`.
     pub reason: String,
     /// The time from its start after which it is stopped.
     pub timeout: Duration,
@@ -99,7 +99,7 @@ impl ScriptCall {
     }
 }
 
-/// The answer of a script.
+/// The outcome of a script that ran without an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScriptOutcome {
     /// Success.
@@ -113,7 +113,7 @@ pub enum ScriptOutcome {
 /// The result of a call, and the resources that it used.
 #[derive(Clone, Debug)]
 pub struct CallReport {
-    /// The script's answer, or the error in it: one line with file and line.
+    /// The script's outcome, or its error: one line with file and line.
     pub result: Result<ScriptOutcome, String>,
     /// The time from its start to its end.
     pub wall: Duration,
@@ -152,7 +152,8 @@ impl EngineContext {
 pub struct EngineSetup {
     /// The id of this server, as `flip.node`.
     pub node: String,
-    /// How many servers before this one in the list share its address, as in `system::SystemAssignment`.
+    /// How many servers before this one in the list share its address, as in
+    /// `system::SystemAssignment`.
     pub siblings: usize,
     /// Whether calls measure their processor time: reading the clock of a thread is slow on some
     /// machines.
@@ -161,7 +162,7 @@ pub struct EngineSetup {
     pub scripts: Scripts,
     /// The limits for each call.
     pub limits: ScriptLimits,
-    /// The cluster.
+    /// The scripts' access to the cluster.
     pub host: Arc<dyn Host>,
     /// Receives the lines of `flip.log`.
     pub log: Arc<dyn Log>,
@@ -182,9 +183,7 @@ impl EngineSetup {
             log: Arc::new(TracingLog),
         }
     }
-}
 
-impl EngineSetup {
     /// Creates a setup for the scripts of a config, with the limits that it sets.
     #[must_use]
     pub fn of(config: &Config, scripts: Scripts) -> Self {
@@ -196,7 +195,8 @@ impl EngineSetup {
     }
 }
 
-/// Runs scripts on threads of its own, so that none delays the caller. Dropping it ends all calls.
+/// Runs scripts on threads of its own, so that none delays the caller. Dropping it cancels all
+/// calls.
 pub struct Engine {
     /// Set until the engine is dropped.
     runtime: Option<Runtime>,
@@ -249,12 +249,12 @@ impl Engine {
         *self.scripts.write().unwrap_or_else(PoisonError::into_inner) = scripts;
     }
 
-    /// Runs a call. Dropping the future ends it, together with all processes that it started.
+    /// Runs a call. Dropping the future cancels it, and kills all processes that it started.
     pub fn call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {
         let shared = Arc::clone(&self.shared);
         let work = async move {
             // The semaphore is never closed.
-            let _turn = shared.call_permits.clone().acquire_owned().await;
+            let _permit = shared.call_permits.clone().acquire_owned().await;
             execute_call(&shared, &call).await
         };
         RunningCall(self.spawn(work))
@@ -274,18 +274,18 @@ struct RunningCall(Option<JoinHandle<CallReport>>);
 impl Future for RunningCall {
     type Output = CallReport;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Task<'_>) -> Poll<CallReport> {
-        let ended = match &mut self.0 {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallReport> {
+        let why = match &mut self.0 {
             Some(handle) => match Pin::new(handle).poll(cx) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(report)) => return Poll::Ready(report),
-                Poll::Ready(Err(error)) => format!("a fault in flip: {error}"),
+                Poll::Ready(Err(error)) => format!("internal error: {error}"),
             },
-            None => "flip ends".to_owned(),
+            None => "flip is shutting down".to_owned(),
         };
         let none = Duration::ZERO;
         Poll::Ready(CallReport {
-            result: Err(ended),
+            result: Err(why),
             wall: none,
             cpu: none,
             overrun: none,
@@ -369,7 +369,7 @@ async fn run_in_sandbox(
     }
     let meter = &sandbox.meter;
     let file = &call.script.file;
-    let broken = |error: mlua::Error| {
+    let describe = |error: mlua::Error| {
         let why = describe_error(&error, file, meter, &shared.limits);
         if shared.limits.unsafe_lua { why } else { call.script.with_hint(why) }
     };
@@ -381,19 +381,19 @@ async fn run_in_sandbox(
             None => Value::String(sandbox.lua.create_string(&call.item)?),
         };
         let config = config_table(sandbox, call)?;
-        let given = globals_table(shared, sandbox, call)?;
-        Ok((chunk, call.hook.name(), call.hook.is_optional(), item, config, given))
+        let globals = globals_table(shared, sandbox, call)?;
+        Ok((chunk, call.hook.name(), call.hook.is_optional(), item, config, globals))
     };
     // Not a Lua thread of our own: dropping this future also drops the futures that it awaits
     // within the state.
     let future =
-        sandbox.run.call_async::<(Option<bool>, Option<mlua::LuaString>)>(arguments().map_err(broken)?);
+        sandbox.run.call_async::<(Option<bool>, Option<mlua::LuaString>)>(arguments().map_err(describe)?);
     let future = MeteredCall { call: future, meter: Arc::clone(meter), lua: sandbox.lua.clone() };
-    let ended = tokio::time::timeout_at(meter.deadline().into(), future).await;
-    match ended {
+    let result = tokio::time::timeout_at(meter.deadline().into(), future).await;
+    match result {
         // A script that was stopped counts as stopped, whatever it returns.
-        Ok(ended) if meter.stop_reason().is_none() => {
-            let (verdict, why) = ended.map_err(broken)?;
+        Ok(result) if meter.stop_reason().is_none() => {
+            let (verdict, why) = result.map_err(describe)?;
             let why = why.map(|why| truncate_message(why.to_string_lossy())).unwrap_or_default();
             match verdict {
                 Some(true) if why == "absent" => Ok(ScriptOutcome::Absent),
@@ -403,11 +403,11 @@ async fn run_in_sandbox(
             }
         }
         stopped => {
-            let computed = describe_error(&mlua::Error::runtime(""), file, meter, &shared.limits);
+            let stopped_computing = describe_error(&mlua::Error::runtime(""), file, meter, &shared.limits);
             meter.finish();
             Err(match wait_timeout_message(sandbox, call.timeout) {
-                Some(waited) => waited,
-                None if stopped.is_ok() => computed,
+                Some(stopped_waiting) => stopped_waiting,
+                None if stopped.is_ok() => stopped_computing,
                 None => format!("{file}: took longer than {:?} and was stopped", call.timeout),
             })
         }
@@ -416,8 +416,8 @@ async fn run_in_sandbox(
 
 /// Returns the error for a script that was waiting at its deadline, with the place.
 fn wait_timeout_message(sandbox: &Sandbox, timeout: Duration) -> Option<String> {
-    type Where = (Option<String>, Option<String>, Option<u32>);
-    let (function, source, line) = sandbox.wait_location.call::<Where>(()).ok()?;
+    type WaitLocation = (Option<String>, Option<String>, Option<u32>);
+    let (function, source, line) = sandbox.wait_location.call::<WaitLocation>(()).ok()?;
     let (function, source, line) = (function?, source?, line?);
     Some(format!("{source}:{line}: took longer than {timeout:?} and was stopped in flip.{function}"))
 }
@@ -452,11 +452,11 @@ pub(in crate::lua) fn describe_error(
     limits: &ScriptLimits,
 ) -> String {
     if let Some(stop) = meter.stop_reason() {
-        let place = meter.stop_location().unwrap_or_else(|| file.to_owned());
+        let location = meter.stop_location().unwrap_or_else(|| file.to_owned());
         return match stop {
-            StopReason::Time => format!("{place}: took longer than {:?} and was stopped", meter.timeout()),
+            StopReason::Time => format!("{location}: took longer than {:?} and was stopped", meter.timeout()),
             StopReason::Steps => {
-                format!("{place}: made more than {} steps (`lua_steps`) and was stopped", limits.steps)
+                format!("{location}: made more than {} steps (`lua_steps`) and was stopped", limits.steps)
             }
         };
     }
@@ -467,13 +467,12 @@ pub(in crate::lua) fn describe_error(
         mlua::Error::RuntimeError(text) => prefix_with_file(text, file),
         mlua::Error::CallbackError { traceback, cause } => {
             let cause = describe_error(cause, file, meter, limits);
+            let has_location = cause.strip_prefix(file).is_some_and(|rest| rest.starts_with(':'));
             match traceback.lines().find(|line| line.starts_with(file)) {
-                Some(line)
-                    if !cause[file.len().min(cause.len())..].starts_with(':') || !cause.starts_with(file) =>
-                {
-                    let place: String = line.splitn(3, ':').take(2).collect::<Vec<_>>().join(":");
-                    let place = place.split_whitespace().next().unwrap_or(file).to_owned();
-                    format!("{place}: {}", cause.strip_prefix(&format!("{file}: ")).unwrap_or(&cause))
+                Some(line) if !has_location => {
+                    let location: String = line.splitn(3, ':').take(2).collect::<Vec<_>>().join(":");
+                    let location = location.split_whitespace().next().unwrap_or(file);
+                    format!("{location}: {}", cause.strip_prefix(&format!("{file}: ")).unwrap_or(&cause))
                 }
                 _ => cause,
             }
@@ -507,7 +506,7 @@ mod tests {
     /// A waiting state owns the future that it awaits, and this future refers to the state. Both
     /// must still be freed.
     #[test]
-    fn nothing_of_a_call_stays() {
+    fn the_state_of_a_call_is_freed() {
         let mut scripts = Scripts::default();
         for (name, text) in [
             ("ends", "return true"),

@@ -1,7 +1,6 @@
 //! Scripts as a system of the config.
 
 use std::sync::Arc;
-
 use std::time::Duration;
 
 use flip_core::Lifetime;
@@ -108,7 +107,7 @@ impl System for LuaSystem {
     }
 
     /// Calls the script's `observe` for each item, if it has one. If it fails, the item counts as
-    /// not here, and the log says so.
+    /// not here, and a warning is logged.
     fn observe(&self) -> ObserveFuture {
         if !self.has(ScriptHook::Observe) {
             return Box::pin(std::future::ready(Ok(Vec::new())));

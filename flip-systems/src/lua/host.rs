@@ -8,7 +8,7 @@ use flip_core::status::Status;
 
 pub use crate::aliases::lua_host::*;
 
-/// An answer that may take a moment.
+/// The asynchronous result of a call to a [`Host`].
 pub type HostFuture<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
 /// The cluster as scripts see it. Errors are one line for the operator.
@@ -20,8 +20,8 @@ pub trait Host: Send + Sync {
     /// it.
     fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()>;
 
-    /// Declares whether this node is fit for items, with a named reason. It gets no items while any
-    /// reason says that it is not.
+    /// Declares whether this node is fit for items, with a named reason. It gets no items while it
+    /// is declared unfit for any reason.
     fn set_active(&self, active: bool, reason: String) -> HostFuture<()>;
 }
 
@@ -81,7 +81,7 @@ impl Log for TracingLog {
     }
 }
 
-/// Stands for a missing cluster: all calls fail.
+/// The host for scripts that run without a cluster: all calls fail.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NullHost;
 

@@ -116,19 +116,19 @@ impl JsonReader<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<Json, String> {
-        let broken = |error: mlua::Error| error.to_string();
+        let describe = |error: mlua::Error| error.to_string();
         let len = table.raw_len();
         if len > limits::MAX_JSON_VALUES {
             return Err(format!("more than {} values", limits::MAX_JSON_VALUES));
         }
-        if len > 0 || table.metatable().is_some_and(|given| given == self.array) {
+        if len > 0 || table.metatable().is_some_and(|metatable| metatable == self.array) {
             let mut values = Vec::with_capacity(len);
             for at in 1..=len {
-                values.push(self.read(&table.raw_get::<Value>(at).map_err(broken)?, depth + 1)?);
+                values.push(self.read(&table.raw_get::<Value>(at).map_err(describe)?, depth + 1)?);
             }
             let mut keys = 0;
             for pair in table.pairs::<Value, Value>() {
-                pair.map_err(broken)?;
+                pair.map_err(describe)?;
                 keys += 1;
                 if keys > len {
                     return Err("a table that is a list and has other keys too".to_owned());
@@ -138,7 +138,7 @@ impl JsonReader<'_> {
         }
         let mut map = Map::new();
         for pair in table.pairs::<Value, Value>() {
-            let (key, value) = pair.map_err(broken)?;
+            let (key, value) = pair.map_err(describe)?;
             let key = match &key {
                 Value::String(text) => self.text(text)?,
                 Value::Integer(number) => number.to_string(),

@@ -1,4 +1,4 @@
-//! Limits for scripts. Reaching one ends the call, or makes the function that reached it fail with
+//! Limits for scripts. Reaching one stops the call, or makes the function that reached it fail with
 //! a message; nothing is cut off silently.
 
 use std::time::Duration;
@@ -15,14 +15,14 @@ pub const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 pub const MAX_CONCURRENT_CALLS: usize = 64;
 /// Longest script, in bytes.
 pub const MAX_SCRIPT_BYTES: usize = 1 << 20;
-/// Scripts of one config.
+/// The maximum number of scripts of one config.
 pub const MAX_SCRIPTS: usize = 256;
 /// The longest text that `flip.json.decode` accepts and `flip.json.encode` creates, and the longest
 /// file, HTTP body or process output.
 pub const MAX_TEXT_BYTES: usize = 1 << 20;
-/// Depth of a JSON value.
+/// The maximum nesting depth of a JSON value.
 pub const MAX_JSON_DEPTH: usize = 64;
-/// Values in a JSON value.
+/// The maximum number of values in one JSON document.
 pub const MAX_JSON_VALUES: usize = 50_000;
 /// The longest line of the log, in bytes. The rest is left out, and the line says so.
 pub const MAX_LOG_LINE_BYTES: usize = 2048;
@@ -32,11 +32,11 @@ pub const MAX_LOG_LINES: u32 = 1000;
 pub const DEFAULT_IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest error of a hook, in bytes.
 pub const MAX_ERROR_BYTES: usize = 1024;
-/// Handlers and timers of one plugin.
+/// The maximum number of handlers of one plugin, and that of its timers.
 pub const MAX_PLUGIN_HANDLERS: usize = 64;
 /// Shortest interval of `flip.every`.
 pub const MIN_TIMER_INTERVAL: Duration = Duration::from_millis(10);
-/// How many events may wait for one plugin. Older ones are dropped, and the log says so.
+/// How many events may wait for one plugin. Further ones are dropped, with a warning.
 pub const PLUGIN_QUEUE_CAPACITY: usize = 1024;
 
 /// The limits that a config may change.

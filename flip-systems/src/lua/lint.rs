@@ -1,10 +1,10 @@
-//! Slips that the text of a script shows, with their remedies.
+//! Finds common mistakes in the source of a script, and suggests fixes.
 
 use std::collections::BTreeMap;
 
 use super::engine::ScriptHook;
 
-/// Functions that other programs with Lua have, and what a script of flip uses instead.
+/// Standard Lua functions that the sandbox lacks, each with its replacement.
 const UNAVAILABLE_FUNCTIONS: [(&str, &str); 7] = [
     ("os.execute", "use flip.exec"),
     ("io.popen", "use flip.exec"),
@@ -58,11 +58,11 @@ fn code_lines(text: &str) -> impl Iterator<Item = &str> {
     text.lines().map(|line| line.split("--").next().unwrap_or_default())
 }
 
-/// Returns what stands before and after each place of a whole word.
+/// Returns the text before and after each occurrence of a whole word.
 fn word_matches<'t>(line: &'t str, word: &str) -> impl Iterator<Item = (&'t str, &'t str)> {
-    let places = line.match_indices(word).map(move |(at, found)| (&line[..at], &line[at + found.len()..]));
-    let places: Vec<_> = places.collect();
-    places.into_iter().filter(|(before, after)| {
+    let matches = line.match_indices(word).map(move |(at, found)| (&line[..at], &line[at + found.len()..]));
+    let matches: Vec<_> = matches.collect();
+    matches.into_iter().filter(|(before, after)| {
         !before.ends_with(is_identifier_char) && !after.starts_with(is_identifier_char)
     })
 }

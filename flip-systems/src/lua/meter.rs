@@ -12,6 +12,12 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::limits;
 
+const RUNNING: u8 = 0;
+const OUT_OF_TIME: u8 = 1;
+const OUT_OF_STEPS: u8 = 2;
+/// The call has finished, and nothing is counted any more.
+const FINISHED: u8 = 3;
+
 /// The reason for stopping a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StopReason {
@@ -19,21 +25,21 @@ pub(super) enum StopReason {
     Steps,
 }
 
-/// The counters of one state. Only the thread that runs it writes them, so no memory ordering is
-/// needed.
+/// The counters of one Lua state. Only the thread that runs it writes them, so no memory ordering
+/// is needed.
 #[derive(Debug)]
 pub(super) struct Meter {
     base: Instant,
     /// Nanoseconds since `base`.
     deadline: AtomicU64,
     timeout: AtomicU64,
-    /// The start of the script's turn on its thread.
+    /// The start of the script's time slice on its thread.
     slice_start: AtomicU64,
     steps: AtomicU64,
     max_steps: u64,
     /// Whether processor time is measured.
     measure_cpu: bool,
-    /// 0: running; 1: stopped by time; 2: stopped by steps; 3: finished, nothing is counted.
+    /// [`RUNNING`], [`OUT_OF_TIME`], [`OUT_OF_STEPS`] or [`FINISHED`].
     stop: AtomicU8,
     /// The coroutine in which the call runs. Only this one can yield to other scripts.
     main_coroutine: AtomicUsize,
@@ -49,7 +55,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub(super) fn new(max_steps: u64, account: bool) -> Self {
+    pub(super) fn new(max_steps: u64, measure_cpu: bool) -> Self {
         Self {
             base: Instant::now(),
             deadline: AtomicU64::new(u64::MAX),
@@ -57,8 +63,8 @@ impl Meter {
             slice_start: AtomicU64::new(0),
             steps: AtomicU64::new(0),
             max_steps,
-            measure_cpu: account,
-            stop: AtomicU8::new(0),
+            measure_cpu,
+            stop: AtomicU8::new(RUNNING),
             main_coroutine: AtomicUsize::new(0),
             yield_requested: AtomicBool::new(false),
             stop_location: Mutex::new(None),
@@ -79,19 +85,19 @@ impl Meter {
         for counter in [&self.steps, &self.cpu, &self.overrun] {
             counter.store(0, Relaxed);
         }
-        self.stop.store(0, Relaxed);
+        self.stop.store(RUNNING, Relaxed);
         *self.stop_location.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Ends the call: code that runs in the state after this belongs to flip, and is not counted.
     pub(super) fn finish(&self) {
-        self.stop.store(3, Relaxed);
+        self.stop.store(FINISHED, Relaxed);
     }
 
     pub(super) fn stop_reason(&self) -> Option<StopReason> {
         match self.stop.load(Relaxed) {
-            1 => Some(StopReason::Time),
-            2 => Some(StopReason::Steps),
+            OUT_OF_TIME => Some(StopReason::Time),
+            OUT_OF_STEPS => Some(StopReason::Steps),
             _ => None,
         }
     }
@@ -109,7 +115,7 @@ impl Meter {
         Duration::from_nanos(self.timeout.load(Relaxed))
     }
 
-    /// Returns whether the time is over, for long-running functions of flip.
+    /// Returns whether the deadline has passed. Long-running functions of flip poll this.
     pub(super) fn expired(&self) -> bool {
         self.now() >= self.deadline.load(Relaxed)
     }
@@ -139,17 +145,17 @@ impl Meter {
     /// Called at every function call and loop iteration, and during pattern matching.
     pub(super) fn interrupt(&self, lua: &Lua) -> mlua::Result<VmState> {
         match self.stop.load(Relaxed) {
-            0 => {}
-            3 => return Ok(VmState::Continue),
+            RUNNING => {}
+            FINISHED => return Ok(VmState::Continue),
             _ => return self.abort_script(lua),
         }
         let steps = self.steps.load(Relaxed) + 1;
         self.steps.store(steps, Relaxed);
         let now = self.now();
         let stop = if now >= self.deadline.load(Relaxed) {
-            1
+            OUT_OF_TIME
         } else if steps > self.max_steps {
-            2
+            OUT_OF_STEPS
         } else if now - self.slice_start.load(Relaxed) >= limits::YIELD_INTERVAL.as_nanos() as u64 {
             self.slice_start.store(now, Relaxed);
             return Ok(if self.in_main_coroutine(lua) && !between_poll_and_yield(lua) {
@@ -172,8 +178,8 @@ impl Meter {
     /// catch, at no cost however deep the script is. During pattern matching and in the script's
     /// own coroutines it cannot yield; there an error unwinds it towards a place where it can.
     fn abort_script(&self, lua: &Lua) -> mlua::Result<VmState> {
-        let asked = self.yield_requested.fetch_xor(true, Relaxed);
-        if !asked && self.in_main_coroutine(lua) {
+        let was_requested = self.yield_requested.fetch_xor(true, Relaxed);
+        if !was_requested && self.in_main_coroutine(lua) {
             Ok(VmState::Yield)
         } else {
             Err(mlua::Error::runtime("stopped"))
@@ -204,10 +210,10 @@ fn nanos(duration: Duration) -> u64 {
 /// wake-up: when the coroutine continues, it would yield as pending without having polled the
 /// future again.
 fn between_poll_and_yield(lua: &Lua) -> bool {
-    let own = |debug: &mlua::debug::Debug<'_>| {
+    let is_mlua_frame = |debug: &mlua::debug::Debug<'_>| {
         debug.source().short_src.is_some_and(|source| source.starts_with("__mlua"))
     };
-    lua.inspect_stack(0, own).unwrap_or_default()
+    lua.inspect_stack(0, is_mlua_frame).unwrap_or_default()
 }
 
 /// Returns the innermost line of the script itself.
@@ -245,17 +251,17 @@ impl<T, F: Future<Output = mlua::Result<T>> + Unpin> Future for MeteredCall<F> {
     type Output = mlua::Result<T>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<mlua::Result<T>> {
-        let account = self.meter.measure_cpu;
-        let cpu = if account { thread_cpu() } else { 0 };
+        let measure_cpu = self.meter.measure_cpu;
+        let cpu = if measure_cpu { thread_cpu() } else { 0 };
         let start = self.meter.now();
         self.meter.slice_start.store(start, Relaxed);
         let result = Pin::new(&mut self.call).poll(cx);
-        let used = if account { thread_cpu().saturating_sub(cpu) } else { 0 };
+        let used = if measure_cpu { thread_cpu().saturating_sub(cpu) } else { 0 };
         let meter = &self.meter;
         meter.cpu.fetch_add(used, Relaxed);
-        // At most the time until the deadline was used before it.
-        let until = meter.deadline.load(Relaxed).saturating_sub(start);
-        meter.overrun.fetch_add(used.saturating_sub(until), Relaxed);
+        // Processor time beyond what was left until the deadline counts as overrun.
+        let remaining = meter.deadline.load(Relaxed).saturating_sub(start);
+        meter.overrun.fetch_add(used.saturating_sub(remaining), Relaxed);
         if result.is_pending() && meter.stop_reason().is_some() {
             return Poll::Ready(Err(mlua::Error::runtime("stopped")));
         }

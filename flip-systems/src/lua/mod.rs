@@ -13,11 +13,11 @@
 //!                                     ▼
 //!                                   coroutine ◄─► flip.exec, flip.http, flip.sleep, … (async)
 //!                                     │
-//!  HookFuture ◄─ Report ◄─────────────┘ or stopped at its deadline; the state is thrown away
+//!  HookFuture ◄─ CallReport ◄─────────┘ or stopped at its deadline; the state is thrown away
 //! ```
 //!
 //! The threads belong to the engine: a busy script delays other scripts by a millisecond, and the
-//! node's loop not at all. Dropping the future of a call ends it, together with all processes that
+//! node's loop not at all. Dropping the future of a call cancels it, and kills all processes that
 //! it started.
 
 mod api;

@@ -1,13 +1,14 @@
 //! Plugins: scripts that stay loaded, with timers and event handlers.
 //!
 //! A plugin's state lives as long as the engine. Its functions run one after the other, each with a
-//! deadline of its own. If one takes too long or fails, the log says so, and the plugin continues.
+//! deadline of its own. If one takes too long or fails, the error is logged, and the plugin
+//! continues.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mlua::{Function, Lua, Table, Value};
+use mlua::{Function, Lua, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -43,7 +44,7 @@ pub enum PluginEvent {
         system: String,
         /// The item.
         item: String,
-        /// The reason, in the words for scripts.
+        /// The reason, with the name that scripts see.
         reason: String,
         /// The error, if it failed.
         error: Option<String>,
@@ -95,36 +96,36 @@ pub(in crate::lua) fn create_function(
     name: &str,
     context: &Arc<ApiContext>,
 ) -> mlua::Result<Option<(Value, bool)>> {
-    let Some(desk) = context.plugin.clone() else { return Ok(None) };
+    let Some(registry) = context.plugin.clone() else { return Ok(None) };
     let f = match name {
         "every" => lua.create_function(move |lua, (ms, function): (Value, Value)| {
-            to_lua_result(lua, register_timer(&desk, &ms, function))
+            to_lua_result(lua, register_timer(&registry, &ms, function))
         })?,
         "on" => lua.create_function(move |lua, (event, function): (Value, Value)| {
-            to_lua_result(lua, register_handler(&desk, &event, function))
+            to_lua_result(lua, register_handler(&registry, &event, function))
         })?,
         _ => return Ok(None),
     };
     Ok(Some((Value::Function(f), false)))
 }
 
-fn register_timer(desk: &PluginRegistry, ms: &Value, function: Value) -> Result<(), String> {
-    let every = millis("every", ms)?;
-    if every < limits::MIN_TIMER_INTERVAL {
-        return Err(format!("every: expected at least {:?}, found {every:?}", limits::MIN_TIMER_INTERVAL));
+fn register_timer(registry: &PluginRegistry, ms: &Value, function: Value) -> Result<(), String> {
+    let interval = millis("every", ms)?;
+    if interval < limits::MIN_TIMER_INTERVAL {
+        return Err(format!("every: expected at least {:?}, found {interval:?}", limits::MIN_TIMER_INTERVAL));
     }
     let Value::Function(function) = function else {
         return Err(format!("every: expected a function, found {}", function.type_name()));
     };
-    let mut registered = desk.lock();
+    let mut registered = registry.lock();
     if registered.timers.len() >= limits::MAX_PLUGIN_HANDLERS {
         return Err(format!("every: more than {} timers", limits::MAX_PLUGIN_HANDLERS));
     }
-    registered.timers.push(PluginTimer { interval: every, due: Instant::now() + every, function });
+    registered.timers.push(PluginTimer { interval, due: Instant::now() + interval, function });
     Ok(())
 }
 
-fn register_handler(desk: &PluginRegistry, event: &Value, function: Value) -> Result<(), String> {
+fn register_handler(registry: &PluginRegistry, event: &Value, function: Value) -> Result<(), String> {
     let event = text("on", event)?;
     let Some(event) = EVENT_NAMES.iter().find(|known| **known == event) else {
         return Err(format!("on: unknown event {event:?}; there are: {}", EVENT_NAMES.join(", ")));
@@ -132,7 +133,7 @@ fn register_handler(desk: &PluginRegistry, event: &Value, function: Value) -> Re
     let Value::Function(function) = function else {
         return Err(format!("on: expected a function, found {}", function.type_name()));
     };
-    let mut registered = desk.lock();
+    let mut registered = registry.lock();
     if registered.handlers.len() >= limits::MAX_PLUGIN_HANDLERS {
         return Err(format!("on: more than {} handlers", limits::MAX_PLUGIN_HANDLERS));
     }
@@ -140,7 +141,7 @@ fn register_handler(desk: &PluginRegistry, event: &Value, function: Value) -> Re
     Ok(())
 }
 
-/// The running plugins of a node. Dropping it ends them.
+/// The running plugins of a node. Dropping it stops them.
 pub struct Plugins {
     running: Vec<RunningPlugin>,
     /// The time limit for each call of a handler or timer.
@@ -152,7 +153,8 @@ struct RunningPlugin {
     events: mpsc::Sender<PluginEvent>,
     /// Asks the plugin to stop. It answers when its `stop` handlers have run.
     stop: Option<oneshot::Sender<oneshot::Sender<()>>>,
-    /// True if events were dropped since the log last said so.
+    /// True if events were dropped since the last one was accepted, so that the warning is logged
+    /// only once.
     is_dropping_events: bool,
 }
 
@@ -177,8 +179,8 @@ impl RunningPlugin {
 
     /// Asks the plugin to stop; returns `None` if it is not running.
     fn request_stop(&mut self) -> Option<oneshot::Receiver<()>> {
-        let (done, ended) = oneshot::channel();
-        self.stop.take()?.send(done).is_ok().then_some(ended)
+        let (done, stopped) = oneshot::channel();
+        self.stop.take()?.send(done).is_ok().then_some(stopped)
     }
 }
 
@@ -200,15 +202,15 @@ impl Plugins {
         Ok(Self { running: all, timeout })
     }
 
-    /// Passes an event to all plugins. Never waits: a plugin that is too slow misses events, and
-    /// the log says so.
+    /// Passes an event to all plugins. Never waits: a plugin that is too slow misses events, with a
+    /// warning in the log.
     pub fn notify(&mut self, event: &PluginEvent) {
         for plugin in &mut self.running {
             match plugin.events.try_send(event.clone()) {
                 Ok(()) => plugin.is_dropping_events = false,
                 Err(mpsc::error::TrySendError::Full(_)) if !plugin.is_dropping_events => {
                     plugin.is_dropping_events = true;
-                    tracing::warn!(plugin = plugin.script.name, "too slow: it misses events");
+                    tracing::warn!(plugin = plugin.script.name, "the plugin is too slow: dropping events");
                 }
                 // The plugin could not be loaded, which was logged before.
                 Err(_) => {}
@@ -216,13 +218,13 @@ impl Plugins {
         }
     }
 
-    /// Runs the `stop` handlers and waits for their end. Each may take as long as any other call.
+    /// Runs the `stop` handlers and waits for them. Each may take as long as any other call.
     pub fn stop(&mut self) -> impl Future<Output = ()> + Send + use<> {
-        let ends: Vec<_> = self.running.iter_mut().filter_map(RunningPlugin::request_stop).collect();
+        let stops: Vec<_> = self.running.iter_mut().filter_map(RunningPlugin::request_stop).collect();
         async move {
-            for end in ends {
-                // This ends in time, because every call has a time limit.
-                let _ = end.await;
+            for stopped in stops {
+                // This wait is bounded, because every call has a time limit.
+                let _ = stopped.await;
             }
         }
     }
@@ -254,7 +256,7 @@ impl Plugins {
                 Err(why) => {
                     for (at, old) in before {
                         if let Err(error) = Self::replace_plugin(plugins, engine, at, &old).await {
-                            tracing::error!(plugin = old.name, error, "the plugin does not run");
+                            tracing::error!(plugin = old.name, error, "cannot start the plugin");
                         }
                     }
                     return Err(why);
@@ -273,25 +275,26 @@ impl Plugins {
         at: usize,
         script: &Arc<Script>,
     ) -> Result<Arc<Script>, String> {
-        let (ended, inbox, old, timeout) = {
+        let (stopped, inbox, old, timeout) = {
             let mut plugins = lock(plugins);
             let timeout = plugins.timeout;
-            // Asked before its event channel closes, so that it ends through this request.
-            let ended = plugins.running[at].request_stop();
+            // The stop is requested before its event channel closes, so that its `stop` handlers
+            // run.
+            let stopped = plugins.running[at].request_stop();
             let (running, inbox) = RunningPlugin::new(script);
             let old = std::mem::replace(&mut plugins.running[at], running);
-            (ended, inbox, old.script, timeout)
+            (stopped, inbox, old.script, timeout)
         };
-        if let Some(ended) = ended {
-            let _ = ended.await;
+        if let Some(stopped) = stopped {
+            let _ = stopped.await;
         }
-        let (loaded, told) = oneshot::channel();
+        let (loaded, load_result) = oneshot::channel();
         let shared = || Arc::clone(&engine.shared);
         engine.spawn(run_plugin(shared(), Arc::clone(script), timeout, inbox, Some(loaded)));
-        let (why, inbox) = match told.await {
+        let (why, inbox) = match load_result.await {
             Ok(Ok(())) => return Ok(old),
-            Ok(Err(refused)) => refused,
-            Err(_) => return Err("the engine of scripts ends".to_owned()),
+            Ok(Err(failure)) => failure,
+            Err(_) => return Err("the script engine is shutting down".to_owned()),
         };
         lock(plugins).running[at].script = Arc::clone(&old);
         engine.spawn(run_plugin(shared(), old, timeout, inbox, None));
@@ -323,11 +326,11 @@ async fn run_plugin(
             return;
         }
         (Err(error), None) => {
-            tracing::error!(plugin = script.name, error, "the plugin does not run");
+            tracing::error!(plugin = script.name, error, "cannot start the plugin");
             return;
         }
     };
-    let PluginInbox { mut events, stop_request: mut stopped } = inbox;
+    let PluginInbox { mut events, mut stop_request } = inbox;
     loop {
         let due = plugin.registry.lock().timers.iter().map(|timer| timer.due).min();
         let timer = async {
@@ -338,15 +341,15 @@ async fn run_plugin(
         };
         tokio::select! {
             biased;
-            end = &mut stopped => {
-                // Earlier events are handled before the end.
+            reply = &mut stop_request => {
+                // Queued events are handled before the plugin stops.
                 while let Ok(event) = events.try_recv() {
                     plugin.handle_event(&event).await;
                 }
                 plugin.call_handlers("stop", |_| Ok(Value::Nil)).await;
-                if let Ok(end) = end {
+                if let Ok(reply) = reply {
                     // The daemon may no longer wait.
-                    let _ = end.send(());
+                    let _ = reply.send(());
                 }
                 return;
             }
@@ -368,7 +371,7 @@ struct Plugin {
 
 impl Plugin {
     async fn load(shared: Arc<EngineContext>, script: &Script, timeout: Duration) -> Result<Self, String> {
-        let desk = Arc::new(PluginRegistry::default());
+        let registry = Arc::new(PluginRegistry::default());
         let context = Arc::new(ApiContext {
             meter: Arc::new(Meter::new(shared.limits.steps, false)),
             shared: Arc::clone(&shared),
@@ -377,21 +380,21 @@ impl Plugin {
             item: String::new(),
             logged_lines: AtomicU32::new(0),
             is_dry_run: false,
-            plugin: Some(Arc::clone(&desk)),
+            plugin: Some(Arc::clone(&registry)),
         });
-        let broken =
+        let describe =
             |error: mlua::Error| describe_error(&error, &script.file, &context.meter, &shared.limits);
-        let sandbox = shared.sandbox(script.libraries, &context).map_err(broken)?;
-        let chunk = sandbox.load(script).map_err(broken)?;
-        let given = sandbox.lua.create_table().map_err(broken)?;
-        given.raw_set("node", shared.node.as_str()).map_err(broken)?;
-        let plugin = Self { sandbox, registry: desk, context: Arc::clone(&context), timeout };
-        plugin.sandbox.set_globals.call::<()>(given).map_err(broken)?;
+        let sandbox = shared.sandbox(script.libraries, &context).map_err(describe)?;
+        let chunk = sandbox.load(script).map_err(describe)?;
+        let globals = sandbox.lua.create_table().map_err(describe)?;
+        globals.raw_set("node", shared.node.as_str()).map_err(describe)?;
+        let plugin = Self { sandbox, registry, context: Arc::clone(&context), timeout };
+        plugin.sandbox.set_globals.call::<()>(globals).map_err(describe)?;
         plugin.call(&chunk, Value::Nil).await?;
         Ok(plugin)
     }
 
-    /// Calls one function, up to its end or its deadline.
+    /// Calls one function, and stops it at its deadline.
     async fn call(&self, function: &Function, argument: Value) -> Result<(), String> {
         let meter = &self.context.meter;
         let file = &self.context.file;
@@ -399,12 +402,12 @@ impl Plugin {
         meter.start(self.timeout);
         self.context.logged_lines.store(0, std::sync::atomic::Ordering::Relaxed);
         let call = self.sandbox.enter.call_async::<Value>((function, argument));
-        let ended = tokio::time::timeout_at(
+        let result = tokio::time::timeout_at(
             meter.deadline().into(),
             MeteredCall { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() },
         )
         .await;
-        let result = match ended {
+        let result = match result {
             Ok(Ok(_)) if meter.stop_reason().is_none() => Ok(()),
             Ok(Err(error)) => Err(describe_error(&error, file, meter, &self.context.shared.limits)),
             Ok(Ok(_)) => {
@@ -419,7 +422,7 @@ impl Plugin {
     async fn handle_event(&self, event: &PluginEvent) {
         match event {
             PluginEvent::Item { phase, system, item, reason, error, .. } => {
-                let make = |lua: &Lua| {
+                let make_argument = |lua: &Lua| {
                     let table = lua.create_table()?;
                     table.raw_set("phase", if *phase == HookPhase::Will { "will" } else { "did" })?;
                     table.raw_set("system", system.as_str())?;
@@ -428,20 +431,17 @@ impl Plugin {
                     table.raw_set("error", error.as_deref())?;
                     Ok(Value::Table(table))
                 };
-                self.call_handlers(event.name(), make).await;
+                self.call_handlers(event.name(), make_argument).await;
             }
             PluginEvent::View => {
-                let wants = self.registry.lock().handlers.iter().any(|(name, _)| *name == "view");
-                if !wants {
+                let has_handler = self.registry.lock().handlers.iter().any(|(name, _)| *name == "view");
+                if !has_handler {
                     return;
                 }
                 match self.context.shared.host.status().await {
                     Ok(status) => {
-                        let make = |lua: &Lua| -> mlua::Result<Value> {
-                            let list: Table = cluster::members(lua, &status)?;
-                            Ok(Value::Table(list))
-                        };
-                        self.call_handlers("view", make).await;
+                        self.call_handlers("view", |lua| cluster::members(lua, &status).map(Value::Table))
+                            .await;
                     }
                     Err(error) => self.log_error(&error),
                 }
@@ -450,13 +450,13 @@ impl Plugin {
     }
 
     /// Calls all handlers of an event, in the order of their registration.
-    async fn call_handlers(&self, name: &str, make: impl Fn(&Lua) -> mlua::Result<Value>) {
+    async fn call_handlers(&self, name: &str, make_argument: impl Fn(&Lua) -> mlua::Result<Value>) {
         let handlers: Vec<Function> = {
             let registered = self.registry.lock();
             registered.handlers.iter().filter(|(on, _)| *on == name).map(|(_, f)| f.clone()).collect()
         };
         for handler in handlers {
-            let result = match make(&self.sandbox.lua) {
+            let result = match make_argument(&self.sandbox.lua) {
                 Ok(argument) => self.call(&handler, argument).await,
                 Err(error) => Err(error.to_string()),
             };
@@ -468,16 +468,12 @@ impl Plugin {
 
     async fn run_due_timers(&self) {
         let now = Instant::now();
-        let due: Vec<Function> = {
-            let mut registered = self.registry.lock();
-            let due = registered.timers.iter_mut().filter(|timer| timer.due <= now);
-            due.map(|timer| {
-                // Missed intervals are not made up for.
-                timer.due = now + timer.interval;
-                timer.function.clone()
-            })
-            .collect()
-        };
+        let mut due = Vec::new();
+        for timer in self.registry.lock().timers.iter_mut().filter(|timer| timer.due <= now) {
+            // Missed intervals are skipped.
+            timer.due = now + timer.interval;
+            due.push(timer.function.clone());
+        }
         for function in due {
             if let Err(error) = self.call(&function, Value::Nil).await {
                 self.log_error(&error);

@@ -1,4 +1,4 @@
-//! Scripts other than hooks of items: `post` of a system, and health checks.
+//! Scripts as the `post` hook of a system, and as health checks.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -41,10 +41,10 @@ impl Post for LuaPost {
             json!({ "item": item.name, "here": change.here, "reason": reason(change.reason) })
         };
         let changes: Vec<Value> = call.changes.iter().map(change).collect();
-        let told: Map<String, Value> =
+        let argument: Map<String, Value> =
             [("system".into(), json!(system.name)), ("changes".into(), json!(changes))].into_iter().collect();
         let call = ScriptCall {
-            own: Some(told),
+            own: Some(argument),
             config: Arc::new(system.config.clone()),
             reason: "post".to_owned(),
             timeout: call.timeout,
@@ -79,7 +79,7 @@ impl Scripts for LuaChecks {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
         let system = &config.systems[at.system];
         let item = at.item.map(|item| &system.items[item]);
-        let Some(found) = self.engine.script(script) else {
+        let Some(compiled) = self.engine.script(script) else {
             let error = format!("there is no script {script}");
             return Box::pin(std::future::ready(Err(error)));
         };
@@ -89,7 +89,7 @@ impl Scripts for LuaChecks {
             config: Arc::new(system.config.clone()),
             reason: "check".to_owned(),
             timeout,
-            ..ScriptCall::new(&found, ScriptHook::Check, &system.name, name)
+            ..ScriptCall::new(&compiled, ScriptHook::Check, &system.name, name)
         };
         let engine = Arc::clone(&self.engine);
         Box::pin(async move { hook_result(engine.call(call).await) })

@@ -1,26 +1,26 @@
 --!strict
--- What every script starts in. Trusted: runs before the sandbox is closed, and keeps what scripts lose.
--- Arguments: a function that makes flip's own functions, on first use and by name; whether to open the
--- standard library.
+-- Sets up the environment of every script. It is trusted: it runs before the sandbox is closed, and
+-- keeps references to functions that scripts cannot reach.
+-- Arguments: a loader that creates flip's native functions by name; the setting `unsafe_lua`.
 local native, unsafe = ...
 
 local error, type, select, setmetatable, pairs = error, type, select, setmetatable, pairs
 local rawlen, rawget, rawset, running = rawlen, rawget, rawset, coroutine.running
 local info = debug.info
 
--- Functions of the library that may work for long without a point at which they can be stopped: the same
--- things, piecemeal.
+-- These library functions can run for long without being interrupted. For large inputs they are
+-- replaced by equivalents that can be stopped at the deadline.
 local sort, move = table.sort, table.move
 table.sort = function(list, before)
 	if rawlen(list) > 1000 then
-		local given = before
-		if given == nil then
+		local compare = before
+		if compare == nil then
 			before = function(a, b)
 				return a < b
 			end
 		else
 			before = function(a, b)
-				return given(a, b)
+				return compare(a, b)
 			end
 		end
 	end
@@ -42,26 +42,27 @@ table.move = function(from, first, last, to, into)
 	end
 	return target
 end
-local find, plain = string.find, nil
+local find, native_find = string.find, nil
 string.find = function(s, pattern, init, literal)
 	if type(s) == "string" and #s > 1000 and type(pattern) == "string" and #pattern > 1 then
 		if literal or not find(pattern, "[%^%$%*%+%?%.%(%[%%%-]") then
-			plain = plain or native("string_find")
-			return plain(s, pattern, init)
+			native_find = native_find or native("string_find")
+			return native_find(s, pattern, init)
 		end
 	end
 	return find(s, pattern, init, literal)
 end
-local split, pieces = string.split, nil
+local split, native_split = string.split, nil
 string.split = function(s, separator)
 	if type(s) == "string" and #s > 1000 and type(separator) == "string" and #separator > 1 then
-		pieces = pieces or native("string_split")
-		return pieces(s, separator)
+		native_split = native_split or native("string_split")
+		return native_split(s, separator)
 	end
 	return split(s, separator)
 end
 
--- The function of the script that waits, and where, for the message when its time is over.
+-- `main` is the coroutine of the call. `waiting` is the pending asynchronous function with its file
+-- and line, for the timeout message. `context` has the values of `flip` that are not functions.
 local main, waiting, context
 
 local function checked(ok, first, ...)
@@ -72,16 +73,16 @@ local function checked(ok, first, ...)
 	return first, ...
 end
 
--- Functions of flip give true and their results, or false and a message.
-local function wrap(name, f, waits)
-	if not waits then
+-- Native functions return true and their results, or false and a message, which becomes an error.
+local function wrap(name, f, is_async)
+	if not is_async then
 		return function(...)
 			return checked(f(...))
 		end
 	end
 	return function(...)
 		if running() ~= main then
-			error("flip." .. name .. " waits, which a coroutine of the script cannot", 2)
+			error("flip." .. name .. " is asynchronous and cannot be called from a coroutine of the script", 2)
 		end
 		local file, line = info(2, "sl")
 		waiting = { name, file, line }
@@ -102,17 +103,17 @@ local function lazy(prefix, groups)
 			elseif prefix == "" and context ~= nil and context[name] ~= nil then
 				return context[name]
 			elseif type(name) == "string" then
-				local f, waits = native(prefix .. name)
+				local f, is_async = native(prefix .. name)
 				if f == nil then
 					return nil
 				end
-				value = if type(f) == "function" then wrap(prefix .. name, f, waits) else f
+				value = if type(f) == "function" then wrap(prefix .. name, f, is_async) else f
 			end
 			known[name] = value
 			return value
 		end,
 		__newindex = function()
-			error("flip is not to be changed", 2)
+			error("the table flip is read-only", 2)
 		end,
 		__metatable = "locked",
 	})
@@ -150,10 +151,10 @@ local function verdict(result, why)
 	return nil, "the script returned a " .. type(result) .. "; expected nothing, true, or false and a reason"
 end
 
--- The rest runs once per call: the chunk, and the function that it returned for this hook, if it returned
--- functions. Gives true; false and why; or nil and what is wrong with the script.
-local function run(chunk, hook, optional, item, config, given)
-	main, context = running(), given
+-- Runs one call: the chunk, and then the function for this hook if the chunk returned a table.
+-- Returns true; false and the reason for a failure; or nil and the mistake in the script.
+local function run(chunk, hook, optional, item, config, globals)
+	main, context = running(), globals
 	local result, why = chunk(item, config)
 	if type(result) == "table" then
 		local f = result[hook]
@@ -168,7 +169,7 @@ local function run(chunk, hook, optional, item, config, given)
 	return verdict(result, why)
 end
 
-local function where()
+local function wait_location()
 	if waiting then
 		return waiting[1], waiting[2], waiting[3]
 	end
@@ -176,8 +177,8 @@ local function where()
 end
 
 -- For plugins, whose functions run one after the other in one state.
-local function begin(given)
-	context = given
+local function set_globals(globals)
+	context = globals
 end
 
 local function enter(f, argument)
@@ -185,4 +186,4 @@ local function enter(f, argument)
 	return f(argument)
 end
 
-return run, where, begin, enter
+return run, wait_location, set_globals, enter

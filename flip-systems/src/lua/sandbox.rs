@@ -1,4 +1,4 @@
-//! The isolated state of a call: the functions that a script can reach, and the mechanisms that
+//! The isolated Lua state of a call: the functions that a script can reach, and the mechanisms that
 //! stop it.
 //!
 //! The order matters. Globals that are set before `sandbox(true)` become read-only for scripts;
@@ -24,7 +24,7 @@ pub(super) struct Sandbox {
     pub(super) run: Function,
     /// Returns which function of flip is waiting, and where.
     pub(super) wait_location: Function,
-    /// The prelude's `begin`, which takes the values of `flip` that are not functions.
+    /// Sets the values of `flip` that are not functions.
     pub(super) set_globals: Function,
     /// The prelude's `enter`, which calls an existing function.
     pub(super) enter: Function,
@@ -66,14 +66,14 @@ impl Sandbox {
         let meter = Arc::clone(&context.meter);
         let native = api::create_native_loader(&lua, Arc::clone(context))?;
         let chunk = lua.load(prelude).set_name(format!("={PRELUDE_NAME}")).set_mode(ChunkMode::Binary);
-        let (run, waits, given, enter) = chunk.call((native, limits.unsafe_lua))?;
+        let (run, wait_location, set_globals, enter) = chunk.call((native, limits.unsafe_lua))?;
         if !limits.unsafe_lua {
             lua.sandbox(true)?;
         }
         lua.set_memory_limit(limits.memory)?;
-        let account = Arc::clone(&meter);
-        lua.set_interrupt(move |lua| account.interrupt(lua));
-        Ok(Self { lua, meter, run, wait_location: waits, set_globals: given, enter })
+        let interrupt_meter = Arc::clone(&meter);
+        lua.set_interrupt(move |lua| interrupt_meter.interrupt(lua));
+        Ok(Self { lua, meter, run, wait_location, set_globals, enter })
     }
 
     /// Loads a script as a function.

@@ -38,9 +38,9 @@ pub struct Script {
     /// Its form.
     pub form: Form,
     pub(super) libraries: StdLib,
-    /// The function for a hook that its author has forgotten to return.
+    /// A hook function that the script defines but does not return.
     unreturned_hook: Option<&'static str>,
-    /// The remedies for functions that scripts do not have, by line.
+    /// Hints for lines that use a function which the sandbox lacks, by line number.
     hints: BTreeMap<usize, String>,
 }
 
@@ -79,14 +79,14 @@ impl Script {
             format!("{file}:{}", message.lines().next().unwrap_or(" syntax error"))
         })?;
         let libraries = sandbox::required_libraries(text);
-        let (form, gives_nothing) = dry_run::detect_form(&bytecode, file, libraries);
+        let (form, returns_nothing) = dry_run::detect_form(&bytecode, file, libraries);
         Ok(Self {
             name: name.to_owned(),
             file: file.to_owned(),
             bytecode,
             form,
             libraries,
-            unreturned_hook: lint::unused_hook(text).filter(|_| gives_nothing),
+            unreturned_hook: if returns_nothing { lint::unused_hook(text) } else { None },
             hints: lint::hints_by_line(text),
         })
     }
@@ -244,7 +244,7 @@ pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
     Script::compile(name, &file, &text).map(Some)
 }
 
-/// Reads a file that really is in `dir`: the kernel itself refuses links that lead out of it.
+/// Reads a file that really is in `dir`: the kernel itself refuses links that point out of it.
 fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
     let dir = rustix::fs::openat(CWD, dir_or_cwd(dir), flags | OFlags::DIRECTORY, Mode::empty())?;
@@ -269,9 +269,9 @@ fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
 /// Opens a file of a directory without openat2. A link is accepted if its target is beneath the
 /// directory.
 fn open_beneath(dir: &OwnedFd, name: &str, flags: OFlags) -> rustix::io::Result<OwnedFd> {
-    let place = |file: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let path_of = |file: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
     let file = rustix::fs::openat(dir, name, flags, Mode::empty())?;
-    match (place(&file), place(dir)) {
+    match (path_of(&file), path_of(dir)) {
         (Ok(file), Ok(dir)) if !file.starts_with(&dir) => Err(Errno::XDEV),
         (Ok(_), Ok(_)) => Ok(file),
         (Err(_), _) | (_, Err(_)) => Err(Errno::NOSYS),
@@ -348,16 +348,16 @@ mod tests {
 
     #[test]
     fn functions_that_are_not_returned_are_found() {
-        let trouble = |text: &str| Script::compile("x", "x.lua", text.as_bytes()).unwrap().problem();
-        let why = trouble("function alive(item) return true end").unwrap();
+        let problem = |text: &str| Script::compile("x", "x.lua", text.as_bytes()).unwrap().problem();
+        let why = problem("function alive(item) return true end").unwrap();
         assert!(
             why.starts_with("x.lua: nothing runs, because the function `alive` is not returned"),
             "{why}"
         );
-        assert!(trouble("local M = {} function M.down() end").is_some());
-        assert_eq!(trouble("local M = {} function M.down() end return M"), None);
-        assert_eq!(trouble("function alive() end flip.exec('/bin/true')"), None, "the body of a hook");
-        assert_eq!(trouble("if flip.action == 'alive' then flip.exec('/bin/true') end"), None);
+        assert!(problem("local M = {} function M.down() end").is_some());
+        assert_eq!(problem("local M = {} function M.down() end return M"), None);
+        assert_eq!(problem("function alive() end flip.exec('/bin/true')"), None, "the body of a hook");
+        assert_eq!(problem("if flip.action == 'alive' then flip.exec('/bin/true') end"), None);
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub(super) fn create_function(
     name: &str,
     context: &Arc<ApiContext>,
 ) -> mlua::Result<Option<(Value, bool)>> {
-    let (function, work): (&'static str, AddressOperation) = match name {
+    let (function, operation): (&'static str, AddressOperation) = match name {
         "ip.add" => ("ip.add", ScriptAddresses::add),
         "ip.del" => ("ip.del", ScriptAddresses::remove),
         "ip.announce" => ("ip.announce", ScriptAddresses::announce),
@@ -27,11 +27,11 @@ pub(super) fn create_function(
         let done = || -> ApiResult<()> {
             let address = text(function, &address)?;
             let net = flip_core::config::parse_vip(&address).map_err(|_| {
-                format!("{function}: {address:?} is not an address that an interface can have, with a prefix or without")
+                format!("{function}: {address:?} is not a valid interface address, with or without a prefix length")
             })?;
             let interface = text(&format!("{function}: interface"), &interface)?;
-            let loose = context.shared.addresses().map_err(|error| format!("{function}: {error}"))?;
-            work(loose, net, &interface).map_err(|error| format!("{function}: {error}"))
+            let addresses = context.shared.addresses().map_err(|error| format!("{function}: {error}"))?;
+            operation(addresses, net, &interface).map_err(|error| format!("{function}: {error}"))
         };
         to_lua_result(lua, done())
     })?;

@@ -1,6 +1,6 @@
 //! The functions with which scripts read the state of the cluster and publish facts.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flip_core::status::Status;
@@ -28,11 +28,11 @@ pub(super) fn create_function(
             }
         })?,
         "items" => {
-            let own = context.system.clone();
+            let own_system = context.system.clone();
             lua.create_async_function(move |lua, system: Value| {
                 let status = host.status();
                 let system = match &system {
-                    Value::Nil => Ok(own.clone()),
+                    Value::Nil => Ok(own_system.clone()),
                     other => text("items", other),
                 };
                 async move {
@@ -46,7 +46,8 @@ pub(super) fn create_function(
             })?
         }
         "get_facts" => lua.create_async_function(move |lua, server: Value| {
-            let (status, context) = (host.status(), Arc::clone(&context));
+            let status = host.status();
+            let context = Arc::clone(&context);
             async move {
                 let server = match &server {
                     Value::Nil => Ok(None),
@@ -74,13 +75,13 @@ pub(super) fn create_function(
                 };
                 Ok::<_, String>((key, value))
             };
-            let told = read().map(|(key, value)| host.set_fact(key, value));
+            let request = read().map(|(key, value)| host.set_fact(key, value));
             async move {
-                let given = match told {
-                    Ok(told) => told.await.map_err(|error| format!("set_fact: {error}")),
+                let result = match request {
+                    Ok(request) => request.await.map_err(|error| format!("set_fact: {error}")),
                     Err(error) => Err(error),
                 };
-                to_lua_result(&lua, given)
+                to_lua_result(&lua, result)
             }
         })?,
         "active" => lua.create_async_function(move |lua, (active, reason): (Value, Value)| {
@@ -90,13 +91,13 @@ pub(super) fn create_function(
                 };
                 Ok((active, text("active: reason", &reason)?))
             };
-            let told = read().map(|(active, reason)| host.set_active(active, reason));
+            let request = read().map(|(active, reason)| host.set_active(active, reason));
             async move {
-                let given = match told {
-                    Ok(told) => told.await.map_err(|error| format!("active: {error}")),
+                let result = match request {
+                    Ok(request) => request.await.map_err(|error| format!("active: {error}")),
                     Err(error) => Err(error),
                 };
-                to_lua_result(&lua, given)
+                to_lua_result(&lua, result)
             }
         })?,
         _ => return Ok(None),
@@ -104,29 +105,29 @@ pub(super) fn create_function(
     Ok(Some((Value::Function(f), true)))
 }
 
-/// Returns the word for a state, as in `flip status --json`.
+/// Returns the name of a state, as in `flip status --json`.
 fn state_name(state: impl serde::Serialize) -> String {
-    serde_json::to_value(state).ok().and_then(|word| Some(word.as_str()?.to_owned())).unwrap_or_default()
+    serde_json::to_value(state).ok().and_then(|name| Some(name.as_str()?.to_owned())).unwrap_or_default()
 }
 
 /// Returns the list of servers.
 pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table> {
     let list = lua.create_table_with_capacity(status.members.len(), 0)?;
     for member in &status.members {
-        let one = lua.create_table()?;
-        one.raw_set("id", member.id.as_str())?;
-        one.raw_set("address", member.address.as_str())?;
-        one.raw_set("state", state_name(member.state))?;
-        one.raw_set("is_self", member.is_self)?;
-        one.raw_set("arbiter", member.arbiter)?;
-        one.raw_set("drained", member.drained)?;
-        one.raw_set("generation", member.generation.to_string())?;
+        let entry = lua.create_table()?;
+        entry.raw_set("id", member.id.as_str())?;
+        entry.raw_set("address", member.address.as_str())?;
+        entry.raw_set("state", state_name(member.state))?;
+        entry.raw_set("is_self", member.is_self)?;
+        entry.raw_set("arbiter", member.arbiter)?;
+        entry.raw_set("drained", member.drained)?;
+        entry.raw_set("generation", member.generation.to_string())?;
         let inactive = lua.create_table()?;
         for reason in &member.inactive {
             inactive.raw_push(reason.as_str())?;
         }
-        one.raw_set("inactive", inactive)?;
-        list.raw_push(one)?;
+        entry.raw_set("inactive", inactive)?;
+        list.raw_push(entry)?;
     }
     Ok(list)
 }
@@ -134,23 +135,23 @@ pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table>
 fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Table>> {
     let list = lua.create_table()?;
     for item in status.items.iter().filter(|item| item.system == system) {
-        let one = lua.create_table()?;
-        one.raw_set("item", item.item.as_str())?;
+        let entry = lua.create_table()?;
+        entry.raw_set("item", item.item.as_str())?;
         let wanted = lua.create_table()?;
         for server in &item.wanted {
             wanted.raw_push(server.as_str())?;
         }
-        one.raw_set("wanted", wanted)?;
+        entry.raw_set("wanted", wanted)?;
         let holders = lua.create_table()?;
         for holder in &item.holders {
             holders.raw_set(holder.server.as_str(), state_name(holder.state))?;
         }
-        one.raw_set("holders", holders)?;
-        list.raw_push(one)?;
+        entry.raw_set("holders", holders)?;
+        list.raw_push(entry)?;
     }
-    if list.raw_len() == 0 && !status.items.iter().any(|item| item.system == system) {
-        let known: BTreeMap<_, ()> = status.items.iter().map(|item| (item.system.as_str(), ())).collect();
-        let known: Vec<_> = known.into_keys().collect();
+    if list.raw_len() == 0 {
+        let known: BTreeSet<_> = status.items.iter().map(|item| item.system.as_str()).collect();
+        let known = Vec::from_iter(known);
         return Ok(Err(format!("items: no system {system:?} with items; there are: {}", known.join(", "))));
     }
     Ok(Ok(list))
@@ -160,16 +161,16 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
 fn facts(lua: &Lua, server: Option<&str>, status: &Status, meter: &Meter) -> mlua::Result<ApiResult<Table>> {
     let all = lua.create_table()?;
     for member in &status.members {
-        let own = lua.create_table()?;
+        let facts = lua.create_table()?;
         for (key, value) in &member.facts {
-            // A value that was not published by a script is of no use to scripts.
+            // Scripts publish JSON. Any other value is skipped.
             let Ok(value) = serde_json::from_str::<serde_json::Value>(value) else { continue };
-            own.raw_set(key.as_str(), json::to_lua(lua, &value, meter)?)?;
+            facts.raw_set(key.as_str(), json::to_lua(lua, &value, meter)?)?;
         }
         if server == Some(member.id.as_str()) {
-            return Ok(Ok(own));
+            return Ok(Ok(facts));
         }
-        all.raw_set(member.id.as_str(), own)?;
+        all.raw_set(member.id.as_str(), facts)?;
     }
     Ok(match server {
         Some(server) => Err(format!("get_facts: there is no server {server:?}")),

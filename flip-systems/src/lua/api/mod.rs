@@ -1,6 +1,6 @@
-//! The functions of `flip`. Each returns `true` and its results, or `false` and a message, which
-//! the prelude turns into an error with the line of the script. A function is created when a script
-//! first uses its name, because most calls need none.
+//! The functions of the Lua table `flip`. Each returns `true` and its results, or `false` and a
+//! message, which the prelude turns into an error with the line of the script. A function is
+//! created when a script first uses its name, because most calls need none.
 
 mod address;
 pub(in crate::lua) mod cluster;
@@ -41,13 +41,10 @@ pub(in crate::lua) struct ApiContext {
 }
 
 /// Creates the prelude's function `native`. It takes a name, and returns the function of that name
-/// and whether it waits.
+/// and whether it is asynchronous.
 pub(in crate::lua) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua::Result<Function> {
     lua.create_function(move |lua, name: String| {
-        let Some((value, waits)) = create_function(lua, &name, &context)? else {
-            return Ok((Value::Nil, false));
-        };
-        Ok((value, waits))
+        Ok(create_function(lua, &name, &context)?.unwrap_or((Value::Nil, false)))
     })
 }
 
@@ -70,9 +67,9 @@ pub(in crate::lua) type ApiResult<T> = Result<T, String>;
 
 pub(in crate::lua) fn to_lua_result<T: IntoLuaMulti>(
     lua: &Lua,
-    given: ApiResult<T>,
+    result: ApiResult<T>,
 ) -> mlua::Result<MultiValue> {
-    match given {
+    match result {
         Ok(values) => {
             let mut values = values.into_lua_multi(lua)?;
             values.push_front(Value::Boolean(true));
@@ -95,111 +92,112 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
     }
     if context.is_dry_run && !PURE_FUNCTIONS.contains(&name) {
         let f = lua.create_function(|lua, _: MultiValue| {
-            to_lua_result::<()>(lua, Err("nothing is done while the script is read".to_owned()))
+            to_lua_result::<()>(
+                lua,
+                Err("this function is not available while the script is being loaded".to_owned()),
+            )
         })?;
         return Ok(Some((Value::Function(f), false)));
     }
-    let plain = |f: Function| Ok(Some((Value::Function(f), false)));
-    let waits = |f: Function| Ok(Some((Value::Function(f), true)));
+    let synchronous = |f: Function| Ok(Some((Value::Function(f), false)));
+    let asynchronous = |f: Function| Ok(Some((Value::Function(f), true)));
     match name {
-        "string_find" => plain(lua.create_function(move |_, wanted| strings::find(wanted, &context.meter))?),
-        "string_split" => {
-            plain(lua.create_function(move |lua, wanted| strings::split(lua, wanted, &context.meter))?)
+        "string_find" => {
+            synchronous(lua.create_function(move |_, arguments| strings::find(arguments, &context.meter))?)
         }
+        "string_split" => synchronous(
+            lua.create_function(move |lua, arguments| strings::split(lua, arguments, &context.meter))?,
+        ),
         "json.null" => Ok(Some((Value::NULL, false))),
-        "json.array" => plain(lua.create_function(|lua, table: Value| {
-            let given = || match table {
+        "json.array" => synchronous(lua.create_function(|lua, table: Value| {
+            let result = || match table {
                 Value::Table(table) => {
-                    let mark = json::array(lua).map_err(|error| error.to_string())?;
-                    table.set_metatable(Some(mark)).map_err(|error| format!("json.array: {error}"))?;
+                    let metatable = json::array(lua).map_err(|error| error.to_string())?;
+                    table.set_metatable(Some(metatable)).map_err(|error| format!("json.array: {error}"))?;
                     Ok(table)
                 }
                 other => Err(format!("json.array: expected a table, found a {}", other.type_name())),
             };
-            to_lua_result(lua, given())
+            to_lua_result(lua, result())
         })?),
-        "json.encode" => plain(lua.create_function(move |lua, value: Value| {
+        "json.encode" => synchronous(lua.create_function(move |lua, value: Value| {
             to_lua_result(lua, encode(lua, &value, &context.meter))
         })?),
-        "json.decode" => plain(lua.create_function(move |lua, text: Value| match decode(&text) {
+        "json.decode" => synchronous(lua.create_function(move |lua, text: Value| match decode(&text) {
             Ok(value) => to_lua_result(lua, Ok(json::to_lua(lua, &value, &context.meter)?)),
             Err(error) => to_lua_result::<()>(lua, Err(error)),
         })?),
-        "env" => plain(lua.create_function(|lua, name: Value| to_lua_result(lua, env(lua, &name)))?),
-        "hex" => plain(lua.create_function(|lua, text: Value| {
+        "env" => synchronous(lua.create_function(|lua, name: Value| to_lua_result(lua, env(lua, &name)))?),
+        "hex" => synchronous(lua.create_function(|lua, text: Value| {
             to_lua_result(lua, bytes("hex", &text).map(|bytes| strings::hex(&bytes)))
         })?),
-        "sha256" => plain(lua.create_function(|lua, text: Value| {
+        "sha256" => synchronous(lua.create_function(|lua, text: Value| {
             let digest = |bytes: Vec<u8>| ring::digest::digest(&ring::digest::SHA256, &bytes);
             to_lua_result(lua, bytes("sha256", &text).map(|bytes| strings::hex(digest(bytes).as_ref())))
         })?),
-        "hmac_sha256" => plain(lua.create_function(|lua, (key, text): (Value, Value)| {
-            let given = || {
+        "hmac_sha256" => synchronous(lua.create_function(|lua, (key, text): (Value, Value)| {
+            let result = || {
                 let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &bytes("hmac_sha256", &key)?);
                 let tag = ring::hmac::sign(&key, &bytes("hmac_sha256", &text)?);
                 lua.create_string(tag.as_ref()).map_err(|error| error.to_string())
             };
-            to_lua_result(lua, given())
+            to_lua_result(lua, result())
         })?),
-        "sleep" => waits(lua.create_async_function(|lua, ms: Value| async move {
-            let given = match millis("sleep", &ms) {
+        "sleep" => asynchronous(lua.create_async_function(|lua, ms: Value| async move {
+            let result = match millis("sleep", &ms) {
                 Ok(pause) => {
                     tokio::time::sleep(pause).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
             };
-            to_lua_result(&lua, given)
+            to_lua_result(&lua, result)
         })?),
-        "read" => waits(lua.create_async_function(|lua, path: Value| async move {
-            let given = match bytes("read", &path) {
+        "read" => asynchronous(lua.create_async_function(|lua, path: Value| async move {
+            let result = match bytes("read", &path) {
                 Ok(path) => read(path).await,
                 Err(error) => Err(error),
             };
-            match given {
+            match result {
                 Ok(content) => to_lua_result(&lua, Ok(lua.create_string(content)?)),
                 Err(error) => to_lua_result::<()>(&lua, Err(error)),
             }
         })?),
-        "exec" => waits(lua.create_async_function(
+        "exec" => asynchronous(lua.create_async_function(
             move |lua, (command, args, options): (Value, Value, Value)| {
-                let run = parse_exec_request(&command, &args, &options);
+                let request = parse_exec_request(&command, &args, &options);
                 async move {
-                    let ended = match run {
-                        Ok(run) => exec::run(run).await,
+                    let output = match request {
+                        Ok(request) => exec::run(request).await,
                         Err(error) => Err(error),
                     };
-                    match ended {
-                        Ok(ended) => {
+                    match output {
+                        Ok(output) => {
                             let (out, err) =
-                                (lua.create_string(ended.stdout)?, lua.create_string(ended.stderr)?);
-                            to_lua_result(&lua, Ok((ended.code, out, err)))
+                                (lua.create_string(output.stdout)?, lua.create_string(output.stderr)?);
+                            to_lua_result(&lua, Ok((output.code, out, err)))
                         }
                         Err(error) => to_lua_result::<()>(&lua, Err(error)),
                     }
                 }
             },
         )?),
-        "http" => waits(lua.create_async_function(move |lua, options: Value| {
-            let ask = parse_http_request(&options);
+        "http" => asynchronous(lua.create_async_function(move |lua, options: Value| {
+            let request = parse_http_request(&options);
             async move {
-                let answered = match ask {
-                    Ok(ask) => http::send(ask).await,
+                let response = match request {
+                    Ok(request) => http::send(request).await,
                     Err(error) => Err(error),
                 };
-                match answered {
-                    Ok(answered) => to_lua_result(&lua, Ok(response_table(&lua, answered)?)),
+                match response {
+                    Ok(response) => to_lua_result(&lua, Ok(response_table(&lua, response)?)),
                     Err(error) => to_lua_result::<()>(&lua, Err(error)),
                 }
             }
         })?),
-        _ => match cluster::create_function(lua, name, &context)? {
-            Some(made) => Ok(Some(made)),
-            None => match address::create_function(lua, name, &context)? {
-                Some(made) => Ok(Some(made)),
-                None => super::plugin::create_function(lua, name, &context),
-            },
-        },
+        "every" | "on" => super::plugin::create_function(lua, name, &context),
+        _ if name.starts_with("ip.") => address::create_function(lua, name, &context),
+        _ => cluster::create_function(lua, name, &context),
     }
 }
 
@@ -221,9 +219,9 @@ fn log(context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiRe
     if text.len() > limits::MAX_LOG_LINE_BYTES {
         let end =
             (0..=limits::MAX_LOG_LINE_BYTES).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
-        let left = text.len() - end;
+        let omitted = text.len() - end;
         text.truncate(end);
-        text.push_str(&format!(" … ({left} bytes more)"));
+        text.push_str(&format!(" … ({omitted} bytes more)"));
     }
     if lines == limits::MAX_LOG_LINES {
         text = format!("this call wrote {lines} lines; the rest is left out");
@@ -314,7 +312,7 @@ pub(in crate::lua) fn millis(function: &str, value: &Value) -> ApiResult<Duratio
     if (0.0..=MAX_MILLIS).contains(&number) {
         Ok(Duration::from_secs_f64(number / 1000.0))
     } else {
-        Err(format!("{function}: expected milliseconds, a year of them at most, found {number}"))
+        Err(format!("{function}: expected milliseconds, at most one year, found {number}"))
     }
 }
 
@@ -425,14 +423,14 @@ fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {
     })
 }
 
-fn response_table(lua: &Lua, answered: http::HttpResponse) -> mlua::Result<Table> {
+fn response_table(lua: &Lua, response: http::HttpResponse) -> mlua::Result<Table> {
     let headers = lua.create_table()?;
-    for (name, value) in answered.headers {
+    for (name, value) in response.headers {
         headers.raw_set(name, lua.create_string(value)?)?;
     }
     let table = lua.create_table()?;
-    table.raw_set("status", answered.status)?;
+    table.raw_set("status", response.status)?;
     table.raw_set("headers", headers)?;
-    table.raw_set("body", lua.create_string(answered.body)?)?;
+    table.raw_set("body", lua.create_string(response.body)?)?;
     Ok(table)
 }

@@ -7,16 +7,16 @@ use mlua::{Lua, LuaString, Table, Value};
 
 use crate::lua::meter::Meter;
 
-/// The number of bytes between two looks at the clock.
+/// The number of bytes between two checks of the deadline.
 const BYTES_PER_DEADLINE_CHECK: usize = 1 << 14;
 
 /// `string.find(s, text, init, true)` without captures: returns the first and last position, or
 /// nothing.
 pub(super) fn find(
-    (text, wanted, init): (LuaString, LuaString, Option<f64>),
+    (text, needle, init): (LuaString, LuaString, Option<f64>),
     meter: &Meter,
 ) -> mlua::Result<(Option<usize>, Option<usize>)> {
-    let (text, wanted) = (text.as_bytes(), wanted.as_bytes());
+    let (text, needle) = (text.as_bytes(), needle.as_bytes());
     #[expect(clippy::cast_possible_truncation, reason = "strings are shorter than 2^53")]
     let start = match init.unwrap_or(1.0) {
         init if init >= 1.0 => init as usize - 1,
@@ -24,9 +24,9 @@ pub(super) fn find(
         _ => 0,
     };
     let Some(rest) = text.get(start..) else { return Ok((None, None)) };
-    Ok(KmpSearch::new(&wanted, meter)
+    Ok(KmpSearch::new(&needle, meter)
         .find(rest)
-        .map_or((None, None), |at| (Some(start + at + 1), Some(start + at + wanted.len()))))
+        .map_or((None, None), |at| (Some(start + at + 1), Some(start + at + needle.len()))))
 }
 
 /// `string.split(s, separator)`.
@@ -58,21 +58,21 @@ struct KmpSearch<'w> {
 }
 
 impl<'w> KmpSearch<'w> {
-    fn new(wanted: &'w [u8], meter: &'w Meter) -> Self {
-        let mut borders = vec![0_u32; wanted.len()];
+    fn new(needle: &'w [u8], meter: &'w Meter) -> Self {
+        let mut borders = vec![0_u32; needle.len()];
         let mut border = 0_usize;
-        for at in 1..wanted.len() {
+        for at in 1..needle.len() {
             if at % BYTES_PER_DEADLINE_CHECK == 0 && meter.expired() {
                 break;
             }
-            while border > 0 && wanted[at] != wanted[border] {
+            while border > 0 && needle[at] != needle[border] {
                 border = borders[border - 1] as usize;
             }
-            border += usize::from(wanted[at] == wanted[border]);
+            border += usize::from(needle[at] == needle[border]);
             // Strings of scripts are always shorter than 4 GiB.
             borders[at] = u32::try_from(border).unwrap_or(u32::MAX);
         }
-        Self { meter, needle: wanted, borders }
+        Self { meter, needle, borders }
     }
 
     fn find(&mut self, text: &[u8]) -> Option<usize> {
@@ -121,9 +121,9 @@ mod tests {
             ("", "a", None),
             ("abc", "", Some(0)),
         ];
-        for (text, wanted, expected) in table {
-            let mut search = KmpSearch::new(wanted.as_bytes(), &meter);
-            assert_eq!(search.find(text.as_bytes()), expected, "{wanted} in {text}");
+        for (text, needle, expected) in table {
+            let mut search = KmpSearch::new(needle.as_bytes(), &meter);
+            assert_eq!(search.find(text.as_bytes()), expected, "{needle} in {text}");
         }
     }
 }

@@ -1,15 +1,14 @@
-//! Silences the network of a command when its lease is over.
+//! Blocks the outgoing traffic of a command when its lease expires.
 //!
-//! A killed process leaves data in its sockets, and the kernel goes on sending it: megabytes, if
-//! the peer is slow. So a program of the kernel looks at each packet that leaves the cgroup of the
-//! command, and drops it after the end of the lease. No timer is needed, and nothing of flip has to
-//! run.
+//! A killed process leaves data in its sockets, and the kernel keeps sending it: megabytes, if the
+//! peer is slow. So a BPF program checks each packet that leaves the cgroup of the command, and
+//! drops it after the lease has expired. No timer is needed, and nothing of flip has to run.
 //!
 //! A rule of nftables could do the same, but it would name the cgroup by its path. Somebody who
 //! saves the firewall could not load it at the next boot, because the cgroup does not exist then.
 //!
-//! The cgroup must belong to the command alone, which is so in a unit of systemd. Cron has one for
-//! all of its jobs.
+//! The cgroup must belong to the command alone, as it does in a systemd unit. Cron has one for all
+//! of its jobs.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,9 +18,9 @@ use std::path::{Path, PathBuf};
 
 use flip_core::Time;
 
-/// The name of the program in the kernel, which finds the one of an earlier `flip run` by it.
+/// The name of the BPF program. Programs left by an earlier `flip run` are recognised by it.
 const PROGRAM_NAME: &[u8; 8] = b"flip_run";
-/// The most programs that are looked through for an earlier one.
+/// The maximum number of attached programs that are searched for stale ones.
 const MAX_QUERIED_PROGRAMS: usize = 64;
 
 /// Commands of bpf(2), and numbers in them (include/uapi/linux/bpf.h).
@@ -39,7 +38,7 @@ const BPF_CGROUP_INET_EGRESS: u32 = 1;
 /// Others, such as systemd, may have programs there too.
 const BPF_F_ALLOW_MULTI: u32 = 2;
 
-/// The arguments of bpf(2), in words of 32 bits.
+/// `union bpf_attr`, the argument of bpf(2), as 32-bit words.
 #[repr(align(8))]
 struct BpfAttr([u32; 32]);
 
@@ -50,7 +49,7 @@ impl BpfAttr {
         Self(request)
     }
 
-    /// Sets the pointer at a word.
+    /// Stores a 64-bit pointer in the words `at` and `at + 1`.
     fn with_pointer<T: ?Sized>(mut self, at: usize, to: *const T) -> Self {
         let address = to.cast::<u8>() as u64;
         let halves = if cfg!(target_endian = "little") { [0, 32] } else { [32, 0] };
@@ -75,7 +74,7 @@ impl BpfAttr {
     }
 }
 
-/// An instruction of the kernel's machine.
+/// `struct bpf_insn`.
 #[repr(C)]
 struct BpfInstruction {
     code: u8,
@@ -84,17 +83,17 @@ struct BpfInstruction {
     immediate: i32,
 }
 
-const fn instruction(code: u8, to: u8, from: u8, offset: i16, value: i32) -> BpfInstruction {
-    let registers = if cfg!(target_endian = "little") { to | from << 4 } else { to << 4 | from };
-    BpfInstruction { code, registers, offset, immediate: value }
+const fn instruction(code: u8, dst: u8, src: u8, offset: i16, immediate: i32) -> BpfInstruction {
+    let registers = if cfg!(target_endian = "little") { dst | src << 4 } else { dst << 4 | src };
+    BpfInstruction { code, registers, offset, immediate }
 }
 
-/// Returns the program: a packet passes while the time since the boot is below the number in the
-/// map.
+/// Returns the program: a packet passes while `CLOCK_BOOTTIME` is below the deadline in the map.
 fn program(map: RawFd) -> [BpfInstruction; 9] {
     const BPF_FUNC_KTIME_GET_BOOT_NS: i32 = 125;
     const BPF_PSEUDO_MAP_VALUE: u8 = 2;
     [
+        // r0 = bpf_ktime_get_boot_ns(); r1 = address of the map's value (two instructions)
         instruction(0x85, 0, 0, 0, BPF_FUNC_KTIME_GET_BOOT_NS),
         instruction(0x18, 1, BPF_PSEUDO_MAP_VALUE, 0, map),
         instruction(0, 0, 0, 0, 0),
@@ -110,8 +109,8 @@ fn program(map: RawFd) -> [BpfInstruction; 9] {
     ]
 }
 
-/// The end of the network of a command. It stays in effect when this is dropped, and ends with the
-/// cgroup.
+/// The deadline for a command's outgoing traffic. It stays in effect when this is dropped, until
+/// the cgroup is removed.
 #[derive(Debug)]
 pub struct EgressFence {
     cgroup: File,
@@ -120,35 +119,36 @@ pub struct EgressFence {
 }
 
 impl EgressFence {
-    /// Puts the program into the cgroup of this process; none if others are in it. What an earlier
-    /// command left there goes.
+    /// Attaches the BPF program to the cgroup of this process, and detaches those of earlier
+    /// commands. Returns `None` if the cgroup has other processes.
     ///
     /// # Errors
     /// When the kernel refuses.
     pub fn new() -> io::Result<Option<Self>> {
-        let Some(group) = exclusive_cgroup()? else { return Ok(None) };
-        let group = File::open(group)?;
-        // An array with one number of 64 bits.
+        let Some(cgroup) = exclusive_cgroup()? else { return Ok(None) };
+        let cgroup = File::open(cgroup)?;
+        // An array with one 64-bit value: key size, value size, entries.
         let map = BpfAttr::new(&[BPF_MAP_TYPE_ARRAY, 4, 8, 1]).syscall_fd(BPF_MAP_CREATE)?;
         let code = program(map.as_raw_fd());
         let mut load = BpfAttr::new(&[BPF_PROG_TYPE_CGROUP_SKB, code.len() as u32]);
+        // `insns` and `license`, then `prog_name` at word 12 and `expected_attach_type` at word 17.
         load = load.with_pointer(2, code.as_ptr()).with_pointer(4, c"Apache-2.0".as_ptr());
-        for (word, letters) in load.0[12..].iter_mut().zip(PROGRAM_NAME.chunks(4)) {
-            *word = u32::from_ne_bytes(letters.try_into().map_err(io::Error::other)?);
+        for (word, bytes) in load.0[12..].iter_mut().zip(PROGRAM_NAME.chunks(4)) {
+            *word = u32::from_ne_bytes(bytes.try_into().map_err(io::Error::other)?);
         }
         load.0[17] = BPF_CGROUP_INET_EGRESS;
         let program = load.syscall_fd(BPF_PROG_LOAD)?;
-        let silence = Self { cgroup: group, map, program };
-        silence.set(None)?;
-        let earlier = silence.stale_programs()?;
-        silence.attach_attr(&silence.program, BPF_F_ALLOW_MULTI).syscall(BPF_PROG_ATTACH)?;
-        for earlier in earlier {
-            silence.attach_attr(&earlier, 0).syscall(BPF_PROG_DETACH)?;
+        let fence = Self { cgroup, map, program };
+        fence.set(None)?;
+        let stale = fence.stale_programs()?;
+        fence.attach_attr(&fence.program, BPF_F_ALLOW_MULTI).syscall(BPF_PROG_ATTACH)?;
+        for program in stale {
+            fence.attach_attr(&program, 0).syscall(BPF_PROG_DETACH)?;
         }
-        Ok(Some(silence))
+        Ok(Some(fence))
     }
 
-    /// Sets when the command falls silent; never if `until` is none.
+    /// Sets the time from which packets are dropped; never if `until` is `None`.
     ///
     /// # Errors
     /// Those of bpf(2).
@@ -159,9 +159,10 @@ impl EgressFence {
         update.syscall(BPF_MAP_UPDATE_ELEM).map(drop)
     }
 
-    /// Lets everything out that the command left in its sockets, because it ended by itself.
+    /// Removes the fence after the command has exited by itself, so that the data left in its
+    /// sockets is still sent.
     pub fn end(self) {
-        // Without it, the rest is only cut off when the lease ends.
+        // If this fails, data is still sent until the lease expires.
         let _ = self.attach_attr(&self.program, 0).syscall(BPF_PROG_DETACH);
     }
 
@@ -186,20 +187,22 @@ impl EgressFence {
             0,
             MAX_QUERIED_PROGRAMS as u32,
         ]);
+        // `prog_ids` is at word 4, and the kernel updates `prog_cnt` at word 6.
         query = query.with_pointer(4, ids.as_mut_ptr());
         query.syscall(BPF_PROG_QUERY)?;
-        let mut earlier = Vec::new();
+        let mut stale = Vec::new();
         for id in ids.into_iter().take(query.0[6] as usize) {
             let program = BpfAttr::new(&[id]).syscall_fd(BPF_PROG_GET_FD_BY_ID)?;
             let mut info = [0_u8; 80];
-            let mut ask = BpfAttr::new(&[program.as_raw_fd() as u32, info.len() as u32]);
-            ask = ask.with_pointer(2, info.as_mut_ptr());
-            ask.syscall(BPF_OBJ_GET_INFO_BY_FD)?;
+            let mut attr = BpfAttr::new(&[program.as_raw_fd() as u32, info.len() as u32]);
+            attr = attr.with_pointer(2, info.as_mut_ptr());
+            attr.syscall(BPF_OBJ_GET_INFO_BY_FD)?;
+            // `name` in `struct bpf_prog_info`.
             if info[64..].starts_with(PROGRAM_NAME) {
-                earlier.push(program);
+                stale.push(program);
             }
         }
-        Ok(earlier)
+        Ok(stale)
     }
 }
 

@@ -1,14 +1,14 @@
 //! Carries out the commands of `first`: each `start` in order, and each `stop` in reverse.
 //!
 //! ```text
-//!  starts ──all have succeeded──► ready ──SIGTERM──► stops ──► ends with 0
-//!    └──one fails, or SIGTERM──► stops it and those before ──► ends with 1, or 0
+//!  starts ──all have succeeded──► ready ──SIGTERM──► stops ──► exits with 0
+//!    └──one fails, or SIGTERM──► stops it and those before ──► exits with 1, or 0
 //! ```
 //!
-//! Processes that a `start` leaves behind end with `flip run` in any case: the kernel or systemd
-//! sees to that ([`Containment`](super::supervisor::Containment)). Units of systemd and mounted disks do not. So
-//! a [`UndoLog`] names what has started until its `stop` has succeeded, and if `flip run` was killed,
-//! the next one goes on there ([`UndoLog::undo`]).
+//! Processes that a `start` leaves behind die with `flip run` in any case: the kernel or systemd
+//! kills them ([`Containment`](super::supervisor::Containment)). But systemd units keep running and
+//! disks stay mounted. So an [`UndoLog`] lists each started command until its `stop` has succeeded.
+//! If `flip run` is killed, the next one runs the remaining stops ([`UndoLog::undo`]).
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -25,7 +25,6 @@ pub use crate::aliases::run_first::*;
 
 /// The pause before a `stop` that has failed runs again.
 pub const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Where the kernel tells the id of this start of the machine.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The commands that have started and not stopped yet, in a file that outlives `flip run`.
@@ -35,7 +34,6 @@ pub struct UndoLog {
     content: UndoLogContent,
 }
 
-/// The content of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct UndoLogContent {
     boot: String,
@@ -52,15 +50,15 @@ pub enum UndoOutcome {
     All,
     /// This `stop` fails, for this reason.
     Fails(String),
-    /// SIGTERM came.
+    /// It was interrupted by SIGTERM.
     Told,
 }
 
 impl UndoLog {
-    /// Returns the book of a `flip run` that has started nothing.
+    /// Returns the log of a `flip run` that has started nothing.
     ///
     /// # Errors
-    /// If the kernel does not say when it started.
+    /// If the boot id cannot be read.
     pub fn new(path: &Path) -> io::Result<Self> {
         let boot = fs::read_to_string(BOOT_ID_PATH)?;
         Ok(Self { path: path.to_owned(), content: UndoLogContent { boot, ..UndoLogContent::default() } })
@@ -71,20 +69,20 @@ impl UndoLog {
     /// # Errors
     /// If the file cannot be read.
     pub fn read(path: &Path) -> io::Result<Self> {
-        let mut book = Self::new(path)?;
+        let mut log = Self::new(path)?;
         match fs::read(path) {
-            // Half a file is as old as the crash of the machine that left it.
+            // A truncated file was left by a crash of the machine, so it is from an earlier boot.
             Ok(text) => {
                 if let Ok(started) = serde_json::from_slice::<UndoLogContent>(&text)
-                    && started.boot == book.content.boot
+                    && started.boot == log.content.boot
                 {
-                    book.content = started;
+                    log.content = started;
                 }
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
-        Ok(book)
+        Ok(log)
     }
 
     fn write(&self) -> io::Result<()> {
@@ -112,11 +110,11 @@ impl UndoLog {
     fn record_stopped(&mut self) {
         self.content.first.pop();
         self.content.half = false;
-        // An old one only means that this `stop` runs once more.
+        // If the write fails, the stale file only means that this `stop` runs once more.
         drop(self.write());
     }
 
-    /// Runs each `stop` that is left, in reverse, within this time each, until one fails.
+    /// Runs each `stop` that is left, in reverse, each with this time limit, until one fails.
     ///
     /// # Errors
     /// Those of signalfd(2).
@@ -142,7 +140,7 @@ impl UndoLog {
 /// Runs the commands until SIGTERM comes or one fails. Returns the exit code.
 pub(super) fn run_prerequisites(commands: &[StartStopCommands], report: &File, path: &Path) -> i32 {
     let opened = SignalFd::open().and_then(|signals| Ok((signals, UndoLog::new(path)?)));
-    let (signals, mut book) = match opened {
+    let (signals, mut log) = match opened {
         Ok(opened) => opened,
         Err(error) => {
             print_error(&format!("cannot run the commands of `first`: {error}"));
@@ -153,20 +151,20 @@ pub(super) fn run_prerequisites(commands: &[StartStopCommands], report: &File, p
     for command in commands {
         let start = &command.start;
         report_progress(report, &format!("starts {start}"));
-        let result = book.record_starting(command).and_then(|()| runner.run(start, None));
+        let result = log.record_starting(command).and_then(|()| runner.run(start, None));
         let failed = match result {
-            Ok(Some(CommandExit::Code(0))) => match book.record_started() {
+            Ok(Some(CommandExit::Code(0))) => match log.record_started() {
                 Ok(()) => continue,
                 Err(error) => Some(format!("cannot write {}: {error}", path.display())),
             },
-            Ok(Some(ended)) => Some(format!("`{start}` {ended}")),
+            Ok(Some(exit)) => Some(format!("`{start}` {exit}")),
             Ok(None) => None,
             Err(error) => Some(format!("cannot run `{start}`: {error}")),
         };
         if let Some(why) = &failed {
             print_error(why);
         }
-        runner.stop_all(&mut book, report);
+        runner.stop_all(&mut log, report);
         if let Some(why) = &failed {
             report_progress(report, &format!("failed {why}"));
         }
@@ -174,16 +172,15 @@ pub(super) fn run_prerequisites(commands: &[StartStopCommands], report: &File, p
     }
     report_progress(report, "ready");
     while !runner.poll_sigterm() {
-        // A failure means that it looks again.
+        // After an error, the loop simply polls again.
         drop(wait(&runner.signals, None, Duration::from_secs(3600)));
     }
-    runner.stop_all(&mut book, report);
+    runner.stop_all(&mut log, report);
     0
 }
 
 struct PrerequisiteRunner {
     signals: SignalFd,
-    /// True if SIGTERM has come.
     got_sigterm: bool,
 }
 
@@ -195,43 +192,45 @@ impl PrerequisiteRunner {
         self.got_sigterm
     }
 
-    /// Runs a command to its end. Without a limit, SIGTERM ends it. Returns none if it was killed.
+    /// Runs a command until it exits. It is killed after `limit`, or on SIGTERM if there is no
+    /// limit. Returns `None` if it was killed.
     fn run(&mut self, text: &str, limit: Option<Duration>) -> io::Result<Option<CommandExit>> {
         let shell = ShellProcess::start(text)?;
-        let ends = limit.map(|limit| crate::linux::clock::now() + limit);
+        let deadline = limit.map(|limit| crate::linux::clock::now() + limit);
         loop {
-            let is_over = self.poll_sigterm() && limit.is_none();
-            if let Some(ended) = shell.try_wait()? {
-                return Ok(Some(ended));
+            let is_interrupted = self.poll_sigterm() && limit.is_none();
+            if let Some(exit) = shell.try_wait()? {
+                return Ok(Some(exit));
             }
-            let left = ends.map_or(Duration::from_secs(3600), |ends| ends.since(crate::linux::clock::now()));
-            if is_over || left.is_zero() {
+            let remaining = deadline
+                .map_or(Duration::from_secs(3600), |deadline| deadline.since(crate::linux::clock::now()));
+            if is_interrupted || remaining.is_zero() {
                 shell.kill();
                 while shell.try_wait()?.is_none() {
                     wait(&self.signals, None, Duration::from_millis(10))?;
                 }
                 return Ok(None);
             }
-            wait(&self.signals, None, left)?;
+            wait(&self.signals, None, remaining)?;
         }
     }
 
-    /// Runs each `stop` in reverse. One that fails runs again until it succeeds, or until
-    /// `flip run` has waited long enough and kills this process. What has started only half may
-    /// fail to stop.
-    fn stop_all(&mut self, book: &mut UndoLog, report: &File) {
+    /// Runs each `stop` in reverse. One that fails runs again until it succeeds, or until `flip
+    /// run` has waited long enough and kills this process. If a `start` did not succeed, a failure
+    /// of its `stop` is ignored.
+    fn stop_all(&mut self, log: &mut UndoLog, report: &File) {
         let mut is_stuck = false;
-        while let Some(command) = book.content.first.last() {
+        while let Some(command) = log.content.first.last() {
             if let Some(why) = self.try_to_stop(command, Duration::from_secs(3600)) {
                 print_error(&why);
-                if !book.content.half {
+                if !log.content.half {
                     report_progress(report, &format!("stuck {why}"));
                     is_stuck = true;
                     std::thread::sleep(STOP_RETRY_DELAY);
                     continue;
                 }
             }
-            book.record_stopped();
+            log.record_stopped();
         }
         if is_stuck {
             report_progress(report, "clean");
@@ -243,7 +242,7 @@ impl PrerequisiteRunner {
         let stop = command.stop.as_ref()?;
         match self.run(stop, Some(limit)) {
             Ok(Some(CommandExit::Code(0))) => None,
-            Ok(Some(ended)) => Some(format!("`{stop}` {ended}")),
+            Ok(Some(exit)) => Some(format!("`{stop}` {exit}")),
             Ok(None) => Some(format!(
                 "`{stop}` has not ended after {limit:?}; `flip run --grace SECONDS` gives it more time"
             )),
@@ -252,7 +251,7 @@ impl PrerequisiteRunner {
     }
 }
 
-fn report_progress(mut report: &File, what: &str) {
+fn report_progress(mut report: &File, line: &str) {
     // Without a reader, `flip run` is gone, and so is this process in a moment.
-    let _ = report.write_all(format!("{what}\n").as_bytes());
+    let _ = report.write_all(format!("{line}\n").as_bytes());
 }

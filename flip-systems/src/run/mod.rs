@@ -1,13 +1,14 @@
 //! Commands that run only where their item is (`flip run`).
 //!
 //! ```text
-//!  loop ──► Commands ──► Seat ──► a stream of the program ──► flip run
-//!            ▲    what each command may do                      └─ fuse, first process, command
-//!  down ─────┘    waits until they are gone
+//!  loop ──► CommandRegistry ──► CommandHandle ──► API stream ──► flip run
+//!            ▲    whether each command may run                    └─ kill timer, init, command
+//!  down ─────┘    waits until they have stopped
 //! ```
 //!
-//! Any item can have commands. Items of the handler `run_up` have nothing else. A command ends with
-//! the lease of its item even if neither the daemon nor `flip run` gets to act: see [`supervisor`].
+//! Any item can have commands. Items of the handler `run_up` have nothing else. A command is killed
+//! when the lease of its item expires, even if neither the daemon nor `flip run` gets to act: see
+//! [`supervisor`].
 
 pub(crate) mod commands;
 #[expect(unsafe_code, reason = "bpf(2) has no safe wrapper")]
@@ -25,8 +26,8 @@ pub use commands::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 pub use crate::aliases::run::*;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 
-/// A system whose items only say where commands run. The loop ends the commands of every item
-/// before its `down` hook, so nothing is left to do here.
+/// A system whose items only determine where commands run. The loop stops the commands of every
+/// item before its `down` hook, so nothing is left to do here.
 #[derive(Debug, Default)]
 pub(crate) struct RunSystem {
     here: Arc<Mutex<BTreeSet<usize>>>,

@@ -1,22 +1,22 @@
-//! The processes of a command, and the fuse that ends them all.
+//! The processes of a `flip run` command, and the timer that kills them when the lease expires.
 //!
 //! ```text
-//!  flip run ── fuse: the kernel kills this process at the end of the lease, unless it is moved on
-//!    │   signals, end
-//!    └─ first process of a PID namespace: dies with its parent, and the kernel ends the rest with it
-//!         └─ the command: another user if wanted, ordinary priority
+//!  flip run ── kill timer: the kernel kills this process when the lease expires, unless renewed
+//!    │   signals, exit status
+//!    └─ init, PID 1 of a new PID namespace: dies with its parent, and the kernel kills the rest
+//!         └─ the command: optionally as another user, with normal priority
 //! ```
 //!
-//! So no program has to run for the end of a command, and none inside can avoid it. The kernel
-//! forgets that the first process dies with its parent if that process changes its user or runs a
-//! program with other privileges. So it does neither, and the command is its child.
+//! So no program has to be scheduled for a command to be killed, and no process in the namespace
+//! can escape. The kernel clears the parent-death signal of a process that changes its user or
+//! executes a program with other privileges. So init does neither, and the command is its child.
 //!
-//! Without the right to make a namespace, `flip run` may itself be the first process of a
-//! container. Its end is that of the container too, but the kernel accepts no signal of its own
-//! timer for such a process. So nothing ends a command there while the container is frozen.
+//! Without the right to create a namespace, `flip run` may itself be PID 1 of a container. Its exit
+//! stops the container too, but the kernel ignores the SIGKILL of its own timer for such a process.
+//! So nothing kills a command there while the container is frozen.
 //!
-//! Everything here needs a process with one thread: the first process depends on the thread that
-//! made it.
+//! Everything here needs a single-threaded process: the parent-death signal is tied to the thread
+//! that forked.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -37,9 +37,8 @@ use super::first;
 use crate::linux::privileges::{self, Identity};
 use crate::linux::sys::set_round_robin;
 
-/// The signal that asks a program to end.
+/// The signal that asks a program to stop.
 pub const SIGTERM: i32 = libc::SIGTERM;
-/// The signals that are for the command.
 const FORWARDED_SIGNALS: [libc::c_int; 8] = [
     libc::SIGHUP,
     libc::SIGINT,
@@ -50,26 +49,26 @@ const FORWARDED_SIGNALS: [libc::c_int; 8] = [
     libc::SIGWINCH,
     libc::SIGCONT,
 ];
-/// One more than the priority of a daemon in a hurry, which may be what hangs.
+/// One above the real-time priority of the daemon, which may be the process that hangs.
 const REALTIME_PRIORITY: i32 = 2;
 /// The exit codes of `env` and shells for programs that cannot be run, and that do not exist.
 const EXIT_CANNOT_RUN: i32 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
-/// Variables that name the process for which others are meant. A service manager sets them for
-/// `flip run`, and the command is what reads them.
+/// Variables with the PID for which systemd's watchdog and sockets are meant. systemd sets them to
+/// `flip run`, so they are rewritten to the PID of the command.
 const PID_VARIABLES: [&str; 2] = ["WATCHDOG_PID", "LISTEN_PID"];
 
-/// The means that keep the processes of a command together.
+/// The mechanism that ensures that all processes of a command can be killed together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Containment {
     /// A PID namespace of their own.
     Namespace,
-    /// The container, whose first process this is.
+    /// The container, in which this process is PID 1.
     Container,
-    /// The unit of systemd to which this process belongs: systemd ends what is left of it.
+    /// The unit of systemd to which this process belongs: systemd kills its remaining processes.
     Unit,
-    /// Their process group: nobody else keeps together what belongs to a job without a lease. So it
-    /// may signal other processes of its host.
+    /// Their process group. This is for jobs without a lease, which need no namespace and so can
+    /// signal other processes of the host.
     Group,
 }
 
@@ -82,10 +81,10 @@ pub struct CommandSpec {
     pub user: Option<Identity>,
 }
 
-/// Returns what can keep the processes of a command together here.
+/// Returns the containment that is available for a command.
 ///
 /// # Errors
-/// When this process may not make a namespace.
+/// When this process may not create a namespace.
 pub fn detect_containment() -> io::Result<Containment> {
     if std::process::id() == 1 {
         return Ok(Containment::Container);
@@ -103,11 +102,11 @@ pub fn detect_containment() -> io::Result<Containment> {
     }
 }
 
-/// Returns what can keep the processes of `first` together here. `systemctl` works only outside of
-/// a namespace, so where systemd runs, that has to do it.
+/// Returns the containment for the commands of `first`. `systemctl` works only outside of a PID
+/// namespace, so under systemd the unit is used.
 ///
 /// # Errors
-/// As [`shelter`].
+/// As [`detect_containment`].
 pub fn detect_containment_for_first() -> io::Result<Containment> {
     let systemd = std::path::Path::new("/run/systemd/system").exists();
     if systemd && std::process::id() != 1 { Ok(Containment::Unit) } else { detect_containment() }
@@ -118,7 +117,7 @@ pub fn detect_containment_for_first() -> io::Result<Containment> {
 pub struct KillTimer(libc::timer_t);
 
 impl KillTimer {
-    /// Makes a fuse that does nothing before [`KillTimer::set`].
+    /// Creates a timer that is disarmed until [`KillTimer::set`].
     ///
     /// # Errors
     /// Those of timer_create(2).
@@ -133,7 +132,7 @@ impl KillTimer {
         Ok(Self(timer))
     }
 
-    /// Sets when it acts; never if `at` is none. A time that has passed is now.
+    /// Sets when it fires; `None` disarms it. It fires at once for a time in the past.
     ///
     /// # Errors
     /// Those of timer_settime(2).
@@ -151,7 +150,7 @@ impl KillTimer {
     }
 }
 
-/// The signals of this process, as a file. From here on they do nothing by themselves.
+/// A signalfd(2) for SIGCHLD and the forwarded signals, which are blocked once it is open.
 #[derive(Debug)]
 pub struct SignalFd(OwnedFd);
 
@@ -200,7 +199,7 @@ impl SignalFd {
     }
 }
 
-/// Returns whether a signal ends programs that do not handle it.
+/// Returns whether a signal terminates programs that do not handle it.
 #[must_use]
 pub const fn is_fatal_signal(signal: i32) -> bool {
     !matches!(signal, libc::SIGWINCH | libc::SIGCONT)
@@ -224,7 +223,7 @@ pub fn wait_for_any(
     limit: Duration,
 ) -> io::Result<()> {
     let entry = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    // The kernel leaves out negative numbers.
+    // poll(2) ignores negative descriptors.
     let [one, other] = files.map(|file| entry(file.map_or(-1, |file| file.as_raw_fd())));
     let mut files = [entry(signals.0.as_raw_fd()), one, other];
     // Rounded up, so that the time has passed afterwards.
@@ -241,9 +240,9 @@ pub fn wait_for_any(
 #[derive(Debug)]
 pub struct ProcessTree {
     containment: Containment,
-    /// The first process of the namespace, or the command itself in a container.
+    /// The init process of the namespace; without a namespace, the command itself.
     child: libc::pid_t,
-    /// The first process sends the end of the command there.
+    /// The socket on which the init process sends the command's wait status.
     init_socket: Option<UnixStream>,
     /// How the command ended, as in wait(2).
     status: Option<i32>,
@@ -282,27 +281,28 @@ impl ProcessTree {
     ///
     /// # Errors
     /// When the kernel refuses a process or a namespace.
-    pub fn start(order: &CommandSpec, shelter: Containment) -> io::Result<Self> {
-        Self::spawn(&|| exec_command(order), shelter)
+    pub fn start(spec: &CommandSpec, containment: Containment) -> io::Result<Self> {
+        Self::spawn(&|| exec_command(spec), containment)
     }
 
-    /// Starts what comes before an address, and says into `report` how far it is.
+    /// Starts the commands of `first`. Their progress is written to `report`, one line for each
+    /// step.
     ///
     /// # Errors
     /// As [`ProcessTree::start`].
     pub fn start_first(
         commands: &[StartStopCommands],
         report: &File,
-        book: &Path,
-        shelter: Containment,
+        undo_log: &Path,
+        containment: Containment,
     ) -> io::Result<Self> {
-        Self::spawn(&|| first::run_prerequisites(commands, report, book), shelter)
+        Self::spawn(&|| first::run_prerequisites(commands, report, undo_log), containment)
     }
 
-    fn spawn(work: &dyn Fn() -> i32, shelter: Containment) -> io::Result<Self> {
-        // Without it, a busy machine may end the command some milliseconds later.
+    fn spawn(work: &dyn Fn() -> i32, containment: Containment) -> io::Result<Self> {
+        // Without real-time priority, a busy machine may kill the command some milliseconds later.
         drop(set_round_robin(REALTIME_PRIORITY));
-        let (child, first) = match shelter {
+        let (child, init_socket) = match containment {
             Containment::Container => match fork()? {
                 0 => exit(work()),
                 child => (child, None),
@@ -310,7 +310,7 @@ impl ProcessTree {
             Containment::Unit | Containment::Group => match fork()? {
                 0 => {
                     set_parent_death_signal();
-                    if shelter == Containment::Group {
+                    if containment == Containment::Group {
                         // SAFETY: takes no pointer.
                         unsafe { libc::setpgid(0, 0) };
                     }
@@ -320,68 +320,71 @@ impl ProcessTree {
             },
             Containment::Namespace => {
                 let (own, theirs) = UnixStream::pair()?;
-                let number = unused_pid()?;
+                let pid = unused_pid()?;
                 // SAFETY: takes no pointer. Only children are affected.
                 check(unsafe { libc::unshare(libc::CLONE_NEWPID) })?;
                 let child = fork()?;
                 if child == 0 {
                     drop(own);
-                    run_init(work, theirs, number);
+                    run_init(work, theirs, pid);
                 }
                 drop(theirs);
                 (child, Some(own))
             }
         };
-        let mut running = Self { containment: shelter, child, init_socket: first, status: None };
-        if let Some(first) = &mut running.init_socket {
-            let mut said = [0];
-            // It dies with this process from here on.
-            if first.read_exact(&mut said).is_err() || first.write_all(&said).is_err() {
-                return Err(io::Error::other("the first process of the namespace ended at once"));
+        let mut tree = Self { containment, child, init_socket, status: None };
+        if let Some(init_socket) = &mut tree.init_socket {
+            let mut handshake = [0];
+            // A handshake: after it, init is certain to die with this process.
+            if init_socket.read_exact(&mut handshake).is_err() || init_socket.write_all(&handshake).is_err() {
+                return Err(io::Error::other("the init process of the namespace exited immediately"));
             }
         }
-        Ok(running)
+        Ok(tree)
     }
 
     /// Passes a signal on to the command.
     pub fn signal(&self, signal: i32) {
-        let whom = if self.containment == Containment::Group { -self.child } else { self.child };
-        // SAFETY: takes no pointer. The child was not waited for, so the number is its own.
-        unsafe { libc::kill(whom, signal) };
+        let target = if self.containment == Containment::Group { -self.child } else { self.child };
+        // SAFETY: takes no pointer. The child was not waited for, so the PID is still its own.
+        unsafe { libc::kill(target, signal) };
         if self.containment == Containment::Container && signal == libc::SIGTERM {
             // SAFETY: as above.
             unsafe { libc::kill(self.child, libc::SIGCONT) };
         }
     }
 
-    /// Kills the command and everything that it started. [`ProcessTree::ended`] tells when all are
-    /// gone.
+    /// Kills the command and everything that it started. [`ProcessTree::ended`] reports when all
+    /// have exited.
     pub fn kill(&self) {
-        let whom = match self.containment {
+        let target = match self.containment {
             Containment::Namespace | Containment::Unit => self.child,
             Containment::Group => -self.child,
             // Everything in the container but this process.
             Containment::Container => -1,
         };
         // SAFETY: takes no pointer.
-        unsafe { libc::kill(whom, libc::SIGKILL) };
+        unsafe { libc::kill(target, libc::SIGKILL) };
     }
 
-    /// Returns how the command ended, when nothing of it is left. Call it after [`ReceivedSignal::Child`].
+    /// Returns how the command ended, when nothing of it is left. Call it after
+    /// [`ReceivedSignal::Child`].
     ///
     /// # Errors
-    /// Those of waitpid(2), and those of the first process, which could not start the command.
+    /// Those of waitpid(2), and those of the init process if it could not start the command.
     pub fn ended(&mut self) -> io::Result<Option<CommandExit>> {
         match self.containment {
             Containment::Namespace => {
-                // The kernel reports its end when all others in the namespace are gone.
+                // The kernel reports the exit of init only when the namespace is empty.
                 if wait_for_child(self.child, libc::WNOHANG)?.is_none() {
                     return Ok(None);
                 }
                 let mut status = [0; 4];
-                let told =
-                    self.init_socket.take().is_some_and(|mut first| first.read_exact(&mut status).is_ok());
-                self.status = told.then_some(i32::from_ne_bytes(status));
+                let has_status = self
+                    .init_socket
+                    .take()
+                    .is_some_and(|mut init_socket| init_socket.read_exact(&mut status).is_ok());
+                self.status = has_status.then_some(i32::from_ne_bytes(status));
             }
             Containment::Unit | Containment::Group => match wait_for_child(self.child, libc::WNOHANG)? {
                 Some(status) => self.status = Some(status),
@@ -392,7 +395,7 @@ impl ProcessTree {
                     Ok(None) => return Ok(None),
                     Ok(Some((child, status))) if child == self.child => {
                         self.status = Some(status);
-                        // Processes that the command left in the background end too.
+                        // Processes that the command left in the background are killed too.
                         self.kill();
                     }
                     Ok(Some(_)) => {}
@@ -405,19 +408,22 @@ impl ProcessTree {
     }
 }
 
-/// The first process of the namespace: starts the command, passes signals on, and ends with it.
-fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, number: libc::pid_t) -> ! {
-    let dies = set_parent_death_signal();
-    // A parent that has died before that does not answer.
-    let mut said = [0];
-    if !dies || parent.write_all(&said).is_err() || parent.read_exact(&mut said).is_err() {
+/// The init process of the namespace: starts the command, forwards signals, and exits with it.
+fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, pid: libc::pid_t) -> ! {
+    let dies_with_parent = set_parent_death_signal();
+    // The handshake detects a parent that died before the parent-death signal was set.
+    let mut handshake = [0];
+    if !dies_with_parent
+        || parent.write_all(&handshake).is_err()
+        || parent.read_exact(&mut handshake).is_err()
+    {
         exit(1);
     }
     drop(set_round_robin(REALTIME_PRIORITY));
     if let Err(error) = mount_proc() {
-        fail_init(&format!("cannot make /proc for the command: {error}"), 125, &mut parent);
+        fail_init(&format!("cannot mount /proc for the command: {error}"), 125, &mut parent);
     }
-    let command = match fork_with_pid(number).or_else(|_| fork()) {
+    let command = match fork_with_pid(pid).or_else(|_| fork()) {
         Ok(0) => exit(work()),
         Ok(command) => command,
         Err(error) => fail_init(&format!("cannot start a process: {error}"), 125, &mut parent),
@@ -438,10 +444,11 @@ fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, number: libc::pid_t)
                 }
             }
         } else if signal > 0 && code != libc::SI_KERNEL {
-            // SAFETY: takes no pointer. The command was not waited for, so the number is its own.
+            // SAFETY: takes no pointer. The command was not waited for, so the PID is still its
+            // own.
             unsafe {
                 libc::kill(command, signal);
-                // A command that is stopped could not end.
+                // A stopped process could not handle SIGTERM.
                 if signal == libc::SIGTERM {
                     libc::kill(command, libc::SIGCONT);
                 }
@@ -493,8 +500,8 @@ impl ShellProcess {
 
     /// Kills it and what belongs to its group.
     pub(super) fn kill(&self) {
-        // SAFETY: takes no pointer. The child was not waited for, so the number is its own. If it
-        // has no group yet, it gets the signal itself.
+        // SAFETY: takes no pointer. The child was not waited for, so the PID is still its own. If
+        // it has no group yet, it gets the signal itself.
         unsafe {
             libc::kill(-self.0, libc::SIGKILL);
             libc::kill(self.0, libc::SIGKILL);
@@ -503,8 +510,8 @@ impl ShellProcess {
 }
 
 /// Turns this process into the command.
-fn exec_command(order: &CommandSpec) -> ! {
-    let [program, args @ ..] = order.command.as_slice() else { exit(EXIT_NOT_FOUND) };
+fn exec_command(spec: &CommandSpec) -> ! {
+    let [program, args @ ..] = spec.command.as_slice() else { exit(EXIT_NOT_FOUND) };
     let mut command = Command::new(program);
     command.args(args);
     for name in PID_VARIABLES {
@@ -512,7 +519,7 @@ fn exec_command(order: &CommandSpec) -> ! {
             command.env(name, std::process::id().to_string());
         }
     }
-    if let Some(user) = &order.user {
+    if let Some(user) = &spec.user {
         if let Err(error) = privileges::become_user(user) {
             print_error(&format!("cannot become {}: {error}", user.name));
             exit(125);
@@ -527,7 +534,7 @@ fn exec_command(order: &CommandSpec) -> ! {
     exit(if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_CANNOT_RUN });
 }
 
-/// Returns a process number that is free, and is not used again soon.
+/// Returns a PID that is free, and that the kernel will not reuse soon.
 fn unused_pid() -> io::Result<libc::pid_t> {
     let child = fork()?;
     if child == 0 {
@@ -537,15 +544,15 @@ fn unused_pid() -> io::Result<libc::pid_t> {
     Ok(child)
 }
 
-/// Like fork(2), but the child has this number inside the namespace and outside. So the file with
-/// its number is right for everybody.
-fn fork_with_pid(number: libc::pid_t) -> io::Result<libc::pid_t> {
-    let numbers = [number; 2];
+/// Like fork(2), but the child has this PID both inside and outside the namespace. So a PID file
+/// that it writes is valid on the host too.
+fn fork_with_pid(pid: libc::pid_t) -> io::Result<libc::pid_t> {
+    let pids = [pid; 2];
     // SAFETY: all-zero bytes are a valid `clone_args`: no flags, and no stack of its own.
     let mut args: libc::clone_args = unsafe { zeroed() };
     args.exit_signal = libc::SIGCHLD as u64;
-    args.set_tid = numbers.as_ptr() as u64;
-    args.set_tid_size = numbers.len() as u64;
+    args.set_tid = pids.as_ptr() as u64;
+    args.set_tid_size = pids.len() as u64;
     // SAFETY: the pointers are to live locals. This process has one thread, so the child may do
     // what the parent may.
     let child = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<libc::clone_args>()) };
@@ -558,7 +565,7 @@ fn fork() -> io::Result<libc::pid_t> {
     if child < 0 { Err(io::Error::last_os_error()) } else { Ok(child) }
 }
 
-/// Ends this process without any of the work that belongs to its parent.
+/// Exits without running exit handlers or flushing buffers, which belong to the parent.
 fn exit(code: i32) -> ! {
     // SAFETY: does not return.
     unsafe { libc::_exit(code) }
@@ -580,7 +587,7 @@ fn wait_for_child(child: libc::pid_t, options: i32) -> io::Result<Option<i32>> {
     }
 }
 
-/// Takes in one child that has ended.
+/// Reaps one child that has exited, if there is one.
 fn reap_any_child() -> io::Result<Option<(libc::pid_t, i32)>> {
     let mut status = 0;
     // SAFETY: the pointer is to a live local.

@@ -1,9 +1,9 @@
 //! Messages between the systems of different servers, separate from the core's own protocol.
 //!
 //! A message is sent once, sealed like all traffic, to servers that are up. It may be lost or
-//! arrive out of order. So the bus is for data that helps if it arrives and that nobody misses
-//! otherwise: neighbours that another server has seen, or a request to look whether an address
-//! answers. Data that must not be lost belongs in the core.
+//! arrive out of order. So the bus is for best-effort data: neighbours that another server has
+//! seen, or a request to check whether an address answers. Data that must not be lost belongs in
+//! the core.
 //!
 //! Servers are identified by numbers, initially their positions in the config with which the
 //! systems were opened. A server keeps its number when the config changes, and a new server gets
@@ -32,13 +32,13 @@ pub mod topic {
     pub const NEIGHBOURS: u8 = 1;
     /// Asks the receiver to resolve addresses afresh.
     pub const RESOLVE: u8 = 2;
-    /// The answer to `RESOLVE`: the hardware addresses that answered.
+    /// The answer to `RESOLVE`: the MAC addresses that answered.
     pub const RESOLVED: u8 = 3;
-    /// Hardware addresses of the sender's interfaces.
+    /// MAC addresses of the sender's interfaces.
     pub const MACS: u8 = 4;
-    /// The clients that are connected to an address (`ip::connections`).
+    /// The clients that are connected to an address (`ip::tcp::reset`).
     pub const CONNECTIONS: u8 = 16;
-    /// Connections that stay with the former holder of an address (`ip::older`).
+    /// Connections that the former holder of an address is draining (`ip::tcp::drain`).
     pub const DRAINING: u8 = 17;
 }
 
@@ -53,7 +53,8 @@ pub struct BusMessage {
     pub data: Vec<u8>,
 }
 
-/// Takes the messages that systems send. Handed to [`Handler::open`](crate::system::Handler::open).
+/// Queues the messages that systems send. Passed to
+/// [`Handler::open`](crate::system::Handler::open).
 #[derive(Debug, Default)]
 pub struct Bus {
     messages: Mutex<VecDeque<BusMessage>>,
@@ -69,19 +70,21 @@ pub struct Bus {
     numbers: Mutex<Vec<usize>>,
     /// The state that the ip systems on this bus share. Only they know its type.
     pub(crate) ip_state: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
-    /// True if other connections stayed with former holders than the node knows of.
+    /// True if the draining connections have changed since they were last passed to the node.
     #[cfg(feature = "ip")]
     pub(crate) draining_changed: AtomicBool,
-    /// True if something ends their addresses exactly when a lease ends.
+    /// True if a fence in the kernel blocks the addresses of the ip systems exactly when a lease
+    /// expires.
     pub(crate) fenced: Arc<AtomicBool>,
 }
 
-/// The result of another server's look at an item that is here, for `Input::Confirmed`.
+/// The result of another server's check of who answers for an item that is here, for
+/// `Input::Confirmed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TakeoverCheckResult {
     /// The item.
     pub item: ItemRef,
-    /// Number of the server that looked.
+    /// Number of the server that checked.
     pub by: usize,
     /// The host that answered.
     pub answered: AddressResponder,
@@ -169,8 +172,8 @@ impl Bus {
 
     pub(crate) async fn next_message(&self) -> BusMessage {
         loop {
-            if let Some(said) = self.take_message() {
-                return said;
+            if let Some(message) = self.take_message() {
+                return message;
             }
             self.message_ready.notified().await;
         }
@@ -182,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_comes_in_order_and_has_limits() {
+    fn messages_keep_their_order_and_are_limited() {
         let bus = Bus::default();
         assert!(!bus.send(None, 1, vec![0; limits::MAX_USER_MESSAGE_LEN + 1]));
         for n in 0..BUS_QUEUE_CAPACITY {
@@ -195,9 +198,9 @@ mod tests {
                 assert_eq!(bus.next_message().await.to, Some(n));
             }
             // A waiting receiver is woken.
-            let (sent, said) = tokio::join!(async { bus.send(None, 7, vec![1]) }, bus.next_message());
+            let (sent, message) = tokio::join!(async { bus.send(None, 7, vec![1]) }, bus.next_message());
             assert!(sent);
-            assert_eq!(said, BusMessage { to: None, topic: 7, data: vec![1] });
+            assert_eq!(message, BusMessage { to: None, topic: 7, data: vec![1] });
         });
     }
 }

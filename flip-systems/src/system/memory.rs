@@ -1,6 +1,6 @@
 //! The in-memory system: it remembers which items are up and touches nothing.
 //!
-//! It serves `flip demo` without root, and tests that look at the calls.
+//! It serves `flip demo` without root, and tests that inspect the calls.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::ready;

@@ -30,7 +30,7 @@ pub type HookFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 /// one line for the operator.
 pub type ObserveFuture = Pin<Box<dyn Future<Output = Result<Vec<usize>, String>> + Send>>;
 
-/// The circumstances of a hook's call.
+/// The parameters of one call of a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Context {
     /// The reason for the call.
@@ -43,9 +43,9 @@ pub struct Context {
     pub lifetime: Lifetime,
 }
 
-/// One system of the config at work on this server. Its methods identify an item by its position in
-/// the list with which the system was opened. Items that are added to the config of a running node
-/// are served by another instance, which is opened for them alone.
+/// The implementation of one system of the config on this server. Its methods identify an item by
+/// its position in the list with which the system was opened. Items that are added to the config of
+/// a running node are served by another instance, which is opened for them alone.
 ///
 /// All methods must be idempotent: bringing up an item that is up, and taking down one that is
 /// down, succeed. A future that is dropped after its timeout may or may not have taken effect.
@@ -55,8 +55,9 @@ pub trait System: Send + Sync {
     fn alive(&self, item: usize, context: &Context) -> HookFuture;
 
     /// Extends the lifetime of items that [`System::alive`] brought up or [`System::observe`]
-    /// found, within this call. Returns those that were already gone, or whose `latest` had passed;
-    /// they are not here when it returns. The default is for systems whose items do not expire.
+    /// found, within this call. Returns the items that could not be extended, because they were
+    /// gone or `latest` had passed; none of those is here afterwards. The default is for systems
+    /// whose items do not expire.
     fn refresh(&self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
         let _ = (items, lifetime);
         Vec::new()
@@ -78,10 +79,10 @@ pub trait System: Send + Sync {
         let _ = item;
     }
 
-    /// Finds out whether a member answers for the item on the wire, because it is to be taken over
-    /// from a server that is not heard (`arp_witness`). Runs in the background and reports
-    /// [`SystemReport::Looked`]. The default is for systems without a wire: the node waits two seconds at
-    /// most.
+    /// Probes whether a member still answers for the item on the network, before the item is taken
+    /// over from a server that is unreachable (`arp_witness`). Runs in the background and reports
+    /// [`SystemReport::Looked`]. The default is for systems that cannot probe: the node then waits
+    /// for at most two seconds.
     fn look(&self, item: usize) {
         let _ = item;
     }
@@ -95,9 +96,9 @@ pub trait System: Send + Sync {
         let _ = item;
     }
 
-    /// Takes a change of the node's config. `items` are those that this instance continues to
+    /// Applies a change of the node's config. `items` are those that this instance continues to
     /// serve: the position and the current entry of each. The properties that hooks see are
-    /// unchanged; other settings may be read again. Servers may have come and gone.
+    /// unchanged; other settings may be read again. Servers may have been added or removed.
     fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &flip_core::config::Item)]) {
         let _ = (assigned, items);
     }
@@ -135,8 +136,7 @@ pub trait Handler: Send + Sync {
     fn down(&self) -> &str;
 
     /// Creates all systems of this handler at once, so that they can share resources. They report
-    /// changes that nobody asked for through `drift`, and send messages to other servers through
-    /// `bus`.
+    /// external changes through `drift`, and send messages to other servers through `bus`.
     ///
     /// # Errors
     /// When one of them can't work here; then none is created.
@@ -152,11 +152,11 @@ pub trait Handler: Send + Sync {
 pub struct OpenedSystems {
     /// One system for each assigned one, in the same order.
     pub systems: Vec<Arc<dyn System>>,
-    /// Everything found that an earlier life had left.
+    /// Everything that was left behind by an earlier run of the daemon.
     pub leftovers: Vec<Leftover>,
 }
 
-/// Something that an earlier life of the daemon left behind.
+/// Something that an earlier run of the daemon left behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leftover {
     /// A description for the operator: `192.0.2.7/32 on eth0`.
@@ -171,17 +171,17 @@ pub enum SystemReport {
     /// Whether the links and other resources that the item needs here are available. If not, one
     /// line for the operator gives the reason.
     Usable(Option<String>),
-    /// The interface of the item, if no neighbour hears announcements there.
+    /// The interface of the item, if no neighbour receives announcements there.
     Quiet(Option<String>),
-    /// Another host that has the hardware address of the item, in one line for the operator; `None`
-    /// if it does not answer any more.
+    /// Another host that has the MAC address of the item, in one line for the operator; `None` if
+    /// it does not answer any more.
     SameMac(Option<String>),
-    /// Whether the item is on the host without flip, because it was configured by other means. One
-    /// line for the operator describes it.
+    /// Set if the item is configured on this host outside of flip, with one line for the operator
+    /// that describes it.
     HostHas(Option<String>),
     /// A host outside the cluster uses the item, which is here.
     Conflict {
-        /// Its hardware address.
+        /// Its MAC address.
         with: String,
         /// True if the item must leave this server.
         give_up: bool,
@@ -190,18 +190,18 @@ pub enum SystemReport {
     Looked(Option<RespondingHost>),
 }
 
-/// A member that answers for an item on the wire.
+/// A member that answers for an item on the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RespondingHost {
     /// Its number ([`Bus::number`]); `None` for an unknown host, which may be a member that has not
-    /// sent its hardware addresses yet.
+    /// sent its MAC addresses yet.
     pub server: Option<usize>,
-    /// Its hardware address.
+    /// Its MAC address.
     pub mac: [u8; 6],
 }
 
-/// The unsolicited reports of systems: changes that no hook made, and [`SystemReport`]s. Only the last of
-/// each kind is kept for each item.
+/// The unsolicited reports of systems: changes that no hook made, and [`SystemReport`]s. Only the
+/// last of each kind is kept for each item.
 #[derive(Debug, Default)]
 pub struct Drift {
     // There is at most one entry of a kind for each item, so no map needs a limit.
@@ -237,10 +237,10 @@ impl Drift {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner).remove(&item);
     }
 
-    /// Makes a report about an item. This replaces an earlier one of the same kind that was not
+    /// Queues a report about an item. This replaces an earlier one of the same kind that was not
     /// taken yet.
-    pub fn report(&self, item: ItemRef, word: SystemReport) {
-        let kind = match word {
+    pub fn report(&self, item: ItemRef, report: SystemReport) {
+        let kind = match report {
             SystemReport::Usable(_) => SystemReportKind::Usable,
             SystemReport::Quiet(_) => SystemReportKind::Quiet,
             SystemReport::SameMac(_) => SystemReportKind::SameMac,
@@ -248,19 +248,19 @@ impl Drift {
             SystemReport::Conflict { .. } => SystemReportKind::Conflict,
             SystemReport::Looked(_) => SystemReportKind::ProbeResult,
         };
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner).insert((item, kind), word);
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner).insert((item, kind), report);
         self.report_ready.notify_one();
     }
 
     pub(crate) fn take_report(&self) -> Option<(ItemRef, SystemReport)> {
         let first = self.reports.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
-        first.map(|((item, _), word)| (item, word))
+        first.map(|((item, _), report)| (item, report))
     }
 
     pub(crate) async fn next_report(&self) -> (ItemRef, SystemReport) {
         loop {
-            if let Some(word) = self.take_report() {
-                return word;
+            if let Some(entry) = self.take_report() {
+                return entry;
             }
             self.report_ready.notified().await;
         }

@@ -1,7 +1,7 @@
 //! Programs as a system of the config: one brings an item up, another takes it down.
 //!
-//! Both get the same facts in three ways, so that any shell script can use them: as their last
-//! arguments (the item and its settings), in the environment, and as a JSON object on standard
+//! Both get the same information in three ways, so that any shell script can use them: as their
+//! last arguments (the item and its settings), in the environment, and as a JSON object on standard
 //! input.
 
 use std::future::ready;
@@ -36,7 +36,7 @@ impl ProgramSystem {
         let Some(item) = self.system.items.get(item) else {
             return Box::pin(ready(Err(format!("no item {item}"))));
         };
-        let (reason, timeout) = (reason(context.reason), context.timeout.as_millis().to_string());
+        let reason = reason(context.reason);
         let config = merged_settings(&self.system.config, item);
         let input = json!({
             "action": action, "item": item.name, "config": config,
@@ -48,24 +48,29 @@ impl ProgramSystem {
             ("FLIP_ACTION", action.to_owned()),
             ("FLIP_CONFIG", config.clone()),
             ("FLIP_REASON", reason.to_owned()),
-            ("FLIP_TIMEOUT", timeout),
+            ("FLIP_TIMEOUT", context.timeout.as_millis().to_string()),
         ]);
         let mut args = program.args.clone();
         args.extend([item.name.clone(), config]);
-        let (path, input) = (program.path.clone(), input.to_string());
+        let path = program.path.clone();
+        let input = input.to_string();
         Box::pin(async move {
-            if let Some(said) =
+            if let Some(last_line) =
                 external::run(&path, &args, &environment, &input).await.map_err(CheckFault::text)?
             {
-                tracing::info!(program = path, said, "a hook succeeded, and wrote to standard error");
+                tracing::info!(
+                    program = path,
+                    said = last_line,
+                    "a hook succeeded, and wrote to standard error"
+                );
             }
             Ok(())
         })
     }
 }
 
-/// Returns the reason for a hook as scripts and programs see it. These are the words of records,
-/// except for three older ones that scripts already use.
+/// Returns the reason for a hook as scripts and programs see it. These are the names used in event
+/// records, except for three older ones that scripts already use.
 #[must_use]
 pub fn reason(reason: Reason) -> &'static str {
     match reason {
@@ -98,7 +103,7 @@ impl System for ProgramSystem {
         self.run_hook("down", &self.programs.down, item, context)
     }
 
-    /// Returns nothing, because only the programs know.
+    /// Returns no items: there is no program that reports which items are up.
     fn observe(&self) -> ObserveFuture {
         Box::pin(ready(Ok(Vec::new())))
     }

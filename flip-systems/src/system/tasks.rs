@@ -43,7 +43,8 @@ pub struct Task {
 type TaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 type TaskFactory = dyn Fn(Task) -> TaskFuture + Send + Sync;
 
-/// The handler that [`Registry::register_tasks`](crate::flip::registry::Registry::register_tasks) adds.
+/// The handler that [`Registry::register_tasks`](crate::flip::registry::Registry::register_tasks)
+/// adds.
 pub(crate) struct TaskHandler {
     alive: String,
     down: String,
@@ -105,13 +106,13 @@ struct TaskSystem {
     running: Arc<RunningTasks>,
 }
 
-/// The running tasks, by position of their items. Dropping this ends them.
+/// The running tasks, by position of their items. Dropping this aborts them.
 #[derive(Default)]
 struct RunningTasks(Mutex<BTreeMap<usize, RunningTask>>);
 
 struct RunningTask {
     abort: AbortHandle,
-    /// True if the task was asked to end.
+    /// True once the task was aborted.
     is_stopping: bool,
     /// Held by the call that waits for the task's end. If that call is cancelled, the next one
     /// waits instead.
@@ -127,7 +128,9 @@ impl RunningTasks {
 
 impl Drop for RunningTasks {
     fn drop(&mut self) {
-        self.lock().values().for_each(|one| one.abort.abort());
+        for task in self.lock().values() {
+            task.abort.abort();
+        }
     }
 }
 
@@ -136,19 +139,25 @@ impl System for TaskSystem {
         let Some(task) = self.tasks.get(item).cloned() else {
             return Box::pin(ready(Err(format!("no item {item}"))));
         };
-        let (make, running) = (Arc::clone(&self.factory), Arc::clone(&self.running));
-        let (drift, at) = (Arc::clone(&self.drift), ItemRef { system: self.position, item });
+        let factory = Arc::clone(&self.factory);
+        let running = Arc::clone(&self.running);
+        let drift = Arc::clone(&self.drift);
+        let at = ItemRef { system: self.position, item };
         Box::pin(async move {
-            let mine = Arc::downgrade(&running);
+            let all_tasks = Arc::downgrade(&running);
             let mut running = running.lock();
-            if let Some(one) = running.get(&item).filter(|one| !one.abort.is_finished()) {
-                return if one.is_stopping { Err("it has not ended yet".to_owned()) } else { Ok(()) };
+            if let Some(existing) = running.get(&item).filter(|existing| !existing.abort.is_finished()) {
+                return if existing.is_stopping {
+                    Err("its previous task has not stopped yet".to_owned())
+                } else {
+                    Ok(())
+                };
             }
             drift.forget(at);
-            let handle = tokio::spawn(supervise_task(make, task, drift, at, mine));
+            let handle = tokio::spawn(supervise_task(factory, task, drift, at, all_tasks));
             let abort = handle.abort_handle();
-            let end = Arc::new(tokio::sync::Mutex::new(Some(handle)));
-            running.insert(item, RunningTask { abort, is_stopping: false, join_handle: end });
+            let join_handle = Arc::new(tokio::sync::Mutex::new(Some(handle)));
+            running.insert(item, RunningTask { abort, is_stopping: false, join_handle });
             Ok(())
         })
     }
@@ -156,44 +165,46 @@ impl System for TaskSystem {
     fn down(&self, item: usize, _: &Context) -> HookFuture {
         let running = Arc::clone(&self.running);
         Box::pin(async move {
-            let end = running.lock().get_mut(&item).map(|one| {
-                one.is_stopping = true;
-                one.abort.abort();
-                Arc::clone(&one.join_handle)
-            });
-            if let Some(end) = end {
-                let mut end = end.lock().await;
-                if let Some(handle) = end.as_mut() {
-                    // The task was aborted, or ended by itself just before.
-                    let _ = handle.await;
-                    *end = None;
+            let join_handle = match running.lock().get_mut(&item) {
+                Some(task) => {
+                    task.is_stopping = true;
+                    task.abort.abort();
+                    Arc::clone(&task.join_handle)
                 }
-                running.lock().remove(&item);
+                None => return Ok(()),
+            };
+            let mut join_handle = join_handle.lock().await;
+            if let Some(handle) = join_handle.as_mut() {
+                // The task was aborted, or finished by itself just before.
+                let _ = handle.await;
+                *join_handle = None;
             }
+            running.lock().remove(&item);
             Ok(())
         })
     }
 
     fn observe(&self) -> ObserveFuture {
         let running = self.running.lock();
-        let here = running.iter().filter(|(_, one)| !one.abort.is_finished()).map(|(item, _)| *item);
+        let here = running.iter().filter(|(_, task)| !task.abort.is_finished()).map(|(item, _)| *item);
         Box::pin(ready(Ok(here.collect())))
     }
 }
 
-/// Runs a task to its end, and after a pause reports that it is gone.
+/// Runs a task until it returns or panics. After [`RESTART_DELAY`] it reports the item as gone,
+/// which makes the node start it again.
 async fn supervise_task(
-    make: Arc<TaskFactory>,
+    factory: Arc<TaskFactory>,
     task: Task,
     drift: Arc<Drift>,
     at: ItemRef,
-    mine: Weak<RunningTasks>,
+    all_tasks: Weak<RunningTasks>,
 ) {
     let name = task.item.clone();
     let mut work: Option<TaskFuture> = None;
-    let ended = std::future::poll_fn(|cx| {
+    let has_returned = std::future::poll_fn(|cx| {
         let polled = catch_unwind(AssertUnwindSafe(|| {
-            work.get_or_insert_with(|| make(task.clone())).as_mut().poll(cx)
+            work.get_or_insert_with(|| factory(task.clone())).as_mut().poll(cx)
         }));
         match polled {
             Ok(Poll::Pending) => Poll::Pending,
@@ -205,15 +216,15 @@ async fn supervise_task(
     .await;
     // The task's resources are released before its end is reported.
     drop(work);
-    if ended {
-        tracing::warn!(item = name, "the task ended by itself: it is started again");
+    if has_returned {
+        tracing::warn!(item = name, "the task exited: restarting it");
     } else {
-        tracing::error!(item = name, "the task panicked: it is started again");
+        tracing::error!(item = name, "the task panicked: restarting it");
     }
     tokio::time::sleep(RESTART_DELAY).await;
     // Removed before the report, so that a call that brings the item up again does not find this
     // task.
-    if let Some(running) = mine.upgrade() {
+    if let Some(running) = all_tasks.upgrade() {
         running.lock().remove(&at.item);
     }
     drift.put(at, false);

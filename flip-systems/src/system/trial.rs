@@ -1,5 +1,5 @@
-//! A system in a trial (`trial`): another tool has its items, and nothing that flip decides about
-//! them has an effect on this host.
+//! A system in a trial (`trial`): another tool manages its items, and nothing that flip decides
+//! about them has an effect on this host.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use flip_core::Lifetime;
 
 use crate::system::{Context, HookFuture, ObserveFuture, System, SystemAssignment};
 
-/// A system whose hooks do nothing. It still sees what there is on this host and reports it.
+/// A system whose hooks do nothing. It still observes this host and reports what it finds.
 pub(crate) struct TrialSystem(pub(crate) Arc<dyn System>);
 
 fn noop_hook() -> HookFuture {

@@ -1,17 +1,18 @@
-//! Commands that run before an address comes (`first`), and stop after it has left. A `flip run
-//! ITEM` without a command does it: it waits on each server, and outlives the daemon.
+//! The daemon's side of `first`: commands that start before an address is added, and stop after it
+//! is removed. They are run by the *runner*, a `flip run ITEM` without a command, which waits on
+//! each server and outlives the daemon.
 //!
-//! | the item | that `flip run` |
+//! | the item | the runner |
 //! | --- | --- |
-//! | its `alive` hook waits | runs each `start`, then says that it is ready, and the address comes |
-//! | is here | goes on |
-//! | its address has just left | runs each `stop` in reverse, then ends |
+//! | its `alive` hook waits | runs each `start`, then reports ready, and the address is added |
+//! | is here | keeps running |
+//! | its address was just removed | runs each `stop` in reverse, then exits |
 //!
 //! | failure | consequence |
 //! | --- | --- |
 //! | a `start` fails, or takes longer than the `timeout` of hooks | those before it are undone, and the hook has failed |
 //! | no `flip run ITEM` waits here | this server is unfit for the item |
-//! | it ends while the address is here | the same, at once: the address moves |
+//! | the runner exits while the address is here | the same, at once: the address moves |
 //! | a `stop` fails, or is killed | the `down` hook has failed, until a later `flip run` has stopped it |
 
 use std::sync::Arc;
@@ -26,10 +27,10 @@ use flip_core::{HookAction, HookCall, Lifetime, Time};
 use super::{CommandHandle, CommandRegistry, CommandTable, RegisteredCommand};
 use crate::linux::clock;
 
-/// How long an item waits for its `flip run`, which its service manager may just start again.
+/// How long an item waits for its runner, which the service manager may be restarting.
 const RUNNER_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An item with `first`.
+/// The state of an item that has `first`.
 #[derive(Debug)]
 pub(super) struct PrerequisiteState {
     item: ItemRef,
@@ -41,55 +42,65 @@ pub(super) struct PrerequisiteState {
     is_ineligible: bool,
     /// True from the start of an `alive` hook until the address has left.
     is_started: bool,
-    /// Why a command has failed since then.
+    /// The error of a `start` since the `alive` hook began.
     start_error: Option<String>,
-    /// Why something of it may go on here, though the address has left.
+    /// The error of a `stop`: something may still run here although the address has left.
     stop_error: Option<String>,
-    /// Since when no `flip run` is there for it.
+    /// Since when no runner is connected.
     runner_absent_since: Option<Time>,
-    /// True if it ended while the address was here.
+    /// True if the runner exited while the address was here.
     runner_lost: bool,
-    /// The trouble with the item's links.
+    /// The problem with the item's network links, as its system reported it.
     link_problem: Option<String>,
-    /// What the node knows of both; none if that has to be said anew.
+    /// The runner problem that was last reported to the node; `None` if it has to be reported
+    /// again.
     reported_problem: Option<Option<String>>,
 }
 
-/// How far a `flip run` is with the commands of `first`.
+/// The progress of a `flip run` with the commands of `first`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PrerequisiteProgress {
     /// It waits for the item.
     Waits,
-    /// It runs this one.
+    /// It is running this `start` command.
     Starts(String),
-    /// One has failed, for this reason.
+    /// A `start` has failed, for this reason.
     Failed(String),
-    /// The address may come.
+    /// All commands have started, so the address may be added.
     Ready,
-    /// A `stop` fails, for this reason: what it should have stopped may go on.
+    /// A `stop` fails, for this reason: what it should have stopped may still be running.
     Stuck(String),
-    /// Nothing goes on any more that was started.
+    /// Everything that was started has stopped.
     Clean,
 }
 
 impl PrerequisiteState {
-    fn problem(&self, tenure: LeaseStatus, now: Time) -> Option<String> {
-        // It may have got its `first` only now, and stays.
-        let is_here = matches!(tenure, LeaseStatus::Here(_) | LeaseStatus::Leaving(_));
-        (!self.is_ineligible && (self.runner_lost || self.is_runner_overdue(now) && !is_here))
-            .then(|| self.missing_runner_message())
+    fn problem(&self, status: LeaseStatus, now: Time) -> Option<String> {
+        // An item that is already here may have got its `first` by a config change. It stays even
+        // without a runner.
+        let is_here = matches!(status, LeaseStatus::Here(_) | LeaseStatus::Leaving(_));
+        let lacks_runner = self.runner_lost || self.is_runner_overdue(now) && !is_here;
+        (lacks_runner && !self.is_ineligible).then(|| self.missing_runner_message())
     }
 
-    /// Returns whether no `flip run` has been there for too long.
+    /// Returns whether the runner has been absent for too long.
     fn is_runner_overdue(&self, now: Time) -> bool {
         self.runner_absent_since.is_some_and(|since| now.since(since) >= RUNNER_RESTART_TIMEOUT)
+    }
+
+    fn record_runner_presence(&mut self, has_runner: bool, now: Time) {
+        if has_runner {
+            (self.runner_absent_since, self.runner_lost) = (None, false);
+        } else {
+            self.runner_absent_since.get_or_insert(now);
+        }
     }
 
     pub(super) const fn is_started(&self) -> bool {
         self.is_started
     }
 
-    /// Adds where the command has written more.
+    /// Appends where to find the command's output.
     fn with_journal_hint(&self, why: &str) -> String {
         format!("{why}; see `journalctl -u flip-run@{}`", self.name)
     }
@@ -105,7 +116,8 @@ impl CommandTable {
         self.items.get(&item).into_iter().flatten().filter(|command| command.first_progress.is_some())
     }
 
-    /// Returns the result of the commands, once there is one: the end of the lease.
+    /// Returns the result of the `start` commands, once there is one. On success it has the expiry
+    /// of the lease.
     fn start_result(&self, item: ItemId) -> Option<Result<Option<Time>, String>> {
         let ready = |command: &&RegisteredCommand| {
             command.first_progress == Some(PrerequisiteProgress::Ready) && command.leaving_since.is_none()
@@ -116,7 +128,7 @@ impl CommandTable {
         self.first.get(&item).and_then(|first| first.start_error.clone()).map(Err)
     }
 
-    /// Notes that a `flip run` has ended.
+    /// Records that a `flip run` has exited.
     pub(super) fn record_runner_exit(&mut self, item: ItemId, command: &RegisteredCommand) {
         if let Some(first) = self.first.get_mut(&item) {
             first.runner_lost |= command.first_progress == Some(PrerequisiteProgress::Ready)
@@ -126,49 +138,51 @@ impl CommandTable {
 }
 
 impl RegisteredCommand {
-    /// Returns what the item's own tenure means for this command.
-    pub(super) fn effective_status(&self, tenure: LeaseStatus, begun: bool) -> LeaseStatus {
-        match tenure {
+    /// Maps the lease status of the item to that of this command. A runner starts before the item
+    /// is here, and stops only after it has left.
+    pub(super) fn effective_status(&self, status: LeaseStatus, first_started: bool) -> LeaseStatus {
+        match status {
             LeaseStatus::Coming(_) if self.first_progress.is_none() => LeaseStatus::Away,
-            _ if self.first_progress.is_none() => tenure,
-            LeaseStatus::Coming(term) | LeaseStatus::Here(term) | LeaseStatus::Leaving(term)
+            _ if self.first_progress.is_none() => status,
+            LeaseStatus::Coming(deadline) | LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline)
                 if self.leaving_since.is_some() =>
             {
-                LeaseStatus::Leaving(term)
+                LeaseStatus::Leaving(deadline)
             }
-            LeaseStatus::Coming(term) if begun || self.may_run => LeaseStatus::Here(term),
+            LeaseStatus::Coming(deadline) if first_started || self.may_run => LeaseStatus::Here(deadline),
             // The address is still here.
-            LeaseStatus::Leaving(term) if self.may_run => LeaseStatus::Here(term),
+            LeaseStatus::Leaving(deadline) if self.may_run => LeaseStatus::Here(deadline),
             LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) => LeaseStatus::Away,
-            LeaseStatus::Unknown | LeaseStatus::Away | LeaseStatus::Here(_) => tenure,
+            LeaseStatus::Unknown | LeaseStatus::Away | LeaseStatus::Here(_) => status,
         }
     }
 }
 
 impl CommandRegistry {
-    /// Takes in the items of another config.
+    /// Switches to the items of another config.
     pub(crate) fn configure(&self, config: &Config) {
-        let mut known = self.lock();
-        let mut before = std::mem::take(&mut known.first);
+        let mut table = self.lock();
+        let mut before = std::mem::take(&mut table.first);
         for (system, spec) in config.systems.iter().enumerate() {
-            let never = spec.trial || !config.takes_part(config.me, system);
-            for (item, of) in spec.items.iter().enumerate().filter(|(_, item)| !item.first.is_empty()) {
-                let idle = never || !of.may_be_on(config.me);
-                let (at, commands) = (ItemRef { system, item }, Arc::clone(&of.first));
-                let first = match before.remove(&of.id) {
-                    Some(known) => PrerequisiteState {
+            let is_for_others = spec.trial || !config.takes_part(config.me, system);
+            for (item, entry) in spec.items.iter().enumerate().filter(|(_, item)| !item.first.is_empty()) {
+                let is_ineligible = is_for_others || !entry.may_be_on(config.me);
+                let at = ItemRef { system, item };
+                let commands = Arc::clone(&entry.first);
+                let first = match before.remove(&entry.id) {
+                    Some(previous) => PrerequisiteState {
                         item: at,
                         commands,
-                        is_ineligible: idle,
+                        is_ineligible,
                         reported_problem: None,
-                        ..known
+                        ..previous
                     },
                     None => PrerequisiteState {
                         item: at,
                         system: spec.name.clone(),
-                        name: of.name.clone(),
+                        name: entry.name.clone(),
                         commands,
-                        is_ineligible: idle,
+                        is_ineligible,
                         is_started: false,
                         start_error: None,
                         stop_error: None,
@@ -178,7 +192,7 @@ impl CommandRegistry {
                         reported_problem: None,
                     },
                 };
-                known.first.insert(of.id, first);
+                table.first.insert(entry.id, first);
             }
         }
     }
@@ -188,43 +202,45 @@ impl CommandRegistry {
         self.lock().first.get(&item).is_some_and(|first| !first.is_ineligible)
     }
 
-    /// Returns whether a `flip run` is there for the commands of an item. Two would start them
+    /// Returns whether a runner is connected for an item. A second one would start the commands
     /// twice.
     pub(crate) fn has_first_runner(&self, item: ItemId) -> bool {
         self.lock().first_runners(item).next().is_some()
     }
 
-    /// Does what comes before a hook, and returns the lifetime that the address may have by then.
+    /// Starts the `first` commands if the hook is `alive`. The future yields the lifetime that the
+    /// address may have once they are ready.
     pub(crate) fn before_hook(
         &self,
         item: ItemId,
         call: &HookCall,
     ) -> impl Future<Output = Result<Lifetime, String>> + Send + use<> {
-        let (given, needs) = (call.lifetime, call.action == HookAction::Alive && self.has_first(item));
-        let ready = needs.then(|| self.start_first(item, call.timeout));
+        let call_lifetime = call.lifetime;
+        let is_needed = call.action == HookAction::Alive && self.has_first(item);
+        let ready = is_needed.then(|| self.start_first(item, call.timeout));
         async move {
-            let Some(ready) = ready else { return Ok(given) };
+            let Some(ready) = ready else { return Ok(call_lifetime) };
             let until = ready.await?;
-            let (Some(until), Some(_)) = (until, given.latest) else { return Ok(given) };
-            let lifetime = if given.seconds == 0 { fenced_lifetime } else { lifetime };
+            let (Some(until), Some(_)) = (until, call_lifetime.latest) else { return Ok(call_lifetime) };
+            let lifetime = if call_lifetime.seconds == 0 { fenced_lifetime } else { lifetime };
             lifetime(until, clock::now()).ok_or_else(|| "the lease ends too soon".to_owned())
         }
     }
 
-    /// Does what comes after a hook: whether commands have to stop then, and how.
+    /// Returns the step that stops the `first` commands, if the hook is `down` and needs one.
     pub(crate) fn stop_after_hook(&self, item: ItemId, call: &HookCall) -> Option<PrerequisiteStop> {
-        // Also those of a `first` that the config does not have any more.
+        // Commands may still run although the config no longer has their `first`.
         let runs = || self.lock().first_runners(item).any(|command| command.may_run);
-        let needs = call.action == HookAction::Down && (self.has_first(item) || runs());
-        needs.then(|| PrerequisiteStop {
+        let is_needed = call.action == HookAction::Down && (self.has_first(item) || runs());
+        is_needed.then(|| PrerequisiteStop {
             commands: self.clone(),
             item,
             is_immediate: call.reason == Reason::LeaseLost,
         })
     }
 
-    /// Lets the commands of an item start. The future completes when its address may come, and says
-    /// when its lease ends. Dropping it earlier stops them.
+    /// Lets the commands of an item start. The future completes when its address may be added, and
+    /// yields the expiry of its lease. Dropping it earlier stops them.
     fn start_first(
         &self,
         item: ItemId,
@@ -233,48 +249,56 @@ impl CommandRegistry {
         if let Some(first) = self.lock().first.get_mut(&item) {
             (first.is_started, first.start_error, first.stop_error) = (true, None, None);
         }
-        let begun = PrerequisiteGuard { commands: self.clone(), item, is_ready: false };
+        let guard = PrerequisiteGuard { commands: self.clone(), item, is_ready: false };
         let mut changes = self.changed.subscribe();
-        let ends = clock::now() + limit;
+        let deadline = clock::now() + limit;
         async move {
-            // As a whole: its end counts.
-            let mut begun = begun;
+            // Moves the whole guard into the future, so that it is dropped with it.
+            let mut guard = guard;
             loop {
-                if let Some(result) = begun.commands.lock().start_result(item) {
-                    begun.is_ready = result.is_ok();
+                if let Some(result) = guard.commands.lock().start_result(item) {
+                    guard.is_ready = result.is_ok();
                     return result;
                 }
                 let now = clock::now();
-                if let Some(why) = begun.commands.start_timeout_error(item, ends, limit, now) {
+                if let Some(why) = guard.commands.start_timeout_error(item, deadline, limit, now) {
                     return Err(why);
                 }
                 tokio::select! {
                     _ = changes.changed() => {}
-                    () = tokio::time::sleep(ends.since(now).min(RUNNER_RESTART_TIMEOUT / 5)) => {}
+                    () = tokio::time::sleep(deadline.since(now).min(RUNNER_RESTART_TIMEOUT / 5)) => {}
                 }
             }
         }
     }
 
-    /// Returns why the commands of an item are not ready in time.
-    fn start_timeout_error(&self, item: ItemId, ends: Time, limit: Duration, now: Time) -> Option<String> {
-        let mut known = self.lock();
-        let starts = known.first_runners(item).find_map(|command| match &command.first_progress {
-            Some(PrerequisiteProgress::Starts(what)) => Some(what.clone()),
+    /// Returns the error if the deadline has passed or the runner is overdue; `None` to keep
+    /// waiting.
+    fn start_timeout_error(
+        &self,
+        item: ItemId,
+        deadline: Time,
+        limit: Duration,
+        now: Time,
+    ) -> Option<String> {
+        let mut table = self.lock();
+        let starting = table.first_runners(item).find_map(|command| match &command.first_progress {
+            Some(PrerequisiteProgress::Starts(command)) => Some(command.clone()),
             _ => None,
         });
-        let is_there = known.first_runners(item).next().is_some();
-        let first = known.first.get_mut(&item)?;
-        let starts = starts.map(|what| {
-            let (system, more) = (&first.system, 5 * limit.as_millis());
+        let has_runner = table.first_runners(item).next().is_some();
+        let first = table.first.get_mut(&item)?;
+        let starting = starting.map(|command| {
+            let system = &first.system;
+let suggested_ms = 5 * limit.as_millis();
             format!(
-                "`{what}` has not ended after {limit:?}; to give it more time, run `flip system set {system} \
-                 timeout={more}`"
+                "`{command}` has not ended after {limit:?}; to give it more time, run `flip system set {system} \
+                 timeout={suggested_ms}`"
             )
         });
-        first.record_runner_presence(is_there, now);
-        (ends <= now || first.is_runner_overdue(now))
-            .then(|| starts.unwrap_or_else(|| first.missing_runner_message()))
+        first.record_runner_presence(has_runner, now);
+        (deadline <= now || first.is_runner_overdue(now))
+            .then(|| starting.unwrap_or_else(|| first.missing_runner_message()))
     }
 
     /// Stops the commands of an item, because its address has left. The future completes when
@@ -284,47 +308,50 @@ impl CommandRegistry {
         self.wait_until_stopped(item, true)
     }
 
-    /// Waits until nothing goes on that a `stop` should have stopped.
+    /// Waits until no failed `stop` is outstanding.
     ///
     /// # Errors
     /// If that takes longer than a service manager needs to start the next `flip run`.
     fn wait_until_clean(&self, item: ItemId) -> impl Future<Output = Result<(), String>> + Send + use<> {
-        let (commands, mut changes) = (self.clone(), self.changed.subscribe());
-        let ends = clock::now() + RUNNER_RESTART_TIMEOUT;
+        let commands = self.clone();
+        let mut changes = self.changed.subscribe();
+        let deadline = clock::now() + RUNNER_RESTART_TIMEOUT;
         async move {
             loop {
                 let stuck = commands.lock().first.get(&item).and_then(|first| first.stop_error.clone());
                 let Some(why) = stuck else { return Ok(()) };
-                let left = ends.since(clock::now());
-                if left.is_zero() {
+                let remaining = deadline.since(clock::now());
+                if remaining.is_zero() {
                     return Err(why);
                 }
                 tokio::select! {
                     _ = changes.changed() => {}
-                    () = tokio::time::sleep(left) => {}
+                    () = tokio::time::sleep(remaining) => {}
                 }
             }
         }
     }
 
     fn request_first_stop(&self, item: ItemId) {
-        let (mut known, now) = (self.lock(), clock::now());
-        if let Some(first) = known.first.get_mut(&item) {
+        let mut table = self.lock();
+        let now = clock::now();
+        if let Some(first) = table.first.get_mut(&item) {
             first.is_started = false;
         }
-        let seats = known.items.get_mut(&item).into_iter().flatten();
-        for command in seats.filter(|command| command.first_progress.is_some() && command.may_run) {
+        let commands = table.items.get_mut(&item).into_iter().flatten();
+        for command in commands.filter(|command| command.first_progress.is_some() && command.may_run) {
             command.leaving_since.get_or_insert(now);
             let RegisteredCommand { lease_end: until, lease, .. } = *command;
-            // The loop says it only in its next turn.
+            // Sent now, because the loop would send it only in its next turn.
             command.update_status(LeaseStatus::Leaving(Deadline { until, lease }), false, now);
         }
     }
 
-    /// Joins what is wrong with the links of an item with what is wrong here.
+    /// Records the link problem of an item, and returns the problem to report: that one, or else a
+    /// missing runner.
     pub(crate) fn merge_link_problem(&self, at: ItemRef, link: Option<String>) -> Option<String> {
-        let mut known = self.lock();
-        let Some(first) = known.first.values_mut().find(|first| first.item == at) else { return link };
+        let mut table = self.lock();
+        let Some(first) = table.first.values_mut().find(|first| first.item == at) else { return link };
         first.link_problem = link;
         let own = first.reported_problem.clone().flatten();
         first.link_problem.clone().or(own)
@@ -333,54 +360,45 @@ impl CommandRegistry {
     /// Returns the items for which this server has become fit or unfit, and why.
     pub(crate) fn take_problem_changes(
         &self,
-        tenure: impl Fn(ItemId) -> LeaseStatus,
+        status_of: impl Fn(ItemId) -> LeaseStatus,
     ) -> Vec<(ItemRef, Option<String>)> {
-        let mut known = self.lock();
-        if known.first.is_empty() {
+        let mut table = self.lock();
+        if table.first.is_empty() {
             return Vec::new();
         }
-        let (now, mut changed) = (clock::now(), Vec::new());
-        let ids: Vec<_> = known.first.keys().copied().collect();
+        let now = clock::now();
+        let mut changed = Vec::new();
+        let ids: Vec<_> = table.first.keys().copied().collect();
         for id in ids {
-            let is_there = known.first_runners(id).next().is_some();
-            let Some(first) = known.first.get_mut(&id) else { continue };
-            first.record_runner_presence(is_there, now);
-            let trouble = first.problem(tenure(id), now);
-            if first.reported_problem.as_ref() != Some(&trouble) {
-                if let Some(why) = &trouble {
+            let has_runner = table.first_runners(id).next().is_some();
+            let Some(first) = table.first.get_mut(&id) else { continue };
+            first.record_runner_presence(has_runner, now);
+            let problem = first.problem(status_of(id), now);
+            if first.reported_problem.as_ref() != Some(&problem) {
+                if let Some(why) = &problem {
                     tracing::warn!(item = first.name, "cannot be held here: {why}");
                 }
-                first.reported_problem = Some(trouble.clone());
-                changed.push((first.item, first.link_problem.clone().or(trouble)));
+                first.reported_problem = Some(problem.clone());
+                changed.push((first.item, first.link_problem.clone().or(problem)));
             }
         }
         changed
     }
 }
 
-impl PrerequisiteState {
-    fn record_runner_presence(&mut self, is_there: bool, now: Time) {
-        if is_there {
-            (self.runner_absent_since, self.runner_lost) = (None, false);
-        } else {
-            self.runner_absent_since.get_or_insert(now);
-        }
-    }
-}
-
-/// The commands of an item have to stop when its address has left.
+/// Stops the `first` commands of an item after its address is removed.
 pub(crate) struct PrerequisiteStop {
     commands: CommandRegistry,
     item: ItemId,
-    /// True if nothing may wait: the lease ends.
+    /// True if the lease is expiring: the commands then stop at the same time as the hook runs.
     is_immediate: bool,
 }
 
 impl PrerequisiteStop {
     /// Runs the hook that takes the address down, then stops the commands.
     pub(crate) async fn after(self, down: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-        let Self { commands, item, is_immediate: at_once } = self;
-        if at_once {
+        let Self { commands, item, is_immediate } = self;
+        if is_immediate {
             return tokio::join!(commands.stop_first(item), down).1;
         }
         down.await?;
@@ -405,18 +423,18 @@ impl Drop for PrerequisiteGuard {
 }
 
 impl CommandHandle {
-    /// Returns the commands of `first`, if this is for them.
+    /// Returns the commands of `first`, if this is the handle of a runner.
     #[must_use]
     pub fn first(&self) -> Option<Arc<[StartStopCommands]>> {
-        let known = self.commands.lock();
-        known.first_runners(self.item).find(|command| command.id == self.id)?;
-        Some(Arc::clone(&known.first.get(&self.item)?.commands))
+        let table = self.commands.lock();
+        table.first_runners(self.item).find(|command| command.id == self.id)?;
+        Some(Arc::clone(&table.first.get(&self.item)?.commands))
     }
 
-    /// Notes how far the commands of `first` are.
+    /// Records the progress of the commands of `first`.
     pub fn report(&self, progress: PrerequisiteProgress) {
-        let mut known = self.commands.lock();
-        if let Some(first) = known.first.get_mut(&self.item) {
+        let mut table = self.commands.lock();
+        if let Some(first) = table.first.get_mut(&self.item) {
             match &progress {
                 PrerequisiteProgress::Failed(why) => first.start_error = Some(first.with_journal_hint(why)),
                 PrerequisiteProgress::Stuck(why) => first.stop_error = Some(first.with_journal_hint(why)),
@@ -426,13 +444,14 @@ impl CommandHandle {
                 | PrerequisiteProgress::Ready => {}
             }
         }
-        let mut seats = known.items.get_mut(&self.item).into_iter().flatten();
-        if let Some(command) = seats.find(|command| command.id == self.id && command.first_progress.is_some())
+        let mut commands = table.items.get_mut(&self.item).into_iter().flatten();
+        if let Some(command) =
+            commands.find(|command| command.id == self.id && command.first_progress.is_some())
             && !matches!(progress, PrerequisiteProgress::Stuck(_) | PrerequisiteProgress::Clean)
         {
             command.first_progress = Some(progress);
         }
-        drop(known);
+        drop(table);
         self.commands.changed.send_replace(());
     }
 }

@@ -1,5 +1,5 @@
-//! A single alarm on the node's own clock, with a precision of microseconds. The runtime's timers
-//! count whole milliseconds, on a clock that stops while the machine is suspended.
+//! A one-shot timer (timerfd) on the node's clock, `CLOCK_BOOTTIME`, precise to microseconds. The
+//! runtime's timers count whole milliseconds, on a clock that stops while the machine is suspended.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -19,7 +19,7 @@ pub(super) struct Alarm {
 impl Alarm {
     pub fn new() -> io::Result<Self> {
         let fd = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-        #[expect(unsafe_code, reason = "registering a descriptor is, whoever owns it")]
+        #[expect(unsafe_code, reason = "tokio marks registering a descriptor as unsafe")]
         // SAFETY: an OwnedFd is open and the same file until it is dropped, and the AsyncFd owns
         // it.
         let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;

@@ -9,8 +9,8 @@ use flip_core::config::ConfigProblem;
 use crate::net::udp::BindError;
 use crate::system::OpenError;
 
-/// The reason why a node could not start or continue. `Debug` prints the text for people too, with
-/// all causes, because `main` prints it so.
+/// The reason why a node could not start or continue. `Debug` prints the readable text with all
+/// causes, because a `main` that returns an error uses `Debug`.
 pub enum Error {
     /// A file of the config could not be read: a message for the operator.
     File(String),
@@ -29,7 +29,7 @@ pub enum Error {
     Systems(OpenError),
     /// This program cannot run one of its health checks: one line for the operator.
     Checks(String),
-    /// The witness of the config cannot be asked.
+    /// The socket for pinging the witness could not be opened.
     Witness {
         /// Its address.
         addr: IpAddr,
@@ -49,7 +49,7 @@ pub enum Error {
     Refused {
         /// The id.
         id: String,
-        /// The address of the other one, or the address from which it was heard.
+        /// The address of the other daemon, or the source address of its messages.
         other: SocketAddr,
     },
     /// It was asked to leave, and could not release all items in time.
@@ -69,15 +69,15 @@ impl fmt::Display for Error {
             Self::File(why) | Self::Checks(why) => f.write_str(why),
             Self::Witness { addr, .. } => write!(
                 f,
-                "cannot open an ICMP socket to ask the witness {addr}; give flip CAP_NET_RAW, or allow ping \
+                "cannot open an ICMP socket to ping the witness {addr}; give flip CAP_NET_RAW, or allow ping \
                  sockets to its group (sysctl net.ipv4.ping_group_range), or remove \"witness\" from the config"
             ),
             Self::Kernel { doing, .. } => write!(f, "cannot {doing}"),
-            Self::Observe(why) => write!(f, "cannot find out which items are here: {why}"),
+            Self::Observe(why) => write!(f, "cannot determine which items are on this server: {why}"),
             Self::Refused { id, other } => write!(
                 f,
-                "another daemon runs as server {id:?}, heard from {other}: stop that one, or start this one as \
-                 the server that it is (--id); no item was taken here"
+                "another daemon runs as server {id:?}, heard from {other}: stop that one, or start this one with \
+                 its own server id (--id); no item was taken here"
             ),
             Self::Late => {
                 f.write_str("could not release all items in time: some may be left behind on this host")

@@ -13,7 +13,7 @@ use flip_core::record::{MoveCauses, Record};
 use flip_core::status::Status;
 use flip_core::view::Liveness;
 use flip_core::wire::filter::HeaderFilter;
-use flip_core::{CheckFault, Command, HookAction, Input, Neighbour, Node, Output, Time};
+use flip_core::{CheckFault, Command, HookAction, HookCall, Input, Neighbour, Node, Output, Time};
 use tokio::net::TcpListener;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -29,21 +29,18 @@ use crate::flip::systems::Systems;
 use crate::linux::clock::{self, SuspendDetector};
 use crate::net::lookup::resolve_host;
 use crate::net::stream::{self, StreamEvent};
-use crate::net::udp::RECV_BUFFER_SIZE;
-use crate::net::udp::UdpEvent;
-use crate::net::udp::UdpPort;
+use crate::net::udp::{RECV_BUFFER_SIZE, UdpEvent, UdpPort};
 use crate::net::witness::Witness;
 use crate::run::commands::CommandRegistry;
-use crate::system::RespondingHost;
-use crate::system::SystemReport;
 use crate::system::bus::{BusMessage, TakeoverCheckResult};
+use crate::system::{RespondingHost, SystemReport};
 
 /// How many datagrams are taken in one turn, so that a flood does not delay the alarm.
 const MAX_DATAGRAMS_PER_TURN: usize = 256;
-/// How many results of hooks are handed in in one turn. A turn costs system calls, and hooks often
-/// end together.
+/// How many hook results are handled in one turn. A turn costs system calls, and hooks often finish
+/// together.
 const MAX_HOOK_RESULTS_PER_TURN: usize = 64;
-/// How long a node that leaves may take beyond its hooks before the loop ends anyway.
+/// The time that a leaving node gets beyond its handover and hooks, before the loop gives up.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(5);
 /// How old a status for a script may be. Many hooks may ask at once, and each new status costs the
 /// loop time.
@@ -77,22 +74,23 @@ enum Wakeup {
     CheckDone(CheckCompletion),
     StoreDone(StoreCompletion),
     LookupDone(LookupCompletion),
-    /// The item is numbered by its system, because the config may change before this is handed in.
+    /// An item appeared or vanished without a hook. The reference is the system's own; it is mapped
+    /// to the config when it is handled, because the config may change in between.
     Drift(ItemRef, bool),
-    /// Numbered like `Drift`.
+    /// The item is referenced as in `Drift`.
     Report(ItemRef, SystemReport),
-    /// A program under `notify` gets this server ready for the item, or has ended.
+    /// A `notify` program has started (true) or finished preparing this server for the item.
     Preparing(ItemId, bool),
     Frame(StreamEvent),
     Request(LoopRequest),
     Witness(u16),
-    /// In a further network.
+    /// An event on the socket of an additional network.
     ExtraNetwork(SocketEvent),
     /// Whether the host has the address from which the node sends.
     OwnAddress(bool),
     BusMessage(BusMessage),
     Confirmation(TakeoverCheckResult),
-    /// The alarm went off, or datagrams arrived: each turn looks at both.
+    /// The alarm went off, or datagrams arrived: each turn checks both.
     Poll,
 }
 
@@ -114,7 +112,6 @@ pub(super) struct EventLoop {
     node: Node,
     config: Arc<Config>,
     port: UdpPort,
-    /// The sockets in further networks.
     extra_networks: ExtraNetworks,
     listener: Option<TcpListener>,
     /// The address on which this node listens and from which it sends, for as long as it runs.
@@ -146,7 +143,7 @@ pub(super) struct EventLoop {
     last_command_id: u64,
     /// The last status that was made for a script.
     cached_status: Option<(Time, Arc<Status>)>,
-    /// Refreshes that were carried out but not reported yet.
+    /// The results of refreshes that the node has not been given yet.
     refresh_results: VecDeque<(u64, Vec<usize>)>,
     /// The results of writing the catalog.
     store_results: (mpsc::UnboundedSender<StoreCompletion>, mpsc::UnboundedReceiver<StoreCompletion>),
@@ -156,7 +153,7 @@ pub(super) struct EventLoop {
     unresolved_names: BTreeSet<String>,
     /// The commands that run only while their item is here.
     commands: CommandRegistry,
-    /// True if the program knows that commands run under leases.
+    /// True once [`Program::commands_run`] has been called.
     leased_commands_reported: bool,
     /// When this node was asked to leave.
     leaving_since: Option<Time>,
@@ -166,7 +163,7 @@ pub(super) struct EventLoop {
 }
 
 impl EventLoop {
-    pub(super) fn new(parts: EventLoopSetup) -> Result<Self, Error> {
+    pub(super) fn new(setup: EventLoopSetup) -> Result<Self, Error> {
         let EventLoopSetup {
             node,
             config,
@@ -178,8 +175,8 @@ impl EventLoop {
             checks,
             program,
             inbox,
-        } = parts;
-        let alarm = Alarm::new().map_err(|source| Error::Kernel { doing: "make a timer", source })?;
+        } = setup;
+        let alarm = Alarm::new().map_err(|source| Error::Kernel { doing: "create a timer", source })?;
         let metrics = Metrics::new(&config, clock::now());
         let commands = CommandRegistry::default();
         commands.configure(&config);
@@ -230,11 +227,12 @@ impl EventLoop {
     /// kind delays the release of items.
     pub(super) async fn run(mut self) -> Result<NodeExit, Error> {
         if let Some(listener) = self.listener.take() {
-            let (filter, frames) = (self.filter.subscribe(), self.frames.0.clone());
+            let filter = self.filter.subscribe();
+            let frames = self.frames.0.clone();
             tokio::spawn(async move {
                 tokio::select! {
                     () = stream::serve(listener, filter, frames.clone()) => {}
-                    // The loop has ended, so this frees its port.
+                    // The loop has stopped, so this frees its port.
                     () = frames.closed() => {}
                 }
             });
@@ -245,8 +243,8 @@ impl EventLoop {
         self.node.leftovers(&leftovers, clock::now());
 
         // This comes before any item is placed.
-        while let Some((item, word)) = self.systems.try_next_report() {
-            self.handle_report(item, word);
+        while let Some((item, report)) = self.systems.try_next_report() {
+            self.handle_report(item, report);
         }
         let (changes, mut own_address) = mpsc::unbounded_channel();
         #[cfg(feature = "ip")]
@@ -256,89 +254,99 @@ impl EventLoop {
         self.node.set_fenced(self.systems.is_fenced());
         self.inbox.set_running();
         let mut buffer = [0; RECV_BUFFER_SIZE];
-        let mut wake = Wakeup::Poll;
+        let mut wakeup = Wakeup::Poll;
         self.feed(Input::Timeout);
         loop {
             self.handle_due_timers()?;
-            match wake {
+            match wakeup {
                 Wakeup::Lifecycle(LifecycleRequest::Abort) => return Ok(NodeExit::Aborted),
-                wake => self.handle_wakeup(wake),
+                wakeup => self.handle_wakeup(wakeup),
             }
             self.poll_store_and_stream();
-            let more = self.receive_datagrams(&mut buffer);
+            let has_more_datagrams = self.receive_datagrams(&mut buffer);
             if let Some(other) = self.duplicate_node {
                 return Err(Error::Refused { id: self.config.my().id.clone(), other });
             }
             if self.has_left {
-                self.notifier.finish().await;
-                // Plugins of the program may ask the node until they have ended. Nobody answers them
-                // any more, so their questions are dropped, which tells them that it has ended.
-                self.pending_commands.clear();
-                let asks = &mut self.inbox.requests;
-                let refused = async {
-                    while asks.recv().await.is_some() {}
-                    std::future::pending::<()>().await;
-                };
-                tokio::select! {
-                    () = self.program.left() => {}
-                    () = refused => {}
-                }
+                self.finish_leaving().await;
                 return Ok(NodeExit::Left);
             }
-            self.filter.send_if_modified(|filter| {
-                let old = std::mem::replace(filter, Arc::clone(self.node.filter()));
-                !Arc::ptr_eq(filter, &old)
-            });
-            if self.notifier.needs_catch_up() && self.node.summary(clock::now()).ready {
-                self.notifier.catch_up(&self.config, |item| self.node.item_state(item));
-            }
-            if self.commands.update(|item| self.node.lease_status(item))
-                && !std::mem::replace(&mut self.leased_commands_reported, true)
-            {
-                self.program.commands_run();
-            }
-            for (item, trouble) in self.commands.take_problem_changes(|item| self.node.lease_status(item)) {
-                self.feed(Input::Usable { item, trouble });
-            }
-            self.node.set_commands(self.commands.running_counts());
-            if let Some(older) = self.systems.draining_connections() {
-                self.node.set_draining_connections(&older);
-            }
-            self.program.turn(&self.node, clock::now());
-            self.node.set_remembered(self.program.remembers_leases());
-            self.node.set_fenced(self.systems.is_fenced());
+            self.end_turn();
             self.alarm.set(self.next_timeout()).map_err(wait_error)?;
-            wake = tokio::select! {
+            wakeup = tokio::select! {
                 biased;
-                wish = self.inbox.lifecycle.next() => Wakeup::Lifecycle(wish),
-                Some(end) = self.hook_results.1.recv() => Wakeup::HookDone(end),
-                // Handled before drift: a link that vanished took its addresses along, and nobody
-                // can put them back.
-                (item, word) = self.systems.reports().next_report() => Wakeup::Report(item, word),
+                request = self.inbox.lifecycle.next() => Wakeup::Lifecycle(request),
+                Some(completion) = self.hook_results.1.recv() => Wakeup::HookDone(completion),
+                // Handled before drift: a link that vanished took its addresses with it, and they
+                // cannot be restored.
+                (item, report) = self.systems.reports().next_report() => Wakeup::Report(item, report),
                 (item, present) = self.systems.reports().next_change() => Wakeup::Drift(item, present),
                 (item, runs) = self.notifier.next_preparation() => Wakeup::Preparing(item, runs),
                 Some(present) = own_address.recv() => Wakeup::OwnAddress(present),
                 nonce = next_witness_reply(self.witness.as_ref()) => Wakeup::Witness(nonce.map_err(wait_error)?),
-                Some(end) = self.check_results.1.recv() => Wakeup::CheckDone(end),
-                Some(end) = self.store_results.1.recv() => Wakeup::StoreDone(end),
-                Some(end) = self.lookup_results.1.recv() => Wakeup::LookupDone(end),
+                Some(completion) = self.check_results.1.recv() => Wakeup::CheckDone(completion),
+                Some(completion) = self.store_results.1.recv() => Wakeup::StoreDone(completion),
+                Some(completion) = self.lookup_results.1.recv() => Wakeup::LookupDone(completion),
                 Some(frame) = self.frames.1.recv() => Wakeup::Frame(frame),
-                Some(ask) = self.inbox.requests.recv() => Wakeup::Request(ask),
-                said = self.systems.next_message() => Wakeup::BusMessage(said),
+                Some(request) = self.inbox.requests.recv() => Wakeup::Request(request),
+                message = self.systems.next_message() => Wakeup::BusMessage(message),
                 confirmed = self.systems.confirmed() => Wakeup::Confirmation(confirmed),
                 result = self.alarm.wait() => {
                     result.map_err(wait_error)?;
                     Wakeup::Poll
                 }
-                Some(arrival) = self.extra_networks.recv() => Wakeup::ExtraNetwork(arrival),
-                readable = self.port.readable(), if !more => {
+                Some(event) = self.extra_networks.recv() => Wakeup::ExtraNetwork(event),
+                readable = self.port.readable(), if !has_more_datagrams => {
                     readable.map_err(wait_error)?;
                     Wakeup::Poll
                 }
-                // The other tasks of this thread get their turn, hooks among them.
-                () = tokio::task::yield_now(), if more => Wakeup::Poll,
+                // Lets the other tasks of this thread run, including hooks.
+                () = tokio::task::yield_now(), if has_more_datagrams => Wakeup::Poll,
             };
         }
+    }
+
+    /// Waits for the `notify` programs and for the embedding program, after the node has left.
+    async fn finish_leaving(mut self) {
+        self.notifier.finish().await;
+        // Plugins may still send requests while they stop. Dropping the requests makes them fail
+        // instead of hang.
+        self.pending_commands.clear();
+        let requests = &mut self.inbox.requests;
+        let drop_requests = async {
+            while requests.recv().await.is_some() {}
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = self.program.left() => {}
+            () = drop_requests => {}
+        }
+    }
+
+    /// Synchronises the node with the parts around it, before the loop waits again.
+    fn end_turn(&mut self) {
+        self.filter.send_if_modified(|filter| {
+            let old = std::mem::replace(filter, Arc::clone(self.node.filter()));
+            !Arc::ptr_eq(filter, &old)
+        });
+        if self.notifier.needs_catch_up() && self.node.summary(clock::now()).ready {
+            self.notifier.catch_up(&self.config, |item| self.node.item_state(item));
+        }
+        let has_leased_commands = self.commands.update(|item| self.node.lease_status(item));
+        if has_leased_commands && !self.leased_commands_reported {
+            self.leased_commands_reported = true;
+            self.program.commands_run();
+        }
+        for (item, problem) in self.commands.take_problem_changes(|item| self.node.lease_status(item)) {
+            self.feed(Input::Usable { item, trouble: problem });
+        }
+        self.node.set_commands(self.commands.running_counts());
+        if let Some(connections) = self.systems.draining_connections() {
+            self.node.set_draining_connections(&connections);
+        }
+        self.program.turn(&self.node, clock::now());
+        self.node.set_remembered(self.program.remembers_leases());
+        self.node.set_fenced(self.systems.is_fenced());
     }
 
     /// Handles the timers that are due, before any event that arrived meanwhile.
@@ -354,32 +362,33 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Returns when the next timer is due.
+    /// Returns the time at which the next timer is due.
     fn next_timeout(&self) -> Option<Time> {
         [self.node.poll_timeout(), self.shutdown_deadline(), self.program.due()].into_iter().flatten().min()
     }
 
-    /// Returns when a node that leaves has taken too long.
+    /// Returns the deadline for leaving; `None` if the node was not asked to leave.
     fn shutdown_deadline(&self) -> Option<Time> {
-        let hooks = || self.config.timing.hook_timeout + self.commands.max_grace_period();
-        self.leaving_since.map(|asked| asked + HANDOVER_TIMEOUT + hooks() + SHUTDOWN_MARGIN)
+        let since = self.leaving_since?;
+        let hooks = self.config.timing.hook_timeout + self.commands.max_grace_period();
+        Some(since + HANDOVER_TIMEOUT + hooks + SHUTDOWN_MARGIN)
     }
 
-    fn handle_wakeup(&mut self, wake: Wakeup) {
-        match wake {
+    fn handle_wakeup(&mut self, wakeup: Wakeup) {
+        match wakeup {
             Wakeup::Poll | Wakeup::Lifecycle(LifecycleRequest::Run | LifecycleRequest::Abort) => {}
             Wakeup::Lifecycle(LifecycleRequest::Leave) => {
                 self.systems.announce_shutdown();
-                // The others have to know this before they take anything.
+                // The other servers must receive this before they take over any item.
                 self.flush_bus();
                 self.leaving_since.get_or_insert(clock::now());
                 self.feed(Input::Leave);
             }
-            Wakeup::HookDone(end) => {
-                self.handle_hook_result(end);
+            Wakeup::HookDone(completion) => {
+                self.handle_hook_result(completion);
                 for _ in 1..MAX_HOOK_RESULTS_PER_TURN {
-                    let Ok(end) = self.hook_results.1.try_recv() else { break };
-                    self.handle_hook_result(end);
+                    let Ok(completion) = self.hook_results.1.try_recv() else { break };
+                    self.handle_hook_result(completion);
                 }
             }
             Wakeup::CheckDone(CheckCompletion { id, result }) => self.feed(Input::Checked { id, result }),
@@ -390,7 +399,7 @@ impl EventLoop {
                         tracing::warn!("cannot find the address of {name}: {why}; trying again");
                     }
                     Ok(_) if self.unresolved_names.remove(&name) => {
-                        tracing::info!("found the address of {name}")
+                        tracing::info!("resolved {name}")
                     }
                     _ => {}
                 }
@@ -401,13 +410,13 @@ impl EventLoop {
                     self.feed(Input::Observed { item, present });
                 }
             }
-            Wakeup::Report(item, word) => {
+            Wakeup::Report(item, report) => {
                 if let Some(item) = self.systems.locate(item) {
-                    self.handle_report(item, word);
+                    self.handle_report(item, report);
                 }
             }
             Wakeup::Preparing(item, runs) => self.feed(Input::Preparing { item, runs }),
-            Wakeup::BusMessage(said) => self.forward_bus_messages(Some(said), None),
+            Wakeup::BusMessage(message) => self.forward_bus_messages(Some(message), None),
             Wakeup::Confirmation(confirmed) => self.forward_bus_messages(None, Some(confirmed)),
             Wakeup::ExtraNetwork(SocketEvent::Datagram { from, data }) => {
                 self.feed(Input::Datagram { from, data: &data });
@@ -416,15 +425,15 @@ impl EventLoop {
             Wakeup::Witness(nonce) => self.feed(Input::WitnessAnswered { nonce }),
             Wakeup::OwnAddress(present) => self.feed(Input::OwnAddress { present }),
             Wakeup::Frame(frame) => self.handle_frame(frame),
-            Wakeup::Request(ask) => self.handle_request(ask),
+            Wakeup::Request(request) => self.handle_request(request),
         }
     }
 
-    /// Takes one frame and one result of the disk. Hooks of many items may end without a pause, and
-    /// these must not wait for the last.
+    /// Handles one frame and one result of a catalog write. Hook results have priority in the
+    /// `select!`, and a long series of them must not starve these two.
     fn poll_store_and_stream(&mut self) {
-        if let Ok(end) = self.store_results.1.try_recv() {
-            self.handle_wakeup(Wakeup::StoreDone(end));
+        if let Ok(completion) = self.store_results.1.try_recv() {
+            self.handle_wakeup(Wakeup::StoreDone(completion));
         }
         if let Ok(frame) = self.frames.1.try_recv() {
             self.handle_wakeup(Wakeup::Frame(frame));
@@ -433,41 +442,42 @@ impl EventLoop {
 
     fn handle_hook_result(&mut self, HookCompletion { hook, result }: HookCompletion) {
         self.running_hooks.remove(&hook);
-        // What the hook said comes before its result: after that, this node may end.
+        // The hook's bus messages are sent before its result is handled, because the node may stop
+        // after that.
         self.flush_bus();
         self.metrics.hook_ended(hook, result.is_ok(), clock::now());
         self.feed(Input::HookDone { hook, result });
     }
 
-    fn handle_report(&mut self, item: ItemRef, word: SystemReport) {
-        self.feed(match word {
-            SystemReport::Usable(trouble) => {
-                Input::Usable { item, trouble: self.commands.merge_link_problem(item, trouble) }
+    fn handle_report(&mut self, item: ItemRef, report: SystemReport) {
+        self.feed(match report {
+            SystemReport::Usable(problem) => {
+                Input::Usable { item, trouble: self.commands.merge_link_problem(item, problem) }
             }
             SystemReport::Quiet(on) => Input::Quiet { item, on },
             SystemReport::SameMac(with) => Input::SameMac { item, with },
             SystemReport::HostHas(found) => Input::HostHas { item, found },
             SystemReport::Conflict { with, give_up } => Input::Conflict { item, with, give_up },
-            SystemReport::Looked(found) => {
-                let neighbour = |found: RespondingHost| Neighbour {
-                    server: found.server.and_then(|number| self.systems.position_of(number)),
-                    mac: found.mac,
+            SystemReport::Looked(responder) => {
+                let neighbour = |responder: RespondingHost| Neighbour {
+                    server: responder.server.and_then(|number| self.systems.position_of(number)),
+                    mac: responder.mac,
                 };
-                Input::Looked { item, answered: found.map(neighbour) }
+                Input::Looked { item, answered: responder.map(neighbour) }
             }
         });
     }
 
-    /// Hands in messages and confirmations of systems, including those that wait. Many addresses
-    /// may be reported at once, and each turn of the loop has a cost.
-    fn forward_bus_messages(&mut self, said: Option<BusMessage>, confirmed: Option<TakeoverCheckResult>) {
-        let mut next = (said, confirmed);
+    /// Passes bus messages and confirmations to the node, including those that are queued. Many
+    /// addresses may be reported at once, and each turn of the loop has a cost.
+    fn forward_bus_messages(&mut self, message: Option<BusMessage>, confirmed: Option<TakeoverCheckResult>) {
+        let mut next = (message, confirmed);
         for left in (0..MAX_DATAGRAMS_PER_TURN).rev() {
-            let (said, confirmed) = next;
-            if said.is_none() && confirmed.is_none() {
+            let (message, confirmed) = next;
+            if message.is_none() && confirmed.is_none() {
                 return;
             }
-            if let Some(BusMessage { to, topic, data }) = said {
+            if let Some(BusMessage { to, topic, data }) = message {
                 let receiver = to.map(|number| self.systems.position_of(number));
                 // A server that has left the config gets no message.
                 if receiver != Some(None) {
@@ -485,21 +495,21 @@ impl EventLoop {
     }
 
     fn flush_bus(&mut self) {
-        let (said, confirmed) = self.systems.waiting();
-        self.forward_bus_messages(said, confirmed);
+        let (message, confirmed) = self.systems.waiting();
+        self.forward_bus_messages(message, confirmed);
     }
 
-    fn handle_request(&mut self, ask: LoopRequest) {
-        match ask {
-            LoopRequest::Status(asker, reply) => {
+    fn handle_request(&mut self, request: LoopRequest) {
+        match request {
+            LoopRequest::Status(origin, reply) => {
                 // The caller may be gone.
-                let _ = reply.send(self.status(asker));
+                let _ = reply.send(self.status(origin));
             }
             LoopRequest::ProgramResponse(id, text) => self.feed(Input::Answered { id, text }),
             LoopRequest::Ping(reply) => {
                 let _ = reply.send(());
             }
-            LoopRequest::Command(asker, command, reply) => self.handle_command(asker, command, reply),
+            LoopRequest::Command(origin, command, reply) => self.handle_command(origin, command, reply),
             LoopRequest::Report(mut record) => {
                 record.seq = self.inbox.history.next_seq();
                 record.wall_ms = clock::wall_millis();
@@ -507,32 +517,33 @@ impl EventLoop {
                 self.inbox.history.push(*record);
             }
             LoopRequest::Why(item, reply) => drop(reply.send(self.node.explain(&item, clock::now()))),
-            LoopRequest::RegisterCommand(item, start, reply) => {
-                let seat = self.node.find(&item).and_then(|id| match start.first {
+            LoopRequest::RegisterCommand(item, registration, reply) => {
+                let handle = self.node.find(&item).and_then(|id| match registration.first {
                     Some(_) if !self.commands.has_first(id) => Err(format!(
                         "{item} has no `first`: name a command, as in `flip run {item} -- COMMAND`"
                     )),
-                    Some(_) if !start.runs && self.commands.has_first_runner(id) => {
+                    Some(_) if !registration.runs && self.commands.has_first_runner(id) => {
                         Err(format!("another `flip run {item}` runs on this server"))
                     }
-                    _ => Ok(self.commands.register(id, start)),
+                    _ => Ok(self.commands.register(id, registration)),
                 });
-                let _ = reply.send(seat);
+                let _ = reply.send(handle);
             }
             LoopRequest::Plan(what_if, reply) => drop(reply.send(self.node.plan(&what_if, clock::now()))),
             LoopRequest::Catalog(reply) => drop(reply.send(self.node.catalog().cloned())),
             LoopRequest::Moves(reply) => drop(reply.send(self.node.moves(clock::now()))),
             LoopRequest::ResetDraining(server, reply) => {
-                let found = self.config.servers.iter().position(|one| one.id == server);
-                found.into_iter().for_each(|server| self.systems.reset_draining(server));
+                if let Some(server) = self.config.servers.iter().position(|known| known.id == server) {
+                    self.systems.reset_draining(server);
+                }
                 let _ = reply.send(());
             }
             LoopRequest::Metrics(reply) => {
-                let waiting = LoopQueueDepths {
+                let depths = LoopQueueDepths {
                     requests: self.inbox.requests.len(),
                     completions: self.hook_results.1.len() + self.check_results.1.len(),
                 };
-                let _ = reply.send(self.metrics.encode(&self.node, waiting, clock::now()));
+                let _ = reply.send(self.metrics.encode(&self.node, depths, clock::now()));
             }
             #[cfg(test)]
             LoopRequest::ApplyConfig(config, reply) => {
@@ -543,10 +554,10 @@ impl EventLoop {
         }
     }
 
-    fn status(&mut self, asker: RequestOrigin) -> Arc<Status> {
+    fn status(&mut self, origin: RequestOrigin) -> Arc<Status> {
         let now = clock::now();
         match &self.cached_status {
-            Some((at, status)) if asker == RequestOrigin::Script && now.since(*at) < STATUS_CACHE_TTL => {
+            Some((at, status)) if origin == RequestOrigin::Script && now.since(*at) < STATUS_CACHE_TTL => {
                 Arc::clone(status)
             }
             _ => {
@@ -562,11 +573,11 @@ impl EventLoop {
 
     fn handle_command(
         &mut self,
-        asker: RequestOrigin,
+        origin: RequestOrigin,
         command: Command,
         reply: oneshot::Sender<Result<String, CommandError>>,
     ) {
-        match asker {
+        match origin {
             RequestOrigin::Operator => tracing::info!("asked to {command}"),
             RequestOrigin::Script => tracing::debug!("a script asks to {command}"),
         }
@@ -610,7 +621,7 @@ impl EventLoop {
         }
     }
 
-    /// Hands in one input, and carries out everything that follows from it.
+    /// Passes one input to the node, and carries out all resulting outputs.
     fn feed(&mut self, input: Input<'_>) {
         if let Some(by) = self.suspend_detector.noticed() {
             self.handle_input(Input::Suspended { by });
@@ -635,11 +646,11 @@ impl EventLoop {
             self.program.asked(ProgramRequest { id, text });
         }
         while let Some(name) = self.node.poll_lookup() {
-            let ends = self.lookup_results.0.clone();
+            let results = self.lookup_results.0.clone();
             tokio::spawn(async move {
                 let result = resolve_host(&name).await;
-                // The loop may end meanwhile.
-                let _ = ends.send(LookupCompletion { name, result });
+                // The loop may have stopped meanwhile.
+                let _ = results.send(LookupCompletion { name, result });
             });
         }
     }
@@ -649,50 +660,11 @@ impl EventLoop {
             Output::Datagram { to, data } => {
                 self.extra_networks.port_for(to).unwrap_or(&self.port).send_to(&data, to)
             }
-            Output::Hook(call) => {
-                let hook = call.id;
-                let system = &self.config.systems[call.item.system].name;
-                self.metrics.hook_started(hook, system, Some(call.action), clock::now());
-                let (cancel, cancelled) = oneshot::channel::<()>();
-                self.running_hooks.insert(hook, cancel);
-                let spec = &self.config.systems[call.item.system].items[call.item.item];
-                let ends = (call.action == HookAction::Down).then(|| self.commands.stop_commands(spec.id));
-                let at_once = call.reason == Reason::LeaseLost;
-                let (first, stop) = (
-                    self.commands.before_hook(spec.id, &call),
-                    self.commands.stop_after_hook(spec.id, &call),
-                );
-                let run = self.systems.run_after(call, first);
-                let run = async move {
-                    match stop {
-                        Some(stop) => stop.after(run).await,
-                        None => run.await,
-                    }
-                };
-                let run = async move {
-                    match ends {
-                        // Nothing may delay the release, and the commands end with their lease.
-                        Some(ends) if at_once => tokio::join!(ends, run).1,
-                        Some(ends) => {
-                            ends.await;
-                            run.await
-                        }
-                        None => run.await,
-                    }
-                };
-                self.spawn_hook(hook, async move {
-                    tokio::select! {
-                        biased;
-                        result = run => result,
-                        // Dropping the hook's future cancels it.
-                        _ = cancelled => Err("ended: the lease to hold the item ends".to_owned()),
-                    }
-                });
-            }
+            Output::Hook(call) => self.start_hook(call),
             Output::Hush { item } => self.systems.stop_announcing(item),
             Output::Look { item } => self.systems.probe(item),
             Output::StoreLease(lease) => self.program.store_lease(lease),
-            Output::StoreMarks(marks) => self.program.store_marks(&marks),
+            Output::StoreMarks(flags) => self.program.store_marks(&flags),
             Output::Post(call) => {
                 let system = &self.config.systems[call.system].name;
                 self.metrics.hook_started(call.id, system, None, clock::now());
@@ -700,7 +672,7 @@ impl EventLoop {
             }
             Output::Cancel { hook } => {
                 if let Some(cancel) = self.running_hooks.remove(&hook) {
-                    // The hook may have ended just now.
+                    // The hook may have finished just now.
                     let _ = cancel.send(());
                 }
             }
@@ -709,9 +681,9 @@ impl EventLoop {
             Output::StoreKeys(keys) => self.program.store_keys(&keys),
             Output::Config(config) => self.apply_config(config),
             Output::StoreCatalog { id, bytes, whole } => {
-                let ends = self.store_results.0.clone();
-                // The loop may end meanwhile.
-                let done = Box::new(move |result| drop(ends.send(StoreCompletion { id, result })));
+                let results = self.store_results.0.clone();
+                // The loop may have stopped meanwhile.
+                let done = Box::new(move |result| drop(results.send(StoreCompletion { id, result })));
                 self.program.store_catalog(bytes, whole, done);
             }
             Output::Stream { to, data } => {
@@ -725,12 +697,12 @@ impl EventLoop {
             }
             Output::Check(call) => {
                 let run = self.checks.probe(call);
-                let ends = self.check_results.0.clone();
+                let results = self.check_results.0.clone();
                 tokio::spawn(async move {
                     tokio::select! {
-                        // The loop may end meanwhile.
-                        result = run => drop(ends.send(CheckCompletion { id: call.id, result })),
-                        () = ends.closed() => {}
+                        // The loop may have stopped meanwhile.
+                        result = run => drop(results.send(CheckCompletion { id: call.id, result })),
+                        () = results.closed() => {}
                     }
                 });
             }
@@ -753,6 +725,46 @@ impl EventLoop {
         }
     }
 
+    /// Starts a hook, together with the steps that the item's commands need before and after it.
+    fn start_hook(&mut self, call: HookCall) {
+        let hook = call.id;
+        let system = &self.config.systems[call.item.system];
+        let item = system.items[call.item.item].id;
+        self.metrics.hook_started(hook, &system.name, Some(call.action), clock::now());
+        let (cancel, cancelled) = oneshot::channel::<()>();
+        self.running_hooks.insert(hook, cancel);
+        let is_lease_lost = call.reason == Reason::LeaseLost;
+        let commands_stopped = (call.action == HookAction::Down).then(|| self.commands.stop_commands(item));
+        let start_first = self.commands.before_hook(item, &call);
+        let stop_first = self.commands.stop_after_hook(item, &call);
+        let run = self.systems.run_after(call, start_first);
+        let run = async move {
+            match stop_first {
+                Some(stop) => stop.after(run).await,
+                None => run.await,
+            }
+        };
+        let run = async move {
+            match commands_stopped {
+                // Nothing may delay the release. The commands are killed when their lease expires.
+                Some(stopped) if is_lease_lost => tokio::join!(stopped, run).1,
+                Some(stopped) => {
+                    stopped.await;
+                    run.await
+                }
+                None => run.await,
+            }
+        };
+        self.spawn_hook(hook, async move {
+            tokio::select! {
+                biased;
+                result = run => result,
+                // Dropping the hook's future cancels it.
+                _ = cancelled => Err("cancelled: the lease of the item is expiring".to_owned()),
+            }
+        });
+    }
+
     fn complete_command(&mut self, asker: u64, result: Result<String, CommandError>) {
         if let Some(reply) = self.pending_commands.remove(&asker) {
             // The client may be gone.
@@ -763,21 +775,21 @@ impl EventLoop {
     /// Switches everything that uses positions to another config, before the next output.
     fn apply_config(&mut self, config: Arc<Config>) {
         for (system, error) in self.systems.adopt(&self.registry, &config) {
-            tracing::error!(system, %error, "cannot serve all of its items");
+            tracing::error!(system, %error, "cannot open the system for all of its items");
         }
         self.checks.adopt(&config);
         if config.witness != self.config.witness {
             self.witness = match config.witness.map(Witness::open).transpose() {
                 Ok(witness) => witness,
                 Err(error) => {
-                    tracing::error!(%error, "cannot ask the new witness: no ballot of this node counts until it can");
+                    tracing::error!(%error, "cannot ping the new witness: the votes of this node do not count until it can");
                     None
                 }
             };
         }
         if config.my().addr != self.config.my().addr {
             let (old, new) = (self.config.my().addr, config.my().addr);
-            tracing::warn!(%old, %new, "this server has another address: start it again, it listens at the old one");
+            tracing::warn!(%old, %new, "this server's address has changed: restart the daemon, which still listens on the old one");
         }
         self.inbox.set_config(&config);
         self.commands.configure(&config);
@@ -788,7 +800,7 @@ impl EventLoop {
         self.sync_members();
     }
 
-    /// Tells the systems which servers are up.
+    /// Passes the list of servers that are up to the systems.
     fn sync_members(&self) {
         let up = self.node.view().iter().enumerate().filter(|(_, record)| record.life == Liveness::Up);
         let others = up.map(|(server, _)| server).filter(|server| *server != self.config.me);
@@ -797,13 +809,13 @@ impl EventLoop {
 
     /// Runs a hook in its own task, for at most as long as the loop runs.
     fn spawn_hook(&self, hook: u64, run: impl Future<Output = Result<(), String>> + Send + 'static) {
-        let ends = self.hook_results.0.clone();
+        let results = self.hook_results.0.clone();
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 // Without the loop, nobody would release an item that is brought up from here on.
-                () = ends.closed() => {}
-                result = run => drop(ends.send(HookCompletion { hook, result })),
+                () = results.closed() => {}
+                result = run => drop(results.send(HookCompletion { hook, result })),
             }
         });
     }
@@ -816,7 +828,8 @@ impl EventLoop {
         let history = &self.inbox.history;
         let mut record = Record::new(&event, &self.config, history.next_seq(), clock::wall_millis());
         let cause = self.causes.add(&mut record, &event, &self.config);
-        // Placement only knows that the item cannot be at home.
+        // Placement reports a plain failover. If the home server is up but unfit, the node knows
+        // the real cause.
         if let Event::Item { item, to: ItemState::Acquiring, reason: Reason::Failover, .. } = &event
             && let Some(cause) = self.node.unfit_home(*item)
         {
@@ -838,9 +851,9 @@ impl EventLoop {
     }
 }
 
-/// Returns the error for a loop that the kernel or the runtime does not let continue.
+/// Wraps an error from waiting for events, after which the loop cannot continue.
 fn wait_error(source: std::io::Error) -> Error {
-    Error::Kernel { doing: "wait for what happens", source }
+    Error::Kernel { doing: "wait for events", source }
 }
 
 /// Waits for the witness's next answer; forever without a witness.

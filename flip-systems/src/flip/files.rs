@@ -23,12 +23,12 @@ use crate::process::trust;
 
 /// The directory of scripts, unless `scripts_dir` names another one.
 const DEFAULT_SCRIPTS_DIR: &str = "scripts";
-/// How many bytes of a key file are read. The rules refuse a file that is longer than a key.
+/// How many bytes of a key file are read. Validation rejects a file that is longer than a key.
 const MAX_KEY_FILE_BYTES: u64 = 64 * 1024;
 /// A stand-in for the key when only the scripts matter.
 const PLACEHOLDER_KEY: &[u8] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// A config that was read, with everything found on the way.
+/// A config that was read, with its warnings, scripts and source files.
 #[derive(Debug)]
 pub struct ConfigBundle {
     /// The config.
@@ -48,7 +48,7 @@ pub struct ConfigBundle {
     /// This server's entry, if the file is that of a server that joins a cluster. `config` then
     /// describes a cluster of this server alone.
     pub joining: Option<Map<String, Value>>,
-    /// The members that such a file names; they are asked to let this server in.
+    /// The members that such a file names; they are asked to admit this server.
     pub members: Vec<SeedAddress>,
     /// True if [`inspect`] read it on a host that is none of its servers. It is then read as on the
     /// first server.
@@ -86,10 +86,10 @@ pub type ConfigReader = fn(&Path) -> Result<String, String>;
 #[derive(Clone)]
 pub struct ConfigFiles {
     path: PathBuf,
-    /// The folder where relative paths in the config begin.
+    /// The directory against which relative paths in the config are resolved.
     dir: PathBuf,
     reader: ConfigReader,
-    /// The text is not that of the file: the reader translated it.
+    /// True if the reader converted the file from another format.
     translated: bool,
     text: String,
     id: Option<String>,
@@ -114,7 +114,7 @@ impl fmt::Debug for ConfigFiles {
 /// # Errors
 /// When a file cannot be read, or the config cannot be used.
 pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<ConfigBundle, ReadError> {
-    read_config((path, path), id, registry, (false, read_text))
+    read_with(path, id, registry, false, read_text)
 }
 
 /// Like [`read`], for programs that only show the config and may run on a host that is none of its
@@ -123,10 +123,11 @@ pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<Config
 /// # Errors
 /// As [`read`].
 pub fn inspect(path: &Path, id: Option<&str>, registry: &Registry) -> Result<ConfigBundle, ReadError> {
-    read_config((path, path), id, registry, (true, read_text))
+    read_with(path, id, registry, true, read_text)
 }
 
-/// Like [`read`], and with `anywhere` like [`inspect`], for a file that `reader` turns into a config.
+/// Like [`read`], and with `anywhere` like [`inspect`], for a file that `reader` turns into a
+/// config.
 ///
 /// # Errors
 /// As [`read`].
@@ -137,11 +138,11 @@ pub fn read_with(
     anywhere: bool,
     reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
-    read_config((path, path), id, registry, (anywhere, reader))
+    read_config(path, path, id, registry, anywhere, reader)
 }
 
-/// Like [`read_with`] with `anywhere`, for a copy of the file that will lie at `place`: relative
-/// paths in it begin there.
+/// Like [`read_with`] with `anywhere`, for a copy of a file that will be installed at `place`: its
+/// relative paths are resolved from there.
 ///
 /// # Errors
 /// As [`read`].
@@ -152,7 +153,7 @@ pub fn inspect_copy(
     registry: &Registry,
     reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
-    read_config((path, place), id, registry, (true, reader))
+    read_config(path, place, id, registry, true, reader)
 }
 
 /// Returns the name of this host.
@@ -162,10 +163,12 @@ pub fn host_name() -> String {
 }
 
 fn read_config(
-    (path, place): (&Path, &Path),
+    path: &Path,
+    install_path: &Path,
     id: Option<&str>,
     registry: &Registry,
-    (anywhere, reader): (bool, ConfigReader),
+    anywhere: bool,
+    reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
     let text = reader(path).map_err(ReadError::File)?;
     trust::trust_owner_of(path);
@@ -175,12 +178,13 @@ fn read_config(
     let host_name = host_name();
     let id =
         id.map(str::to_owned).or_else(|| config::find_local_server(&source, &host_name, is_local_address));
-    let other = if anywhere && id.is_none() { config::fallback_server_id(&source, &host_name) } else { None };
-    let elsewhere = other.is_some();
-    let id = id.or(other);
+    let fallback_id =
+        if anywhere && id.is_none() { config::fallback_server_id(&source, &host_name) } else { None };
+    let elsewhere = fallback_id.is_some();
+    let id = id.or(fallback_id);
     // A pipe can be read only once.
     let translated = path.is_file() && self::read_text(path).is_ok_and(|own| own != text);
-    let dir = place.parent().unwrap_or(Path::new("")).to_owned();
+    let dir = install_path.parent().unwrap_or(Path::new("")).to_owned();
     let path = path.to_owned();
     let mut files = ConfigFiles {
         path,
@@ -199,18 +203,11 @@ fn read_config(
         None => None,
     };
     let key = key_file.as_ref().map(|(content, _)| content.as_slice());
-    let ParsedConfigFile {
-        config,
-        mut warnings,
-        joining,
-        members,
-        scripts,
-        known_scripts: known,
-        parts: (file, local),
-    } = files.load(key).map_err(ReadError::Config)?;
+    let ParsedConfigFile { config, mut warnings, joining, members, scripts, known, file, local } =
+        files.load(key).map_err(ReadError::Config)?;
     files.key = Some(config.key.clone());
     if let Some((_, Some(message))) = &key_file {
-        let help = "chmod 600 the file, unless all of the group may forge messages of this cluster";
+        let help = "chmod 600 the file, unless every member of the group may be trusted not to forge cluster messages";
         let source = files.file();
         let source = files.source(&source);
         warnings.push(ConfigProblem::at(&source, Severity::Warning, &["key_file"], message, Some(help)));
@@ -219,22 +216,22 @@ fn read_config(
     Ok(ConfigBundle { config, warnings, scripts, known, file, local, files, joining, members, elsewhere })
 }
 
-/// Warns about a secret in a config that every user of this host can read. It is no error, because
-/// such a config has always started.
+/// Warns about a secret in a config that every user of this host can read. It is not an error,
+/// because earlier releases accepted such a config.
 fn exposed_secret_warning(files: &ConfigFiles) -> Option<ConfigProblem> {
     use std::os::unix::fs::PermissionsExt as _;
-    let found = std::fs::metadata(&files.path).ok().filter(Metadata::is_file)?;
-    let mode = Some(found.permissions().mode() & 0o777).filter(|mode| mode & 0o004 != 0)?;
+    let metadata = std::fs::metadata(&files.path).ok().filter(Metadata::is_file)?;
+    let mode = Some(metadata.permissions().mode() & 0o777).filter(|mode| mode & 0o004 != 0)?;
     let file = files.file();
     let source = files.source(&file);
     let secrets = config::secret_paths(&source);
     let path: Vec<_> = secrets.first()?.iter().map(String::as_str).collect();
-    let (secret, or) = match path[..] {
+    let (secret, alternative) = match path[..] {
         ["key"] => ("the key in it, and so forge messages of this cluster", ", or use `key_file`"),
         _ => ("the password or token in it", ""),
     };
     let message = format!("everybody on this host can read this config (mode {mode:03o}) and {secret}");
-    let help = format!("chmod o-r {}{or}", files.path.display());
+    let help = format!("chmod o-r {}{alternative}", files.path.display());
     Some(ConfigProblem::at(&source, Severity::Warning, &path, &message, Some(&help)))
 }
 
@@ -250,7 +247,7 @@ impl ConfigFiles {
     #[must_use]
     pub fn file(&self) -> String {
         let path = self.path.display();
-        // Lines in messages are those of the translation.
+        // Line numbers in messages refer to the converted text.
         if self.translated { format!("{path}, as `flip import` writes it") } else { path.to_string() }
     }
 
@@ -267,33 +264,34 @@ impl ConfigFiles {
     /// Everything that is wrong with them: one line for each problem, with file and line.
     pub fn again(&self) -> Result<ConfigReload, Vec<String>> {
         let text = (self.reader)(&self.path).map_err(|why| vec![why])?;
-        let (mut key, mut is_known) = (PLACEHOLDER_KEY.to_vec(), true);
+        let mut key = PLACEHOLDER_KEY.to_vec();
+        let mut is_key_known = true;
         if let Some(path) = config::key_file_path(&ConfigSource { file: "", text: &text }) {
             let path = self.resolve_path(&path);
-            is_known = false;
+            is_key_known = false;
             // A daemon that has dropped root may not be able to see or read the file. It still has
             // its key.
-            if let Ok(found) = std::fs::metadata(&path) {
-                check_mode(&path, &found).map_err(|why| vec![why])?;
+            if let Ok(metadata) = std::fs::metadata(&path) {
+                check_mode(&path, &metadata).map_err(|why| vec![why])?;
                 // Reading a pipe could block forever.
-                if found.is_file()
+                if metadata.is_file()
                     && let Ok((content, _)) = read_key(&path)
                 {
-                    (key, is_known) = (content, true);
+                    (key, is_key_known) = (content, true);
                 }
             }
         }
         let mut names = script_names(&ConfigSource { file: "", text: &text }, &self.native_handlers);
         if config::is_join_config(&text) {
-            // The cluster decides on the systems, so scripts that were known before stay.
-            let more = self.script_names.names.iter().filter(|name| !names.names.contains(name)).cloned();
-            names.names.extend(more.collect::<Vec<_>>());
+            // The systems come from the cluster's catalog, so the scripts known before are kept.
+            let others = self.script_names.names.iter().filter(|name| !names.names.contains(name)).cloned();
+            names.names.extend(others.collect::<Vec<_>>());
         }
         let files = Self { text, script_names: names, ..self.clone() };
-        let ParsedConfigFile { config, scripts, known_scripts: known, parts: (file, _), .. } =
+        let ParsedConfigFile { config, scripts, known, file, .. } =
             files.load(Some(&key)).map_err(error_lines)?;
-        let other_key = is_known && self.key.as_ref() != Some(&config.key);
-        let key_id = is_known.then(|| key_id(&config.key));
+        let other_key = is_key_known && self.key.as_ref() != Some(&config.key);
+        let key_id = is_key_known.then(|| key_id(&config.key));
         Ok(ConfigReload { text: files.text, file, scripts, known, other_key, key_id })
     }
 
@@ -309,7 +307,7 @@ impl ConfigFiles {
     ) -> Result<Scripts, Vec<String>> {
         self.script_names = catalog::script_names(catalog, local);
         self.script_names.names.retain(|name| !self.native_handlers.contains(name));
-        let ParsedConfigFile { scripts, known_scripts: known, .. } =
+        let ParsedConfigFile { scripts, known, .. } =
             self.load(Some(PLACEHOLDER_KEY)).map_err(error_lines)?;
         *local = local.clone().with_scripts(known);
         Ok(scripts)
@@ -335,32 +333,36 @@ impl ConfigFiles {
         let file = self.file();
         let dir = self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR));
         let mut scripts = Scripts::default();
-        // A change of the cluster may name scripts that the file does not, either later or before
-        // this start.
-        let more = script::list(&dir).into_iter().filter(|name| {
+        // Edits of the catalog, earlier or later ones, may name scripts that the file does not. So
+        // all scripts of the directory are loaded.
+        let others = script::list(&dir).into_iter().filter(|name| {
             let names = [&self.script_names.names, &self.native_handlers];
             !names.iter().any(|names| names.contains(name))
         });
-        let names: Vec<_> = self.script_names.names.iter().cloned().chain(more).collect();
-        let find = |name: &String| match load_script(&dir, name, &mut scripts) {
-            // Without scripts, only the handlers of this program can be meant.
-            ScriptLookup::Invalid(why) if !cfg!(feature = "lua") => {
-                ScriptLookup::Invalid(format!("{why}; its handlers are {}", self.native_handlers.join(", ")))
-            }
-            found => found,
-        };
-        let found: Vec<_> = names.iter().map(String::as_str).zip(names.iter().map(find)).collect();
+        let names: Vec<_> = self.script_names.names.iter().cloned().chain(others).collect();
+        let mut lookups = Vec::new();
+        for name in &names {
+            lookups.push(match load_script(&dir, name, &mut scripts) {
+                // Without the feature, the name can only be meant as a handler of this program.
+                ScriptLookup::Invalid(why) if !cfg!(feature = "lua") => ScriptLookup::Invalid(format!(
+                    "{why}; its handlers are {}",
+                    self.native_handlers.join(", ")
+                )),
+                lookup => lookup,
+            });
+        }
         let native =
             self.native_handlers.iter().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
-        let told = found.iter().map(|(name, found)| NamedScript { name, found: found.as_script_found() });
-        let told: Vec<_> = native.chain(told).collect();
+        let named_scripts =
+            names.iter().zip(&lookups).map(|(name, lookup)| NamedScript { name, found: lookup.status() });
+        let named_scripts: Vec<_> = native.chain(named_scripts).collect();
         let source = self.source(&file);
         let overrides = ConfigOverrides {
             id: self.id.as_deref(),
             host_name: Some(&self.host_name),
             // A key file that the config does not name would be refused.
-            key_file: key_file.filter(|_| config::key_file_path(&source).is_some()),
-            scripts: &told,
+            key_file: config::key_file_path(&source).and(key_file),
+            scripts: &named_scripts,
         };
         let (config, warnings, joining, members) = if config::is_join_config(source.text) {
             let config::JoinConfig { config, entry, members, warnings } =
@@ -370,9 +372,9 @@ impl ConfigFiles {
             let config::LoadedConfig { config, warnings } = config::load(&source, &overrides)?;
             (config, warnings, None, Vec::new())
         };
-        let parts = catalog::open(source.text, &config, &told);
-        let known = told.iter().map(ResolvedScript::of).collect();
-        Ok(ParsedConfigFile { config, warnings, joining, members, scripts, known_scripts: known, parts })
+        let (file, local) = catalog::open(source.text, &config, &named_scripts);
+        let known = named_scripts.iter().map(ResolvedScript::of).collect();
+        Ok(ParsedConfigFile { config, warnings, joining, members, scripts, known, file, local })
     }
 }
 
@@ -383,9 +385,9 @@ struct ParsedConfigFile {
     joining: Option<Map<String, Value>>,
     members: Vec<SeedAddress>,
     scripts: Scripts,
-    known_scripts: Vec<ResolvedScript>,
-    /// The parts for the cluster and for this server.
-    parts: (FileLayer, LocalSettings),
+    known: Vec<ResolvedScript>,
+    file: FileLayer,
+    local: LocalSettings,
 }
 
 /// The content of the files when they are read again.
@@ -431,7 +433,7 @@ enum ScriptLookup {
 }
 
 impl ScriptLookup {
-    fn as_script_found(&self) -> ScriptFileStatus<'_> {
+    fn status(&self) -> ScriptFileStatus<'_> {
         match self {
             Self::Body => ScriptFileStatus::Body,
             Self::Functions(names) => ScriptFileStatus::Functions(names),
@@ -459,7 +461,7 @@ fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> ScriptLookup {
 /// Returns the text of a config file.
 ///
 /// # Errors
-/// When it cannot be read or is no text: one line for the operator.
+/// When it cannot be read or is not UTF-8: one line for the operator.
 pub fn read_text(path: &Path) -> Result<String, String> {
     let file = path.display();
     let bytes = std::fs::read(path).map_err(|error| format!("cannot read the config {file}: {error}"))?;
@@ -473,7 +475,7 @@ pub fn read_text(path: &Path) -> Result<String, String> {
 /// Returns the content of the key file, and a warning if its permissions are too open.
 fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
     use std::io::Read as _;
-    let refused = |error: std::io::Error| {
+    let unreadable = |error: std::io::Error| {
         let path = path.display();
         let help = match error.kind() {
             ErrorKind::NotFound => format!(
@@ -484,22 +486,23 @@ fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
         };
         format!("cannot read the key file {path}: {error}{help}")
     };
-    let file = std::fs::File::open(path).map_err(refused)?;
-    let found = file.metadata().map_err(refused)?;
-    if found.is_dir() {
+    let file = std::fs::File::open(path).map_err(unreadable)?;
+    let metadata = file.metadata().map_err(unreadable)?;
+    if metadata.is_dir() {
         return Err(format!("`key_file` is the folder {}: name the file in it", path.display()));
     }
-    let warning = check_mode(path, &found)?;
+    let warning = check_mode(path, &metadata)?;
     let mut content = Vec::new();
-    file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut content).map_err(refused)?;
+    file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut content).map_err(unreadable)?;
     Ok((content, warning))
 }
 
 /// Refuses a key that every user of this host can read. A group may be allowed to read it on
 /// purpose (root:flip 0640), so this only returns a warning for that.
-fn check_mode(path: &Path, found: &Metadata) -> Result<Option<String>, String> {
+fn check_mode(path: &Path, metadata: &Metadata) -> Result<Option<String>, String> {
     use std::os::unix::fs::PermissionsExt as _;
-    let (mode, path) = (found.permissions().mode() & 0o777, path.display());
+    let mode = metadata.permissions().mode() & 0o777;
+    let path = path.display();
     if mode & 0o004 != 0 {
         return Err(format!(
             "everybody on this host can read the key file {path} (mode {mode:03o}), and so forge messages of this \
@@ -520,7 +523,7 @@ mod tests {
         "key": "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
         "servers": {"a": {"ip": "127.0.0.1", "systems": ["job", "s"]}},
         "cluster": {"system": {
-            "job": {"data": ["x"], "post": "told"},
+            "job": {"data": ["x"], "post": "after"},
             "s": {"alive": "s", "down": "s", "data": ["y"]}
         }}
     }"#;
@@ -528,7 +531,7 @@ mod tests {
     fn registry() -> Registry {
         let mut registry = Registry::default();
         registry.register_tasks("job", |_| std::future::pending());
-        registry.register_post("told", |_: &config::System, _: &flip_core::PostCall| {
+        registry.register_post("after", |_: &config::System, _: &flip_core::PostCall| {
             Box::pin(std::future::ready(Ok(()))) as crate::system::HookFuture
         });
         registry
@@ -547,7 +550,7 @@ mod tests {
         let mut other = Registry::default();
         other.register(Memory::default());
         let error = super::read(&path, Some("a"), &other).unwrap_err().to_string();
-        assert!(error.contains("job_up") && error.contains("\"told\""), "{error}");
+        assert!(error.contains("job_up") && error.contains("\"after\""), "{error}");
     }
 
     #[test]
@@ -598,12 +601,12 @@ mod tests {
         assert!(!read.files.again().unwrap().other_key);
         std::fs::write(&key, b"f".repeat(64)).unwrap();
         assert!(read.files.again().unwrap().other_key);
-        let said = |key: &str| {
+        let write_key = |key: &str| {
             std::fs::write(&path, text.replace(r#""key_file": "key""#, &format!(r#""key": "{key}""#)))
         };
-        said(std::str::from_utf8(PLACEHOLDER_KEY).unwrap()).unwrap();
+        write_key(std::str::from_utf8(PLACEHOLDER_KEY).unwrap()).unwrap();
         assert!(!read.files.again().unwrap().other_key, "it is the same key at another place");
-        said(&"f".repeat(64)).unwrap();
+        write_key(&"f".repeat(64)).unwrap();
         assert!(read.files.again().unwrap().other_key);
         std::fs::write(&path, &text).unwrap();
         std::fs::write(&key, "").unwrap();

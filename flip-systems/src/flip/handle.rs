@@ -1,5 +1,5 @@
-//! Handles to a running node. They send questions and commands to its loop, which answers between
-//! two inputs.
+//! Handles to a running node. They send requests to its event loop, which answers between two
+//! inputs.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,23 +20,24 @@ use super::ProgramRequest;
 use super::history::{self, HistoryHandle, HistoryReader, HistoryWriter};
 use crate::run::{CommandHandle, CommandRegistration};
 
-/// How many questions may wait for the loop; further callers wait until they can ask.
+/// How many requests may be queued for the loop; further callers wait for room.
 const REQUEST_QUEUE_CAPACITY: usize = 256;
 /// How many events are kept for a slow receiver, which then misses the oldest.
 pub const EVENT_QUEUE_CAPACITY: usize = 1024;
 
-/// The origin of a question or command.
+/// Who sent a request. Scripts may get a cached status, and their commands are logged at debug
+/// level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestOrigin {
     Operator,
     Script,
 }
 
-/// A question or command for the loop.
+/// A query or command for the loop, with the channel for the response.
 pub(super) enum LoopRequest {
     Status(RequestOrigin, oneshot::Sender<Arc<Status>>),
     Ping(oneshot::Sender<()>),
-    /// The answer of the program to a question.
+    /// The embedding program's response to a [`ProgramRequest`].
     ProgramResponse(u64, String),
     Command(RequestOrigin, Command, oneshot::Sender<Result<String, CommandError>>),
     Report(Box<Record>),
@@ -81,8 +82,8 @@ pub struct NodeEvent {
 }
 
 impl NodeEvent {
-    /// Returns the event with names of servers and items instead of positions, and in words. Its
-    /// number and time are zero.
+    /// Returns the event with names of servers and items instead of positions, and with its
+    /// message. Its sequence number and time are zero.
     #[must_use]
     pub fn record(&self) -> Record {
         Record::new(&self.event, &self.config, 0, 0)
@@ -97,7 +98,6 @@ impl std::ops::Deref for NodeEvent {
 }
 
 impl LoopInbox {
-    /// Switches to another config.
     pub(super) fn set_config(&self, config: &Arc<Config>) {
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(config);
     }
@@ -123,33 +123,28 @@ impl LifecycleReceiver {
     }
 }
 
-/// Creates both ends.
+/// Creates a handle, and the loop's end of its channels.
 pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
-    let (asks, inbox) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-    let (wishes, wished) = watch::channel(LifecycleRequest::Run);
-    let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
-    let listens = Arc::new(AtomicBool::new(false));
-    let (history, shelf) = history::channel();
-    let config = Arc::new(RwLock::new(config));
+    let (request_sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+    let (lifecycle_sender, lifecycle) = watch::channel(LifecycleRequest::Run);
+    let (history, history_handle) = history::channel();
     let inbox = LoopInbox {
-        requests: inbox,
-        events,
+        requests,
+        events: broadcast::Sender::new(EVENT_QUEUE_CAPACITY),
         history,
-        lifecycle: LifecycleReceiver(wished),
-        is_running: Arc::clone(&listens),
-        config: Arc::clone(&config),
+        lifecycle: LifecycleReceiver(lifecycle),
+        is_running: Arc::default(),
+        config: Arc::new(RwLock::new(config)),
     };
-    (
-        Handle {
-            config,
-            requests: asks,
-            lifecycle: wishes,
-            events: inbox.events.downgrade(),
-            history: shelf,
-            is_running: listens,
-        },
-        inbox,
-    )
+    let handle = Handle {
+        config: Arc::clone(&inbox.config),
+        requests: request_sender,
+        lifecycle: lifecycle_sender,
+        events: inbox.events.downgrade(),
+        history: history_handle,
+        is_running: Arc::clone(&inbox.is_running),
+    };
+    (handle, inbox)
 }
 
 /// A running node, for code that queries, controls or stops it. Clones refer to the same node;
@@ -171,10 +166,10 @@ pub struct Handle {
 pub enum CommandError {
     /// The node has ended: it left, was aborted, or could not continue.
     Ended,
-    /// The rules refuse it. One line for the operator gives the reason and the remedy.
+    /// The node rejected it. One line for the operator gives the reason and the remedy.
     Refused(String),
     /// It is in effect and on this server's disk, but did not reach the disks of a majority in
-    /// time. The text tells how far it got; it continues to spread.
+    /// time. The text says how many servers have it; replication continues.
     Late(String),
 }
 
@@ -206,17 +201,17 @@ impl Handle {
     /// Carries out a command, and returns a description of the result.
     ///
     /// # Errors
-    /// When the rules refuse it, or the node has ended.
+    /// When the node rejects it, or the node has ended.
     pub async fn command(&self, command: Command) -> Result<String, CommandError> {
-        let answer =
+        let response =
             self.request(|reply| LoopRequest::Command(RequestOrigin::Operator, command, reply)).await;
-        answer.ok_or(CommandError::Ended)?
+        response.ok_or(CommandError::Ended)?
     }
 
-    /// Answers a question that [`Program::asked`](super::Program::asked) received.
-    pub async fn answer(&self, question: &ProgramRequest, text: String) {
+    /// Answers a request that [`Program::asked`](super::Program::asked) received.
+    pub async fn answer(&self, request: &ProgramRequest, text: String) {
         // Without a node, nobody waits for the answer.
-        let _ = self.requests.send(LoopRequest::ProgramResponse(question.id, text)).await;
+        let _ = self.requests.send(LoopRequest::ProgramResponse(request.id, text)).await;
     }
 
     /// Moves all items away from a server, in planned moves, until [`Handle::undrain`].
@@ -243,32 +238,32 @@ impl Handle {
         self.command(Command::Retry { item: item.to_owned() }).await
     }
 
-    /// Reports to everybody who receives events that scripts were reloaded, with the result, and
-    /// returns that result.
+    /// Emits the event that scripts were reloaded, with the result, and returns that result.
     ///
     /// # Errors
     /// The result's own error, or that the node has ended.
     pub async fn reloaded(&self, result: Result<String, String>) -> Result<String, CommandError> {
         let command = Command::Reloaded { result };
-        let answer = self.request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply)).await;
-        answer.ok_or(CommandError::Ended)?
+        let response =
+            self.request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply)).await;
+        response.ok_or(CommandError::Ended)?
     }
 
-    /// Reports to everybody who receives events that the surrounding program was asked for a
-    /// change, with the result.
+    /// Emits an audit event: who asked the embedding program for which change, from where, and with
+    /// what result.
     pub async fn asked(&self, by: String, from: String, what: String, result: Result<String, String>) {
         let command = Command::Asked { by, from, what, result };
         // A node that has ended reports nothing.
         let _ = self.request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply)).await;
     }
 
-    /// Adds an event of the surrounding program to those of the node, with the next number.
+    /// Adds an event of the embedding program to the node's history, with the next sequence number.
     pub async fn report(&self, record: Record) {
         // A node that has ended reports nothing.
         let _ = self.requests.send(LoopRequest::Report(Box::new(record))).await;
     }
 
-    /// Waits for the loop. Returns true when it answers, and false if the node has ended. If the
+    /// Pings the event loop. Returns true when it answers, and false if the node has ended. If the
     /// node does not run yet, this waits for it.
     pub async fn answers(&self) -> bool {
         self.request(LoopRequest::Ping).await.is_some()
@@ -305,9 +300,9 @@ impl Handle {
         self.command(Command::Announce { item: item.map(str::to_owned) }).await
     }
 
-    /// Returns all events from here on. A receiver that falls behind by more than [`EVENT_QUEUE_CAPACITY`] misses
-    /// the oldest, and learns how many (`RecvError::Lagged`). After the end of the node there are
-    /// no more (`RecvError::Closed`).
+    /// Returns all events from here on. A receiver that falls behind by more than
+    /// [`EVENT_QUEUE_CAPACITY`] misses the oldest, and learns how many (`RecvError::Lagged`). After
+    /// the end of the node there are no more (`RecvError::Closed`).
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<NodeEvent> {
         match self.events.upgrade() {
@@ -323,19 +318,19 @@ impl Handle {
     /// When there is no such item or more than one, or the node has ended.
     pub async fn why(&self, item: &str) -> Result<ItemExplanation, CommandError> {
         let item = item.to_owned();
-        let answer = self.request(|reply| LoopRequest::Why(item, reply)).await;
-        answer.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
+        let response = self.request(|reply| LoopRequest::Why(item, reply)).await;
+        response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
-    /// Adds a command that is to run only while this server holds an item, named as in
-    /// [`Handle::why`]. Its seat says when it may run.
+    /// Registers a command that is to run only while this server holds an item, named as in
+    /// [`Handle::why`]. The returned handle reports when it may run.
     ///
     /// # Errors
     /// As [`Handle::why`].
     pub async fn seat(&self, item: &str, start: CommandRegistration) -> Result<CommandHandle, CommandError> {
         let item = item.to_owned();
-        let answer = self.request(|reply| LoopRequest::RegisterCommand(item, start, reply)).await;
-        answer.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
+        let response = self.request(|reply| LoopRequest::RegisterCommand(item, start, reply)).await;
+        response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
     /// Returns the recorded moves of all items, oldest first, as far as the node remembers them;
@@ -349,8 +344,8 @@ impl Handle {
     /// # Errors
     /// When a server or a system is unknown, an item exists already, or the node has ended.
     pub async fn plan(&self, what_if: Vec<WhatIf>) -> Result<Plan, CommandError> {
-        let answer = self.request(|reply| LoopRequest::Plan(what_if, reply)).await;
-        answer.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
+        let response = self.request(|reply| LoopRequest::Plan(what_if, reply)).await;
+        response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
     /// Returns the catalog that is currently on this node's disk.
@@ -358,14 +353,14 @@ impl Handle {
     /// # Errors
     /// When the node has none, or has ended.
     pub async fn catalog(&self) -> Result<Catalog, CommandError> {
-        let answer = self.request(LoopRequest::Catalog).await.ok_or(CommandError::Ended)?;
-        answer.ok_or_else(|| {
+        let response = self.request(LoopRequest::Catalog).await.ok_or(CommandError::Ended)?;
+        response.ok_or_else(|| {
             CommandError::Refused("this server has no catalog, only its config file".to_owned())
         })
     }
 
-    /// Returns events as records, from number `from` on as far as they are kept, followed by new
-    /// ones. Zero is the beginning of this life of the node.
+    /// Returns events as records, from sequence number `from` on as far as they are kept, followed
+    /// by new ones. Zero is the first event since the node started.
     #[must_use]
     pub fn history(&self, from: u64) -> HistoryReader {
         self.history.reader_from(from)
@@ -383,21 +378,23 @@ impl Handle {
         self.request(LoopRequest::Metrics).await
     }
 
-    /// Ends the connections that a server still serves for items that have moved. Their clients get
-    /// a reset. Returns `None` if the node has ended.
+    /// Resets the connections that a server is still draining for items that have moved. Returns
+    /// `None` if the node has ended.
     pub async fn end_older_connections(&self, server: &str) -> Option<()> {
         let server = server.to_owned();
         self.request(|reply| LoopRequest::ResetDraining(server, reply)).await
     }
 
-    /// Asks the node to leave: it hands over its items, releases them, says goodbye and ends. Wait
-    /// for that with [`Handle::ended`], or with the result of [`Flip::run`](super::Flip::run).
+    /// Asks the node to leave: it hands over its items, releases them, sends a leave message and
+    /// stops. Wait for that with [`Handle::ended`], or with the result of
+    /// [`Flip::run`](super::Flip::run).
     pub fn leave(&self) {
         self.request_lifecycle(LifecycleRequest::Leave);
     }
 
-    /// Ends the node at once, as if the machine had lost power: no goodbye, and no `down` hooks.
-    /// Its running hooks and its systems are dropped. The other servers notice and take over.
+    /// Stops the node at once, as if the machine had lost power: no leave message, and no `down`
+    /// hooks. Its running hooks and its systems are dropped. The other servers notice and take
+    /// over.
     pub fn abort(&self) {
         self.request_lifecycle(LifecycleRequest::Abort);
     }
@@ -407,11 +404,11 @@ impl Handle {
         self.requests.closed().await;
     }
 
-    fn request_lifecycle(&self, wish: LifecycleRequest) {
-        self.lifecycle.send_if_modified(|now| {
-            let more = wish > *now;
-            *now = wish.max(*now);
-            more
+    fn request_lifecycle(&self, request: LifecycleRequest) {
+        self.lifecycle.send_if_modified(|current| {
+            let is_stronger = request > *current;
+            *current = request.max(*current);
+            is_stronger
         });
     }
 
@@ -420,9 +417,12 @@ impl Handle {
         self.request(|reply| LoopRequest::ApplyConfig(Arc::new(config), reply)).await;
     }
 
-    pub(super) async fn request<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> LoopRequest) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
-        self.requests.send(ask(reply)).await.ok()?;
-        answer.await.ok()
+    pub(super) async fn request<T>(
+        &self,
+        make_request: impl FnOnce(oneshot::Sender<T>) -> LoopRequest,
+    ) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        self.requests.send(make_request(reply)).await.ok()?;
+        response.await.ok()
     }
 }

@@ -11,9 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use flip_core::record::Record;
 use tokio::sync::watch;
 
-/// The highest number of records that are kept.
+/// The maximum number of records that are kept.
 pub const MAX_HISTORY_RECORDS: usize = 4096;
-/// The highest number of bytes that they may use, including their texts.
+/// The maximum size of the records in bytes, including their texts.
 pub const MAX_HISTORY_BYTES: usize = 4 << 20;
 
 /// The next entry for a reader.
@@ -23,8 +23,8 @@ pub enum HistoryEntry {
     Record(Arc<Record>),
     /// Records were dropped before they were read.
     Lost {
-        /// How many. `None` if the requested first number is larger than any of this life: then it
-        /// comes from an earlier life, and it is unknown what happened in between.
+        /// How many. `None` if the requested first number has not been used yet: then it comes from
+        /// before a restart, and it is unknown what happened in between.
         records: Option<u64>,
     },
 }
@@ -63,14 +63,14 @@ impl HistoryRing {
     }
 }
 
-/// The writing end, which the node's loop has. Dropping it ends the readers.
+/// The writing end, owned by the event loop. Dropping it ends the readers.
 #[derive(Debug)]
 pub(super) struct HistoryWriter {
     ring: Arc<Mutex<HistoryRing>>,
     newest: watch::Sender<u64>,
 }
 
-/// The end that handles have, from which they create readers.
+/// Creates readers. Each node handle has one.
 #[derive(Clone, Debug)]
 pub(super) struct HistoryHandle {
     ring: Arc<Mutex<HistoryRing>>,
@@ -82,7 +82,6 @@ pub(super) struct HistoryHandle {
 pub struct HistoryReader {
     history: HistoryHandle,
     next_seq: u64,
-    /// True until the first read.
     is_first_read: bool,
 }
 
@@ -113,8 +112,8 @@ impl HistoryWriter {
 }
 
 impl HistoryHandle {
-    /// Returns a reader that begins with number `from`; zero and one are the beginning of this
-    /// life.
+    /// Returns a reader that begins with number `from`; zero and one both mean the first record
+    /// since the start.
     pub(super) fn reader_from(&self, from: u64) -> HistoryReader {
         HistoryReader { history: self.clone(), next_seq: from.max(1), is_first_read: true }
     }
@@ -153,8 +152,8 @@ impl HistoryReader {
             // reader.
             let ended = self.history.newest.has_changed().is_err();
             self.history.newest.mark_unchanged();
-            if let Some(told) = self.ready() {
-                return Some(told);
+            if let Some(entry) = self.ready() {
+                return Some(entry);
             }
             if ended {
                 return None;
@@ -184,7 +183,7 @@ mod tests {
 
     fn seqs(reader: &mut HistoryReader) -> Vec<u64> {
         std::iter::from_fn(|| reader.ready())
-            .map(|told| match told {
+            .map(|entry| match entry {
                 HistoryEntry::Record(record) => record.seq,
                 HistoryEntry::Lost { .. } => panic!("nothing is lost"),
             })
@@ -192,9 +191,9 @@ mod tests {
     }
 
     #[test]
-    fn readers_begin_where_they_say_and_go_on_without_a_gap() {
-        let (history, shelf) = channel();
-        let mut early = shelf.reader_from(0);
+    fn readers_start_at_their_number_and_continue_without_a_gap() {
+        let (history, handle) = channel();
+        let mut early = handle.reader_from(0);
         assert_eq!(early.ready(), None);
         let one = record(1, 0);
         for seq in 1..=5 {
@@ -202,30 +201,30 @@ mod tests {
             history.push(Record { seq, ..one.clone() });
         }
         assert_eq!(seqs(&mut early), [1, 2, 3, 4, 5]);
-        assert_eq!(seqs(&mut shelf.reader_from(4)), [4, 5]);
-        let mut next = shelf.reader_from(6);
-        assert_eq!(next.ready(), None, "the next one is no number of another life");
-        let mut other_life = shelf.reader_from(7);
-        assert_eq!(other_life.ready(), Some(HistoryEntry::Lost { records: None }));
-        assert_eq!(seqs(&mut other_life), [1, 2, 3, 4, 5]);
+        assert_eq!(seqs(&mut handle.reader_from(4)), [4, 5]);
+        let mut next = handle.reader_from(6);
+        assert_eq!(next.ready(), None, "the next number is not from before a restart");
+        let mut before_restart = handle.reader_from(7);
+        assert_eq!(before_restart.ready(), Some(HistoryEntry::Lost { records: None }));
+        assert_eq!(seqs(&mut before_restart), [1, 2, 3, 4, 5]);
         history.push(Record { seq: 6, ..one });
         assert_eq!((seqs(&mut early), seqs(&mut next)), (vec![6], vec![6]));
     }
 
     #[test]
     fn memory_is_bounded_by_count_and_by_bytes_and_what_is_lost_is_counted() {
-        let (history, shelf) = channel();
-        let mut slow = shelf.reader_from(1);
+        let (history, handle) = channel();
+        let mut slow = handle.reader_from(1);
         let one = record(1, 0);
         let many = MAX_HISTORY_RECORDS as u64 + 100;
         for seq in 1..=many {
             history.push(Record { seq, ..one.clone() });
         }
-        let kept = |shelf: &HistoryHandle| {
-            let ring = lock(&shelf.ring);
+        let kept = |handle: &HistoryHandle| {
+            let ring = lock(&handle.ring);
             (ring.records.len(), ring.bytes)
         };
-        let (count, bytes) = kept(&shelf);
+        let (count, bytes) = kept(&handle);
         assert!(count == MAX_HISTORY_RECORDS && bytes <= MAX_HISTORY_BYTES, "{count} {bytes}");
         assert_eq!(slow.ready(), Some(HistoryEntry::Lost { records: Some(many - count as u64) }));
         assert_eq!(seqs(&mut slow).len(), count);
@@ -233,23 +232,23 @@ mod tests {
         let long = record(1, 100_000);
         for seq in many + 1..=many + 200 {
             history.push(Record { seq, ..long.clone() });
-            assert!(kept(&shelf).1 <= MAX_HISTORY_BYTES);
+            assert!(kept(&handle).1 <= MAX_HISTORY_BYTES);
         }
-        let (count, bytes) = kept(&shelf);
+        let (count, bytes) = kept(&handle);
         assert!((35..42).contains(&count), "{count} of 100 kB each in {bytes} bytes");
-        assert_eq!(lock(&shelf.ring).records.iter().map(|record| record.bytes()).sum::<usize>(), bytes);
+        assert_eq!(lock(&handle.ring).records.iter().map(|record| record.bytes()).sum::<usize>(), bytes);
         // A record above the limit is still kept for the readers.
         history.push(Record { seq: many + 201, ..record(1, MAX_HISTORY_BYTES + 1) });
-        assert_eq!((kept(&shelf).0, shelf.newest()), (1, many + 201));
+        assert_eq!((kept(&handle).0, handle.newest()), (1, many + 201));
         assert!(matches!(slow.ready(), Some(HistoryEntry::Lost { records: Some(200) })));
     }
 
     #[test]
-    fn who_waits_is_woken_by_the_next_and_by_the_end() {
+    fn a_waiting_reader_is_woken_by_a_record_and_by_the_end() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
-            let (history, shelf) = channel();
-            let mut reader = shelf.reader_from(0);
+            let (history, handle) = channel();
+            let mut reader = handle.reader_from(0);
             let one = record(1, 0);
             let waits = tokio::spawn(async move {
                 let mut seen = Vec::new();
@@ -264,7 +263,7 @@ mod tests {
             history.push(Record { seq: 2, ..one.clone() });
             history.push(Record { seq: 3, ..one });
             drop(history);
-            assert_eq!(waits.await.unwrap(), [1, 2, 3], "what was said last is read before the end");
+            assert_eq!(waits.await.unwrap(), [1, 2, 3], "the last records are read before the end");
         });
     }
 }

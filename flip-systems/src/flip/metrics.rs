@@ -1,7 +1,7 @@
-//! Counters and gauges in the text format of Prometheus. Events are counted when events and outputs
-//! pass by; the current state is read from the node when metrics are collected.
+//! Counters and gauges in the text format of Prometheus. Events and hooks are counted as they
+//! happen; the current state is read from the node when metrics are collected.
 //!
-//! Labels are bounded by the config (servers, systems) and by closed lists of words; items have no
+//! Labels are bounded by the config (servers, systems) and by fixed sets of values; items have no
 //! labels. `docs/metrics.md` has the table of all metrics, and a test compares it with this module.
 
 mod failover;
@@ -104,7 +104,7 @@ pub(super) struct Metrics {
 /// The lengths of queues outside of the node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LoopQueueDepths {
-    /// Questions of handles.
+    /// Requests from handles.
     pub(super) requests: usize,
     /// Finished hooks and checks whose results were not handled yet.
     pub(super) completions: usize,
@@ -114,25 +114,25 @@ impl Metrics {
     pub(super) fn new(config: &Config, now: Time) -> Self {
         let mut r = Registry::with_prefix("flip");
         let seconds: fn() -> Histogram = || Histogram::new(DURATION_BUCKETS);
-        let late = Histogram::new(DURATION_BUCKETS);
+        let loop_lag = Histogram::new(DURATION_BUCKETS);
         r.register_with_unit(
             "loop_late",
-            "How late the loop was when something was due",
+            "Delay between a timer becoming due and the event loop handling it",
             Unit::Seconds,
-            late.clone(),
+            loop_lag.clone(),
         );
-        let hooks = HistogramFamily::new_with_constructor(seconds);
+        let hook_duration = HistogramFamily::new_with_constructor(seconds);
         let help =
-            "How long hooks took, by system, action (alive, down, announce, post) and result (ok, error)";
-        r.register_with_unit("hook_duration", help, Unit::Seconds, hooks.clone());
+            "Duration of hooks, by system, action (alive, down, announce, post) and result (ok, error)";
+        r.register_with_unit("hook_duration", help, Unit::Seconds, hook_duration.clone());
         let round_trips = RoundTripHistogram::default();
-        let help = "Round trips of this node's pings that were answered";
+        let help = "Round-trip time of this node's answered probes";
         r.register_with_unit("probe_round_trip", help, Unit::Seconds, round_trips.clone());
-        let diverged = SecondsGauge::default();
-        let help = "For how long the digest of some live member has differed from this node's";
-        r.register_with_unit("view_divergence", help, Unit::Seconds, diverged.clone());
-        let up_seconds = SecondsGauge::default();
-        r.register_with_unit("uptime", "Age of this node's process", Unit::Seconds, up_seconds.clone());
+        let view_divergence = SecondsGauge::default();
+        let help = "How long the membership view of any live member has differed from this node's";
+        r.register_with_unit("view_divergence", help, Unit::Seconds, view_divergence.clone());
+        let uptime = SecondsGauge::default();
+        r.register_with_unit("uptime", "Time since this node started", Unit::Seconds, uptime.clone());
         let failover = FailoverMetrics::new(&mut r, seconds);
         let metrics = Self {
             events: register_counter_family(
@@ -143,38 +143,38 @@ impl Metrics {
             verdicts: register_counter_family(
                 &mut r,
                 "verdicts",
-                "Verdicts of a quorum that a server is down, by server",
+                "Times a quorum declared a server down, by server",
             ),
             ballots: register_counter_family(
                 &mut r,
                 "ballots_cast",
-                "Down ballots that this node cast, by server",
+                "Votes of this node that a server is down, by server",
             ),
             abstained: register_counter_family(
                 &mut r,
                 "ballots_abstained",
-                "Ballots that this node did not cast because it does not trust its own senses, by reason",
+                "Votes withheld because this node was stalled or isolated, by reason",
             ),
             cases_opened: register_counter_family(
                 &mut r,
                 "cases_opened",
-                "Cases that this node opened, by cause",
+                "Suspicions of a server failure (cases) opened by this node, by cause",
             ),
             cases_closed: register_counter_family(
                 &mut r,
                 "cases_closed",
-                "Cases that ended, by outcome (refuted, verdict, left, replaced)",
+                "Suspicions of a server failure (cases) that were closed, by outcome (refuted, verdict, left, replaced)",
             ),
             false_suspicions: register_counter(
                 &mut r,
                 "false_suspicions",
-                "Cases in which this node cast a Down ballot and the server answered after all",
+                "Times this node voted that a server is down and the server then answered",
             ),
             view_changes: register_counter(&mut r, "view_changes", "Changes of the set of live members"),
             moves: register_counter_family(
                 &mut r,
                 "moves",
-                "Items that began to come to this node or to leave it, by direction (in, out) and cause",
+                "Item moves to or from this node that were started, by direction (in, out) and cause",
             ),
             hook_failures: register_counter_family(
                 &mut r,
@@ -186,7 +186,7 @@ impl Metrics {
                 "stalls",
                 "Times when this process was stopped, suspended or starved",
             ),
-            drifts: register_counter(&mut r, "drifts", "Items that somebody else added or removed"),
+            drifts: register_counter(&mut r, "drifts", "Items that were added or removed outside of flip"),
             conflicts: register_counter(
                 &mut r,
                 "conflicts",
@@ -210,7 +210,7 @@ impl Metrics {
             message_bytes: register_counter_family(
                 &mut r,
                 "message_bytes",
-                "Bytes of messages before they are sealed, by kind and direction",
+                "Message bytes before encryption, by kind and direction",
             ),
             datagrams: register_counter_family(
                 &mut r,
@@ -225,7 +225,7 @@ impl Metrics {
             leases: register_counter_family(
                 &mut r,
                 "leases",
-                "Answers to claims, by side (voter: given by this node, holder: got by it) and result \
+                "Lease requests, by side (voter: answered by this node, holder: sent by it) and result \
                  (granted, refused, expired)",
             ),
             members: register_gauge_family(
@@ -238,16 +238,16 @@ impl Metrics {
                 "member_up",
                 "1 when the server is up, 0 when it is not, by server",
             ),
-            items: register_gauge_family(&mut r, "items", "Items by state and by the server that says so"),
+            items: register_gauge_family(&mut r, "items", "Items by state and reporting server"),
             items_wrong: register_gauge_family(
                 &mut r,
                 "items_wrong",
-                "Items that are not as they should be (unheld, held_twice, unclean), as this node sees them",
+                "Items in a faulty state (unheld, held_twice, unclean), as this node sees them",
             ),
             items_exposed: register_gauge_family(
                 &mut r,
                 "items_exposed",
-                "Items that no server could take if their holder died, by the kind of the reasons (trouble, \
+                "Items that no server could take if their holder died, by cause (trouble, \
                  operator, config)",
             ),
             quorum: register_gauge(
@@ -255,66 +255,66 @@ impl Metrics {
                 "quorum_seen",
                 "1 when this node sees a quorum, 0 when it is isolated",
             ),
-            voters_needed: register_gauge(&mut r, "quorum_size", "Ballots that it takes for a verdict"),
-            cases_open: register_gauge(&mut r, "cases_open", "Cases that are open"),
+            voters_needed: register_gauge(&mut r, "quorum_size", "Votes needed to declare a server down"),
+            cases_open: register_gauge(&mut r, "cases_open", "Open suspicions of a server failure (cases)"),
             ballots_standing: register_gauge(
                 &mut r,
                 "ballots_standing",
-                "Down ballots that stand in open cases",
+                "Votes that a server is down, in all open cases",
             ),
             drained: register_gauge(&mut r, "members_drained", "Servers that an operator drained"),
             config_differs: register_gauge(
                 &mut r,
                 "config_differs",
-                "Members that run another list of servers, another quorum or other content",
+                "Members whose server list, quorum or other cluster config differs from this node's",
             ),
             draining_connections: register_gauge(
                 &mut r,
                 "older_connections",
-                "Open connections that this node still serves for items that have moved",
+                "Connections that this node is still draining for items that have moved",
             ),
-            held_leases: register_gauge(&mut r, "leases_held", "Items that this node may hold by a lease"),
+            held_leases: register_gauge(&mut r, "leases_held", "Items for which this node holds a lease"),
             queue_depth: register_gauge_family(
                 &mut r,
                 "queue_depth",
-                "What waits or runs, by queue (hooks, items, checks, asks, ends)",
+                "Queued or running work, by queue (hooks, items, checks, asks, ends)",
             ),
             config_info: register_gauge_family(
                 &mut r,
                 "config_info",
-                "1, with the hash of all that has to be the same on all servers",
+                "Always 1; the label is the hash of the config that must be the same on all servers",
             ),
             catalog_version: register_gauge(
                 &mut r,
                 "catalog_version",
-                "Version of the config file below all edits",
+                "Version of the config file on which the catalog is based",
             ),
-            catalog_edits: register_gauge(&mut r, "catalog_edits", "Records of edits of the catalog"),
+            catalog_edits: register_gauge(&mut r, "catalog_edits", "Edit records in the catalog"),
             catalog_conflicts: register_gauge(
                 &mut r,
                 "catalog_conflicts",
-                "Servers whose config file has the version of this node's and another content",
+                "Servers whose config file has the same version as this node's but different content",
             ),
             // The format does not allow two families of the same name, so this cannot be named
             // after the gauge.
             catalog_conflicts_met: register_counter(
                 &mut r,
                 "catalog_conflicts_met",
-                "Times when such a config file was met",
+                "Times a config file with the same version as this node's but different content was seen",
             ),
             catalog_pushes: register_gauge(
                 &mut r,
                 "catalog_pushes",
-                "Edits of this node that wait for the disks of other servers",
+                "Edits made on this node that other servers have not yet written to disk",
             ),
             registry: r,
-            hook_duration: hooks,
+            hook_duration,
             failover,
-            loop_lag: late,
+            loop_lag,
             running_hooks: BTreeMap::new(),
             round_trips,
-            view_divergence: diverged,
-            uptime: up_seconds,
+            view_divergence,
+            uptime,
             started: now,
         };
         metrics.init_series(config);
@@ -355,8 +355,7 @@ impl Metrics {
         }
     }
 
-    /// Counts an event. If an item is here that was lost with a server, returns for how long nobody
-    /// had it.
+    /// Counts an event. If it completes a failover to this node, returns the length of the outage.
     pub(super) fn record_event(
         &mut self,
         event: &Event,
@@ -401,22 +400,20 @@ impl Metrics {
             Event::Conflict { .. } => drop(self.conflicts.inc()),
             _ => {}
         }
-        if let Some((outcome, accused)) = self.failover.record_event(event, record, node, now) {
+        if let Some((outcome, had_voted)) = self.failover.record_event(event, record, node, now) {
             increment(&self.cases_closed, &[("outcome", outcome)]);
-            if accused && outcome == "refuted" {
+            if had_voted && outcome == "refuted" {
                 self.false_suspicions.inc();
             }
         }
         self.failover.take_outage()
     }
 
-    /// Notes the start of a hook.
     pub(super) fn hook_started(&mut self, hook: u64, system: &str, action: Option<HookAction>, now: Time) {
         let action = action.map_or("post", HookAction::name);
         self.running_hooks.insert(hook, (system.to_owned(), action, now));
     }
 
-    /// Notes the end of a hook.
     pub(super) fn hook_ended(&mut self, hook: u64, ok: bool, now: Time) {
         let Some((system, action, since)) = self.running_hooks.remove(&hook) else { return };
         let result = if ok { "ok" } else { "error" };
@@ -424,13 +421,13 @@ impl Metrics {
         self.hook_duration.get_or_create(&labels).observe(now.since(since).as_secs_f64());
     }
 
-    /// Notes how late a timer was handled.
-    pub(super) fn record_loop_lag(&self, late: Duration) {
-        self.loop_lag.observe(late.as_secs_f64());
+    /// Records how late a timer was handled.
+    pub(super) fn record_loop_lag(&self, lag: Duration) {
+        self.loop_lag.observe(lag.as_secs_f64());
     }
 
     /// Returns the text of all metrics at this moment.
-    pub(super) fn encode(&self, node: &Node, waiting: LoopQueueDepths, now: Time) -> String {
+    pub(super) fn encode(&self, node: &Node, loop_depths: LoopQueueDepths, now: Time) -> String {
         self.collect_counters(node);
         self.collect_gauges(node, now);
         let depths = node.depths();
@@ -438,8 +435,8 @@ impl Metrics {
             ("hooks", depths.hooks),
             ("items", depths.items),
             ("checks", depths.checks),
-            ("asks", waiting.requests),
-            ("ends", waiting.completions),
+            ("asks", loop_depths.requests),
+            ("ends", loop_depths.completions),
         ];
         for (queue, depth) in queues {
             set_labeled_gauge(&self.queue_depth, &[("queue", queue)], depth);
@@ -452,29 +449,29 @@ impl Metrics {
     }
 
     fn collect_counters(&self, node: &Node) {
-        let tally = node.counters();
-        for (direction, kinds) in [("sent", &tally.sent), ("received", &tally.received)] {
+        let counters = node.counters();
+        for (direction, kinds) in [("sent", &counters.sent), ("received", &counters.received)] {
             self.collect_message_counters(direction, kinds);
         }
         let (sent, bytes) = node.sent();
         set_counter(&self.datagrams, &[("direction", "sent")], sent);
         set_counter(&self.datagram_bytes, &[("direction", "sent")], bytes);
-        set_counter(&self.datagrams, &[("direction", "received")], tally.datagrams.count);
-        set_counter(&self.datagram_bytes, &[("direction", "received")], tally.datagrams.bytes);
+        set_counter(&self.datagrams, &[("direction", "received")], counters.datagrams.count);
+        set_counter(&self.datagram_bytes, &[("direction", "received")], counters.datagrams.bytes);
         for (why, refused) in Refusal::ALL.iter().zip(node.refused_by_reason()) {
             set_counter(&self.datagrams_refused, &[("reason", why.name())], refused);
         }
-        let leases = tally.leases;
-        for (side, what, many) in [
+        let leases = counters.leases;
+        for (side, what, count) in [
             ("voter", "granted", leases.granted),
             ("voter", "refused", leases.refused),
             ("holder", "granted", leases.got),
             ("holder", "refused", leases.denied),
             ("holder", "expired", leases.expired),
         ] {
-            set_counter(&self.leases, &[("side", side), ("result", what)], many);
+            set_counter(&self.leases, &[("side", side), ("result", what)], count);
         }
-        self.round_trips.set(&tally.round_trips);
+        self.round_trips.set(&counters.round_trips);
     }
 
     fn collect_message_counters(&self, direction: &str, kinds: &TrafficByKind) {
@@ -485,13 +482,13 @@ impl Metrics {
     }
 
     fn collect_gauges(&self, node: &Node, now: Time) {
-        let census = node.gauges(now);
+        let gauges = node.gauges(now);
         let config = node.config();
         // The config may have changed, so series of removed servers and items must go.
         for family in [&self.member_up, &self.items, &self.config_info] {
             family.clear();
         }
-        let word = |state: MemberState| match state {
+        let state_name = |state: MemberState| match state {
             MemberState::Unknown => "unknown",
             MemberState::Up => "up",
             MemberState::Suspect => "suspect",
@@ -505,38 +502,38 @@ impl Metrics {
             MemberState::Down,
             MemberState::Left,
         ] {
-            let many = census.members.iter().filter(|member| **member == state).count();
-            set_labeled_gauge(&self.members, &[("state", word(state))], many);
+            let count = gauges.members.iter().filter(|member| **member == state).count();
+            set_labeled_gauge(&self.members, &[("state", state_name(state))], count);
         }
-        for (server, state) in census.members.iter().enumerate() {
+        for (server, state) in gauges.members.iter().enumerate() {
             let up = state.is_up();
             let id = config.servers[server].id.as_str();
             set_labeled_gauge(&self.member_up, &[("server", id)], usize::from(up));
             for state in ITEM_STATES {
-                let many = census.items[server].get(&state).copied().unwrap_or_default();
-                set_labeled_gauge(&self.items, &[("state", state.name()), ("server", id)], many);
+                let count = gauges.items[server].get(&state).copied().unwrap_or_default();
+                set_labeled_gauge(&self.items, &[("state", state.name()), ("server", id)], count);
             }
         }
         let wrong =
-            [("unheld", census.unheld), ("held_twice", census.held_twice), ("unclean", census.unclean)];
-        for (what, many) in wrong {
-            set_labeled_gauge(&self.items_wrong, &[("what", what)], many);
+            [("unheld", gauges.unheld), ("held_twice", gauges.held_twice), ("unclean", gauges.unclean)];
+        for (what, count) in wrong {
+            set_labeled_gauge(&self.items_wrong, &[("what", what)], count);
         }
         for by in ExposureCause::ALL {
             set_labeled_gauge(
                 &self.items_exposed,
                 &[("by", by.name())],
-                census.exposed.get(&by).copied().unwrap_or_default(),
+                gauges.exposed.get(&by).copied().unwrap_or_default(),
             );
         }
         set_gauge(&self.quorum, usize::from(node.has_quorum()));
         set_gauge(&self.voters_needed, config.quorum);
-        set_gauge(&self.cases_open, census.cases);
-        set_gauge(&self.ballots_standing, census.ballots);
-        set_gauge(&self.drained, census.drained);
-        set_gauge(&self.config_differs, census.config_differs);
-        set_gauge(&self.held_leases, census.leases);
-        set_gauge(&self.draining_connections, census.older_connections as usize);
+        set_gauge(&self.cases_open, gauges.cases);
+        set_gauge(&self.ballots_standing, gauges.ballots);
+        set_gauge(&self.drained, gauges.drained);
+        set_gauge(&self.config_differs, gauges.config_differs);
+        set_gauge(&self.held_leases, gauges.leases);
+        set_gauge(&self.draining_connections, gauges.older_connections as usize);
         self.view_divergence.set(node.diverged_for(now).as_secs_f64());
         set_labeled_gauge(&self.config_info, &[("hash", &format!("{:016x}", node.content_hash()))], 1);
         let catalog = node.catalog_status().unwrap_or_default();
@@ -598,26 +595,26 @@ fn set_gauge(gauge: &Gauge, value: usize) {
 struct RoundTripHistogram(Arc<Mutex<RttHistogram>>);
 
 impl RoundTripHistogram {
-    fn set(&self, trips: &RttHistogram) {
+    fn set(&self, round_trips: &RttHistogram) {
         // The value is replaced as a whole, so a panic leaves no partial one.
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = trips.clone();
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = round_trips.clone();
     }
 }
 
 impl fmt::Debug for RoundTripHistogram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Trips")
+        f.write_str("RoundTripHistogram")
     }
 }
 
 impl EncodeMetric for RoundTripHistogram {
     fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
-        let trips = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let round_trips = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let bounds = RTT_BUCKETS_US.iter().map(|micros| Duration::from_micros(*micros).as_secs_f64());
-        let longer = trips.count - trips.buckets.iter().sum::<u64>();
-        let mut buckets: Vec<_> = bounds.zip(trips.buckets).collect();
+        let longer = round_trips.count - round_trips.buckets.iter().sum::<u64>();
+        let mut buckets: Vec<_> = bounds.zip(round_trips.buckets).collect();
         buckets.push((f64::INFINITY, longer));
-        encoder.encode_histogram::<NoLabelSet>(trips.sum, trips.count, &buckets, None)
+        encoder.encode_histogram::<NoLabelSet>(round_trips.sum, round_trips.count, &buckets, None)
     }
 
     fn metric_type(&self) -> MetricType {

@@ -54,8 +54,7 @@ pub use history::{HistoryEntry, HistoryReader, MAX_HISTORY_BYTES, MAX_HISTORY_RE
 pub use metrics::CONTENT_TYPE;
 
 pub use crate::aliases::flip::*;
-use crate::check::Checks;
-use crate::check::Scripts;
+use crate::check::{Checks, Scripts};
 use crate::flip::files::ReadError;
 use crate::flip::registry::Registry;
 use crate::flip::systems::Systems;
@@ -66,14 +65,13 @@ use crate::lua::{Engine, LuaChecks};
 #[doc(hidden)]
 pub use crate::net::http::exchange as http_exchange;
 use crate::net::lookup::resolve_host;
-use crate::net::udp::UdpPort;
-use crate::net::udp::is_local_address;
+use crate::net::udp::{UdpPort, is_local_address};
 use crate::net::witness::Witness;
 use event_loop::{EventLoop, EventLoopSetup};
 use handle::LoopInbox;
 
-/// The services that the surrounding program provides to a node. All of them are optional: `()`
-/// does nothing.
+/// The services that the embedding program provides to a node. All of them are optional: `()` does
+/// nothing.
 ///
 /// The loop calls these methods between two inputs, and everything else waits meanwhile. They must
 /// not block.
@@ -99,20 +97,20 @@ pub trait Program: Send {
         let _ = generation;
     }
 
-    /// Stores this length of a lease: the next start must get it ([`Builder::longest_lease`]). A
-    /// program that stores nothing must not be restarted with a shorter `lease` before the longer
-    /// one has ended.
+    /// Stores the longest lease duration in use: the next start must get it
+    /// ([`Builder::longest_lease`]). A program that stores nothing must not be restarted with a
+    /// shorter `lease` before the longer one has expired.
     fn store_lease(&mut self, lease: Duration) {
         let _ = lease;
     }
 
     /// Notes that commands run here under a lease from now on. The next start must know this
-    /// ([`Builder::commands_left`]), unless the machine was started again meanwhile. A program that
+    /// ([`Builder::commands_left`]), unless the machine has rebooted meanwhile. A program that
     /// stores nothing must not be restarted within the length of a lease.
     fn commands_run(&mut self) {}
 
     /// Returns whether the servers of this node are the sites of a federation. Its hints then name
-    /// commands for that.
+    /// the commands for a federation.
     fn is_global(&self) -> bool {
         false
     }
@@ -140,27 +138,27 @@ pub trait Program: Send {
     /// Stores a part of the catalog ([`Builder::catalog`]): if `whole` is true it replaces
     /// everything stored before, else it is appended. Call `done` when the data would survive a
     /// power cut. It may be called from any thread, and the loop continues meanwhile. A program
-    /// that stores nothing calls it at once; then an acknowledged edit lives only as long as a
-    /// majority of these processes.
+    /// that stores nothing calls it at once; then an acknowledged edit lasts only while a majority
+    /// of these processes keeps running.
     fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
         let _ = (bytes, whole);
         done(Ok(()));
     }
 
-    /// Receives a question of a holder of the cluster's key
-    /// ([`ask_program`](crate::net::join::ask_program)). Answer it with [`Handle::answer`], within a
-    /// minute. The default leaves it without an answer.
-    fn asked(&mut self, question: ProgramRequest) {
-        let _ = question;
+    /// Receives a request from a holder of the cluster's key
+    /// ([`ask_program`](crate::net::join::ask_program)). Answer it with [`Handle::answer`], within
+    /// a minute. The default leaves it without an answer.
+    fn asked(&mut self, request: ProgramRequest) {
+        let _ = request;
     }
 
-    /// Called at the end of a turn: nothing is left to be done, and the loop is about to wait.
+    /// Called at the end of each turn of the event loop, just before it waits.
     fn turn(&mut self, node: &Node, now: Time) {
         let _ = (node, now);
     }
 
-    /// Returns when the program wants a turn, even if the node has nothing to do; `None` if it does
-    /// not need one.
+    /// Returns the time at which the program wants a turn, even if the node has nothing to do;
+    /// `None` if it does not need one.
     fn due(&self) -> Option<Time> {
         None
     }
@@ -178,11 +176,11 @@ pub trait Program: Send {
 
 impl Program for () {}
 
-/// A question to the program that runs a node.
+/// A request to the program that runs a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProgramRequest {
     id: u64,
-    /// The question, in the language of both programs.
+    /// The request, in a format that the two programs agree on.
     pub text: String,
 }
 
@@ -192,7 +190,7 @@ pub type StoreCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
 /// How a node ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeExit {
-    /// It handed over its items, released them and said goodbye.
+    /// It handed over its items, released them and sent its leave message.
     Left,
     /// [`Handle::abort`]: it released nothing.
     Aborted,
@@ -259,21 +257,20 @@ impl Flip {
         id: Option<&str>,
         registry: Registry,
     ) -> Result<(Builder, Vec<ConfigProblem>), Error> {
-        let read = files::read(path, id, &registry).map_err(|error| match error {
+        let bundle = files::read(path, id, &registry).map_err(|error| match error {
             ReadError::File(why) => Error::File(why),
             ReadError::Config(problems) => Error::Config(problems),
         })?;
-        if read.joining.is_some() {
-            let why =
-                "has no `servers`: it is that of a server that joins, which the daemon does (flip --join)";
+        if bundle.joining.is_some() {
+            let why = "has no `servers`: it is the config of a joining server, which only the daemon supports (flip --join)";
             return Err(Error::File(format!("{} {why}", path.display())));
         }
-        let mut builder = Self::builder(Arc::new(read.config)).registry(registry);
-        builder.parsed_config = Some((read.file, read.local));
+        let mut builder = Self::builder(Arc::new(bundle.config)).registry(registry);
+        builder.parsed_config = Some((bundle.file, bundle.local));
         // Without scripts, their threads are not needed.
         #[cfg(feature = "lua")]
-        let builder = if read.scripts.is_empty() { builder } else { builder.scripts(read.scripts)? };
-        Ok((builder, read.warnings))
+        let builder = if bundle.scripts.is_empty() { builder } else { builder.scripts(bundle.scripts)? };
+        Ok((builder, bundle.warnings))
     }
 
     /// Starts building a node from the text of a config, which may name the systems of `registry`
@@ -294,9 +291,9 @@ impl Flip {
         let scripts: Vec<_> = known.chain(overrides.scripts.iter().copied()).collect();
         let overrides = ConfigOverrides { scripts: &scripts, ..*overrides };
         let loaded = config::load(source, &overrides).map_err(Error::Config)?;
-        let written = catalog::open(source.text, &loaded.config, &scripts);
+        let parsed = catalog::open(source.text, &loaded.config, &scripts);
         let mut builder = Self::builder(Arc::new(loaded.config)).registry(registry);
-        builder.parsed_config = Some(written);
+        builder.parsed_config = Some(parsed);
         Ok((builder, loaded.warnings))
     }
 
@@ -380,29 +377,29 @@ impl Builder {
         self
     }
 
-    /// Sets the services that the surrounding program provides to the node.
+    /// Sets the services that the embedding program provides to the node.
     #[must_use]
     pub fn program(mut self, program: impl Program + 'static) -> Self {
         self.program = Box::new(program);
         self
     }
 
-    /// Sets the generation of this life, which must be larger than those of all earlier lives; the
-    /// default is [`clock::generation`].
+    /// Sets the generation (incarnation number) of this run, which must be larger than those of all
+    /// earlier runs; the default is [`clock::generation`].
     #[must_use]
     pub const fn generation(mut self, generation: u64) -> Self {
         self.generation = Some(generation);
         self
     }
 
-    /// Sets the length that [`Program::store_lease`] got last in an earlier life.
+    /// Sets the duration that was last passed to [`Program::store_lease`] before the restart.
     #[must_use]
     pub const fn longest_lease(mut self, lease: Option<Duration>) -> Self {
         self.longest_lease = lease;
         self
     }
 
-    /// Sets whether an earlier life may have left commands that still run: whether it called
+    /// Sets whether an earlier run may have left commands that still run: whether it called
     /// [`Program::commands_run`] since the machine was started.
     #[must_use]
     pub const fn commands_left(mut self, left: bool) -> Self {
@@ -418,14 +415,14 @@ impl Builder {
         self
     }
 
-    /// Sets the value that [`Program::store_marks`] got last in an earlier life.
+    /// Sets the value that was last passed to [`Program::store_marks`] before the restart.
     #[must_use]
     pub fn marks(mut self, marks: Option<StoredFlags>) -> Self {
         self.flags = marks;
         self
     }
 
-    /// Sets the keys that [`Program::store_keys`] got in an earlier life.
+    /// Sets the keys that were last passed to [`Program::store_keys`] before the restart.
     #[must_use]
     pub fn keys(mut self, keys: Option<StoredKeys>) -> Self {
         self.keys = keys;
@@ -442,9 +439,9 @@ impl Builder {
     }
 
     /// Lets the cluster be changed while it runs, for instance by [`Handle::add_item`]. All nodes
-    /// of the cluster have to be built like this. A change lives for as long as a majority of their
-    /// processes: to keep it for longer, use [`Program::store_catalog`] and [`Builder::catalog`]
-    /// instead.
+    /// of the cluster have to be built like this. A change lasts only while a majority of their
+    /// processes keeps running: to make it durable, use [`Program::store_catalog`] and
+    /// [`Builder::catalog`] instead.
     ///
     /// # Errors
     /// If the config was not read by [`Flip::node`], [`Flip::from_text`] or [`Flip::from_file`].
@@ -453,11 +450,11 @@ impl Builder {
             let why = "this node can only be editable if flip has read the text of its config";
             return Err(Error::File(why.to_owned()));
         };
-        let begun =
+        let startup =
             catalog::load_at_start(&file, &local, None).map_err(|why| Error::File(why.to_string()))?;
-        self.config = Arc::new(begun.config);
+        self.config = Arc::new(startup.config);
         self.inbox.set_config(&self.config);
-        Ok(self.catalog(begun.catalog, local))
+        Ok(self.catalog(startup.catalog, local))
     }
 
     /// Returns a handle to query and control the node. Scripts that are started before the node
@@ -467,19 +464,23 @@ impl Builder {
         self.handle.clone()
     }
 
-    /// Looks up the host name of this node's own server, if the config has one instead of an
+    /// Resolves the host name of this node's own server, if the config has one instead of an
     /// address.
     async fn resolve_own_address(&mut self) -> Result<(), Error> {
-        let Some(host) = self.config.my().host.clone().filter(|_| !self.config.my().is_resolved()) else {
+        if self.config.my().is_resolved() {
             return Ok(());
-        };
-        let found = resolve_host(&host.name).await.unwrap_or_default();
-        let Some(here) = found.into_iter().find(|ip| is_routable(ip) && is_local_address(*ip)) else {
-            let why = format!("{} leads to no address of this host at which others reach it", host.name);
+        }
+        let Some(host) = self.config.my().host.clone() else { return Ok(()) };
+        let addresses = resolve_host(&host.name).await.unwrap_or_default();
+        let Some(local) = addresses.into_iter().find(|ip| is_routable(ip) && is_local_address(*ip)) else {
+            let why = format!(
+                "{} does not resolve to an address of this host that other servers can reach",
+                host.name
+            );
             return Err(Error::File(why));
         };
         let mut config = Config::clone(&self.config);
-        ResolvedHosts::in_config(&config).at(here).apply(&mut config);
+        ResolvedHosts::in_config(&config).at(local).apply(&mut config);
         self.config = Arc::new(config);
         self.inbox.set_config(&self.config);
         Ok(())
@@ -493,11 +494,12 @@ impl Builder {
         if self.ports.is_none() {
             self.resolve_own_address().await?;
             let addr = self.config.my().addr;
-            // A server with several networks starts while the first one is down.
-            let is_ahead = crate::net::udp::first_local_address(self.config.my()) != addr.ip();
-            let port = if is_ahead { UdpPort::bind_freebind(addr) } else { UdpPort::bind(addr) };
+            // A server with several networks may start while the first one is down. It then binds
+            // to that address with `IP_FREEBIND`.
+            let needs_freebind = crate::net::udp::first_local_address(self.config.my()) != addr.ip();
+            let port = if needs_freebind { UdpPort::bind_freebind(addr) } else { UdpPort::bind(addr) };
             let port = port.map_err(Error::Bind)?;
-            let listener = if is_ahead {
+            let listener = if needs_freebind {
                 crate::net::stream::listen_freebind(addr)
             } else {
                 TcpListener::bind(addr).await
@@ -519,7 +521,7 @@ impl Builder {
         let node = flip.handle();
         tokio::spawn(async move {
             if let Err(error) = flip.run().await {
-                tracing::error!(%error, "the node ended");
+                tracing::error!(%error, "the node stopped");
             }
         });
         Ok(node)
@@ -544,8 +546,8 @@ impl Builder {
             keys,
             longest_lease,
             commands_left,
-            retained_privileges: kept,
-            flags: marks,
+            retained_privileges,
+            flags,
             catalog,
             parsed_config: _,
             ports,
@@ -560,10 +562,11 @@ impl Builder {
         let systems = Systems::open_with(&registry, &config).map_err(Error::Systems)?;
         for leftover in systems.leftovers() {
             let done = if leftover.adopted { "kept" } else { "removed" };
-            tracing::info!(what = leftover.what, done, "left behind by an earlier life");
+            tracing::info!(what = leftover.what, done, "left behind by an earlier run");
         }
-        let witness = |addr| Witness::open(addr).map_err(|source| Error::Witness { addr, source });
-        let witness = config.witness.map(witness).transpose()?;
+        let witness =
+            config.witness.map(|addr| Witness::open(addr).map_err(|source| Error::Witness { addr, source }));
+        let witness = witness.transpose()?;
         let checks = Checks::new(Arc::clone(&config), checks).map_err(Error::Checks)?;
         let mut seed = [0; 32];
         crate::linux::entropy::entropy(&mut seed)
@@ -577,16 +580,16 @@ impl Builder {
         if commands_left {
             node.set_commands_left();
         }
-        if let Some(marks) = marks {
-            node.set_flags(&marks);
+        if let Some(flags) = flags {
+            node.set_flags(&flags);
         }
         if let Some((catalog, local)) = catalog {
             node.set_catalog(catalog, local);
         }
-        if let Some(kept) = kept {
+        if let Some(kept) = retained_privileges {
             node.set_retained_privileges(kept);
         }
-        let parts = EventLoopSetup {
+        let setup = EventLoopSetup {
             node,
             config,
             port,
@@ -598,6 +601,6 @@ impl Builder {
             program,
             inbox,
         };
-        Ok(Flip { event_loop: EventLoop::new(parts)?, handle })
+        Ok(Flip { event_loop: EventLoop::new(setup)?, handle })
     }
 }

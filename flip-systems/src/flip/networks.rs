@@ -1,5 +1,5 @@
-//! The further networks between the servers: a socket for each of this server's other addresses.
-//! [`flip_core`] decides by which one a datagram goes.
+//! Additional networks between the servers: one socket for each of this server's other addresses.
+//! [`flip_core`] chooses the network for each datagram.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -9,24 +9,23 @@ use std::time::Duration;
 use flip_core::config::Config;
 use tokio::sync::mpsc;
 
-use crate::net::udp::RECV_BUFFER_SIZE;
-use crate::net::udp::UdpEvent;
-use crate::net::udp::UdpPort;
+use crate::net::udp::{RECV_BUFFER_SIZE, UdpEvent, UdpPort};
 
-/// How many datagrams may wait for the loop. Later ones are lost, as any may be.
+/// How many datagrams may wait for the loop. Further ones are dropped, which the protocol
+/// tolerates.
 const RECEIVE_QUEUE_CAPACITY: usize = 256;
 
 /// How long a task waits before it checks whether its socket is still needed.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A message from a socket.
+/// A [`UdpEvent`] that owns its data.
 #[derive(Debug)]
 pub(super) enum SocketEvent {
     Datagram { from: SocketAddr, data: Vec<u8> },
     Unreachable { addr: SocketAddr },
 }
 
-/// The sockets, by the networks in which other servers are.
+/// The sockets of the additional networks.
 pub(super) struct ExtraNetworks {
     ports: HashMap<SocketAddr, Arc<UdpPort>>,
     /// The socket for each address of another server.
@@ -53,8 +52,8 @@ impl ExtraNetworks {
         for (network, address) in own.iter().enumerate() {
             let Some(port) = self.get_or_bind(*address) else { continue };
             let others = config.servers.iter().enumerate().filter(|(at, _)| *at != config.me);
-            for there in others.filter_map(|(_, server)| server.more.get(network)) {
-                self.by_address.insert(*there, Arc::clone(&port));
+            for peer_address in others.filter_map(|(_, server)| server.more.get(network)) {
+                self.by_address.insert(*peer_address, Arc::clone(&port));
             }
         }
     }
@@ -63,20 +62,21 @@ impl ExtraNetworks {
         if let Some(port) = self.ports.get(&address) {
             return Some(Arc::clone(port));
         }
-        // The interface may come later: a second network must not keep the first one waiting.
+        // The interface may not be up yet, and that must not delay the start.
         let port = match UdpPort::bind_freebind(address) {
             Ok(port) => Arc::new(port),
             Err(error) => {
-                tracing::error!("{error}: goes on without this network");
+                tracing::error!("{error}: continuing without this network");
                 return None;
             }
         };
-        let (weak, arrivals) = (Arc::downgrade(&port), self.events.0.clone());
+        let weak = Arc::downgrade(&port);
+        let events = self.events.0.clone();
         tokio::spawn(async move {
             let mut buffer = [0; RECV_BUFFER_SIZE];
             while let Some(port) = weak.upgrade() {
                 let received = tokio::time::timeout(SOCKET_CHECK_INTERVAL, port.recv(&mut buffer)).await;
-                let arrival = match received {
+                let event = match received {
                     Ok(Ok(UdpEvent::Datagram { from, len })) => {
                         SocketEvent::Datagram { from, data: buffer[..len].to_vec() }
                     }
@@ -85,7 +85,7 @@ impl ExtraNetworks {
                     Err(_) => continue,
                 };
                 // The loop may have ended.
-                let _ = arrivals.try_send(arrival);
+                let _ = events.try_send(event);
             }
         });
         self.ports.insert(address, Arc::clone(&port));
@@ -97,7 +97,7 @@ impl ExtraNetworks {
         self.by_address.get(&address).map(AsRef::as_ref)
     }
 
-    /// Waits for the next datagram. May be aborted at any time.
+    /// Waits for the next datagram. Cancel safe.
     pub(super) async fn recv(&mut self) -> Option<SocketEvent> {
         self.events.1.recv().await
     }

@@ -1,18 +1,18 @@
-//! Tells programs where items are (`notify`).
+//! Runs the `notify` program of an item when its state changes.
 //!
-//! An item's program runs beside everything else, so no takeover waits for it. But while it is told
-//! that the item is not here, it may be getting its service ready for it: the node hears of that,
-//! and leaves the item to a server that has it. It runs once at a time. If the item changes
-//! meanwhile, the program is then told the newest state only:
+//! The program runs in the background, so no takeover waits for it. While it runs for `standby` or
+//! `released`, it may be preparing its service for a later takeover. The node is informed of that,
+//! and leaves the item on its current server meanwhile. Runs for one item never overlap. If the
+//! state changes during a run, the next run gets only the newest state:
 //!
 //! ```text
 //!  acquired ─► program runs ─────────────► runs with "acquired"
 //!                 released, acquired ──────┘
 //! ```
 //!
-//! A program that has heard nothing of its item yet is told where the item is: after the start of
-//! the daemon, and when the config names another program or item. So a service does not go on in
-//! the role that it had before a reboot, and nobody has to wait for the next failover.
+//! A program also gets the initial state of its item: after the daemon starts, and when the config
+//! names a new program or item. So a service does not stay in the role that it had before a reboot
+//! until the next failover.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,15 +30,15 @@ use crate::system::program_hooks::{item_environment, reason};
 /// How many programs run at once.
 const MAX_CONCURRENT_PROGRAMS: usize = 64;
 
-/// The items with a program, and what each program has to be told.
+/// The items that have a program, each with its latest notification.
 pub(crate) struct Notifier {
     items: BTreeMap<ItemId, watch::Sender<Option<ItemNotification>>>,
     programs: JoinSet<()>,
-    /// Items whose program begins to get this server ready (true), or has nothing more to do.
+    /// Reports that an item's program has started (true) or finished preparing this server.
     preparing: (mpsc::UnboundedSender<PreparationUpdate>, mpsc::UnboundedReceiver<PreparationUpdate>),
-    /// Limits how many of them run.
+    /// Limits how many programs run at once.
     permits: Arc<Semaphore>,
-    /// True if there may be programs that have heard nothing of their item yet.
+    /// True if there may be programs that have not received their initial state yet.
     catch_up_pending: bool,
 }
 
@@ -66,7 +66,7 @@ struct ItemNotification {
     timeout: Duration,
 }
 
-/// Returns the word for a state that programs are told.
+/// Returns the event name that programs get for a state; `None` for transitional states.
 const fn event_name(state: ItemState) -> Option<&'static str> {
     match state {
         ItemState::Active => Some("acquired"),
@@ -77,8 +77,9 @@ const fn event_name(state: ItemState) -> Option<&'static str> {
 }
 
 impl Notifier {
-    /// Tells the program of an item about a change, if it has one. The cause is missing if the
-    /// change has only a reason. `outage` is for how long nobody had the item.
+    /// Notifies the program of an item of a change, if it has one. `cause` is the root cause of the
+    /// move, if known, and replaces the event's own reason. `outage` is how long no server held the
+    /// item.
     pub(crate) fn handle_event(
         &mut self,
         event: &Event,
@@ -89,11 +90,12 @@ impl Notifier {
         match event {
             Event::Item { item, to, reason, .. } => {
                 if let Some(event) = event_name(*to) {
-                    self.notify(*item, event, (cause.unwrap_or(*reason), outage), config);
+                    self.notify(*item, event, cause.unwrap_or(*reason), outage, config);
                 }
             }
-            // The other server's program may have taken away what only one host can have.
-            Event::Kept { item } => self.notify(*item, "acquired", (Reason::Adopted, None), config),
+            // Two servers held the item and this one keeps it. The other server's program may have
+            // taken a resource that only one host can have, so this one runs again.
+            Event::Kept { item } => self.notify(*item, "acquired", Reason::Adopted, None, config),
             _ => {}
         }
     }
@@ -108,28 +110,28 @@ impl Notifier {
         self.catch_up_pending
     }
 
-    /// Tells each program that has heard nothing of its item yet where the item is. If the item is
-    /// just coming or going, the program is told when that has ended.
+    /// Sends the initial state to each program that has not been notified yet. If the item is being
+    /// acquired or released, the notification follows when that completes.
     pub(crate) fn catch_up(&mut self, config: &Config, state: impl Fn(ItemRef) -> ItemState) {
         self.catch_up_pending = false;
-        let mut known = std::mem::take(&mut self.items);
+        let mut previous = std::mem::take(&mut self.items);
         for system in config.my().systems.iter().copied() {
             for (item, spec) in config.systems[system].items.iter().enumerate() {
                 let Some(program) = &spec.notify else { continue };
-                if let Some(news) = known.remove(&spec.id) {
-                    let has_heard = news.borrow().as_ref().is_some_and(|last| last.program == *program);
-                    self.items.insert(spec.id, news);
-                    if has_heard {
+                if let Some(sender) = previous.remove(&spec.id) {
+                    let is_notified = sender.borrow().as_ref().is_some_and(|last| last.program == *program);
+                    self.items.insert(spec.id, sender);
+                    if is_notified {
                         continue;
                     }
                 }
                 let at = ItemRef { system, item };
                 match state(at) {
                     _ if spec.retired => {}
-                    ItemState::Standby => self.notify(at, "standby", (Reason::Home, None), config),
+                    ItemState::Standby => self.notify(at, "standby", Reason::Home, None, config),
                     state => {
                         if let Some(event) = event_name(state) {
-                            self.notify(at, event, (Reason::Adopted, None), config);
+                            self.notify(at, event, Reason::Adopted, None, config);
                         }
                     }
                 }
@@ -137,23 +139,45 @@ impl Notifier {
         }
     }
 
-    fn notify(&mut self, at: ItemRef, event: &'static str, why: (Reason, Option<Duration>), config: &Config) {
+    fn notify(
+        &mut self,
+        at: ItemRef,
+        event: &'static str,
+        cause: Reason,
+        outage: Option<Duration>,
+        config: &Config,
+    ) {
         let system = &config.systems[at.system];
         let item = &system.items[at.item];
-        let Some(program) = item.notify.as_ref().filter(|_| !system.trial) else { return };
+        let Some(program) = &item.notify else { return };
+        if system.trial {
+            return;
+        }
+        let mut environment = item_environment(&config.my().id, &system.name, &item.name);
+        environment.extend([("FLIP_EVENT", event.to_owned()), ("FLIP_REASON", reason(cause).to_owned())]);
+        environment.extend(outage.map(|outage| ("FLIP_AFTER_MS", outage.as_millis().to_string())));
         let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
-        let notice =
-            ItemNotification::new(program, event, (&config.my().id, &system.name, &item.name), why, timeout);
-        let (programs, places, preparing) = (&mut self.programs, &self.permits, &self.preparing.0);
-        let news = self.items.entry(item.id).or_insert_with(|| {
-            let (news, changes) = watch::channel(None);
-            programs.spawn(run_notifications(changes, Arc::clone(places), item.id, preparing.clone()));
-            news
+        let notification = ItemNotification {
+            program: Arc::clone(program),
+            event,
+            item: item.name.clone(),
+            environment,
+            timeout,
+        };
+        let sender = self.items.entry(item.id).or_insert_with(|| {
+            let (sender, changes) = watch::channel(None);
+            self.programs.spawn(run_notifications(
+                changes,
+                Arc::clone(&self.permits),
+                item.id,
+                self.preparing.0.clone(),
+            ));
+            sender
         });
-        news.send_replace(Some(notice));
+        sender.send_replace(Some(notification));
     }
 
-    /// Returns the next item whose program gets this server ready for it (true), or has ended.
+    /// Waits until an item's program starts (true) or finishes preparing this server.
     pub(crate) async fn next_preparation(&mut self) -> PreparationUpdate {
         match self.preparing.1.recv().await {
             Some(preparing) => preparing,
@@ -161,7 +185,7 @@ impl Notifier {
         }
     }
 
-    /// Waits until every program has been told the last change of its item.
+    /// Waits until every program has run for the last change of its item.
     pub(crate) async fn finish(mut self) {
         self.items.clear();
         while self.programs.join_next().await.is_some() {}
@@ -169,37 +193,25 @@ impl Notifier {
 }
 
 impl ItemNotification {
-    fn new(
-        program: &Arc<Executable>,
-        event: &'static str,
-        (node, system, item): (&str, &str, &str),
-        (why, outage): (Reason, Option<Duration>),
-        timeout: Duration,
-    ) -> Self {
-        let mut environment = item_environment(node, system, item);
-        environment.extend([("FLIP_EVENT", event.to_owned()), ("FLIP_REASON", reason(why).to_owned())]);
-        environment.extend(outage.map(|outage| ("FLIP_AFTER_MS", outage.as_millis().to_string())));
-        Self { program: Arc::clone(program), event, item: item.to_owned(), environment, timeout }
-    }
-
     async fn run(self) {
         let Self { program, event, item, environment, timeout } = self;
         let args = [&program.args[..], &[event.to_owned(), item.clone()]].concat();
         let run = external::run(&program.path, &args, &environment, "");
-        let late = format!("{} took longer than {timeout:?} and was ended", program.path);
-        let error = match external::with_timeout(timeout, &late, run).await {
+        let timeout_message = format!("{} took longer than {timeout:?} and was ended", program.path);
+        let error = match external::with_timeout(timeout, &timeout_message, run).await {
             Ok(Ok(None)) => return,
-            Ok(Ok(Some(said))) => {
-                // A script that goes on after a failure ends well, and nobody else would tell.
+            Ok(Ok(Some(last_line))) => {
+                // A shell script that continues after a failed command still exits with 0, so this
+                // may be the only trace.
                 return tracing::info!(
                     item,
                     event,
-                    said,
+                    said = last_line,
                     "the program under `notify` wrote to standard error"
                 );
             }
             Ok(Err(fault)) => fault.text(),
-            Err(late) => late,
+            Err(why) => why,
         };
         tracing::warn!(item, event, error, "the program under `notify` failed");
     }
@@ -208,25 +220,22 @@ impl ItemNotification {
 /// Runs the program of one item for each change, until the item's entry is dropped.
 async fn run_notifications(
     mut changes: watch::Receiver<Option<ItemNotification>>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     item: ItemId,
     preparing: mpsc::UnboundedSender<PreparationUpdate>,
 ) {
     while changes.changed().await.is_ok() {
         // The semaphore is never closed.
-        let _place = places.acquire().await;
-        let notice = changes.borrow_and_update().clone();
-        if let Some(notice) = notice {
-            let say = |runs| {
-                // The loop may have ended.
-                let _ = preparing.send((item, runs));
-            };
-            if matches!(notice.event, "standby" | "released") {
-                say(true);
+        let _permit = permits.acquire().await;
+        let notification = changes.borrow_and_update().clone();
+        if let Some(notification) = notification {
+            // A send fails only if the loop has stopped.
+            if matches!(notification.event, "standby" | "released") {
+                let _ = preparing.send((item, true));
             }
-            notice.run().await;
+            notification.run().await;
             if !changes.has_changed().unwrap_or(false) {
-                say(false);
+                let _ = preparing.send((item, false));
             }
         }
     }

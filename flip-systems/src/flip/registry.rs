@@ -45,8 +45,8 @@ impl Registry {
     }
 
     /// Adds a handler that creates each system with a function. It is for systems that share
-    /// nothing, find nothing of an earlier life, and always open. It replaces one with the same
-    /// name under `alive`.
+    /// nothing, leave nothing behind across a restart, and cannot fail to open. It replaces one
+    /// with the same name under `alive`.
     pub fn register_with<S: System + 'static>(
         &mut self,
         alive: &str,
@@ -61,8 +61,8 @@ impl Registry {
     /// `<name>_up` and `<name>_down` are its handlers.
     ///
     /// `down` completes when the future is dropped. A task that ends by itself, or panics, is
-    /// started again after a pause ([`tasks::RESTART_DELAY`](crate::system::tasks::RESTART_DELAY)). All run on the
-    /// runtime of the node, so they must not block.
+    /// started again after a pause ([`tasks::RESTART_DELAY`](crate::system::tasks::RESTART_DELAY)).
+    /// All run on the runtime of the node, so they must not block.
     pub fn register_tasks<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         name: &str,
@@ -89,18 +89,19 @@ impl Registry {
         system: &flip_core::config::System,
     ) -> Option<Result<LuaSystem, OpenError>> {
         let engine = self.lua.as_ref()?;
-        // A script may have the name of the handler for commands.
-        let is_other = system.alive == RUN_HANDLERS.0 && !system.is_run();
-        let is_native = !is_other && self.handlers.iter().any(|h| h.alive() == system.alive);
+        // A script may be named `run_up` too. The native handler applies only to systems of `flip
+        // run`.
+        let shadows_run_handler = system.alive == RUN_HANDLERS.0 && !system.is_run();
+        let is_native = !shadows_run_handler && self.handlers.iter().any(|h| h.alive() == system.alive);
         if is_native || engine.script(&system.alive).is_none() {
             return None;
         }
-        let made = LuaSystem::new(
+        let opened = LuaSystem::new(
             Arc::clone(engine),
             system,
             system.hooks.timeout.unwrap_or(config.timing.hook_timeout),
         );
-        Some(made.map_err(|name| OpenError::UnknownHandler {
+        Some(opened.map_err(|name| OpenError::UnknownHandler {
             system: system.name.clone(),
             key: "down",
             name,
@@ -117,7 +118,7 @@ impl Registry {
         if let Some(programs) = &system.hooks.programs {
             return Some(Ok(Arc::new(ProgramSystem::new(programs.clone(), &config.my().id, system))));
         }
-        Some(self.lua_system(config, system)?.map(|made| Arc::new(made) as Arc<dyn System>))
+        Some(self.lua_system(config, system)?.map(|opened| Arc::new(opened) as Arc<dyn System>))
     }
 
     /// Returns the `post` hook of a system, if it has one.
@@ -125,7 +126,10 @@ impl Registry {
         &self,
         system: &flip_core::config::System,
     ) -> Result<Option<SystemPostHook>, OpenError> {
-        let Some(name) = system.hooks.post.as_ref().filter(|_| !system.trial) else { return Ok(None) };
+        let Some(name) = &system.hooks.post else { return Ok(None) };
+        if system.trial {
+            return Ok(None);
+        }
         let post = self.find_post(name).ok_or_else(|| OpenError::UnknownHandler {
             system: system.name.clone(),
             key: "post",
@@ -205,7 +209,7 @@ impl<S: System + 'static, F: Fn(&SystemAssignment<'_>) -> S + Send + Sync> Handl
         _: &Arc<Drift>,
         _: &Arc<Bus>,
     ) -> Result<OpenedSystems, OpenError> {
-        let made = systems.iter().map(|assigned| Arc::new((self.factory)(assigned)) as Arc<dyn System>);
-        Ok(OpenedSystems { systems: made.collect(), leftovers: Vec::new() })
+        let opened = systems.iter().map(|assigned| Arc::new((self.factory)(assigned)) as Arc<dyn System>);
+        Ok(OpenedSystems { systems: opened.collect(), leftovers: Vec::new() })
     }
 }

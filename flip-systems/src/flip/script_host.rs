@@ -1,4 +1,4 @@
-//! The questions and commands of a node's own scripts.
+//! Connects a node's scripts to its event loop: [`Handle`] implements their [`Host`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,18 +14,21 @@ use crate::lua::host::HostFuture;
 impl Handle {
     fn script_request<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(oneshot::Sender<T>) -> LoopRequest + Send + 'static,
+        make_request: impl FnOnce(oneshot::Sender<T>) -> LoopRequest + Send + 'static,
     ) -> HostFuture<T> {
         if !self.is_running.load(Ordering::Acquire) {
             return Box::pin(std::future::ready(Err("the daemon is still starting".to_owned())));
         }
         let handle = self.clone();
-        Box::pin(async move { handle.request(ask).await.ok_or_else(|| "the daemon ends".to_owned()) })
+        Box::pin(async move {
+            handle.request(make_request).await.ok_or_else(|| "the daemon is shutting down".to_owned())
+        })
     }
 
     fn script_command(&self, command: Command) -> HostFuture<()> {
-        let answer = self.script_request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply));
-        Box::pin(async move { answer.await?.map(drop).map_err(|refusal| refusal.to_string()) })
+        let response =
+            self.script_request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply));
+        Box::pin(async move { response.await?.map(drop).map_err(|error| error.to_string()) })
     }
 }
 

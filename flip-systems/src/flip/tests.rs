@@ -71,7 +71,7 @@ fn a_node_is_spawned_asked_and_leaves() {
 }
 
 #[test]
-fn who_is_aborted_or_dropped_lets_go_of_nothing_and_its_ports_are_free() {
+fn an_aborted_or_dropped_node_releases_no_item_and_frees_its_ports() {
     on_runtime(async {
         let memory = Memory::default();
         let builder = alone(&memory);
@@ -106,7 +106,7 @@ fn who_is_aborted_or_dropped_lets_go_of_nothing_and_its_ports_are_free() {
 }
 
 #[test]
-fn a_wish_from_before_the_start_counts() {
+fn a_leave_request_from_before_the_start_counts() {
     on_runtime(async {
         let flip = alone(&Memory::default()).start().await.unwrap();
         flip.handle().leave();
@@ -115,15 +115,15 @@ fn a_wish_from_before_the_start_counts() {
 }
 
 #[test]
-fn a_program_hears_of_events_turns_and_the_end() {
+fn a_program_is_notified_of_events_turns_and_the_end() {
     #[derive(Default)]
-    struct Seen {
+    struct ProgramCalls {
         started: Vec<u64>,
         turns: u64,
         left: bool,
     }
-    struct Listens(Arc<Mutex<Seen>>);
-    impl Program for Listens {
+    struct RecordingProgram(Arc<Mutex<ProgramCalls>>);
+    impl Program for RecordingProgram {
         fn event(&mut self, event: &Event, config: &Config, _: Time) {
             assert_eq!(config.my().id, "a");
             if let Event::Started { generation } = event {
@@ -140,8 +140,8 @@ fn a_program_hears_of_events_turns_and_the_end() {
         }
     }
     on_runtime(async {
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let builder = alone(&Memory::default()).generation(77).program(Listens(Arc::clone(&seen)));
+        let seen = Arc::new(Mutex::new(ProgramCalls::default()));
+        let builder = alone(&Memory::default()).generation(77).program(RecordingProgram(Arc::clone(&seen)));
         let flip = builder.start().await.unwrap();
         let node = flip.handle();
         let mut events = node.events();
@@ -158,7 +158,7 @@ fn a_program_hears_of_events_turns_and_the_end() {
 }
 
 #[test]
-fn what_keeps_a_node_from_starting_is_said() {
+fn errors_at_the_start_name_their_cause() {
     on_runtime(async {
         let memory = Memory::default();
         let builder = alone(&memory);
@@ -177,12 +177,12 @@ fn what_keeps_a_node_from_starting_is_said() {
 }
 
 /// A system that records the messages that it receives, and answers those with topic 200.
-struct Talks {
+struct EchoSystem {
     bus: Arc<crate::system::bus::Bus>,
-    heard: tokio::sync::mpsc::UnboundedSender<(usize, u8, Vec<u8>)>,
+    received: tokio::sync::mpsc::UnboundedSender<(usize, u8, Vec<u8>)>,
 }
 
-impl crate::system::System for Talks {
+impl crate::system::System for EchoSystem {
     fn alive(&self, _: usize, _: &crate::system::Context) -> crate::system::HookFuture {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -196,16 +196,16 @@ impl crate::system::System for Talks {
         if topic == 200 {
             assert!(self.bus.send(Some(from), 201, data.to_vec()));
         }
-        self.heard.send((from, topic, data.to_vec())).unwrap();
+        self.received.send((from, topic, data.to_vec())).unwrap();
     }
 }
 
-struct Talk {
+struct EchoHandler {
     bus: std::sync::mpsc::Sender<Arc<crate::system::bus::Bus>>,
-    heard: tokio::sync::mpsc::UnboundedSender<(usize, u8, Vec<u8>)>,
+    received: tokio::sync::mpsc::UnboundedSender<(usize, u8, Vec<u8>)>,
 }
 
-impl crate::system::Handler for Talk {
+impl crate::system::Handler for EchoHandler {
     fn alive(&self) -> &str {
         "talk_up"
     }
@@ -219,7 +219,7 @@ impl crate::system::Handler for Talk {
         bus: &Arc<crate::system::bus::Bus>,
     ) -> Result<crate::system::OpenedSystems, crate::OpenError> {
         self.bus.send(Arc::clone(bus)).unwrap();
-        let one = || Arc::new(Talks { bus: Arc::clone(bus), heard: self.heard.clone() }) as _;
+        let one = || Arc::new(EchoSystem { bus: Arc::clone(bus), received: self.received.clone() }) as _;
         Ok(crate::system::OpenedSystems {
             systems: systems.iter().map(|_| one()).collect(),
             leftovers: Vec::new(),
@@ -228,7 +228,7 @@ impl crate::system::Handler for Talk {
 }
 
 #[test]
-fn systems_of_two_nodes_speak_to_each_other() {
+fn systems_of_two_nodes_exchange_messages() {
     on_runtime(async {
         let server = || serde_json::json!({"ip": "127.0.0.1", "port": free_port(), "systems": ["t"]});
         let text = serde_json::json!({
@@ -237,20 +237,20 @@ fn systems_of_two_nodes_speak_to_each_other() {
             "cluster": {"system": {"t": {"alive": "talk_up", "down": "talk_down", "data": ["x"]}}},
         })
         .to_string();
-        let mut ears = Vec::new();
-        let mut mouths = Vec::new();
+        let mut inboxes = Vec::new();
+        let mut buses = Vec::new();
         let mut nodes = Vec::new();
         for id in ["a", "b"] {
-            let (bus, mouth) = std::sync::mpsc::channel();
-            let (heard, ear) = tokio::sync::mpsc::unbounded_channel();
+            let (bus, bus_receiver) = std::sync::mpsc::channel();
+            let (received, inbox) = tokio::sync::mpsc::unbounded_channel();
             let mut registry = Registry::default();
-            registry.register(Talk { bus, heard });
+            registry.register(EchoHandler { bus, received });
             let overrides = ConfigOverrides { id: Some(id), ..ConfigOverrides::default() };
             let builder =
                 Flip::from_text(&ConfigSource { file: "test", text: &text }, &overrides, registry).unwrap().0;
             let flip = builder.start().await.unwrap();
-            mouths.push(mouth.recv().unwrap());
-            ears.push(ear);
+            buses.push(bus_receiver.recv().unwrap());
+            inboxes.push(inbox);
             let node = flip.handle();
             let events = node.events();
             tokio::spawn(flip.run());
@@ -259,11 +259,11 @@ fn systems_of_two_nodes_speak_to_each_other() {
         for (_, events) in &mut nodes {
             while !matches!(events.recv().await.unwrap().event, Event::MemberUp { .. }) {}
         }
-        assert_eq!(mouths.iter().map(|bus| bus.members()).collect::<Vec<_>>(), [[1], [0]]);
+        assert_eq!(buses.iter().map(|bus| bus.members()).collect::<Vec<_>>(), [[1], [0]]);
         // Both know each other, so messages arrive; on loopback none is lost.
-        assert!(mouths[0].send(None, 200, b"hello".to_vec()));
-        assert_eq!(ears[1].recv().await.unwrap(), (0, 200, b"hello".to_vec()));
-        assert_eq!(ears[0].recv().await.unwrap(), (1, 201, b"hello".to_vec()), "the answer");
+        assert!(buses[0].send(None, 200, b"hello".to_vec()));
+        assert_eq!(inboxes[1].recv().await.unwrap(), (0, 200, b"hello".to_vec()));
+        assert_eq!(inboxes[0].recv().await.unwrap(), (1, 201, b"hello".to_vec()), "the answer");
     });
 }
 
@@ -367,9 +367,9 @@ fn a_node_that_runs_takes_another_config() {
         node.adopt(config.clone()).await;
         let mut came = Vec::new();
         while came.len() < 2 {
-            let happened = events.recv().await.unwrap();
-            if let Event::Item { item, to: ItemState::Active, .. } = happened.event {
-                let system = &happened.config.systems[item.system];
+            let event = events.recv().await.unwrap();
+            if let Event::Item { item, to: ItemState::Active, .. } = event.event {
+                let system = &event.config.systems[item.system];
                 came.push((system.name.clone(), system.items[item.item].name.clone()));
             }
         }

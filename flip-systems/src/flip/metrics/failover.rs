@@ -1,17 +1,18 @@
-//! The durations of the parts of a failover, as this node saw them.
+//! The durations of the phases of a failover, as this node saw them.
 //!
 //! ```text
-//!  last heard ─detection─▶ ballot ─agreement─▶ verdict ─▶ alive ─hook─▶ here ─announce─▶ confirmed
+//!  last seen ──detection─▶ ballot ─agreement─▶ verdict ─▶ alive ─hook─▶ here ─announce─▶ confirmed
 //!       └─────────────────────────────total─────────────────────────────▶│
 //! ```
 //!
-//! A node that heard of the verdict from others and cast no ballot reports neither of the first two
-//! parts.
+//! A node that learned the verdict from others and cast no ballot reports neither of the first two
+//! phases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flip_core::event::{Event, ItemState, Reason};
+use flip_core::id::ItemRef;
 use flip_core::record::Record;
 use flip_core::{Node, Time};
 use prometheus_client::metrics::histogram::Histogram;
@@ -24,35 +25,35 @@ const FAILOVER_WINDOW: Duration = Duration::from_secs(60);
 
 type SystemAndItem = (String, String);
 
-/// The ways in which a case can end.
+/// The possible outcomes of a case, which is the suspicion that a server has failed.
 pub(super) const CASE_OUTCOMES: [&str; 4] = ["refuted", "verdict", "left", "replaced"];
 const PHASES: [&str; 5] = ["detection", "agreement", "hook", "announce", "total"];
 
-/// Measures failovers.
 pub(super) struct FailoverMetrics {
     phases: HistogramFamily,
     /// The open cases by server, with the time at which this node cast a ballot in each.
     cases: BTreeMap<String, Option<Time>>,
-    /// The items that are being taken over, with the start. At most all items.
+    /// The items that are being taken over, each with its start time.
     acquiring: BTreeMap<SystemAndItem, Time>,
-    /// The items that were taken over and not confirmed yet, with the start.
+    /// The items that were taken over and not confirmed yet, each with the time at which it became
+    /// active.
     unconfirmed: BTreeMap<SystemAndItem, Time>,
-    /// When each server that died was last heard, and the time of the verdict. At most all servers.
+    /// For each failed server: the time of its last message, and the time of the verdict.
     deaths: BTreeMap<String, (Time, Time)>,
-    /// For how long nobody had the item of the last event.
+    /// The length of the outage that the last event ended, if any.
     outage: Option<Duration>,
 }
 
 impl FailoverMetrics {
     pub(super) fn new(registry: &mut Registry, seconds: fn() -> Histogram) -> Self {
-        let parts = HistogramFamily::new_with_constructor(seconds);
-        let help = "Parts of failovers as this node saw them (detection, agreement, hook, announce, total)";
-        registry.register_with_unit("failover", help, Unit::Seconds, parts.clone());
-        for part in PHASES {
-            drop(parts.get_or_create(&labels(&[("part", part)])));
+        let phases = HistogramFamily::new_with_constructor(seconds);
+        let help = "Duration of the phases of failovers as seen by this node (detection, agreement, hook, announce, total)";
+        registry.register_with_unit("failover", help, Unit::Seconds, phases.clone());
+        for phase in PHASES {
+            drop(phases.get_or_create(&labels(&[("part", phase)])));
         }
         Self {
-            phases: parts,
+            phases,
             cases: BTreeMap::new(),
             acquiring: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
@@ -61,8 +62,8 @@ impl FailoverMetrics {
         }
     }
 
-    fn observe(&self, part: &str, took: Duration) {
-        self.phases.get_or_create(&labels(&[("part", part)])).observe(took.as_secs_f64());
+    fn observe(&self, phase: &str, took: Duration) {
+        self.phases.get_or_create(&labels(&[("part", phase)])).observe(took.as_secs_f64());
     }
 
     /// Handles an event. If it ends a case, returns the outcome and whether this node had cast a
@@ -74,42 +75,48 @@ impl FailoverMetrics {
         node: &Node,
         now: Time,
     ) -> Option<(&'static str, bool)> {
-        let about = record.server.clone().unwrap_or_default();
+        let server_id = record.server.clone().unwrap_or_default();
         match event {
             Event::CaseOpened { .. } => {
-                self.cases.insert(about, None);
+                self.cases.insert(server_id, None);
                 None
             }
             Event::BallotCast { server, .. } => {
-                let ballot = self.cases.entry(about).or_default();
+                let ballot = self.cases.entry(server_id).or_default();
                 if ballot.is_none()
-                    && let Some(heard) = node.last_heard(*server)
+                    && let Some(last_seen) = node.last_heard(*server)
                 {
                     self.phases
                         .get_or_create(&labels(&[("part", "detection")]))
-                        .observe(now.since(heard).as_secs_f64());
+                        .observe(now.since(last_seen).as_secs_f64());
                 }
                 ballot.get_or_insert(now);
                 None
             }
             Event::MemberDown { server, .. } => {
-                if let Some(heard) = node.last_heard(*server) {
-                    self.deaths.insert(about.clone(), (heard, now));
+                if let Some(last_seen) = node.last_heard(*server) {
+                    self.deaths.insert(server_id.clone(), (last_seen, now));
                 }
-                let case = self.cases.remove(&about)?;
+                let case = self.cases.remove(&server_id)?;
                 if let Some(ballot) = case {
                     self.observe("agreement", now.since(ballot));
                 }
                 Some(("verdict", case.is_some()))
             }
-            Event::CaseClosed { .. } => Some(("refuted", self.cases.remove(&about)?.is_some())),
-            Event::MemberLeft { .. } => Some(("left", self.cases.remove(&about)?.is_some())),
+            Event::CaseClosed { .. } => Some(("refuted", self.cases.remove(&server_id)?.is_some())),
+            Event::MemberLeft { .. } => Some(("left", self.cases.remove(&server_id)?.is_some())),
             // The server came back with a newer generation.
-            Event::MemberUp { .. } => Some(("replaced", self.cases.remove(&about)?.is_some())),
+            Event::MemberUp { .. } => Some(("replaced", self.cases.remove(&server_id)?.is_some())),
             Event::Item { item, from, to, reason } => {
                 let name = (record.system.clone()?, record.item.clone()?);
-                let dead = || node.died_with(*item).map(|server| node.config().servers[server].id.as_str());
-                self.record_transition(name, (*from, *to), *reason, dead, now);
+                self.unconfirmed.remove(&name);
+                match (from, to) {
+                    (ItemState::Standby, ItemState::Acquiring) if *reason == Reason::Failover => {
+                        self.acquiring.insert(name, now);
+                    }
+                    (ItemState::Acquiring, ItemState::Active) => self.record_takeover(name, *item, node, now),
+                    _ => drop(self.acquiring.remove(&name)),
+                }
                 None
             }
             Event::Confirmed { .. } => {
@@ -123,37 +130,22 @@ impl FailoverMetrics {
         }
     }
 
-    /// Returns for how long nobody had the item that was taken over in the last event, and forgets
-    /// it.
+    /// Takes the length of the outage that the last event ended, if any.
     pub(super) fn take_outage(&mut self) -> Option<Duration> {
         self.outage.take()
     }
 
-    fn record_transition<'a>(
-        &mut self,
-        name: SystemAndItem,
-        change: (ItemState, ItemState),
-        reason: Reason,
-        dead: impl Fn() -> Option<&'a str>,
-        now: Time,
-    ) {
-        self.unconfirmed.remove(&name);
-        match change {
-            (ItemState::Standby, ItemState::Acquiring) if reason == Reason::Failover => {
-                self.acquiring.insert(name, now);
-            }
-            (ItemState::Acquiring, ItemState::Active) => {
-                let Some(since) = self.acquiring.remove(&name) else { return };
-                self.observe("hook", now.since(since));
-                if let Some((heard, verdict)) = dead().and_then(|server| self.deaths.get(server)).copied()
-                    && since.since(verdict) < FAILOVER_WINDOW
-                {
-                    self.observe("total", now.since(heard));
-                    self.outage = Some(now.since(heard));
-                }
-                self.unconfirmed.insert(name, now);
-            }
-            _ => drop(self.acquiring.remove(&name)),
+    /// Records that an item has become active here, if that completes a failover.
+    fn record_takeover(&mut self, name: SystemAndItem, item: ItemRef, node: &Node, now: Time) {
+        let Some(since) = self.acquiring.remove(&name) else { return };
+        self.observe("hook", now.since(since));
+        if let Some(server) = node.died_with(item)
+            && let Some(&(last_seen, verdict)) = self.deaths.get(&node.config().servers[server].id)
+            && since.since(verdict) < FAILOVER_WINDOW
+        {
+            self.observe("total", now.since(last_seen));
+            self.outage = Some(now.since(last_seen));
         }
+        self.unconfirmed.insert(name, now);
     }
 }

@@ -24,7 +24,7 @@ use crate::system::{Context, Drift, Leftover, OpenError, SystemReport};
 
 /// All systems in which this server takes part.
 ///
-/// Dropping it leaves everything in place, as a crash would, but ends the announcements.
+/// Dropping it leaves everything in place, as a crash would, but stops the announcements.
 pub struct Systems {
     table: SystemTable,
     posts: BTreeMap<usize, SystemPostHook>,
@@ -47,13 +47,13 @@ impl Systems {
         None
     }
 
-    /// Returns the connections that stayed with former holders, for `Node::set_draining_connections`, if they have
-    /// changed since the last call.
+    /// Returns the connections that former holders are draining, for
+    /// `Node::set_draining_connections`, if they have changed since the last call.
     pub(crate) fn draining_connections(&self) -> Option<Vec<DrainingConnections>> {
         #[cfg(feature = "ip")]
         if self.bus.draining_changed.swap(false, Ordering::Relaxed) {
-            let world = IpManager::on_bus(&self.bus)?;
-            let all = world.draining_connections().into_iter();
+            let manager = IpManager::on_bus(&self.bus)?;
+            let all = manager.draining_connections().into_iter();
             let located = all.filter_map(|(item, server, connections, until)| {
                 let server = server.map_or(Some(self.me), |number| self.position_of(number))?;
                 Some(DrainingConnections { item: self.locate(item)?, server, connections, until })
@@ -63,37 +63,37 @@ impl Systems {
         None
     }
 
-    /// Tells the other servers that this one is about to stop, and that its older connections go
-    /// on.
+    /// Notifies the other servers that this daemon is about to stop, and that its draining
+    /// connections stay open.
     pub(crate) fn announce_shutdown(&self) {
         #[cfg(feature = "ip")]
-        if let Some(world) = IpManager::on_bus(&self.bus) {
-            world.notify_drain_shutdown();
+        if let Some(manager) = IpManager::on_bus(&self.bus) {
+            manager.notify_drain_shutdown();
         }
     }
 
-    /// Ends the older connections that the server at this position serves.
+    /// Resets the connections that the server at this position is draining.
     pub(crate) fn reset_draining(&self, server: usize) {
         #[cfg(feature = "ip")]
-        if let Some(world) = IpManager::on_bus(&self.bus) {
-            world.terminate_draining((server != self.me).then(|| self.bus.number(server)));
+        if let Some(manager) = IpManager::on_bus(&self.bus) {
+            manager.terminate_draining((server != self.me).then(|| self.bus.number(server)));
         }
         #[cfg(not(feature = "ip"))]
         let _ = server;
     }
 
-    /// Returns whether something ends the addresses that are here exactly when their lease ends,
-    /// for `Node::set_fenced`.
+    /// Returns whether a fence in the kernel blocks this server's addresses exactly when their
+    /// lease expires, for `Node::set_fenced`.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.bus.fenced.load(Ordering::Relaxed)
     }
 
-    /// Creates the systems that `config` assigns to this server, and looks for items of an earlier
-    /// life: it keeps those that are still configured and removes the others. Must be called within
-    /// a tokio runtime with its clock and its reactor enabled.
+    /// Creates the systems that `config` assigns to this server, and looks for items left by an
+    /// earlier run: it keeps those that are still configured and removes the others. Must be called
+    /// within a tokio runtime with its clock and its reactor enabled.
     ///
-    /// A missing interface is no error here, because it may appear later. The hook reports it.
+    /// A missing interface is not an error here, because it may appear later. The hook reports it.
     ///
     /// # Errors
     /// When a handler is unknown, an item or a setting is invalid, or a capability is missing. In
@@ -107,17 +107,16 @@ impl Systems {
     /// # Errors
     /// As [`Systems::open`].
     pub fn open_with(registry: &Registry, config: &Config) -> Result<Self, OpenError> {
-        let (drift, bus) = (Arc::new(Drift::default()), Arc::new(Bus::default()));
         let mut systems = Self {
             table: SystemTable::new(config),
             posts: BTreeMap::new(),
-            drift,
-            bus,
+            drift: Arc::default(),
+            bus: Arc::default(),
             leftovers: Vec::new(),
             siblings: config.siblings(),
             me: config.me,
         };
-        let mut jobs = Vec::new();
+        let mut specs = Vec::new();
         for &position in &config.my().systems {
             let system = &config.systems[position];
             // Its items do not come here before `flip reload` has read the script.
@@ -127,20 +126,20 @@ impl Systems {
             if let Some(post) = registry.post_hook_for(system)? {
                 systems.posts.insert(position, post);
             }
-            jobs.push(InstanceSpec { position, number: position, system: system.clone() });
+            specs.push(InstanceSpec { position, number: position, system: system.clone() });
         }
-        systems.leftovers = systems.open_all(registry, config, &jobs)?;
+        systems.leftovers = systems.open_all(registry, config, &specs)?;
         Ok(systems)
     }
 
-    /// Returns everything that an earlier life of the daemon had left when this was opened.
+    /// Returns everything that an earlier run of the daemon had left when this was opened.
     #[must_use]
     pub fn leftovers(&self) -> &[Leftover] {
         &self.leftovers
     }
 
-    /// Runs a hook until it ends or `call.timeout` has passed. The future borrows nothing and may
-    /// be spawned; dropping it ends the hook.
+    /// Runs a hook until it completes or `call.timeout` has passed. The future borrows nothing and
+    /// may be spawned; dropping it cancels the hook.
     ///
     /// # Errors
     /// One line for the operator, for `Input::HookDone`.
@@ -149,7 +148,8 @@ impl Systems {
         self.run_after(call, lifetime)
     }
 
-    /// Like [`Systems::run`], when `first` has succeeded. It returns the lifetime of the item.
+    /// Like [`Systems::run`], but waits for `first` to succeed, which yields the lifetime of the
+    /// item.
     pub(crate) fn run_after<F>(
         &self,
         call: HookCall,
@@ -159,29 +159,29 @@ impl Systems {
         F: Future<Output = Result<Lifetime, String>> + Send,
     {
         let ItemRef { system, item } = call.item;
-        let found = self.table.find(call.item);
+        let instance = self.table.find(call.item);
         async move {
             let context = Context { reason: call.reason, timeout: call.timeout, lifetime: first.await? };
-            let Some((found, item)) = found else {
+            let Some((instance, item)) = instance else {
                 return Err(format!("this server has no item {item} of system {system}"));
             };
             let (name, hook) = match call.action {
-                HookAction::Alive => ("alive", found.alive(item, &context)),
-                HookAction::Down => ("down", found.down(item, &context)),
-                HookAction::Announce => ("announce", found.announce(item, &context)),
+                HookAction::Alive => ("alive", instance.alive(item, &context)),
+                HookAction::Down => ("down", instance.down(item, &context)),
+                HookAction::Announce => ("announce", instance.announce(item, &context)),
             };
-            let late = format!("{name} took longer than {:?} and was ended", call.timeout);
-            external::with_timeout(call.timeout, &late, hook).await?
+            let timeout_message = format!("{name} took longer than {:?} and was ended", call.timeout);
+            external::with_timeout(call.timeout, &timeout_message, hook).await?
         }
     }
 
-    /// Runs a `post` hook until it ends or `call.timeout` has passed. The future borrows nothing
-    /// and may be spawned; dropping it ends the hook.
+    /// Runs a `post` hook until it completes or `call.timeout` has passed. The future borrows
+    /// nothing and may be spawned; dropping it cancels the hook.
     ///
     /// # Errors
     /// One line for the operator, for `Input::HookDone`.
     pub fn post(&self, call: PostCall) -> impl Future<Output = Result<(), String>> + Send + use<> {
-        let hook = self.posts.get(&call.system).map(|of| of.post.run(&of.system, &call));
+        let hook = self.posts.get(&call.system).map(|hook| hook.post.run(&hook.system, &call));
         async move {
             let Some(hook) = hook else {
                 return Err(format!("system {} of this server has no post hook", call.system));
@@ -202,15 +202,15 @@ impl Systems {
 
     /// Carries out `Output::Hush`.
     pub fn stop_announcing(&self, item: ItemRef) {
-        if let Some((found, item)) = self.table.find(item) {
-            found.hush(item);
+        if let Some((instance, item)) = self.table.find(item) {
+            instance.hush(item);
         }
     }
 
     /// Carries out `Output::Look`; the answer comes through [`Systems::next_report`].
     pub fn probe(&self, item: ItemRef) {
-        if let Some((found, item)) = self.table.find(item) {
-            found.look(item);
+        if let Some((instance, item)) = self.table.find(item) {
+            instance.look(item);
         }
     }
 
@@ -227,9 +227,9 @@ impl Systems {
     /// change of what is here. Cancel safe.
     pub async fn next_report(&self) -> (ItemRef, SystemReport) {
         loop {
-            let (item, word) = self.drift.next_report().await;
+            let (item, report) = self.drift.next_report().await;
             if let Some(at) = self.locate(item) {
-                return (at, word);
+                return (at, report);
             }
         }
     }
@@ -238,9 +238,9 @@ impl Systems {
     #[must_use]
     pub fn try_next_report(&self) -> Option<(ItemRef, SystemReport)> {
         loop {
-            let (item, word) = self.drift.take_report()?;
+            let (item, report) = self.drift.take_report()?;
             if let Some(at) = self.locate(item) {
-                return Some((at, word));
+                return Some((at, report));
             }
         }
     }
@@ -256,8 +256,8 @@ impl Systems {
         }
     }
 
-    /// Returns the source of [`Systems::next_report`] and [`Systems::drift`], to wait for either. Its
-    /// items still have to be located, because the config may change before they are handed in.
+    /// Returns the source of [`Systems::next_report`] and [`Systems::drift`], to wait for either.
+    /// Its items still have to be located, because the config may change before they are handled.
     pub(crate) fn reports(&self) -> &Drift {
         &self.drift
     }
@@ -278,19 +278,20 @@ impl Systems {
         self.bus.next_message().await
     }
 
-    /// Waits for the next result of another server's look at an item that is here, for
+    /// Waits for the next result of another server's takeover check of an item that is here, for
     /// `Input::Confirmed`. Cancel safe.
     pub async fn confirmed(&self) -> TakeoverCheckResult {
         self.bus.next_confirmation().await
     }
 
-    /// Returns the next results of [`Systems::next_message`] and [`Systems::confirmed`] without waiting.
+    /// Returns the next results of [`Systems::next_message`] and [`Systems::confirmed`] without
+    /// waiting.
     #[must_use]
     pub fn waiting(&self) -> (Option<BusMessage>, Option<TakeoverCheckResult>) {
         (self.bus.take_message(), self.bus.take_confirmation())
     }
 
-    /// Tells the systems which other servers are up ([`Bus::members`]).
+    /// Sets the list of other servers that are up ([`Bus::members`]).
     pub fn set_members(&self, members: Vec<usize>) {
         let numbers = members.into_iter().map(|position| self.bus.number(position));
         self.bus.set_members(numbers.collect());

@@ -1,14 +1,14 @@
 //! Maps items to the objects that serve them, across changes of the config.
 //!
 //! ```text
-//!  config position ──▶ system ──▶ item ──▶ share, position in it ──▶ dyn System
+//!  config position ──▶ system ──▶ item ──▶ instance, position in it ──▶ dyn System
 //!        ▲                                          │ its number, position in it
 //!        └──────────────── locate ◀─────────────────┘   (unsolicited reports of systems)
 //! ```
 //!
-//! A system of the config is served in shares: the first one, and a further one each time that
-//! items were added. An item stays with its share for as long as hooks see no difference in it, so
-//! its system touches nothing when other items come or go.
+//! A system of the config is served by one or more instances of `dyn System`: the first one, and
+//! another each time that items are added. An item stays with its instance as long as the settings
+//! that hooks see are unchanged, so adding or removing other items does not disturb it.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -29,9 +29,9 @@ use crate::system::{
 pub(super) struct SystemTable {
     /// By position in the config.
     systems: BTreeMap<usize, ServedSystem>,
-    /// The place of each share, by its number: the system, and the share's position in it.
+    /// For each instance number: the position of the system, and the instance's position in it.
     instances_by_number: BTreeMap<usize, (usize, usize)>,
-    /// The number of the next share.
+    /// The number of the next instance.
     next_number: usize,
     /// The numbers of all servers that were ever in the config.
     server_numbers: BTreeMap<String, usize>,
@@ -39,13 +39,13 @@ pub(super) struct SystemTable {
 
 /// A system of the config.
 struct ServedSystem {
-    /// As it was when its items were last compared.
+    /// Its config as of the last change.
     spec: Spec,
     instances: Vec<SystemInstance>,
-    /// By position of the item: its share and its position there; `None` until a share is
+    /// By position of the item: its instance and its position there; `None` until an instance is
     /// opened for it.
     item_locations: Vec<Option<(usize, usize)>>,
-    /// The numbers of the shares that could not be opened. The next config tries again.
+    /// The numbers of the instances that could not be opened. The next config tries again.
     unopened: Vec<usize>,
 }
 
@@ -56,8 +56,8 @@ struct SystemInstance {
     items: Vec<Option<usize>>,
 }
 
-/// Stands in for a share that could not be opened, with the reason. It never has an item, so each
-/// one can leave for another server.
+/// Stands in for an instance that could not be opened, with the reason. It never has an item, so
+/// each one can leave for another server.
 struct UnopenedSystem(String);
 
 impl System for UnopenedSystem {
@@ -78,7 +78,7 @@ impl System for UnopenedSystem {
     }
 }
 
-/// A share to be opened. `system` lists only the share's items.
+/// An instance to be opened. `system` lists only the instance's items.
 pub(super) struct InstanceSpec {
     pub(crate) position: usize,
     pub(crate) number: usize,
@@ -87,8 +87,8 @@ pub(super) struct InstanceSpec {
 
 impl ServedSystem {
     fn new(spec: &Spec) -> Self {
-        let places = vec![None; spec.items.len()];
-        Self { spec: spec.clone(), instances: Vec::new(), item_locations: places, unopened: Vec::new() }
+        let locations = vec![None; spec.items.len()];
+        Self { spec: spec.clone(), instances: Vec::new(), item_locations: locations, unopened: Vec::new() }
     }
 }
 
@@ -105,31 +105,31 @@ impl SystemTable {
 
     /// Returns the object that serves an item, and the item's position there.
     pub(crate) fn find(&self, at: ItemRef) -> Option<(Arc<dyn System>, usize)> {
-        let one = self.systems.get(&at.system)?;
-        let (share, item) = (*one.item_locations.get(at.item)?)?;
-        Some((Arc::clone(&one.instances[share].system), item))
+        let served = self.systems.get(&at.system)?;
+        let (instance, item) = (*served.item_locations.get(at.item)?)?;
+        Some((Arc::clone(&served.instances[instance].system), item))
     }
 
     pub(crate) fn locate(&self, item: ItemRef) -> Option<ItemRef> {
-        let (system, share) = *self.instances_by_number.get(&item.system)?;
-        let at = (*self.systems.get(&system)?.instances.get(share)?.items.get(item.item)?)?;
+        let (system, instance) = *self.instances_by_number.get(&item.system)?;
+        let at = (*self.systems.get(&system)?.instances.get(instance)?.items.get(item.item)?)?;
         Some(ItemRef { system, item: at })
     }
 
     pub(crate) fn instances(&self) -> impl Iterator<Item = &Arc<dyn System>> {
-        self.systems.values().flat_map(|one| &one.instances).map(|share| &share.system)
+        self.systems.values().flat_map(|served| &served.instances).map(|instance| &instance.system)
     }
 
     pub(crate) fn refresh(&self, call: &RefreshCall) -> Vec<usize> {
-        let Some(one) = self.systems.get(&call.system) else { return call.items.clone() };
-        let place = |item: &usize| one.item_locations.get(*item).copied().flatten();
-        let mut gone: Vec<_> = call.items.iter().copied().filter(|item| place(item).is_none()).collect();
-        for (at, share) in one.instances.iter().enumerate() {
-            let mine = call.items.iter().filter_map(place).filter(|(share, _)| *share == at);
-            let mine: Vec<_> = mine.map(|(_, item)| item).collect();
-            if !mine.is_empty() {
-                let lost = share.system.refresh(&mine, call.lifetime);
-                gone.extend(lost.into_iter().filter_map(|item| share.items.get(item).copied().flatten()));
+        let Some(served) = self.systems.get(&call.system) else { return call.items.clone() };
+        let location = |item: &usize| served.item_locations.get(*item).copied().flatten();
+        let mut gone: Vec<_> = call.items.iter().copied().filter(|item| location(item).is_none()).collect();
+        for (at, instance) in served.instances.iter().enumerate() {
+            let items = call.items.iter().filter_map(location).filter(|(instance, _)| *instance == at);
+            let items: Vec<_> = items.map(|(_, item)| item).collect();
+            if !items.is_empty() {
+                let lost = instance.system.refresh(&items, call.lifetime);
+                gone.extend(lost.into_iter().filter_map(|item| instance.items.get(item).copied().flatten()));
             }
         }
         gone
@@ -137,10 +137,10 @@ impl SystemTable {
 
     pub(crate) async fn observe(&self) -> Result<Vec<(ItemRef, bool)>, String> {
         let mut all = BTreeMap::new();
-        for (&system, one) in &self.systems {
-            for share in &one.instances {
-                let here = share.system.observe().await?;
-                for (at, item) in share.items.iter().enumerate() {
+        for (&system, served) in &self.systems {
+            for instance in &served.instances {
+                let here = instance.system.observe().await?;
+                for (at, item) in instance.items.iter().enumerate() {
                     all.extend(item.map(|item| (ItemRef { system, item }, here.contains(&at))));
                 }
             }
@@ -148,61 +148,64 @@ impl SystemTable {
         Ok(all.into_iter().collect())
     }
 
-    /// Adds a share that was opened.
-    fn insert(&mut self, job: &InstanceSpec, object: Arc<dyn System>, spec: &Spec) {
-        let one = self.systems.entry(job.position).or_insert_with(|| ServedSystem::new(spec));
+    /// Adds an instance that was opened.
+    fn insert(&mut self, pending: &InstanceSpec, object: Arc<dyn System>, spec: &Spec) {
+        let served = self.systems.entry(pending.position).or_insert_with(|| ServedSystem::new(spec));
         let by_id: BTreeMap<ItemId, usize> =
             spec.items.iter().enumerate().map(|(at, item)| (item.id, at)).collect();
-        let share = one.instances.len();
-        let mut items = Vec::with_capacity(job.system.items.len());
-        for (at, item) in job.system.items.iter().enumerate() {
-            let place = by_id.get(&item.id).copied();
-            if let Some(place) = place {
-                one.item_locations[place] = Some((share, at));
+        let instance = served.instances.len();
+        let mut items = Vec::with_capacity(pending.system.items.len());
+        for (at, item) in pending.system.items.iter().enumerate() {
+            let location = by_id.get(&item.id).copied();
+            if let Some(location) = location {
+                served.item_locations[location] = Some((instance, at));
             }
-            items.push(place);
+            items.push(location);
         }
-        self.instances_by_number.insert(job.number, (job.position, share));
-        one.instances.push(SystemInstance { system: object, number: job.number, items });
+        self.instances_by_number.insert(pending.number, (pending.position, instance));
+        served.instances.push(SystemInstance { system: object, number: pending.number, items });
     }
 
-    /// Switches to another config: items that continue keep their place, and the others are
-    /// forgotten. Returns the shares to open, and those that are finished.
+    /// Switches to another config: unchanged items keep their instance, and the others are
+    /// forgotten. Returns the instances to open, and those that are finished.
     fn apply_config(&mut self, config: &Config) -> (Vec<InstanceSpec>, Vec<SystemInstance>) {
-        let mut known: BTreeMap<String, ServedSystem> =
-            std::mem::take(&mut self.systems).into_values().map(|one| (one.spec.name.clone(), one)).collect();
+        let mut known: BTreeMap<String, ServedSystem> = std::mem::take(&mut self.systems)
+            .into_values()
+            .map(|served| (served.spec.name.clone(), served))
+            .collect();
         self.instances_by_number.clear();
-        let (mut jobs, mut done) = (Vec::new(), Vec::new());
+        let (mut to_open, mut finished) = (Vec::new(), Vec::new());
         for (position, spec) in config.systems.iter().enumerate() {
             // A system stays open after this server has left it, because its items may still be
             // here.
-            let one = known.remove(&spec.name);
-            if one.is_none() && !config.my().systems.contains(&position) {
+            let served = known.remove(&spec.name);
+            if served.is_none() && !config.my().systems.contains(&position) {
                 continue;
             }
-            let (one, fresh) = one.unwrap_or_else(|| ServedSystem::new(spec)).apply_config(spec, &mut done);
-            if !fresh.is_empty() || one.instances.is_empty() {
-                let items = fresh.into_iter().map(|at| spec.items[at].clone()).collect();
-                jobs.push(InstanceSpec {
+            let (served, unserved) =
+                served.unwrap_or_else(|| ServedSystem::new(spec)).apply_config(spec, &mut finished);
+            if !unserved.is_empty() || served.instances.is_empty() {
+                let items = unserved.into_iter().map(|at| spec.items[at].clone()).collect();
+                to_open.push(InstanceSpec {
                     position,
                     number: self.next_number,
                     system: Spec { items, ..spec.clone() },
                 });
                 self.next_number += 1;
             }
-            for (share, opened) in one.instances.iter().enumerate() {
-                self.instances_by_number.insert(opened.number, (position, share));
+            for (instance, opened) in served.instances.iter().enumerate() {
+                self.instances_by_number.insert(opened.number, (position, instance));
             }
-            self.systems.insert(position, one);
+            self.systems.insert(position, served);
         }
-        for share in known.into_values().flat_map(|one| one.instances) {
-            share.forget_all();
-            done.push(share);
+        for instance in known.into_values().flat_map(|served| served.instances) {
+            instance.forget_all();
+            finished.push(instance);
         }
-        (jobs, done)
+        (to_open, finished)
     }
 
-    /// Returns the numbers of the servers of a config.
+    /// Returns the bus numbers of the servers of a config, and assigns numbers to new ones.
     fn number_servers(&mut self, config: &Config) -> Vec<usize> {
         let mut numbers = Vec::with_capacity(config.servers.len());
         for server in &config.servers {
@@ -214,65 +217,75 @@ impl SystemTable {
 }
 
 impl ServedSystem {
-    /// Like [`SystemTable::apply_config`], but returns the positions of items that no share serves.
-    fn apply_config(self, spec: &Spec, done: &mut Vec<SystemInstance>) -> (Self, Vec<usize>) {
-        let same = self.spec.looks_like(spec);
+    /// Like [`SystemTable::apply_config`], but returns the positions of items that no instance
+    /// serves.
+    fn apply_config(self, spec: &Spec, finished: &mut Vec<SystemInstance>) -> (Self, Vec<usize>) {
+        let is_unchanged = self.spec.looks_like(spec);
         let before: BTreeMap<ItemId, (&Item, (usize, usize))> = self
             .spec
             .items
             .iter()
             .zip(&self.item_locations)
-            .filter_map(|(item, place)| Some((item.id, (item, (*place)?))))
-            .filter(|(_, (_, (share, _)))| !self.unopened.contains(&self.instances[*share].number))
+            .filter_map(|(item, location)| Some((item.id, (item, (*location)?))))
+            .filter(|(_, (_, (instance, _)))| !self.unopened.contains(&self.instances[*instance].number))
             .collect();
-        let mut fresh = Vec::new();
-        let mut places = Vec::with_capacity(spec.items.len());
+        let mut unserved = Vec::new();
+        let mut locations = Vec::with_capacity(spec.items.len());
         for (at, item) in spec.items.iter().enumerate() {
-            let place = before.get(&item.id).filter(|(was, _)| same && spec.sees_as_one(was, item));
-            if place.is_none() {
-                fresh.push(at);
+            let location =
+                before.get(&item.id).filter(|(was, _)| is_unchanged && spec.sees_as_one(was, item));
+            if location.is_none() {
+                unserved.push(at);
             }
-            places.push(place.map(|(_, place)| *place));
+            locations.push(location.map(|(_, location)| *location));
         }
-        let mut shares = self.instances;
-        let mut kept = vec![BTreeMap::new(); shares.len()];
-        for (at, place) in places.iter().enumerate() {
-            if let Some((share, item)) = place {
-                kept[*share].insert(*item, at);
+        let mut instances = self.instances;
+        let mut kept = vec![BTreeMap::new(); instances.len()];
+        for (at, location) in locations.iter().enumerate() {
+            if let Some((instance, item)) = location {
+                kept[*instance].insert(*item, at);
             }
         }
-        let mut moved = vec![None; shares.len()];
-        let mut left = Vec::new();
-        for (at, mut share) in shares.drain(..).enumerate() {
-            for (item, place) in share.items.iter_mut().enumerate() {
+        let mut new_positions = vec![None; instances.len()];
+        let mut remaining = Vec::new();
+        for (at, mut instance) in instances.drain(..).enumerate() {
+            for (item, location) in instance.items.iter_mut().enumerate() {
                 let now = kept[at].get(&item).copied();
-                if place.is_some() && now.is_none() {
-                    share.system.forget(item);
+                if location.is_some() && now.is_none() {
+                    instance.system.forget(item);
                 }
-                *place = now;
+                *location = now;
             }
-            // A share without items ends. The last one stays if its system is unchanged and has no
-            // items.
-            if !kept[at].is_empty()
-                || same && spec.items.is_empty() && left.is_empty() && self.unopened.is_empty()
-            {
-                moved[at] = Some(left.len());
-                left.push(share);
+            // An instance without items is dropped. The last one stays if its system is unchanged
+            // and has no items.
+            let is_last_of_empty_system =
+                is_unchanged && spec.items.is_empty() && remaining.is_empty() && self.unopened.is_empty();
+            if !kept[at].is_empty() || is_last_of_empty_system {
+                new_positions[at] = Some(remaining.len());
+                remaining.push(instance);
             } else {
-                done.push(share);
+                finished.push(instance);
             }
         }
-        for place in &mut places {
-            *place = place.and_then(|(share, item)| Some((moved[share]?, item)));
+        for location in &mut locations {
+            *location = location.and_then(|(instance, item)| Some((new_positions[instance]?, item)));
         }
-        (Self { spec: spec.clone(), instances: left, item_locations: places, unopened: Vec::new() }, fresh)
+        (
+            Self {
+                spec: spec.clone(),
+                instances: remaining,
+                item_locations: locations,
+                unopened: Vec::new(),
+            },
+            unserved,
+        )
     }
 }
 
 impl SystemInstance {
     fn forget_all(&self) {
-        for (item, place) in self.items.iter().enumerate() {
-            if place.is_some() {
+        for (item, location) in self.items.iter().enumerate() {
+            if location.is_some() {
                 self.system.forget(item);
             }
         }
@@ -280,48 +293,55 @@ impl SystemInstance {
 }
 
 impl Systems {
-    /// Opens shares; those of the same handler are opened together.
+    /// Opens instances; those of the same handler are opened together.
     pub(super) fn open_all(
         &mut self,
         registry: &Registry,
         config: &Config,
-        jobs: &[InstanceSpec],
+        to_open: &[InstanceSpec],
     ) -> Result<Vec<Leftover>, OpenError> {
         let mut by_handler: BTreeMap<usize, Vec<&InstanceSpec>> = BTreeMap::new();
         let mut opened: Vec<(&InstanceSpec, Arc<dyn System>)> = Vec::new();
-        for job in jobs {
-            match registry.external_system(config, &job.system) {
-                Some(made) => opened.push((job, made?)),
-                None => by_handler.entry(registry.handler_index(&job.system)?).or_default().push(job),
+        for pending in to_open {
+            match registry.external_system(config, &pending.system) {
+                Some(result) => opened.push((pending, result?)),
+                None => by_handler.entry(registry.handler_index(&pending.system)?).or_default().push(pending),
             }
         }
         let mut leftovers = Vec::new();
-        for (handler, jobs) in by_handler {
-            let assigned: Vec<_> = jobs.iter().map(|job| self.assignment(job, config)).collect();
-            let made = registry.handlers[handler].open(&assigned, &self.drift, &self.bus)?;
-            leftovers.extend(made.leftovers);
-            opened.extend(jobs.into_iter().zip(made.systems));
+        for (handler, to_open) in by_handler {
+            let assigned: Vec<_> = to_open.iter().map(|pending| self.assignment(pending, config)).collect();
+            let result = registry.handlers[handler].open(&assigned, &self.drift, &self.bus)?;
+            leftovers.extend(result.leftovers);
+            opened.extend(to_open.into_iter().zip(result.systems));
         }
-        for (job, object) in opened {
+        for (pending, object) in opened {
             let object: Arc<dyn System> =
-                if job.system.trial { Arc::new(TrialSystem(object)) } else { object };
-            self.table.insert(job, object, &config.systems[job.position]);
+                if pending.system.trial { Arc::new(TrialSystem(object)) } else { object };
+            self.table.insert(pending, object, &config.systems[pending.position]);
         }
         Ok(leftovers)
     }
 
-    /// Reports whether the items of a share can be held here. The core knows of missing scripts.
-    fn report_usable(&self, config: &Config, job: &InstanceSpec, trouble: Option<String>) {
-        if config.missing_script(job.position).is_some() {
+    /// Reports whether the items of an instance can be held here. The core knows of missing
+    /// scripts.
+    fn report_usable(&self, config: &Config, pending: &InstanceSpec, problem: Option<String>) {
+        if config.missing_script(pending.position).is_some() {
             return;
         }
-        for item in 0..job.system.items.len() {
-            self.drift.report(ItemRef { system: job.number, item }, SystemReport::Usable(trouble.clone()));
+        for item in 0..pending.system.items.len() {
+            self.drift
+                .report(ItemRef { system: pending.number, item }, SystemReport::Usable(problem.clone()));
         }
     }
 
-    fn assignment<'a>(&self, job: &'a InstanceSpec, config: &'a Config) -> SystemAssignment<'a> {
-        SystemAssignment { position: job.number, system: &job.system, siblings: self.siblings, config }
+    fn assignment<'a>(&self, pending: &'a InstanceSpec, config: &'a Config) -> SystemAssignment<'a> {
+        SystemAssignment {
+            position: pending.number,
+            system: &pending.system,
+            siblings: self.siblings,
+            config,
+        }
     }
 
     /// Switches to another config, the one of `Output::Config`, within this call. Items in both are
@@ -332,50 +352,52 @@ impl Systems {
     ///
     /// # Errors
     /// Each system that could not be opened, with the reason. Its new items are reported as not
-    /// usable here, and their `alive` hooks fail. Everything else continues.
+    /// usable here, and their `alive` hooks fail. Everything else is unaffected.
     pub fn adopt(&mut self, registry: &Registry, config: &Config) -> Vec<(String, OpenError)> {
         let numbers = self.table.number_servers(config);
         self.bus.set_numbers(numbers);
         self.me = config.me;
-        // Finished shares are dropped only after the new ones are opened, because they may share
-        // resources of their handler.
-        let failed = self.table.systems.values().filter(|one| !one.unopened.is_empty());
-        let failed: Vec<_> = failed.map(|one| one.spec.name.clone()).collect();
-        let (jobs, done) = self.table.apply_config(config);
+        // Finished instances are dropped only after the new ones are opened, because they may
+        // instance resources of their handler.
+        let failed = self.table.systems.values().filter(|served| !served.unopened.is_empty());
+        let failed: Vec<_> = failed.map(|served| served.spec.name.clone()).collect();
+        let (to_open, finished) = self.table.apply_config(config);
         let mut errors = Vec::new();
-        for (position, one) in &self.table.systems {
+        for (position, served) in &self.table.systems {
             let spec = &config.systems[*position];
-            for share in &one.instances {
-                let items = share.items.iter().enumerate();
+            for instance in &served.instances {
+                let items = instance.items.iter().enumerate();
                 let items: Vec<_> =
                     items.filter_map(|(at, item)| Some((at, &spec.items[(*item)?]))).collect();
                 let assigned = SystemAssignment {
-                    position: share.number,
+                    position: instance.number,
                     system: spec,
                     siblings: self.siblings,
                     config,
                 };
-                share.system.configure(&assigned, &items);
+                instance.system.configure(&assigned, &items);
             }
         }
         // Opened one by one, so that a failure does not affect the others.
-        for job in jobs {
-            if failed.contains(&job.system.name) {
-                self.report_usable(config, &job, None);
+        for pending in to_open {
+            if failed.contains(&pending.system.name) {
+                self.report_usable(config, &pending, None);
             }
-            let Err(error) = self.open_all(registry, config, std::slice::from_ref(&job)) else { continue };
-            self.report_usable(config, &job, Some(error.to_string()));
+            let Err(error) = self.open_all(registry, config, std::slice::from_ref(&pending)) else {
+                continue;
+            };
+            self.report_usable(config, &pending, Some(error.to_string()));
             self.table.insert(
-                &job,
+                &pending,
                 Arc::new(UnopenedSystem(error.to_string())),
-                &config.systems[job.position],
+                &config.systems[pending.position],
             );
-            if let Some(one) = self.table.systems.get_mut(&job.position) {
-                one.unopened.push(job.number);
+            if let Some(served) = self.table.systems.get_mut(&pending.position) {
+                served.unopened.push(pending.number);
             }
-            errors.push((job.system.name, error));
+            errors.push((pending.system.name, error));
         }
-        drop(done);
+        drop(finished);
         self.posts.clear();
         for (position, spec) in config.systems.iter().enumerate() {
             if !config.my().systems.contains(&position) {

@@ -158,9 +158,9 @@ fn a_stuck_hook_is_ended() {
 
 /// The calls that a system received, by its number and its own positions.
 #[derive(Default)]
-struct Diary(std::sync::Mutex<Vec<String>>);
+struct CallLog(std::sync::Mutex<Vec<String>>);
 
-impl Diary {
+impl CallLog {
     fn note(&self, line: String) {
         self.0.lock().unwrap().push(line);
     }
@@ -170,20 +170,20 @@ impl Diary {
     }
 }
 
-struct Noted {
-    diary: Arc<Diary>,
+struct RecordingSystem {
+    calls: Arc<CallLog>,
     number: usize,
     names: Vec<String>,
 }
 
-impl Noted {
+impl RecordingSystem {
     fn hook(&self, what: &str, item: usize) -> HookFuture {
-        self.diary.note(format!("{what} {} of {}", self.names[item], self.number));
+        self.calls.note(format!("{what} {} of {}", self.names[item], self.number));
         Box::pin(std::future::ready(Ok(())))
     }
 }
 
-impl System for Noted {
+impl System for RecordingSystem {
     fn alive(&self, item: usize, _: &Context) -> HookFuture {
         self.hook("alive", item)
     }
@@ -197,23 +197,23 @@ impl System for Noted {
     }
 
     fn forget(&self, item: usize) {
-        self.diary.note(format!("forget {} of {}", self.names[item], self.number));
+        self.calls.note(format!("forget {} of {}", self.names[item], self.number));
     }
 
     fn heard(&self, from: usize, topic: u8, _: &[u8]) {
-        self.diary.note(format!("{} hears {topic} of {from}", self.number));
+        self.calls.note(format!("{} received {topic} from {from}", self.number));
     }
 }
 
-impl Drop for Noted {
+impl Drop for RecordingSystem {
     fn drop(&mut self) {
-        self.diary.note(format!("{} ends", self.number));
+        self.calls.note(format!("{} ends", self.number));
     }
 }
 
-fn noted(diary: &Arc<Diary>, drift: &Arc<std::sync::Mutex<Option<Arc<Drift>>>>) -> Registry {
-    struct Keeps(Arc<Diary>, Arc<std::sync::Mutex<Option<Arc<Drift>>>>);
-    impl Handler for Keeps {
+fn recording_registry(calls: &Arc<CallLog>, drift: &Arc<std::sync::Mutex<Option<Arc<Drift>>>>) -> Registry {
+    struct RecordingHandler(Arc<CallLog>, Arc<std::sync::Mutex<Option<Arc<Drift>>>>);
+    impl Handler for RecordingHandler {
         fn alive(&self) -> &str {
             "n_up"
         }
@@ -229,23 +229,24 @@ fn noted(diary: &Arc<Diary>, drift: &Arc<std::sync::Mutex<Option<Arc<Drift>>>>) 
             *self.1.lock().unwrap() = Some(Arc::clone(drift));
             let make = |one: &SystemAssignment<'_>| {
                 let names = one.system.items.iter().map(|item| item.name.clone()).collect();
-                Arc::new(Noted { diary: Arc::clone(&self.0), number: one.position, names }) as Arc<dyn System>
+                Arc::new(RecordingSystem { calls: Arc::clone(&self.0), number: one.position, names })
+                    as Arc<dyn System>
             };
             Ok(OpenedSystems { systems: systems.iter().map(make).collect(), leftovers: Vec::new() })
         }
     }
     let mut registry = Registry::default();
-    registry.register(Keeps(Arc::clone(diary), Arc::clone(drift)));
+    registry.register(RecordingHandler(Arc::clone(calls), Arc::clone(drift)));
     registry
 }
 
 /// An item stays with its object while hooks see no difference, and reports about it reach it
 /// wherever it stands in the config.
 #[test]
-fn items_stay_with_who_serves_them_while_others_come_and_go() {
-    let diary = Arc::new(Diary::default());
+fn items_keep_their_instance_while_others_are_added_and_removed() {
+    let calls = Arc::new(CallLog::default());
     let drift = Arc::default();
-    let registry = noted(&diary, &drift);
+    let registry = recording_registry(&calls, &drift);
     let before = config(&[("n_up", "n_down"), ("memory_up", "memory_down")]);
     let mut systems = Systems::open_with(&registry, &before).unwrap();
     let items = |names: &[&str]| names.iter().map(|name| Item::plain("s0", name)).collect::<Vec<_>>();
@@ -256,41 +257,42 @@ fn items_stay_with_who_serves_them_while_others_come_and_go() {
     after.systems[0].items = items(&["a", "x", "b"]);
     after.systems.swap(0, 1);
     assert!(systems.adopt(&registry, &after).is_empty());
-    assert_eq!(diary.take(), [] as [&str; 0]);
+    assert_eq!(calls.take(), [] as [&str; 0]);
     on_runtime(async {
         for item in 0..3 {
             systems.run(call(1, item, HookAction::Alive)).await.unwrap();
         }
-        assert_eq!(diary.take(), ["alive a of 0", "alive x of 2", "alive b of 0"]);
+        assert_eq!(calls.take(), ["alive a of 0", "alive x of 2", "alive b of 0"]);
         assert!(systems.run(call(1, 3, HookAction::Alive)).await.unwrap_err().contains("no item 3"));
-        let told = drift.lock().unwrap().clone().unwrap();
-        told.put(at(0, 1), false);
+        let reporter = drift.lock().unwrap().clone().unwrap();
+        reporter.put(at(0, 1), false);
         assert_eq!(systems.drift().await, (at(1, 2), false), "b stands there now");
-        told.report(at(2, 0), SystemReport::Usable(None));
+        reporter.report(at(2, 0), SystemReport::Usable(None));
         assert_eq!(systems.next_report().await.0, at(1, 1));
         let here = systems.observe().await.unwrap();
         assert_eq!(here.iter().filter(|(_, here)| *here).count(), 3);
     });
     systems.heard(0, 9, b"");
-    assert_eq!(diary.take(), ["0 hears 9 of 0", "2 hears 9 of 0"]);
+    assert_eq!(calls.take(), ["0 received 9 from 0", "2 received 9 from 0"]);
 
     // One item is removed, and another one changes for its hooks: the latter is served anew.
     let mut last = after.clone();
     last.systems[1].items = items(&["b", "a"]);
     last.systems[1].items[0].own = Some(serde_json::Map::from_iter([("port".to_owned(), 1.into())]));
     assert!(systems.adopt(&registry, &last).is_empty());
-    assert_eq!(diary.take(), ["forget b of 0", "forget x of 2", "2 ends"]);
+    assert_eq!(calls.take(), ["forget b of 0", "forget x of 2", "2 ends"]);
     on_runtime(async {
         for item in 0..2 {
             systems.run(call(1, item, HookAction::Down)).await.unwrap();
         }
     });
-    assert_eq!(diary.take(), ["down b of 3", "down a of 0"]);
-    let told = drift.lock().unwrap().clone().unwrap();
-    told.report(at(0, 1), SystemReport::Usable(None));
+    assert_eq!(calls.take(), ["down b of 3", "down a of 0"]);
+    let reporter = drift.lock().unwrap().clone().unwrap();
+    reporter.report(at(0, 1), SystemReport::Usable(None));
     assert_eq!(systems.try_next_report(), None, "nobody has it any more");
 
-    // Items of a system that cannot be opened are not usable and can leave, and the others go on.
+    // Items of a system that cannot be opened are not usable and can leave, and the others are
+    // unaffected.
     let mut wrong = last.clone();
     let mut more = wrong.systems[1].clone();
     (more.name, more.alive) = ("more".to_owned(), "nobody".to_owned());
@@ -299,21 +301,21 @@ fn items_stay_with_who_serves_them_while_others_come_and_go() {
     let errors = systems.adopt(&registry, &wrong);
     assert_eq!(errors.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["more"]);
     let unusable = SystemReport::Usable(Some(errors[0].1.to_string()));
-    let words: Vec<_> = std::iter::from_fn(|| systems.try_next_report()).collect();
-    assert_eq!(words, [(at(2, 0), unusable.clone()), (at(2, 1), unusable)]);
+    let reports: Vec<_> = std::iter::from_fn(|| systems.try_next_report()).collect();
+    assert_eq!(reports, [(at(2, 0), unusable.clone()), (at(2, 1), unusable)]);
     on_runtime(async {
         systems.run(call(2, 0, HookAction::Down)).await.unwrap();
         let error = systems.run(call(2, 0, HookAction::Alive)).await.unwrap_err();
         assert!(error.contains("unknown handler \"nobody\""), "{error}");
         systems.run(call(1, 1, HookAction::Down)).await.unwrap();
     });
-    assert_eq!(diary.take(), ["down a of 0"]);
+    assert_eq!(calls.take(), ["down a of 0"]);
     // A system that was removed ends.
     let mut none = last;
     none.systems.remove(1);
     none.servers[0].systems = vec![0];
     assert!(systems.adopt(&registry, &none).is_empty());
-    assert_eq!(diary.take(), ["forget a of 0", "forget b of 3", "0 ends", "3 ends"]);
+    assert_eq!(calls.take(), ["forget a of 0", "forget b of 3", "0 ends", "3 ends"]);
 }
 
 /// Servers keep their numbers on the bus when their positions change.

@@ -24,7 +24,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::{Metric, Registry, Unit};
 
 use failover::FailoverMetrics;
 
@@ -112,7 +112,8 @@ pub(super) struct LoopQueueDepths {
 
 impl Metrics {
     pub(super) fn new(config: &Config, now: Time) -> Self {
-        let mut r = Registry::with_prefix("flip");
+        let mut registry = Registry::with_prefix("flip");
+        let r = &mut registry;
         let seconds: fn() -> Histogram = || Histogram::new(DURATION_BUCKETS);
         let loop_lag = Histogram::new(DURATION_BUCKETS);
         r.register_with_unit(
@@ -133,181 +134,129 @@ impl Metrics {
         r.register_with_unit("view_divergence", help, Unit::Seconds, view_divergence.clone());
         let uptime = SecondsGauge::default();
         r.register_with_unit("uptime", "Time since this node started", Unit::Seconds, uptime.clone());
-        let failover = FailoverMetrics::new(&mut r, seconds);
+        let failover = FailoverMetrics::new(r, seconds);
         let metrics = Self {
-            events: register_counter_family(
-                &mut r,
-                "events",
-                "Events by kind and level, as flip events shows them",
-            ),
-            verdicts: register_counter_family(
-                &mut r,
-                "verdicts",
-                "Times a quorum declared a server down, by server",
-            ),
-            ballots: register_counter_family(
-                &mut r,
-                "ballots_cast",
-                "Votes of this node that a server is down, by server",
-            ),
-            abstained: register_counter_family(
-                &mut r,
+            events: register(r, "events", "Events by kind and level, as flip events shows them"),
+            verdicts: register(r, "verdicts", "Times a quorum declared a server down, by server"),
+            ballots: register(r, "ballots_cast", "Votes of this node that a server is down, by server"),
+            abstained: register(
+                r,
                 "ballots_abstained",
                 "Votes withheld because this node was stalled or isolated, by reason",
             ),
-            cases_opened: register_counter_family(
-                &mut r,
+            cases_opened: register(
+                r,
                 "cases_opened",
                 "Suspicions of a server failure (cases) opened by this node, by cause",
             ),
-            cases_closed: register_counter_family(
-                &mut r,
+            cases_closed: register(
+                r,
                 "cases_closed",
                 "Suspicions of a server failure (cases) that were closed, by outcome (refuted, verdict, left, replaced)",
             ),
-            false_suspicions: register_counter(
-                &mut r,
+            false_suspicions: register(
+                r,
                 "false_suspicions",
                 "Times this node voted that a server is down and the server then answered",
             ),
-            view_changes: register_counter(&mut r, "view_changes", "Changes of the set of live members"),
-            moves: register_counter_family(
-                &mut r,
+            view_changes: register(r, "view_changes", "Changes of the set of live members"),
+            moves: register(
+                r,
                 "moves",
                 "Item moves to or from this node that were started, by direction (in, out) and cause",
             ),
-            hook_failures: register_counter_family(
-                &mut r,
-                "hook_failures",
-                "Hooks that failed, by system and action",
-            ),
-            stalls: register_counter(
-                &mut r,
-                "stalls",
-                "Times when this process was stopped, suspended or starved",
-            ),
-            drifts: register_counter(&mut r, "drifts", "Items that were added or removed outside of flip"),
-            conflicts: register_counter(
-                &mut r,
+            hook_failures: register(r, "hook_failures", "Hooks that failed, by system and action"),
+            stalls: register(r, "stalls", "Times when this process was stopped, suspended or starved"),
+            drifts: register(r, "drifts", "Items that were added or removed outside of flip"),
+            conflicts: register(
+                r,
                 "conflicts",
                 "Times when a host outside the cluster used an item of this node",
             ),
-            check_failures: register_counter_family(
-                &mut r,
-                "check_failures",
-                "Health checks that failed here, by system",
-            ),
-            datagrams_refused: register_counter_family(
-                &mut r,
-                "datagrams_refused",
-                "Datagrams that were refused, by reason",
-            ),
-            messages: register_counter_family(
-                &mut r,
-                "messages",
-                "Messages by kind and direction (sent, received)",
-            ),
-            message_bytes: register_counter_family(
-                &mut r,
+            check_failures: register(r, "check_failures", "Health checks that failed here, by system"),
+            datagrams_refused: register(r, "datagrams_refused", "Datagrams that were refused, by reason"),
+            messages: register(r, "messages", "Messages by kind and direction (sent, received)"),
+            message_bytes: register(
+                r,
                 "message_bytes",
                 "Message bytes before encryption, by kind and direction",
             ),
-            datagrams: register_counter_family(
-                &mut r,
-                "datagrams",
-                "Datagrams by direction (sent, received)",
-            ),
-            datagram_bytes: register_counter_family(
-                &mut r,
-                "datagram_bytes",
-                "Bytes of datagrams by direction",
-            ),
-            leases: register_counter_family(
-                &mut r,
+            datagrams: register(r, "datagrams", "Datagrams by direction (sent, received)"),
+            datagram_bytes: register(r, "datagram_bytes", "Bytes of datagrams by direction"),
+            leases: register(
+                r,
                 "leases",
                 "Lease requests, by side (voter: answered by this node, holder: sent by it) and result \
                  (granted, refused, expired)",
             ),
-            members: register_gauge_family(
-                &mut r,
-                "members",
-                "Servers by their state, as this server sees it",
-            ),
-            member_up: register_gauge_family(
-                &mut r,
-                "member_up",
-                "1 when the server is up, 0 when it is not, by server",
-            ),
-            items: register_gauge_family(&mut r, "items", "Items by state and reporting server"),
-            items_wrong: register_gauge_family(
-                &mut r,
+            members: register(r, "members", "Servers by their state, as this server sees it"),
+            member_up: register(r, "member_up", "1 when the server is up, 0 when it is not, by server"),
+            items: register(r, "items", "Items by state and reporting server"),
+            items_wrong: register(
+                r,
                 "items_wrong",
                 "Items in a faulty state (unheld, held_twice, unclean), as this node sees them",
             ),
-            items_exposed: register_gauge_family(
-                &mut r,
+            items_exposed: register(
+                r,
                 "items_exposed",
                 "Items that no server could take if their holder died, by cause (trouble, \
                  operator, config)",
             ),
-            quorum: register_gauge(
-                &mut r,
-                "quorum_seen",
-                "1 when this node sees a quorum, 0 when it is isolated",
-            ),
-            voters_needed: register_gauge(&mut r, "quorum_size", "Votes needed to declare a server down"),
-            cases_open: register_gauge(&mut r, "cases_open", "Open suspicions of a server failure (cases)"),
-            ballots_standing: register_gauge(
-                &mut r,
+            quorum: register(r, "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated"),
+            voters_needed: register(r, "quorum_size", "Votes needed to declare a server down"),
+            cases_open: register(r, "cases_open", "Open suspicions of a server failure (cases)"),
+            ballots_standing: register(
+                r,
                 "ballots_standing",
                 "Votes that a server is down, in all open cases",
             ),
-            drained: register_gauge(&mut r, "members_drained", "Servers that an operator drained"),
-            config_differs: register_gauge(
-                &mut r,
+            drained: register(r, "members_drained", "Servers that an operator drained"),
+            config_differs: register(
+                r,
                 "config_differs",
                 "Members whose server list, quorum or other cluster config differs from this node's",
             ),
-            draining_connections: register_gauge(
-                &mut r,
+            draining_connections: register(
+                r,
                 "older_connections",
                 "Connections that this node is still draining for items that have moved",
             ),
-            held_leases: register_gauge(&mut r, "leases_held", "Items for which this node holds a lease"),
-            queue_depth: register_gauge_family(
-                &mut r,
+            held_leases: register(r, "leases_held", "Items for which this node holds a lease"),
+            queue_depth: register(
+                r,
                 "queue_depth",
                 "Queued or running work, by queue (hooks, items, checks, asks, ends)",
             ),
-            config_info: register_gauge_family(
-                &mut r,
+            config_info: register(
+                r,
                 "config_info",
                 "Always 1; the label is the hash of the config that must be the same on all servers",
             ),
-            catalog_version: register_gauge(
-                &mut r,
+            catalog_version: register(
+                r,
                 "catalog_version",
                 "Version of the config file on which the catalog is based",
             ),
-            catalog_edits: register_gauge(&mut r, "catalog_edits", "Edit records in the catalog"),
-            catalog_conflicts: register_gauge(
-                &mut r,
+            catalog_edits: register(r, "catalog_edits", "Edit records in the catalog"),
+            catalog_conflicts: register(
+                r,
                 "catalog_conflicts",
                 "Servers whose config file has the same version as this node's but different content",
             ),
             // The format does not allow two families of the same name, so this cannot be named
             // after the gauge.
-            catalog_conflicts_met: register_counter(
-                &mut r,
+            catalog_conflicts_met: register(
+                r,
                 "catalog_conflicts_met",
                 "Times a config file with the same version as this node's but different content was seen",
             ),
-            catalog_pushes: register_gauge(
-                &mut r,
+            catalog_pushes: register(
+                r,
                 "catalog_pushes",
                 "Edits made on this node that other servers have not yet written to disk",
             ),
-            registry: r,
+            registry,
             hook_duration,
             failover,
             loop_lag,
@@ -545,28 +494,10 @@ impl Metrics {
     }
 }
 
-fn register_counter_family(registry: &mut Registry, name: &str, help: &str) -> CounterFamily {
-    let family = CounterFamily::default();
-    registry.register(name, help, family.clone());
-    family
-}
-
-fn register_gauge_family(registry: &mut Registry, name: &str, help: &str) -> GaugeFamily {
-    let family = GaugeFamily::default();
-    registry.register(name, help, family.clone());
-    family
-}
-
-fn register_counter(registry: &mut Registry, name: &str, help: &str) -> Counter {
-    let counter = Counter::default();
-    registry.register(name, help, counter.clone());
-    counter
-}
-
-fn register_gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
-    let gauge = Gauge::default();
-    registry.register(name, help, gauge.clone());
-    gauge
+fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
 }
 
 fn labels(labels: &[(&'static str, &str)]) -> Labels {

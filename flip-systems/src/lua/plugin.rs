@@ -195,8 +195,7 @@ impl Plugins {
         for name in names {
             let script = engine.script(name).ok_or_else(|| name.clone())?;
             let (running, inbox) = RunningPlugin::new(&script);
-            let load = run_plugin(Arc::clone(&engine.shared), Arc::clone(&script), timeout, inbox, None);
-            engine.spawn(load);
+            engine.spawn(run_plugin(Arc::clone(&engine.shared), script, timeout, inbox, None));
             all.push(running);
         }
         Ok(Self { running: all, timeout })

@@ -215,9 +215,9 @@ impl PrerequisiteRunner {
         }
     }
 
-    /// Runs each `stop` in reverse. One that fails runs again until it succeeds, or until `flip
-    /// run` has waited long enough and kills this process. If a `start` did not succeed, a failure
-    /// of its `stop` is ignored.
+    /// Runs each `stop` in reverse. One that fails runs again until it succeeds, or until
+    /// `flip run` has waited long enough and kills this process. If a `start` did not succeed, a
+    /// failure of its `stop` is ignored.
     fn stop_all(&mut self, log: &mut UndoLog, report: &File) {
         let mut is_stuck = false;
         while let Some(command) = log.content.first.last() {

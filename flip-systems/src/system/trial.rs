@@ -4,8 +4,6 @@
 use std::future::ready;
 use std::sync::Arc;
 
-use flip_core::Lifetime;
-
 use crate::system::{Context, HookFuture, ObserveFuture, System, SystemAssignment};
 
 /// A system whose hooks do nothing. It still observes this host and reports what it finds.
@@ -18,10 +16,6 @@ fn noop_hook() -> HookFuture {
 impl System for TrialSystem {
     fn alive(&self, _: usize, _: &Context) -> HookFuture {
         noop_hook()
-    }
-
-    fn refresh(&self, _: &[usize], _: Lifetime) -> Vec<usize> {
-        Vec::new()
     }
 
     fn down(&self, _: usize, _: &Context) -> HookFuture {

@@ -186,10 +186,8 @@ impl Systems {
             let Some(hook) = hook else {
                 return Err(format!("system {} of this server has no post hook", call.system));
             };
-            match tokio::time::timeout(call.timeout, hook).await {
-                Ok(result) => result,
-                Err(_) => Err(format!("post took longer than {:?} and was ended", call.timeout)),
-            }
+            let result = tokio::time::timeout(call.timeout, hook).await;
+            result.map_err(|_| format!("post took longer than {:?} and was ended", call.timeout))?
         }
     }
 

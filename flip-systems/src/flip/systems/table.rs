@@ -358,7 +358,7 @@ impl Systems {
         self.bus.set_numbers(numbers);
         self.me = config.me;
         // Finished instances are dropped only after the new ones are opened, because they may
-        // instance resources of their handler.
+        // share resources of their handler.
         let failed = self.table.systems.values().filter(|served| !served.unopened.is_empty());
         let failed: Vec<_> = failed.map(|served| served.spec.name.clone()).collect();
         let (to_open, finished) = self.table.apply_config(config);

@@ -77,10 +77,7 @@ pub(super) fn create_function(
             };
             let request = read().map(|(key, value)| host.set_fact(key, value));
             async move {
-                let result = match request {
-                    Ok(request) => request.await.map_err(|error| format!("set_fact: {error}")),
-                    Err(error) => Err(error),
-                };
+                let result = async { request?.await.map_err(|error| format!("set_fact: {error}")) }.await;
                 to_lua_result(&lua, result)
             }
         })?,
@@ -93,10 +90,7 @@ pub(super) fn create_function(
             };
             let request = read().map(|(active, reason)| host.set_active(active, reason));
             async move {
-                let result = match request {
-                    Ok(request) => request.await.map_err(|error| format!("active: {error}")),
-                    Err(error) => Err(error),
-                };
+                let result = async { request?.await.map_err(|error| format!("active: {error}")) }.await;
                 to_lua_result(&lua, result)
             }
         })?,

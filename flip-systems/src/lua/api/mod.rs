@@ -144,21 +144,14 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
             to_lua_result(lua, result())
         })?),
         "sleep" => asynchronous(lua.create_async_function(|lua, ms: Value| async move {
-            let result = match millis("sleep", &ms) {
-                Ok(pause) => {
-                    tokio::time::sleep(pause).await;
-                    Ok(())
-                }
-                Err(error) => Err(error),
-            };
-            to_lua_result(&lua, result)
+            match millis("sleep", &ms) {
+                Ok(pause) => tokio::time::sleep(pause).await,
+                Err(error) => return to_lua_result::<()>(&lua, Err(error)),
+            }
+            to_lua_result(&lua, Ok(()))
         })?),
         "read" => asynchronous(lua.create_async_function(|lua, path: Value| async move {
-            let result = match bytes("read", &path) {
-                Ok(path) => read(path).await,
-                Err(error) => Err(error),
-            };
-            match result {
+            match async { read(bytes("read", &path)?).await }.await {
                 Ok(content) => to_lua_result(&lua, Ok(lua.create_string(content)?)),
                 Err(error) => to_lua_result::<()>(&lua, Err(error)),
             }
@@ -167,11 +160,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
             move |lua, (command, args, options): (Value, Value, Value)| {
                 let request = parse_exec_request(&command, &args, &options);
                 async move {
-                    let output = match request {
-                        Ok(request) => exec::run(request).await,
-                        Err(error) => Err(error),
-                    };
-                    match output {
+                    match async { exec::run(request?).await }.await {
                         Ok(output) => {
                             let (out, err) =
                                 (lua.create_string(output.stdout)?, lua.create_string(output.stderr)?);
@@ -185,11 +174,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
         "http" => asynchronous(lua.create_async_function(move |lua, options: Value| {
             let request = parse_http_request(&options);
             async move {
-                let response = match request {
-                    Ok(request) => http::send(request).await,
-                    Err(error) => Err(error),
-                };
-                match response {
+                match async { http::send(request?).await }.await {
                     Ok(response) => to_lua_result(&lua, Ok(response_table(&lua, response)?)),
                     Err(error) => to_lua_result::<()>(&lua, Err(error)),
                 }

@@ -27,9 +27,9 @@ pub fn wall_millis() -> u64 {
 /// value that this process returned.
 ///
 /// So generations grow, unless the clock is behind that of an earlier process. Then the other
-/// servers take the node for an earlier life of itself, and do not count it in until the clock is
-/// right and the node was started again. This harms nobody else: promises of an earlier life are
-/// waited out (rule R4), and do not depend on its number.
+/// servers take the node for an older generation of itself, and ignore it until the clock is right
+/// and the node was restarted. This harms nobody else: a restarted node waits until the promises of
+/// its previous run have expired (rule R4), whatever its generation is.
 pub fn generation() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let wall = wall_millis();
@@ -46,7 +46,7 @@ fn read(clock: ClockId) -> Time {
     Time::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
-/// Detects that the machine was suspended: CLOCK_BOOTTIME went on, while CLOCK_MONOTONIC and the
+/// Detects that the machine was suspended: CLOCK_BOOTTIME advanced, while CLOCK_MONOTONIC and the
 /// kernel's own timers stood still (rule R7).
 #[derive(Debug)]
 pub struct SuspendDetector {
@@ -71,9 +71,11 @@ impl SuspendDetector {
     }
 
     fn compare(&mut self, ahead: Duration) -> Option<Duration> {
-        let by = ahead.checked_sub(self.boottime_offset).filter(|by| *by >= SUSPEND_DETECTION_MARGIN)?;
+        let suspended = ahead
+            .checked_sub(self.boottime_offset)
+            .filter(|suspended| *suspended >= SUSPEND_DETECTION_MARGIN)?;
         self.boottime_offset = ahead;
-        Some(by)
+        Some(suspended)
     }
 }
 
@@ -152,22 +154,22 @@ mod tests {
     }
 
     #[test]
-    fn sleep_is_noticed_once() {
+    fn a_suspend_is_noticed_once() {
         let ms = Duration::from_millis;
-        let mut sleep = SuspendDetector { boottime_offset: ms(500) };
+        let mut detector = SuspendDetector { boottime_offset: ms(500) };
         let table = [(500, None), (500, None), (700, Some(200)), (700, None), (699, None), (701, Some(1))];
-        for (ahead, by) in table {
-            assert_eq!(sleep.compare(ms(ahead)), by.map(ms), "{ahead}");
+        for (ahead, suspended) in table {
+            assert_eq!(detector.compare(ms(ahead)), suspended.map(ms), "{ahead}");
         }
         // This machine is not suspended during the test.
-        let mut sleep = SuspendDetector::default();
+        let mut detector = SuspendDetector::default();
         for _ in 0..1000 {
-            assert_eq!(sleep.noticed(), None);
+            assert_eq!(detector.noticed(), None);
         }
     }
 
     #[test]
-    fn priority_is_what_was_said() {
+    fn the_returned_priority_is_in_effect() {
         // Uses a separate thread, because the priority cannot be restored.
         std::thread::spawn(|| match raise_priority() {
             Priority::Nice(nice) => {

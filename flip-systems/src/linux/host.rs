@@ -1,5 +1,5 @@
-//! Reads the data that [`flip_core::host`] judges: the interfaces of this host, their addresses,
-//! and how they answer for them.
+//! Reads the data that [`flip_core::host`] checks: the interfaces of this host, their addresses,
+//! and their ARP and IPv6 sysctls.
 
 use std::io;
 
@@ -23,11 +23,11 @@ pub fn read() -> io::Result<HostNetwork> {
     // The kernel uses the larger value (ip-sysctl.rst).
     let effective = |interface: &str, key: &str| ipv4_sysctl("all", key).max(ipv4_sysctl(interface, key));
     let nic = |link: KernelLink| {
-        let here = addresses.iter().filter(|message| message.header.index == link.index);
+        let on_link = addresses.iter().filter(|message| message.header.index == link.index);
         let address = |message| Some(NicAddress { net: address_of(message)?, duplicate: dad_state(message) });
         Nic {
             has_neighbours: link.up && link.has_arp(),
-            addresses: here.filter_map(address).collect(),
+            addresses: on_link.filter_map(address).collect(),
             arp_ignore: effective(&link.name, "arp_ignore"),
             arp_announce: effective(&link.name, "arp_announce"),
             proxy_arp: effective(&link.name, "proxy_arp") > 0,
@@ -36,8 +36,8 @@ pub fn read() -> io::Result<HostNetwork> {
             name: link.name,
         }
     };
-    let is_fixed = statvfs("/proc/sys/net").is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY));
-    let fixed = is_fixed.then(|| ReadOnlySysctls {
+    let is_read_only = statvfs("/proc/sys/net").is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let fixed = is_read_only.then(|| ReadOnlySysctls {
         arp_ignore: effective("default", "arp_ignore"),
         arp_announce: effective("default", "arp_announce"),
         rp_filter: effective("default", "rp_filter"),
@@ -46,8 +46,8 @@ pub fn read() -> io::Result<HostNetwork> {
     Ok(HostNetwork { nics: links.into_iter().map(nic).collect(), fixed })
 }
 
-/// Returns the problems of this host with the items that may come here, as far as this process may
-/// look.
+/// Returns the problems of this host with the items that may come here, as far as this process has
+/// the privileges to find them.
 #[must_use]
 pub fn findings(config: &Config) -> Vec<HostFinding> {
     let Ok(host) = read() else { return Vec::new() };
@@ -97,13 +97,13 @@ pub(crate) fn why_unusable(ip: std::net::IpAddr) -> Option<String> {
     match address.duplicate {
         DadState::None => None,
         DadState::Tentative => Some(format!(
-            "{} has this address, but the kernel still looks for another host with it (tentative): start flip a second \
-             later",
+            "{} has this address, but it is still tentative (duplicate address detection is running): start flip a \
+             second later",
             nic.name
         )),
         DadState::Failed => Some(format!(
-            "{} has this address, but another host has it as well (it failed its duplicate check): take it off that host, \
-             then add it here anew",
+            "{} has this address, but another host has it as well (duplicate address detection failed): remove it \
+             from that host, then add it here again",
             nic.name
         )),
     }

@@ -1,8 +1,8 @@
-//! Hardware addresses.
+//! MAC addresses.
 
 use std::fmt;
 
-/// A hardware address of six bytes.
+/// A MAC address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac(pub [u8; 6]);
 

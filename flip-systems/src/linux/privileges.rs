@@ -1,4 +1,4 @@
-//! Drops the parts of root's powers that the daemon does not need.
+//! Drops the privileges of root that the daemon does not need.
 //!
 //! The config determines what is kept (`flip_core::config::privileges`). In Linux, users and
 //! capabilities belong to a thread, so this must happen before any other thread is started. Threads
@@ -75,7 +75,7 @@ impl fmt::Display for Error {
         match self {
             Self::NoUser(name) => write!(
                 f,
-                "there is no user `{name}` on this host, which the config's `user` names: make it (useradd \
+                "there is no user `{name}` on this host, which the config's `user` names: create it (useradd \
                  --system {name}), or remove `user`"
             ),
             Self::NotAllowed(name) => write!(
@@ -83,7 +83,9 @@ impl fmt::Display for Error {
                 "cannot become user `{name}`: start flip as root, or as `{name}` with the capabilities that it \
                  needs, or remove `user` from the config"
             ),
-            Self::Threads(count) => write!(f, "cannot give up privileges: {count} threads run already"),
+            Self::Threads(count) => {
+                write!(f, "cannot give up privileges: {count} threads are already running")
+            }
             Self::Kernel { doing, source: _ } => write!(f, "cannot {doing}"),
         }
     }
@@ -161,20 +163,20 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
     if threads > 1 {
         return Err(Error::Threads(threads));
     }
-    let has = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
+    let current = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
     let other = identity.filter(|identity| identity.uid != geteuid().as_raw());
     if let Some(identity) = other
-        && !has.effective.contains(CapabilitySet::SETUID | CapabilitySet::SETGID)
+        && !current.effective.contains(CapabilitySet::SETUID | CapabilitySet::SETGID)
     {
         return Err(Error::NotAllowed(identity.name.clone()));
     }
-    let keep = capability_set(keep) & has.permitted;
+    let keep = capability_set(keep) & current.permitted;
     // This limits programs that run as root later, too. It needs CAP_SETPCAP; a process without it
     // leaves the set as it is.
-    if has.effective.contains(CapabilitySet::SETPCAP) {
-        for one in CapabilitySet::all().difference(keep) {
-            if capability_is_in_bounding_set(one).unwrap_or(false) {
-                remove_capability_from_bounding_set(one)
+    if current.effective.contains(CapabilitySet::SETPCAP) {
+        for capability in CapabilitySet::all().difference(keep) {
+            if capability_is_in_bounding_set(capability).unwrap_or(false) {
+                remove_capability_from_bounding_set(capability)
                     .map_err(kernel("narrow the bounding set of capabilities"))?;
             }
         }
@@ -189,8 +191,8 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
     let sets = CapabilitySets { effective: keep, permitted: keep, inheritable: pass_on };
     set_capabilities(None, sets).map_err(kernel("give up capabilities"))?;
     clear_ambient_capability_set().map_err(kernel("give up capabilities"))?;
-    for one in pass_on {
-        configure_capability_in_ambient_set(one, true)
+    for capability in pass_on {
+        configure_capability_in_ambient_set(capability, true)
             .map_err(kernel("pass capabilities on to programs that hooks run"))?;
     }
     if plan.no_new_privileges {
@@ -205,24 +207,24 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
 /// When the kernel does not answer.
 pub fn current_privileges() -> Result<ProcessPrivileges, Error> {
     let kernel = |doing| move |error: rustix::io::Errno| Error::Kernel { doing, source: error.into() };
-    let has = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
+    let current = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
     let uid = geteuid().as_raw();
     // An unreadable list of users must not keep the daemon from running.
     let name = User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.name);
     Ok(ProcessPrivileges {
         user: name.unwrap_or_else(|| uid.to_string()),
-        capabilities: has.effective.iter_names().map(|(name, _)| format!("CAP_{name}")).collect(),
+        capabilities: current.effective.iter_names().map(|(name, _)| format!("CAP_{name}")).collect(),
         no_new_privileges: no_new_privs().map_err(kernel("read the privileges of this process"))?,
     })
 }
 
-/// Returns why a file that the config names could not be read. A root that gave up its powers may
-/// read no more than others, which surprises whoever looks at the file as root.
+/// Returns why a file that the config names could not be read. Without its capabilities, root may
+/// read no more than other users, which surprises an operator who can read the file as root.
 #[must_use]
 pub fn why_unreadable(error: &io::Error) -> String {
     let why = describe_os_error(error);
-    let reads_all = |has: CapabilitySets| {
-        has.effective.intersects(CapabilitySet::DAC_READ_SEARCH | CapabilitySet::DAC_OVERRIDE)
+    let reads_all = |current: CapabilitySets| {
+        current.effective.intersects(CapabilitySet::DAC_READ_SEARCH | CapabilitySet::DAC_OVERRIDE)
     };
     if error.kind() == io::ErrorKind::PermissionDenied
         && geteuid().is_root()
@@ -237,14 +239,14 @@ pub fn why_unreadable(error: &io::Error) -> String {
 }
 
 fn capability_set(capabilities: &[Capability]) -> CapabilitySet {
-    let one = |capability: &Capability| match capability {
+    let flags = capabilities.iter().map(|capability| match capability {
         Capability::NetAdmin => CapabilitySet::NET_ADMIN,
         Capability::NetRaw => CapabilitySet::NET_RAW,
         Capability::NetBindService => CapabilitySet::NET_BIND_SERVICE,
         Capability::SysNice => CapabilitySet::SYS_NICE,
         Capability::DacReadSearch => CapabilitySet::DAC_READ_SEARCH,
-    };
-    capabilities.iter().map(one).collect()
+    });
+    flags.collect()
 }
 
 #[cfg(test)]
@@ -264,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_would_keep_everything_are_named() {
+    fn other_threads_prevent_dropping_privileges() {
         // The test harness is another thread.
         let other = std::thread::spawn(std::thread::park);
         let plan = PrivilegePlan {

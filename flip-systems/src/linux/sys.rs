@@ -28,8 +28,8 @@ pub(crate) fn send_frame(socket: &Socket, index: u32, frame: &[u8]) -> io::Resul
     socket.send_to(frame, &address).map(drop)
 }
 
-/// Returns the number of a child that has ended and that nobody has waited for; it stays in the
-/// process table. `None` if no child has ended, or there is none.
+/// Returns the pid of a child that has exited, without reaping it. `None` if no child has exited,
+/// or there is none.
 ///
 /// # Errors
 /// Those of waitid(2).
@@ -38,13 +38,13 @@ pub(crate) fn peek_exited_child() -> io::Result<Option<u32>> {
     // SAFETY: `info` is a zeroed `siginfo_t`, which is a valid one, and the kernel writes no more
     // than that. `si_pid` reads a field that waitid(2) sets for every child that it reports, and
     // which is zero if it reports none.
-    let (result, number) = unsafe {
+    let (result, pid) = unsafe {
         let mut info: libc::siginfo_t = zeroed();
         let result = libc::waitid(libc::P_ALL, 0, &raw mut info, options);
         (result, info.si_pid())
     };
     if result == 0 {
-        return Ok(u32::try_from(number).ok().filter(|number| *number > 0));
+        return Ok(u32::try_from(pid).ok().filter(|pid| *pid > 0));
     }
     match io::Error::last_os_error() {
         error if error.raw_os_error() == Some(libc::ECHILD) => Ok(None),
@@ -251,7 +251,7 @@ pub(crate) fn set_round_robin(priority: i32) -> io::Result<()> {
 /// From linux/sched.h; the libc crate has it for some targets only.
 const SCHED_RESET_ON_FORK: libc::c_int = 0x4000_0000;
 
-/// Returns freed memory to the kernel. The start needs some that the daemon never uses again.
+/// Returns freed memory to the kernel. Startup needs some that the daemon never uses again.
 pub fn return_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim takes no pointer, and any thread may call it at any time.

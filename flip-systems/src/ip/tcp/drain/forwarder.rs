@@ -1,21 +1,23 @@
-//! The bridge: a table of nftables by which the new holder of an address passes the packets of
-//! older connections on to the former one.
+//! The nftables table with which the new holder of an address forwards the packets of older
+//! connections to the former holder.
 //!
 //! ```text
-//!  young   connections that began here, or were here before
-//!  former  the hardware address of the former holder, by address
+//!  moved    the addresses that are forwarded
+//!  former   the MAC address of the former holder, by address
+//!  senders  the servers whose frames were forwarded already
+//!  young    the local connections: opened here, or open here before the move
 //!
-//!  frame for an address in former ─┬─ it begins a connection ──► into young, stays here
-//!                                  ├─ its connection is young ─► stays here
-//!                                  ├─ passed on twice ─────────► stays here
-//!                                  ├─ proves a way to here ────► stays here
-//!                                  └─ any other TCP packet ────► to the former holder
+//!  frame for an address in moved ─┬─ a path probe ────────────► delivered locally
+//!                                 ├─ a SYN ───────────────────► added to young, delivered locally
+//!                                 ├─ its connection is young ─► delivered locally
+//!                                 ├─ forwarded twice already ─► delivered locally
+//!                                 └─ any other TCP segment ───► forwarded to the former holder
 //! ```
 //!
-//! So no list of connections has to cross the wire, and none can begin unseen while the address
-//! moves. The rules see a frame before connection tracking and the firewall, and need neither. They
-//! are fixed; a move only changes elements of the sets. All elements have timeouts, so nothing is
-//! passed on any more some time after this daemon was killed.
+//! So no list of connections has to cross the wire, and none is missed while the address moves. The
+//! rules see a frame before connection tracking and the firewall, and need neither. They are fixed;
+//! a move only changes elements of the sets. All elements have timeouts, so forwarding stops by
+//! itself if this daemon is killed.
 
 use std::io;
 use std::net::IpAddr;
@@ -29,15 +31,15 @@ use crate::linux::mac::Mac;
 use crate::linux::nftables::{IpVersion, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType};
 use crate::linux::sockdiag::TcpConnection;
 
-/// How many connections can be young at a time. Later ones go to the former holder, so its service
-/// takes longer to end. The kernel needs about 140 bytes for each that is there.
+/// The capacity of the set `young`. Further connections go to the former holder, which then takes
+/// longer to drain. The kernel needs about 140 bytes for each element.
 const MAX_LOCAL_CONNECTIONS: u32 = 262_144;
 
 /// How many elements one transaction adds.
 const ELEMENTS_PER_TRANSACTION: usize = 2000;
 
-/// The hops that a frame has left after it was passed on once, or twice. The second server passes
-/// it on to its own former holder, and the third one keeps it. So no frame can go round in circles.
+/// The TTL or hop limit that marks a frame as forwarded once, or twice. The second server forwards
+/// it to its own former holder, and the third one keeps it, so frames cannot loop.
 const HOP_LIMIT_FORWARDED_ONCE: u8 = 254;
 const HOP_LIMIT_FORWARDED_TWICE: u8 = 253;
 
@@ -46,10 +48,9 @@ const FAMILY: NftFamily = NftFamily::Netdev;
 /// The sets for one version of IP.
 struct SetNames {
     version: IpVersion,
-    /// The addresses in `former`. The program `nft` does not look for a key in a map.
+    /// The keys of `former` again, because the syntax of `nft` cannot test for a key in a map.
     moved: &'static str,
     former: &'static str,
-    /// The servers that pass frames on to this one.
     senders: &'static str,
     young: &'static str,
 }
@@ -88,12 +89,12 @@ fn sender_key(address: IpAddr, Mac(mac): Mac) -> Vec<u8> {
 }
 
 /// Returns the key of a connection in a set.
-fn connection_key(found: &TcpConnection) -> Vec<u8> {
+fn connection_key(connection: &TcpConnection) -> Vec<u8> {
     let end = |(ip, port): (IpAddr, u16)| [&octets(ip)[..], &port.to_be_bytes(), &[0; 2]].concat();
-    [end(found.remote), end(found.local)].concat()
+    [end(connection.remote), end(connection.local)].concat()
 }
 
-/// The way from this server to the former holder of an address.
+/// The path from this server to the former holder of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ForwardingPath {
     pub(super) address: IpAddr,
@@ -101,7 +102,6 @@ pub(super) struct ForwardingPath {
     pub(super) to: Mac,
 }
 
-/// The device on which an address is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EthernetDevice {
     pub(super) index: u32,
@@ -131,90 +131,94 @@ impl Forwarder {
         self.nftables.as_mut().map_or(Ok(()), |nftables| nftables.commit(transaction))
     }
 
-    /// Notes from now on which connections to an address begin here, for at most `lasts`. Nothing
-    /// is passed on yet.
+    /// Starts to track the connections to an address that are opened here, for at most `ttl`.
+    /// Nothing is forwarded yet.
     ///
     /// # Errors
     /// The kernel's.
-    pub(super) fn start_tracking(&mut self, way: &ForwardingPath, lasts: Duration) -> io::Result<()> {
-        self.commit(|table, change| define_table(change, table, &way.device))?;
-        // An earlier way may still be there.
-        self.stop_forwarding(way.address)?;
-        self.add_sender(way.address, way.to, lasts)?;
-        let (sets, key) = (sets_of(way.address), octets(way.address));
-        self.commit(|table, change| {
-            change.add_elements((FAMILY, table, sets.moved), std::iter::once(&key[..]), Some(lasts));
+    pub(super) fn start_tracking(&mut self, path: &ForwardingPath, ttl: Duration) -> io::Result<()> {
+        self.commit(|table, transaction| define_table(transaction, table, &path.device))?;
+        // The entries of an earlier move may still be there.
+        self.stop_forwarding(path.address)?;
+        self.add_sender(path.address, path.to, ttl)?;
+        let (sets, key) = (sets_of(path.address), octets(path.address));
+        self.commit(|table, transaction| {
+            transaction.add_elements((FAMILY, table, sets.moved), std::iter::once(&key[..]), Some(ttl));
         })
     }
 
-    /// Passes all connections on that did not begin here, and are not among `young`: those that
-    /// this server had before.
+    /// Forwards all connections except the tracked ones and the `local` ones, which this server had
+    /// before.
     ///
     /// # Errors
     /// The kernel's.
     pub(super) fn start_forwarding(
         &mut self,
-        way: &ForwardingPath,
-        young: &[TcpConnection],
-        lasts: Duration,
+        path: &ForwardingPath,
+        local: &[TcpConnection],
+        ttl: Duration,
     ) -> io::Result<()> {
-        self.add_local_connections(young)?;
-        let former = sets_of(way.address).former;
-        self.commit(|table, change| {
-            change.add_map_element(FAMILY, table, former, &octets(way.address), way.to.0, lasts);
+        self.add_local_connections(local)?;
+        let former = sets_of(path.address).former;
+        self.commit(|table, transaction| {
+            transaction.add_map_element(FAMILY, table, former, &octets(path.address), path.to.0, ttl);
         })
     }
 
-    /// Passes on to another server from now on, without a moment in which nothing is passed on.
+    /// Switches forwarding to another server, atomically.
     ///
     /// # Errors
     /// The kernel's.
-    pub(super) fn redirect(&mut self, way: &ForwardingPath, lasts: Duration) -> io::Result<()> {
-        self.add_sender(way.address, way.to, lasts)?;
-        let (former, key) = (sets_of(way.address).former, octets(way.address));
-        self.commit(|table, change| {
-            change.delete_elements((FAMILY, table, former), std::iter::once(&key[..]));
-            change.add_map_element(FAMILY, table, former, &key, way.to.0, lasts);
+    pub(super) fn redirect(&mut self, path: &ForwardingPath, ttl: Duration) -> io::Result<()> {
+        self.add_sender(path.address, path.to, ttl)?;
+        let (former, key) = (sets_of(path.address).former, octets(path.address));
+        self.commit(|table, transaction| {
+            transaction.delete_elements((FAMILY, table, former), std::iter::once(&key[..]));
+            transaction.add_map_element(FAMILY, table, former, &key, path.to.0, ttl);
         })
     }
 
-    /// Keeps these connections here.
-    fn add_local_connections(&mut self, young: &[TcpConnection]) -> io::Result<()> {
-        for some in young.chunks(ELEMENTS_PER_TRANSACTION) {
-            self.commit(|table, change| {
+    /// Excludes these connections from forwarding.
+    fn add_local_connections(&mut self, local: &[TcpConnection]) -> io::Result<()> {
+        for chunk in local.chunks(ELEMENTS_PER_TRANSACTION) {
+            self.commit(|table, transaction| {
                 for sets in &SETS {
-                    let own = some.iter().filter(|one| sets_of(one.local.0).version == sets.version);
+                    let own =
+                        chunk.iter().filter(|connection| sets_of(connection.local.0).version == sets.version);
                     let keys: Vec<_> = own.map(connection_key).collect();
-                    change.add_elements((FAMILY, table, sets.young), keys.iter().map(Vec::as_slice), None);
+                    transaction.add_elements(
+                        (FAMILY, table, sets.young),
+                        keys.iter().map(Vec::as_slice),
+                        None,
+                    );
                 }
             })?;
         }
         Ok(())
     }
 
-    /// Takes frames from a server that passes them on to this one.
-    pub(super) fn add_sender(&mut self, address: IpAddr, mac: Mac, lasts: Duration) -> io::Result<()> {
+    /// Treats frames from this MAC address as already forwarded.
+    pub(super) fn add_sender(&mut self, address: IpAddr, mac: Mac, ttl: Duration) -> io::Result<()> {
         let key = sender_key(address, mac);
-        self.commit(|table, change| {
+        self.commit(|table, transaction| {
             let set = (FAMILY, table, sets_of(address).senders);
-            change.add_elements(set, std::iter::once(&key[..]), Some(lasts));
+            transaction.add_elements(set, std::iter::once(&key[..]), Some(ttl));
         })
     }
 
-    /// Passes nothing on any more for this address. Succeeds if there is no way for it.
+    /// Succeeds also if the address is not forwarded.
     pub(super) fn stop_forwarding(&mut self, address: IpAddr) -> io::Result<()> {
         let (sets, key) = (sets_of(address), octets(address));
-        // In this order: what is in `former` alone is passed on by no rule.
+        // In this order: no rule forwards an address that is only in `former`.
         for set in [sets.moved, sets.former] {
-            self.commit(|table, change| {
-                change.delete_elements((FAMILY, table, set), std::iter::once(&key[..]))
+            self.commit(|table, transaction| {
+                transaction.delete_elements((FAMILY, table, set), std::iter::once(&key[..]))
             })
             .or_else(ignore_not_found)?;
         }
         Ok(())
     }
 
-    /// Returns whether the table exists.
     pub(super) fn table_exists(&mut self) -> bool {
         // Opens the socket if there is none.
         self.commit(|_, _| {}).is_ok()
@@ -230,19 +234,19 @@ impl Forwarder {
 
     /// Deletes the table. Returns whether it is gone, which includes that there was none.
     pub(super) fn delete_table(&mut self) -> bool {
-        let deleted =
-            self.commit(|table, change| change.delete_table(FAMILY, table)).or_else(ignore_not_found);
+        let deleted = self
+            .commit(|table, transaction| transaction.delete_table(FAMILY, table))
+            .or_else(ignore_not_found);
         deleted.inspect_err(|error| tracing::debug!(%error, "cannot delete the nftables table")).is_ok()
     }
 }
 
-/// Ignores the error for something that does not exist.
 fn ignore_not_found(error: io::Error) -> io::Result<()> {
     if Errno::from_io_error(&error) == Some(Errno::NOENT) { Ok(()) } else { Err(error) }
 }
 
 /// Creates the table with the rules for a device, or keeps what is there.
-fn define_table(change: &mut NftTransaction, table: &str, device: &EthernetDevice) {
+fn define_table(transaction: &mut NftTransaction, table: &str, device: &EthernetDevice) {
     use NftExpression::{
         Accept, AddConnection, ConnectionIn, Forward, HasHopLimit, HasSource, HasSyn, IsIcmpType,
         IsIpVersion, IsTransport, NetworkNotIn, SenderIn, SetHopLimit,
@@ -250,16 +254,16 @@ fn define_table(change: &mut NftTransaction, table: &str, device: &EthernetDevic
     const IPPROTO_TCP: u8 = 6;
     // The longest `finish`: an entry may be needed for as long as its address has a former holder.
     let longest = Duration::from_millis(*bounds::FINISH.end());
-    change.add_table(FAMILY, table);
+    transaction.add_table(FAMILY, table);
     for SetNames { version, moved, former, senders, young } in &SETS {
         let address = match version {
             IpVersion::V4 => SetKeyType::Ipv4WithTimeout,
             IpVersion::V6 => SetKeyType::Ipv6WithTimeout,
         };
-        change.add_set(FAMILY, table, moved, address);
-        change.add_mac_map(FAMILY, table, former, address);
-        change.add_set(FAMILY, table, senders, SetKeyType::SenderWithTimeout(*version));
-        change.add_dynamic_set(
+        transaction.add_set(FAMILY, table, moved, address);
+        transaction.add_mac_map(FAMILY, table, former, address);
+        transaction.add_set(FAMILY, table, senders, SetKeyType::SenderWithTimeout(*version));
+        transaction.add_dynamic_set(
             FAMILY,
             table,
             young,
@@ -269,21 +273,23 @@ fn define_table(change: &mut NftTransaction, table: &str, device: &EthernetDevic
         );
     }
     let chain = format!("in{}", device.index);
-    change.add_ingress_chain(table, &chain, &device.name);
-    change.flush_chain(FAMILY, table, &chain);
-    let mut rule = |steps: &[NftExpression<'_>]| change.add_rule(FAMILY, table, &chain, steps);
+    transaction.add_ingress_chain(table, &chain, &device.name);
+    transaction.flush_chain(FAMILY, table, &chain);
+    let mut rule =
+        |expressions: &[NftExpression<'_>]| transaction.add_rule(FAMILY, table, &chain, expressions);
     for SetNames { version, moved, .. } in &SETS {
         let (offset, length) = version.destination();
         rule(&[IsIpVersion(*version), NetworkNotIn(offset, length, moved), Accept]);
     }
     for &SetNames { version, former, senders, young, .. } in &SETS {
-        let (icmp, about_a_packet, nobody): (_, _, IpAddr) = match version {
-            // Destination unreachable, and packet too big: the sender has to know a smaller limit.
+        let (icmp, icmp_type, probe_source): (_, _, IpAddr) = match version {
+            // "Destination unreachable" and "packet too big": both holders need them for path MTU
+            // discovery.
             IpVersion::V4 => (1, 3, PROBE_SOURCE_V4.into()),
             IpVersion::V6 => (58, 2, PROBE_SOURCE_V6.into()),
         };
-        let pass_on = |copy| Forward { version, map: former, own: device.mac.0, device: device.index, copy };
-        rule(&[IsIpVersion(version), HasSource(version, &octets(nobody)), Accept]);
+        let forward = |copy| Forward { version, map: former, own: device.mac.0, device: device.index, copy };
+        rule(&[IsIpVersion(version), HasSource(version, &octets(probe_source)), Accept]);
         rule(&[
             IsTransport(IPPROTO_TCP),
             HasSyn,
@@ -297,15 +303,15 @@ fn define_table(change: &mut NftTransaction, table: &str, device: &EthernetDevic
             IsTransport(IPPROTO_TCP),
             HasHopLimit(version, HOP_LIMIT_FORWARDED_ONCE),
             SetHopLimit(version, HOP_LIMIT_FORWARDED_TWICE),
-            pass_on(false),
+            forward(false),
         ]);
         rule(&[SenderIn(version, senders), Accept]);
         rule(&[
             IsIpVersion(version),
             IsTransport(IPPROTO_TCP),
             SetHopLimit(version, HOP_LIMIT_FORWARDED_ONCE),
-            pass_on(false),
+            forward(false),
         ]);
-        rule(&[IsIpVersion(version), IsTransport(icmp), IsIcmpType(about_a_packet), pass_on(true)]);
+        rule(&[IsIpVersion(version), IsTransport(icmp), IsIcmpType(icmp_type), forward(true)]);
     }
 }

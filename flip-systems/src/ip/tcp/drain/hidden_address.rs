@@ -1,15 +1,16 @@
-//! Keeps an address of a former holder unseen: its open connections go on, and nobody else finds it
-//! here.
+//! Hides an address on its former holder: open connections keep working, but nobody else finds the
+//! address on this host.
 //!
 //! ```text
 //!  address on lo, with a lifetime      lets the sockets send
-//!  local route in a table of its own   takes in what the new holder passes on
+//!  local route in a table of its own   accepts the packets that the new holder forwards
 //!  rule: TCP from the link ──► table   ARP is not TCP, so the host does not answer for the address
 //!  no route in the table `local`       programs of this host reach the new holder
 //! ```
 //!
-//! The kernel removes the address when its lifetime ends, whether this daemon runs or not. The
-//! routes and rules carry the daemon's mark, by which its next life or `flip release` finds them.
+//! The kernel removes the address when its lifetime expires, whether this daemon runs or not. The
+//! routes and rules carry the daemon's mark (their protocol number), by which it finds them after a
+//! restart, and so does `flip release`.
 
 use std::io;
 use std::net::IpAddr;
@@ -33,12 +34,11 @@ use crate::linux::netlink::Netlink;
 /// The number of the routing table: "flip" in ASCII.
 pub(crate) const DRAIN_TABLE: u32 = 0x666c_6970;
 
-/// The loopback interface has this index in every network namespace (LOOPBACK_IFINDEX).
+/// The loopback interface has this index in every network namespace.
 const LOOPBACK_IFINDEX: u32 = 1;
 
-/// The table `local` (RT_TABLE_LOCAL), and the main table (RT_TABLE_MAIN).
-const RT_TABLE_LOCAL: u32 = 255;
-const RT_TABLE_MAIN: u32 = 254;
+const RT_TABLE_LOCAL: u32 = libc::RT_TABLE_LOCAL as u32;
+const RT_TABLE_MAIN: u32 = libc::RT_TABLE_MAIN as u32;
 
 /// The metric of routes to new holders, by which they are recognised. Any other route to the
 /// address takes precedence.
@@ -48,7 +48,7 @@ const HOLDER_ROUTE_METRIC: u32 = 103_000_000;
 const LINK_RULE_PRIORITY: u32 = 10;
 const SELF_RULE_PRIORITY: u32 = 11;
 
-/// An address that is unseen.
+/// An address that only serves its remaining connections.
 #[derive(Clone, Debug)]
 pub(super) struct HiddenAddress {
     pub(super) address: IpAddr,
@@ -60,62 +60,62 @@ pub(super) struct HiddenAddress {
     pub(super) has_local_clients: bool,
 }
 
-/// Keeps an address for the connections that it has, for `lasts` at most. It may still be on its
-/// interface, from which the caller then removes it.
+/// Hides an address for at most `ttl`. It may still be on its interface, from which the caller then
+/// removes it.
 ///
 /// # Errors
 /// The kernel's. In this case nothing is left.
 pub(super) fn install(
     netlink: &mut Netlink,
     mark: u8,
-    unseen: &HiddenAddress,
-    lasts: Duration,
+    hidden: &HiddenAddress,
+    ttl: Duration,
 ) -> io::Result<()> {
-    let seconds = seconds(lasts);
-    let kept = add_routing(netlink, mark, unseen, lasts).and_then(|()| {
+    let seconds = seconds(ttl);
+    let installed = add_routing(netlink, mark, hidden, ttl).and_then(|()| {
         let added = netlink.set_addresses(vec![address::add_hidden_request(
-            unseen.address,
+            hidden.address,
             (LOOPBACK_IFINDEX, "lo"),
             mark,
             seconds,
         )])?;
-        added.into_iter().try_for_each(|answer| answer.map(drop))?;
-        delete_local_route(netlink, unseen.address)
+        added.into_iter().try_for_each(|reply| reply.map(drop))?;
+        delete_local_route(netlink, hidden.address)
     });
-    if kept.is_err() {
+    if installed.is_err() {
         // The reason for the failure matters more.
-        drop(remove(netlink, mark, unseen.address, false));
+        drop(remove(netlink, mark, hidden.address, false));
     }
-    kept
+    installed
 }
 
-fn seconds(lasts: Duration) -> u32 {
-    u32::try_from(lasts.as_secs()).unwrap_or(u32::MAX).clamp(1, u32::MAX - 1)
+fn seconds(ttl: Duration) -> u32 {
+    u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX).clamp(1, u32::MAX - 1)
 }
 
-/// Adds the routes and rules of an unseen address, as far as they are missing. Other programs may
-/// delete them: systemd-networkd does that with all rules that it does not know.
+/// Adds those routes and rules of a hidden address that are missing. Other programs may delete
+/// them: systemd-networkd does that with all rules that it does not know.
 pub(super) fn add_routing(
     netlink: &mut Netlink,
     mark: u8,
-    unseen: &HiddenAddress,
-    lasts: Duration,
+    hidden: &HiddenAddress,
+    ttl: Duration,
 ) -> io::Result<()> {
-    let HiddenAddress { address, device, host_address: own, has_local_clients: has_own_clients } = unseen;
-    let there = |error: io::Error| match Errno::from_io_error(&error) {
+    let HiddenAddress { address, device, host_address, has_local_clients } = hidden;
+    let ignore_exists = |error: io::Error| match Errno::from_io_error(&error) {
         Some(Errno::EXIST) => Ok(()),
         Some(_) | None => Err(error),
     };
-    netlink.add_route(local_route(*address, DRAIN_TABLE, mark)).or_else(there)?;
-    netlink.add_rule(link_rule(*address, &device.name, mark)).or_else(there)?;
-    if *has_own_clients {
-        netlink.add_rule(self_rule(*address, mark)).or_else(there)?;
+    netlink.add_route(local_route(*address, DRAIN_TABLE, mark)).or_else(ignore_exists)?;
+    netlink.add_rule(link_rule(*address, &device.name, mark)).or_else(ignore_exists)?;
+    if *has_local_clients {
+        netlink.add_rule(self_rule(*address, mark)).or_else(ignore_exists)?;
     }
-    if let (IpAddr::V6(_), Some(own)) = (address, own) {
+    if let (IpAddr::V6(_), Some(source)) = (address, host_address) {
         // Without it, programs of this host would take the address itself as their source.
         netlink
-            .add_route(route_to_holder(*address, device.index, *own, seconds(lasts), mark))
-            .or_else(there)?;
+            .add_route(route_to_holder(*address, device.index, *source, seconds(ttl), mark))
+            .or_else(ignore_exists)?;
     }
     Ok(())
 }
@@ -126,10 +126,9 @@ pub(super) fn delete_local_route(netlink: &mut Netlink, address: IpAddr) -> io::
     netlink.delete_route(local_route(address, RT_TABLE_LOCAL, 0)).or_else(routes::ignore_not_found)
 }
 
-/// Removes an address that was kept, with everything that belongs to it; if it is the `last` one of
-/// its family, also what they shared. Succeeds if nothing of it is here. An equal address on an
-/// interface stays.
-pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, last: bool) -> io::Result<()> {
+/// Removes a hidden address with its routes and rules; if it is the last one of its family, also
+/// the shared rules. Succeeds if none of this exists. The same address on another interface stays.
+pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, is_last: bool) -> io::Result<()> {
     let deleted = netlink.delete_address(address::delete_request(IpNet::from(address), LOOPBACK_IFINDEX));
     deleted.or_else(|error| match Errno::from_io_error(&error) {
         Some(Errno::ADDRNOTAVAIL) => Ok(()),
@@ -143,7 +142,7 @@ pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, last: boo
         netlink.delete_route(route).or_else(routes::ignore_not_found)?;
     }
     netlink.delete_rule(self_rule(address, mark)).or_else(routes::ignore_not_found)?;
-    if last {
+    if is_last {
         for rule in netlink.rules()?.into_iter().filter(|rule| is_drain_rule(rule, mark)) {
             if rule.header.family == family(address) {
                 netlink.delete_rule(rule).or_else(routes::ignore_not_found)?;
@@ -153,36 +152,33 @@ pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, last: boo
     Ok(())
 }
 
-/// Removes what belongs to addresses that are not kept any more: their lifetime may have ended
-/// while no daemon ran.
-pub(super) fn remove_stale(netlink: &mut Netlink, mark: u8, kept: &[IpAddr]) -> io::Result<()> {
+/// Removes the routes and rules of hidden addresses other than those `in_use`. Their lifetime may
+/// have expired while no daemon ran.
+pub(super) fn remove_stale(netlink: &mut Netlink, mark: u8, in_use: &[IpAddr]) -> io::Result<()> {
     let rules: Vec<_> = netlink.rules()?.into_iter().filter(|rule| is_drain_rule(rule, mark)).collect();
     // The list of all routes is long on a router.
     if rules.is_empty() {
         return Ok(());
     }
     for route in netlink.routes()?.into_iter().filter(|route| is_drain_route(route, mark)) {
-        let leads_to = |address: &IpAddr| {
-            route
-                .attributes
-                .iter()
-                .any(|a| matches!(a, RouteAttribute::Destination(to) if *to == (*address).into()))
-        };
-        if !kept.iter().any(leads_to) {
+        let is_in_use = in_use
+            .iter()
+            .any(|address| route.attributes.contains(&RouteAttribute::Destination((*address).into())));
+        if !is_in_use {
             netlink.delete_route(route).or_else(routes::ignore_not_found)?;
         }
     }
     for rule in rules {
-        if kept.iter().all(|address| family(*address) != rule.header.family) {
+        if in_use.iter().all(|address| family(*address) != rule.header.family) {
             netlink.delete_rule(rule).or_else(routes::ignore_not_found)?;
         }
     }
     Ok(())
 }
 
-/// Returns the addresses that the daemon with this mark keeps, with the rest of their lifetime.
+/// Returns the hidden addresses of the daemon with this mark, with their remaining lifetime.
 pub(super) fn list_installed(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<(IpAddr, Duration)>> {
-    let lasts = |message: &AddressMessage| {
+    let lifetime_of = |message: &AddressMessage| {
         let info = message.attributes.iter().find_map(|a| match a {
             AddressAttribute::CacheInfo(info) => Some(info.ifa_valid),
             _ => None,
@@ -193,18 +189,18 @@ pub(super) fn list_installed(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<
     let own = all
         .iter()
         .filter(|message| message.header.index == LOOPBACK_IFINDEX && address::is_hidden(message, mark));
-    Ok(own.filter_map(|message| Some((address_of(message)?.addr(), lasts(message)))).collect())
+    Ok(own.filter_map(|message| Some((address_of(message)?.addr(), lifetime_of(message)))).collect())
 }
 
-/// Returns whether a route of the daemon with this mark belongs to an address that is kept.
+/// Returns whether a route of the daemon with this mark belongs to a hidden address.
 pub(crate) fn is_drain_route(route: &RouteMessage, mark: u8) -> bool {
-    let has =
-        |wanted: u32| route.attributes.iter().any(|a| matches!(a, RouteAttribute::Table(n) if *n == wanted));
-    let metric = |a: &RouteAttribute| matches!(a, RouteAttribute::Priority(HOLDER_ROUTE_METRIC));
-    u8::from(route.header.protocol) == mark && (has(DRAIN_TABLE) || route.attributes.iter().any(metric))
+    u8::from(route.header.protocol) == mark
+        && route.attributes.iter().any(|a| {
+            matches!(a, RouteAttribute::Table(DRAIN_TABLE) | RouteAttribute::Priority(HOLDER_ROUTE_METRIC))
+        })
 }
 
-/// Returns whether a rule of the daemon with this mark belongs to addresses that are kept.
+/// Returns whether a rule of the daemon with this mark belongs to hidden addresses.
 pub(crate) fn is_drain_rule(rule: &RuleMessage, mark: u8) -> bool {
     let is_own = |a: &RuleAttribute| matches!(a, RuleAttribute::Protocol(p) if u8::from(*p) == mark);
     rule.attributes.iter().any(|a| matches!(a, RuleAttribute::Table(DRAIN_TABLE)))
@@ -253,7 +249,7 @@ fn rule(address: IpAddr, priority: u32, mark: u8) -> RuleMessage {
     message
 }
 
-/// Returns the rule for what arrives from an interface. It serves all addresses of a family.
+/// Returns the rule for TCP packets from an interface. It serves all addresses of a family.
 fn link_rule(address: IpAddr, name: &str, mark: u8) -> RuleMessage {
     let mut message = rule(address, LINK_RULE_PRIORITY, mark);
     message.attributes.push(RuleAttribute::Iifname(name.to_owned()));

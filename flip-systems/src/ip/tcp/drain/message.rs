@@ -1,9 +1,9 @@
-//! The messages between the holders of an address about its older connections.
+//! The wire format of connection draining. A datagram has one or more messages.
 //!
 //! ```text
 //!  0        1      2        3          3 + address
 //! ┌────────┬──────┬────────┬──────────┬──────────────────────────────────────┬─ ─ ─
-//! │ format │ kind │ family │ address  │ what belongs to the kind             │ kind …
+//! │ format │ kind │ family │ address  │ body, depending on kind              │ kind …
 //! └────────┴──────┴────────┴──────────┴──────────────────────────────────────┴─ ─ ─
 //! ```
 //!
@@ -19,7 +19,7 @@ use crate::linux::mac::Mac;
 /// The only format so far. Messages in another one are ignored.
 const FORMAT_VERSION: u8 = 1;
 
-/// A statement or a question about one address.
+/// A message about one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DrainMessage {
     pub(super) address: IpAddr,
@@ -28,26 +28,26 @@ pub(super) struct DrainMessage {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DrainMessageBody {
-    /// The sender is about to take the address: where does its holder want older connections?
+    /// The sender is about to take the address: who holds it now?
     HolderQuery,
-    /// The sender has the address, and wants older connections at this hardware address.
+    /// The sender holds the address, and asks for its connections to be forwarded to this MAC.
     ForwardRequest(Mac),
     /// The sender does not have the address.
     NotHolder,
-    /// The sender passes older connections on to the receiver, from this hardware address.
+    /// The sender forwards older connections to the receiver, from this MAC address.
     ForwardConfirmed(Mac),
-    /// The sender still serves older connections.
+    /// The connections that the sender is still draining.
     Report(DrainReport),
-    /// The receiver is to end the older connections that it serves.
+    /// The receiver has to reset the connections that it is draining.
     Terminate,
-    /// A segment for this address has reached the sender from this hardware address (`detour`).
+    /// A path probe for the address has reached the sender from this MAC address.
     ProbeAck(Mac),
-    /// The sender has the address, and cannot pass older connections on to the receiver.
+    /// The sender has the address, and cannot forward to the receiver.
     ForwardRefused,
 }
 
 impl DrainMessageBody {
-    /// Returns whether the sender may soon get connections at the hardware address that it names.
+    /// Returns whether the receiver may react with a path probe.
     pub(super) const fn invites_path_probe(&self) -> bool {
         match self {
             Self::ForwardRequest(_) => true,
@@ -62,24 +62,23 @@ impl DrainMessageBody {
     }
 }
 
-/// The older connections of an address on one server.
+/// The draining connections of an address on one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DrainReport {
-    /// How many are open; zero ends the service.
+    /// How many are open; zero means that draining has finished.
     pub(super) connections: u32,
-    /// How long they may take.
+    /// The time until their deadline.
     pub(super) time_left: Duration,
     /// How long the sender may be silent before its connections count as gone.
     pub(super) report_timeout: Duration,
-    /// The hardware address at which the sender wants their packets.
+    /// The MAC address to which their packets have to be forwarded.
     pub(super) mac: Mac,
-    /// The hardware address of the sender's own former holder, to which it passes packets on; zero
-    /// if there is none.
+    /// The MAC address to which the sender itself forwards; zero if it does not.
     pub(super) next_hop: Mac,
 }
 
 impl DrainReport {
-    /// The report of a server that serves no older connections.
+    /// The report of a server that has nothing to drain.
     pub(super) const NONE: Self = Self {
         connections: 0,
         time_left: Duration::ZERO,
@@ -122,15 +121,15 @@ impl DrainMessage {
             | DrainMessageBody::ProbeAck(mac) => bytes.extend(mac.0),
             DrainMessageBody::Report(DrainReport {
                 connections,
-                time_left: left,
-                report_timeout: silence,
-                mac: at,
-                next_hop: next,
+                time_left,
+                report_timeout,
+                mac,
+                next_hop,
             }) => {
-                bytes.extend(at.0);
-                bytes.extend(next.0);
+                bytes.extend(mac.0);
+                bytes.extend(next_hop.0);
                 bytes.extend(connections.to_be_bytes());
-                for time in [left, silence] {
+                for time in [time_left, report_timeout] {
                     bytes.extend(u32::try_from(time.as_millis()).unwrap_or(u32::MAX).to_be_bytes());
                 }
             }
@@ -146,13 +145,13 @@ impl DrainMessage {
             _ => return None,
         };
         let mac = || rest.split_first_chunk::<6>().map(|(mac, rest)| (Mac(*mac), rest));
-        let (word, rest) = match kind {
+        let (body, rest) = match kind {
             1 => (DrainMessageBody::HolderQuery, rest),
             2 => mac().map(|(mac, rest)| (DrainMessageBody::ForwardRequest(mac), rest))?,
             3 => mac().map(|(mac, rest)| (DrainMessageBody::ForwardConfirmed(mac), rest))?,
             4 => {
-                let (at, rest) = mac()?;
-                let (next, rest) = rest.split_first_chunk::<6>().map(|(mac, rest)| (Mac(*mac), rest))?;
+                let (own_mac, rest) = mac()?;
+                let (next_hop, rest) = rest.split_first_chunk::<6>().map(|(mac, rest)| (Mac(*mac), rest))?;
                 let (numbers, rest) = rest.split_first_chunk::<12>()?;
                 let number = |at: usize| {
                     u32::from_be_bytes([numbers[at], numbers[at + 1], numbers[at + 2], numbers[at + 3]])
@@ -162,8 +161,8 @@ impl DrainMessage {
                     connections: number(0),
                     time_left: time(4),
                     report_timeout: time(8),
-                    mac: at,
-                    next_hop: next,
+                    mac: own_mac,
+                    next_hop,
                 };
                 (DrainMessageBody::Report(report), rest)
             }
@@ -173,7 +172,7 @@ impl DrainMessage {
             8 => (DrainMessageBody::ForwardRefused, rest),
             _ => return None,
         };
-        Some((Self { address, body: word }, rest))
+        Some((Self { address, body }, rest))
     }
 }
 
@@ -221,7 +220,7 @@ mod tests {
             mac: MAC,
             next_hop: Mac([2, 0, 0x5e, 10, 11, 13]),
         };
-        let words = [
+        let bodies = [
             DrainMessageBody::HolderQuery,
             DrainMessageBody::ForwardRequest(MAC),
             DrainMessageBody::ForwardConfirmed(MAC),
@@ -231,7 +230,7 @@ mod tests {
             DrainMessageBody::ProbeAck(MAC),
             DrainMessageBody::ForwardRefused,
         ];
-        words.into_iter().map(|word| DrainMessage { address: address.parse().unwrap(), body: word }).collect()
+        bodies.into_iter().map(|body| DrainMessage { address: address.parse().unwrap(), body }).collect()
     }
 
     #[test]
@@ -251,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_ends_the_datagram() {
+    fn parsing_stops_at_a_damaged_message() {
         let whole = pack(&all("192.0.2.1")).remove(0);
         for end in 0..whole.len() {
             let read = unpack(&whole[..end]);

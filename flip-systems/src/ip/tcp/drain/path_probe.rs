@@ -1,17 +1,17 @@
-//! Proves the way to a former holder before connections depend on it. Some switches, hypervisors
-//! and clouds drop packets whose sender address is not the server's own, and older connections
+//! Probes the path to a former holder before connections depend on it. Some switches, hypervisors
+//! and clouds drop packets whose source address is not the server's own, and forwarded connections
 //! would hang there.
 //!
 //! ```text
-//!  new holder                                        former holder
-//!  ──────────                                        ─────────────
-//!  knows no way             ◄─────────── Wants ────  listens for a segment from nobody
-//!  sends one                ─── TCP, from nobody ──► it comes from another server
-//!  knows the way            ◄────────── Arrived ───  names the hardware address that sent it
+//!  new holder                                      former holder
+//!  ──────────                                      ─────────────
+//!  path unverified   ◄─── ForwardRequest ────────  listens for a probe
+//!  sends a probe     ──── TCP, foreign source ──►  receives it
+//!  path verified     ◄─── ProbeAck ──────────────  names the MAC address that sent it
 //! ```
 //!
-//! The segment looks like one of an open connection, so filters treat it like these. Its sender is
-//! an address that no host has.
+//! The probe looks like a segment of an open connection, so filters treat it like one. Its source
+//! is an address that no host has.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -24,15 +24,15 @@ use super::forwarder::{EthernetDevice, ForwardingPath};
 use crate::ip::tcp::reset::packet::tickle;
 use crate::linux::mac::Mac;
 
-/// The sender: the IPv4 dummy address (RFC 7600 §4.8) and one of the addresses that routers discard
-/// (RFC 6666).
+/// The source of probes: the IPv4 dummy address (RFC 7600 §4.8), and one from the IPv6 discard
+/// prefix (RFC 6666).
 pub(crate) const PROBE_SOURCE_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 pub(crate) const PROBE_SOURCE_V6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
-/// The port of the service that ignores what it gets.
+/// RFC 863.
 const DISCARD_PORT: u16 = 9;
-/// How long a proof counts.
+/// How long a path counts as verified.
 const VERIFIED_PATH_TTL: Duration = Duration::from_secs(60);
-/// How long the answer to a proof may take.
+/// How long to wait for `ProbeAck`.
 const PATH_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Offsets in a frame.
@@ -41,7 +41,7 @@ const ETHER_TYPE_OFFSET: usize = 12;
 const IPV4_DESTINATION_OFFSET: usize = 30;
 const IPV6_DESTINATION_OFFSET: usize = 38;
 
-/// The wish of a former holder: its older connections, at a hardware address.
+/// The request of server `from` to forward its connections of `address` to the MAC address `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ForwardRequest {
     pub(super) from: usize,
@@ -57,75 +57,73 @@ impl ForwardRequest {
     }
 }
 
-/// The ways that a server has proven, and what waits for a proof.
+/// The verified paths, and the requests that wait for a probe.
 #[derive(Default)]
 pub(super) struct PathProbes {
-    /// By the former holder's number, and whether it is the way for IPv6.
+    /// When a path was verified, by the former holder's number and whether it is for IPv6.
     verified: BTreeMap<(usize, bool), Time>,
     pending: BTreeMap<IpAddr, (ForwardRequest, Time)>,
 }
 
 impl PathProbes {
-    /// Returns whether the way that a former holder wants is proven. If not, the want is kept for
+    /// Returns whether the path of a request is verified. If not, keeps the request for
     /// [`PathProbes::on_acknowledged`].
-    pub(super) fn verify_or_enqueue(&mut self, want: ForwardRequest, now: Time) -> bool {
-        let proven = self.verified.get(&(want.from, want.address.is_ipv6()));
-        if proven.is_some_and(|at| now.since(*at) < VERIFIED_PATH_TTL) {
+    pub(super) fn verify_or_enqueue(&mut self, request: ForwardRequest, now: Time) -> bool {
+        let verified_at = self.verified.get(&(request.from, request.address.is_ipv6()));
+        if verified_at.is_some_and(|at| now.since(*at) < VERIFIED_PATH_TTL) {
             return true;
         }
         self.pending.retain(|_, (_, since)| now.since(*since) < HANDOVER_TIMEOUT);
-        let since = match self.pending.get(&want.address) {
-            Some((known, since)) if known.from == want.from => *since,
+        let since = match self.pending.get(&request.address) {
+            Some((known, since)) if known.from == request.from => *since,
             Some(_) | None => now,
         };
-        self.pending.insert(want.address, (want, since));
+        self.pending.insert(request.address, (request, since));
         false
     }
 
-    /// Forgets what waits for a proof because of an earlier move.
+    /// Forgets the waiting request of an earlier move.
     pub(super) fn forget(&mut self, address: IpAddr) {
         self.pending.remove(&address);
     }
 
-    /// Returns whether the proof for an address has failed.
+    /// Returns whether the probe for an address has timed out.
     pub(super) fn has_failed(&self, address: IpAddr, now: Time) -> bool {
         self.pending.contains_key(&address) && self.time_left(address, now).is_zero()
     }
 
-    /// Returns how long the proof for an address may still take; zero if none is awaited.
+    /// Returns how long the probe for an address may still take; zero if none is under way.
     pub(super) fn time_left(&self, address: IpAddr, now: Time) -> Duration {
         self.pending
             .get(&address)
             .map_or(Duration::ZERO, |(_, since)| PATH_PROBE_TIMEOUT.saturating_sub(now.since(*since)))
     }
 
-    /// Notes that a segment has arrived at a former holder. Returns what waited for that.
+    /// Records that a probe has reached a former holder. Returns the requests that waited for it.
     pub(super) fn on_acknowledged(&mut self, from: usize, v6: bool, now: Time) -> Vec<ForwardRequest> {
         self.verified.insert((from, v6), now);
-        let mut arrived = Vec::new();
-        self.pending.retain(|address, (want, _)| {
-            let waits = want.from != from || address.is_ipv6() != v6;
-            if !waits {
-                arrived.push(*want);
-            }
-            waits
-        });
-        arrived
+        let waiting = self.pending.values().map(|(request, _)| *request);
+        let verified: Vec<_> =
+            waiting.filter(|request| request.from == from && request.address.is_ipv6() == v6).collect();
+        for request in &verified {
+            self.pending.remove(&request.address);
+        }
+        verified
     }
 }
 
-/// Returns the frame that proves the way to the holder of an address.
+/// Returns the probe frame for an address, from the MAC address `own` to the MAC address `to`.
 pub(super) fn probe_frame(address: IpAddr, to: Mac, own: Mac) -> Option<Vec<u8>> {
-    let (nobody, kind): (IpAddr, [u8; 2]) = if address.is_ipv4() {
+    let (source, ether_type): (IpAddr, [u8; 2]) = if address.is_ipv4() {
         (PROBE_SOURCE_V4.into(), [0x08, 0])
     } else {
         (PROBE_SOURCE_V6.into(), [0x86, 0xdd])
     };
-    let packet = tickle((nobody, DISCARD_PORT), (address, DISCARD_PORT), 0)?;
-    Some([&to.0[..], &own.0, &kind, &packet].concat())
+    let packet = tickle((source, DISCARD_PORT), (address, DISCARD_PORT), 0)?;
+    Some([&to.0[..], &own.0, &ether_type, &packet].concat())
 }
 
-/// Returns the holder's address and the hardware address of the sender, if a frame is such a proof.
+/// Returns the probed address and the source MAC address, if a frame is a probe.
 pub(super) fn parse_probe(received: &[u8]) -> Option<(IpAddr, Mac)> {
     let own = Mac(*received.first_chunk()?);
     let sender = Mac(*received.get(SOURCE_MAC_OFFSET..)?.first_chunk()?);
@@ -145,7 +143,7 @@ mod tests {
     const OLD: Mac = Mac([2, 0, 0, 0, 0, 1]);
     const NEW: Mac = Mac([2, 0, 0, 0, 0, 2]);
 
-    fn want(address: &str) -> ForwardRequest {
+    fn request(address: &str) -> ForwardRequest {
         ForwardRequest {
             from: 3,
             address: address.parse().unwrap(),
@@ -171,22 +169,22 @@ mod tests {
     }
 
     #[test]
-    fn a_want_counts_once_its_way_is_proven() {
-        let (mut detours, start) = (PathProbes::default(), Time::ZERO + Duration::from_secs(1));
-        let (first, second, other) = (want("192.0.2.7"), want("192.0.2.8"), want("2001:db8::7"));
-        for want in [first, second, other] {
-            assert!(!detours.verify_or_enqueue(want, start));
+    fn a_request_is_accepted_once_its_path_is_verified() {
+        let (mut probes, start) = (PathProbes::default(), Time::ZERO + Duration::from_secs(1));
+        let (first, second, other) = (request("192.0.2.7"), request("192.0.2.8"), request("2001:db8::7"));
+        for request in [first, second, other] {
+            assert!(!probes.verify_or_enqueue(request, start));
         }
-        assert!(!detours.has_failed(first.address, start));
-        // A question that is repeated does not begin anew.
-        assert!(!detours.verify_or_enqueue(first, start + PATH_PROBE_TIMEOUT));
-        assert!(detours.has_failed(first.address, start + PATH_PROBE_TIMEOUT));
-        assert_eq!(detours.on_acknowledged(3, false, start + PATH_PROBE_TIMEOUT), [first, second]);
+        assert!(!probes.has_failed(first.address, start));
+        // A repeated request does not restart the timeout.
+        assert!(!probes.verify_or_enqueue(first, start + PATH_PROBE_TIMEOUT));
+        assert!(probes.has_failed(first.address, start + PATH_PROBE_TIMEOUT));
+        assert_eq!(probes.on_acknowledged(3, false, start + PATH_PROBE_TIMEOUT), [first, second]);
         assert!(
-            detours.verify_or_enqueue(first, start + PATH_PROBE_TIMEOUT)
-                && !detours.has_failed(first.address, start + PATH_PROBE_TIMEOUT)
+            probes.verify_or_enqueue(first, start + PATH_PROBE_TIMEOUT)
+                && !probes.has_failed(first.address, start + PATH_PROBE_TIMEOUT)
         );
-        assert!(!detours.verify_or_enqueue(other, start + PATH_PROBE_TIMEOUT));
-        assert!(!detours.verify_or_enqueue(first, start + PATH_PROBE_TIMEOUT + VERIFIED_PATH_TTL));
+        assert!(!probes.verify_or_enqueue(other, start + PATH_PROBE_TIMEOUT));
+        assert!(!probes.verify_or_enqueue(first, start + PATH_PROBE_TIMEOUT + VERIFIED_PATH_TTL));
     }
 }

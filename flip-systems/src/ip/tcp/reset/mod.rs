@@ -1,5 +1,5 @@
-//! Handles the TCP connections to an address that moves. The leaving holder ends its own
-//! connections, and a new holder notifies the clients of one that has died.
+//! Handles the TCP connections to an address that moves. The leaving holder kills its own
+//! connections, and a new holder resets the clients of one that has died.
 //!
 //! **Always**, the connections that an address leaves behind are destroyed a moment after it has
 //! gone, when no packet of theirs can arrive any more. Otherwise a client on this host would wait
@@ -11,10 +11,11 @@
 //! is still here, so the client reconnects at once, and the service's sockets are freed. When a
 //! lease ends, nothing may delay the release, so the sockets are destroyed after it.
 //!
-//! **`tickle`**: the holder tells the other servers which clients are connected (`share`, `page`).
-//! The server that takes the address sends each client an acknowledgement that does not fit its
-//! connection (`packet`), which leads to a reset from the new holder's kernel. So a client that is
-//! idle, or waits for an answer, learns of a dead holder at once.
+//! **`tickle`**: the holder publishes its connected clients to the other servers ([`publisher`],
+//! [`page`], [`table`]). The server that takes the address sends each client a "tickle ACK", as
+//! CTDB does: an out-of-window acknowledgement ([`packet`]), whose answer makes the new holder's
+//! kernel send a reset. So a client that is idle, or waits for a reply, learns of a dead holder at
+//! once.
 //!
 //! All of this is best effort: a failure is logged once, and the address moves anyway.
 
@@ -48,20 +49,19 @@ use crate::linux::sockdiag::{self, SockDiag, SocketEnd, TcpConnection};
 use crate::system::bus::{Bus, topic};
 use crate::system::capability_missing;
 
-/// When a client is notified, and with which sequence number: one of the two numbers is invalid
-/// whatever the client expects. The first packet may be sent before the neighbours know the new
-/// holder.
+/// When a tickle ACK is sent, and with which sequence number: one of the two numbers is outside any
+/// window. The first packet may be sent before the neighbours know the new holder.
 const TICKLE_ROUNDS: [(Duration, u32); 3] =
     [(Duration::ZERO, 0), (Duration::from_secs(1), 1 << 31), (Duration::from_secs(3), 0)];
-/// How many clients are notified at once, and the pause after them: 2,000 a second, for all
+/// How many tickle ACKs are sent at once, and the pause after them: 2,000 a second, for all
 /// addresses together.
 const TICKLE_BURST: (usize, Duration) = (20, Duration::from_millis(10));
 /// How often connections are listed again, to find those that were opened meanwhile.
 const KILL_ROUNDS: usize = 3;
-/// How long an address may be away before its connections are ended. After a change of its
-/// definition it is back at once, and they go on.
+/// How long an address may be away before its connections are killed. After a change of its
+/// definition it is back at once, and they survive.
 const SWEEP_DELAY: Duration = Duration::from_millis(500);
-/// How long ending them may take.
+/// How long killing them may take.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses whose connections need handling.
@@ -71,37 +71,38 @@ pub(crate) struct ConnectionPolicy {
     pub(crate) kill: BTreeSet<IpAddr>,
     /// Those with `tickle`.
     pub(crate) tickle: BTreeSet<IpAddr>,
-    /// Those with `finish`, and how long their connections may stay with a former holder.
+    /// Those with `finish`, and how long their connections may drain.
     pub(crate) finish: BTreeMap<IpAddr, Duration>,
 }
 
 /// Returns the addresses of these items, according to the settings of their system.
 pub(crate) fn connection_policy(system: &flip_core::config::System, items: &[&Item]) -> ConnectionPolicy {
-    let says = |key| system.config.get(key).and_then(serde_json::Value::as_bool) == Some(true);
-    let of = |items: &mut dyn Iterator<Item = &&Item>| -> BTreeSet<IpAddr> {
+    let is_enabled = |key| system.config.get(key).and_then(serde_json::Value::as_bool) == Some(true);
+    let addresses_of = |items: &mut dyn Iterator<Item = &&Item>| -> BTreeSet<IpAddr> {
         let ips = items.filter_map(|item| item.ip.as_ref());
         ips.flat_map(|ip| &ip.parts).map(|part| part.net.addr()).collect()
     };
-    let addresses = of(&mut items.iter());
+    let addresses = addresses_of(&mut items.iter());
     let finish = system.config.get(IP_FINISH).and_then(read_finish).filter(|finish| !finish.is_zero());
     // An item that must never be on two servers is not served by two either.
-    let finishing = of(&mut items.iter().filter(|item| item.policy.isolated != IsolationPolicy::Drop));
+    let drainable =
+        addresses_of(&mut items.iter().filter(|item| item.policy.isolated != IsolationPolicy::Drop));
     ConnectionPolicy {
         finish: finish.map_or_else(BTreeMap::new, |finish| {
-            finishing.into_iter().map(|address| (address, finish)).collect()
+            drainable.into_iter().map(|address| (address, finish)).collect()
         }),
-        kill: if says(IP_KILL_CONNECTIONS) { addresses.clone() } else { BTreeSet::new() },
-        tickle: if says(IP_TICKLE) { addresses } else { BTreeSet::new() },
+        kill: if is_enabled(IP_KILL_CONNECTIONS) { addresses.clone() } else { BTreeSet::new() },
+        tickle: if is_enabled(IP_TICKLE) { addresses } else { BTreeSet::new() },
     }
 }
 
 impl ConnectionPolicy {
     /// Returns the union of several.
     pub(crate) fn union<'a>(all: impl Iterator<Item = &'a Self>) -> Self {
-        all.fold(Self::default(), |mut sum, one| {
-            sum.kill.extend(&one.kill);
-            sum.tickle.extend(&one.tickle);
-            sum.finish.extend(&one.finish);
+        all.fold(Self::default(), |mut sum, policy| {
+            sum.kill.extend(&policy.kill);
+            sum.tickle.extend(&policy.tickle);
+            sum.finish.extend(&policy.finish);
             sum
         })
     }
@@ -121,7 +122,7 @@ struct ResetterState {
     tickle_tasks: Mutex<BTreeMap<IpAddr, AbortHandle>>,
     /// Addresses that have left, and whose connections are still there.
     pending_sweep: Mutex<BTreeSet<IpAddr>>,
-    /// Held by the task that is sending.
+    /// Held by the task that is sending tickle ACKs.
     send_permit: Semaphore,
     /// The failures that were already logged.
     logged: [AtomicBool; 3],
@@ -136,15 +137,15 @@ enum ResetOperation {
 
 impl Drop for ResetterState {
     fn drop(&mut self) {
-        let telling = self.tickle_tasks.get_mut().unwrap_or_else(PoisonError::into_inner);
-        telling.values().for_each(AbortHandle::abort);
+        let tasks = self.tickle_tasks.get_mut().unwrap_or_else(PoisonError::into_inner);
+        tasks.values().for_each(AbortHandle::abort);
         self.sweep();
     }
 }
 
 impl ConnectionResetter {
     /// Opens the necessary sockets in the network namespace of the calling thread.
-    pub(crate) fn open(wanted: ConnectionPolicy, bus: Arc<Bus>) -> Self {
+    pub(crate) fn open(policy: ConnectionPolicy, bus: Arc<Bus>) -> Self {
         let mut inner = ResetterState {
             policy: RwLock::default(),
             bus,
@@ -161,35 +162,35 @@ impl ConnectionResetter {
             Err(error) => inner.warn_once(ResetOperation::List, &error),
         }
         let this = Self(Arc::new(inner));
-        this.set_policy(wanted);
+        this.set_policy(policy);
         this
     }
 
-    /// Ends the connections that addresses have left behind, unless these are back soon. Needs a
-    /// runtime. If it ends earlier, they are ended at once.
+    /// Kills the connections that addresses have left behind, unless these are back soon. Needs a
+    /// runtime. If that shuts down earlier, they are killed at once.
     pub(crate) fn schedule_sweep(&self, addresses: impl Iterator<Item = IpAddr>) {
-        let mut left = lock(&self.0.pending_sweep);
-        let waits = !left.is_empty();
-        left.extend(addresses);
-        if waits || left.is_empty() {
+        let mut departed = lock(&self.0.pending_sweep);
+        let is_scheduled = !departed.is_empty();
+        departed.extend(addresses);
+        if is_scheduled || departed.is_empty() {
             return;
         }
         let inner = Arc::downgrade(&self.0);
         tokio::spawn(async move {
             tokio::time::sleep(SWEEP_DELAY).await;
             if let Some(inner) = inner.upgrade() {
-                // An error means that the runtime has ended.
+                // An error means that the runtime has shut down.
                 drop(tokio::task::spawn_blocking(move || inner.sweep()).await);
             }
         });
     }
 
     /// Changes the addresses to handle.
-    pub(crate) fn set_policy(&self, wanted: ConnectionPolicy) {
+    pub(crate) fn set_policy(&self, policy: ConnectionPolicy) {
         for (n, v6) in [(0, false), (1, true)] {
             let inner = &self.0;
             if inner.raw_sockets[n].get().is_none()
-                && wanted.tickle.iter().any(|address| address.is_ipv6() == v6)
+                && policy.tickle.iter().any(|address| address.is_ipv6() == v6)
             {
                 match raw_socket(v6) {
                     // No other code sets it.
@@ -198,7 +199,7 @@ impl ConnectionResetter {
                 }
             }
         }
-        *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = wanted;
+        *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = policy;
     }
 
     fn policy(&self) -> RwLockReadGuard<'_, ConnectionPolicy> {
@@ -210,13 +211,12 @@ impl ConnectionResetter {
         !self.policy().tickle.is_empty()
     }
 
-    /// Returns whether connections of any address may stay with a former holder.
+    /// Returns whether any address has `finish`.
     pub(crate) fn drains_any(&self) -> bool {
         !self.policy().finish.is_empty()
     }
 
-    /// Returns how long connections of an address may stay with its former holder; `None` if they
-    /// end with the move.
+    /// Returns how long the connections of an address may drain; `None` without `finish`.
     pub(crate) fn drain_timeout(&self, address: IpAddr) -> Option<Duration> {
         self.policy().finish.get(&address).copied()
     }
@@ -228,31 +228,31 @@ impl ConnectionResetter {
         let Some(diag) = diag.as_mut() else {
             return addresses.iter().map(|address| (*address, Vec::new())).collect();
         };
-        let mut elsewhere = Vec::new();
+        let mut translated = Vec::new();
         for v6 in [false, true] {
             if addresses.iter().any(|address| address.is_ipv6() == v6) {
-                // The kernel may have no connection tracking, and then nothing leads elsewhere.
+                // The kernel may have no connection tracking, and then there is no DNAT.
                 let found = Nftables::open().and_then(|mut it| conntrack::dnat_connections(&mut it, v6));
-                elsewhere.extend(found.unwrap_or_default());
+                translated.extend(found.unwrap_or_default());
             }
         }
-        let of = |address: &IpAddr| {
-            let own = diag.connections(&[*address], SocketEnd::Local, sockdiag::OPEN_STATES);
-            let mut all = own.unwrap_or_else(|error| {
-                self.0.warn_once(ResetOperation::List, &error);
-                Vec::new()
-            });
-            all.extend(elsewhere.iter().filter(|one| one.local.0 == *address));
-            (*address, all)
-        };
-        addresses.iter().map(of).collect()
+        let mut lists = Vec::new();
+        for &address in addresses {
+            let sockets = diag.connections(&[address], SocketEnd::Local, sockdiag::OPEN_STATES);
+            let mut open = sockets
+                .inspect_err(|error| self.0.warn_once(ResetOperation::List, error))
+                .unwrap_or_default();
+            open.extend(translated.iter().filter(|connection| connection.local.0 == address));
+            lists.push((address, open));
+        }
+        lists
     }
 
-    /// Ends the connections of an address that only serves older ones. Blocks for `limit` at most.
+    /// Kills the connections of a draining address. Blocks for `limit` at most.
     pub(crate) fn kill_draining(&self, address: IpAddr, limit: Duration) {
         let killed = self.0.kill(&[address], SocketEnd::Local, Instant::now() + limit);
         if killed > 0 {
-            tracing::info!(%address, connections = killed, "the time of older connections is up: ended");
+            tracing::info!(%address, connections = killed, "drain timeout reached: reset the remaining connections");
         }
     }
 
@@ -261,13 +261,17 @@ impl ConnectionResetter {
         self.policy().tickle.contains(&address)
     }
 
-    /// Reports to the other servers the connections to the addresses that `here` returns, until it
+    /// Publishes the clients of the addresses that `held` returns to the other servers, until it
     /// returns `None`.
-    pub(crate) async fn publish_clients(self, life: u32, here: impl Fn() -> Option<Vec<IpAddr>> + Send) {
-        let mut shares = ClientPublisher::new(life);
+    pub(crate) async fn publish_clients(
+        self,
+        generation: u32,
+        held: impl Fn() -> Option<Vec<IpAddr>> + Send,
+    ) {
+        let mut publisher = ClientPublisher::new(generation);
         loop {
             let next = tokio::time::Instant::now() + SCAN_INTERVAL;
-            let Some(addresses) = here() else { return };
+            let Some(addresses) = held() else { return };
             let inner = Arc::clone(&self.0);
             // Listing many connections takes longer than the loop may wait.
             let listed = match addresses.is_empty() {
@@ -276,17 +280,17 @@ impl ConnectionResetter {
             };
             // A list that could not be read is not an empty one.
             if let Ok(Some(lists)) = listed {
-                for address in shares.update(lists, clock::now()) {
+                for address in publisher.update(lists, clock::now()) {
                     tracing::warn!(
                         %address,
-                        "more than {} clients are connected: the others will not be told of a takeover",
+                        "more than {} clients are connected: the others will not be reset after a takeover",
                         page::MAX_REPORTED_CLIENTS
                     );
                 }
             }
-            while shares.has_queued() {
-                for page in shares.next_batch() {
-                    // If too many messages are waiting, the next edition repeats this one.
+            while publisher.has_queued() {
+                for page in publisher.next_batch() {
+                    // If too many messages are waiting, the next version repeats this one.
                     let _ = self.0.bus.send(None, topic::CONNECTIONS, page);
                 }
                 tokio::time::sleep(SEND_RATE.0).await;
@@ -295,15 +299,15 @@ impl ConnectionResetter {
         }
     }
 
-    /// Handles another server's message about [`topic::MAX_REPORTED_CLIENTS`].
+    /// Handles another server's message about [`topic::CONNECTIONS`].
     pub(crate) fn handle_message(&self, from: usize, data: &[u8]) {
         let Some(page) = ClientPage::decode(data).filter(|page| self.is_shared(page.address)) else { return };
-        tracing::debug!(address = %page.address, clients = page.clients.len(), from, "heard who is connected");
+        tracing::debug!(address = %page.address, clients = page.clients.len(), from, "received a list of connected clients");
         lock(&self.0.peer_clients).receive(from, page, clock::now());
     }
 
-    /// Notifies the clients of the former holder of an address that is here, on the interface with
-    /// this index. Must be called within a runtime.
+    /// Sends tickle ACKs to the clients of the former holder of an address, which is now here on the
+    /// interface with this index. Must be called within a runtime.
     pub(crate) fn start_tickling(&self, address: IpAddr, index: u32) {
         if !self.is_shared(address) {
             return;
@@ -314,39 +318,39 @@ impl ConnectionResetter {
         }
         tracing::info!(
             %address, clients = clients.len(),
-            "tells the clients of the former holder that their connections are gone"
+            "resetting the clients of the former holder"
         );
         let task = tokio::spawn(Arc::clone(&self.0).tickle_rounds(address, index, clients)).abort_handle();
-        if let Some(before) = lock(&self.0.tickle_tasks).insert(address, task) {
-            before.abort();
+        if let Some(previous) = lock(&self.0.tickle_tasks).insert(address, task) {
+            previous.abort();
         }
     }
 
-    /// Stops notifying clients, because the address is about to leave.
+    /// Stops sending tickle ACKs, because the address is about to leave.
     pub(crate) fn stop_tickling(&self, address: IpAddr) {
         if let Some(task) = lock(&self.0.tickle_tasks).remove(&address) {
             task.abort();
         }
     }
 
-    /// Returns those of these addresses whose connections have to be ended.
+    /// Returns those of these addresses whose connections have to be killed.
     pub(crate) fn to_kill(&self, addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
-        let wanted = self.policy();
-        addresses.filter(|address| wanted.kill.contains(address)).collect()
+        let policy = self.policy();
+        addresses.filter(|address| policy.kill.contains(address)).collect()
     }
 
-    /// Ends all connections to these addresses, within `limit`.
+    /// Kills all connections to these addresses, within `limit`.
     pub(crate) async fn kill(&self, addresses: Vec<IpAddr>, limit: Duration) {
         if addresses.is_empty() {
             return;
         }
         let inner = Arc::clone(&self.0);
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         let shown = addresses.clone();
-        match tokio::task::spawn_blocking(move || inner.kill(&addresses, SocketEnd::Any, end)).await {
+        match tokio::task::spawn_blocking(move || inner.kill(&addresses, SocketEnd::Any, deadline)).await {
             Ok(0) => {}
             Ok(killed) => tracing::info!(addresses = ?shown, connections = killed, "connections ended"),
-            // The runtime has ended.
+            // The runtime has shut down.
             Err(_) => {}
         }
     }
@@ -359,11 +363,11 @@ impl ResetterState {
         let mut lists: BTreeMap<_, Vec<_>> = addresses.iter().map(|address| (*address, Vec::new())).collect();
         let mut diag = lock(&self.diag);
         let diag = diag.as_mut()?;
-        for some in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
-            match diag.connections(some, SocketEnd::Local, sockdiag::ESTABLISHED_STATES) {
+        for chunk in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
+            match diag.connections(chunk, SocketEnd::Local, sockdiag::ESTABLISHED_STATES) {
                 Ok(found) => {
                     for TcpConnection { local, remote, .. } in found {
-                        // A connection from the address to itself needs no notice from elsewhere.
+                        // A connection from the address to itself dies with this host.
                         if remote.0 != local.0 {
                             let client = TcpClient { ip: remote.0, port: remote.1, server_port: local.1 };
                             lists.entry(local.0).or_default().push(client);
@@ -383,10 +387,12 @@ impl ResetterState {
         let start = tokio::time::Instant::now();
         for (after, sequence) in TICKLE_ROUNDS {
             tokio::time::sleep_until(start + after).await;
-            for some in clients.chunks(TICKLE_BURST.0) {
+            for chunk in clients.chunks(TICKLE_BURST.0) {
                 // Bursts for several addresses take turns. The semaphore is never closed.
                 let _turn = self.send_permit.acquire().await;
-                some.iter().for_each(|client| self.tickle(address, index, *client, sequence));
+                for client in chunk {
+                    self.tickle(address, index, *client, sequence);
+                }
                 tokio::time::sleep(TICKLE_BURST.1).await;
             }
         }
@@ -413,20 +419,19 @@ impl ResetterState {
         }
     }
 
-    /// Ends the connections of addresses that have left and are not back. Those from this host to
+    /// Kills the connections of addresses that have left and are not back. Those from this host to
     /// the new holder stay.
     fn sweep(&self) {
-        let mut left = std::mem::take(&mut *lock(&self.pending_sweep));
-        if left.is_empty() {
+        let mut departed = std::mem::take(&mut *lock(&self.pending_sweep));
+        if departed.is_empty() {
             return;
         }
-        let there = Netlink::open().and_then(|mut netlink| netlink.addresses());
-        let Ok(there) = there else { return };
-        for net in there.iter().filter_map(address_of) {
-            left.remove(&net.addr());
+        let Ok(present) = Netlink::open().and_then(|mut netlink| netlink.addresses()) else { return };
+        for net in present.iter().filter_map(address_of) {
+            departed.remove(&net.addr());
         }
-        let left: Vec<_> = left.into_iter().collect();
-        let killed = self.kill(&left, SocketEnd::Local, Instant::now() + SWEEP_TIMEOUT);
+        let departed: Vec<_> = departed.into_iter().collect();
+        let killed = self.kill(&departed, SocketEnd::Local, Instant::now() + SWEEP_TIMEOUT);
         if killed > 0 {
             tracing::info!(
                 connections = killed,
@@ -435,15 +440,15 @@ impl ResetterState {
         }
     }
 
-    /// Ends all connections that have one of these addresses at this end, and returns their number.
-    fn kill(&self, addresses: &[IpAddr], at: SocketEnd, end: Instant) -> usize {
+    /// Kills all connections that have one of these addresses at that `end`. Returns their number.
+    fn kill(&self, addresses: &[IpAddr], end: SocketEnd, deadline: Instant) -> usize {
         let mut killed = 0;
         let mut diag = lock(&self.diag);
         let Some(diag) = diag.as_mut() else { return 0 };
         for _ in 0..KILL_ROUNDS {
             let mut found = Vec::new();
-            for some in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
-                match diag.connections(some, at, sockdiag::OPEN_STATES) {
+            for chunk in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
+                match diag.connections(chunk, end, sockdiag::OPEN_STATES) {
                     Ok(more) => found.extend(more),
                     Err(error) => {
                         self.warn_once(ResetOperation::List, &error);
@@ -454,13 +459,13 @@ impl ResetterState {
             if found.is_empty() {
                 return killed;
             }
-            for one in found {
-                if Instant::now() >= end {
+            for connection in found {
+                if Instant::now() >= deadline {
                     let first = addresses.first();
                     tracing::warn!(?first, killed, "not all connections were ended in time");
                     return killed;
                 }
-                match diag.destroy(&one) {
+                match diag.destroy(&connection) {
                     Ok(()) => killed += 1,
                     Err(error) => {
                         self.warn_once(ResetOperation::Kill, &error);
@@ -473,11 +478,11 @@ impl ResetterState {
     }
 
     /// Logs a failure once.
-    fn warn_once(&self, what: ResetOperation, error: &io::Error) {
-        if self.logged[what as usize].swap(true, Ordering::Relaxed) {
+    fn warn_once(&self, operation: ResetOperation, error: &io::Error) {
+        if self.logged[operation as usize].swap(true, Ordering::Relaxed) {
             return;
         }
-        let (cannot, missing, effect) = match what {
+        let (cannot, missing, effect) = match operation {
             ResetOperation::List => (
                 "list TCP connections",
                 "the kernel was built without CONFIG_INET_DIAG, or its modules inet_diag and tcp_diag are not there",
@@ -489,14 +494,16 @@ impl ResetterState {
                 "when an address leaves, its clients notice only when they send something, or time out",
             ),
             ResetOperation::Send => (
-                "tell clients of a takeover",
+                "reset clients after a takeover",
                 "the kernel has no raw sockets",
                 "idle clients notice only when they time out",
             ),
         };
         let why = match Errno::from_io_error(error) {
             Some(Errno::OPNOTSUPP | Errno::NOENT | Errno::PROTONOSUPPORT) => missing.to_owned(),
-            Some(Errno::PERM) if matches!(what, ResetOperation::Send) => capability_missing("CAP_NET_RAW"),
+            Some(Errno::PERM) if matches!(operation, ResetOperation::Send) => {
+                capability_missing("CAP_NET_RAW")
+            }
             Some(Errno::PERM) => capability_missing("CAP_NET_ADMIN"),
             Some(_) | None => error.to_string(),
         };

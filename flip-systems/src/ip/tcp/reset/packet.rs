@@ -1,6 +1,6 @@
-//! The packet that makes a client check its connection: a TCP acknowledgement that does not fit.
+//! The tickle ACK: an out-of-window TCP acknowledgement that makes a client check its connection.
 //!
-//! A client whose connection is synchronized answers a segment that does not fit with an
+//! A client whose connection is synchronized answers an unacceptable segment with an
 //! acknowledgement of its own (RFC 9293 §3.10.7.4, first check; RFC 5961 §5), whatever it was
 //! doing. This answer reaches the new holder of the address, which does not know the connection. So
 //! its kernel replies with a reset that has exactly the number that the client expects (RFC 9293

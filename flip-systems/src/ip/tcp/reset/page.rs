@@ -4,7 +4,7 @@
 //! ```text
 //!  0        1        2      3       4                8         12
 //! ┌────────┬────────┬──────┬───────┬────────────────┬─────────┬─────────┬─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─
-//! │ format │ family │ page │ pages │ life of sender │ edition │ address │ client, its port, ours …
+//! │ format │ family │ page │ pages │ generation     │ version │ address │ client, its port, ours …
 //! └────────┴────────┴──────┴───────┴────────────────┴─────────┴─────────┴─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─
 //! ```
 //!
@@ -21,23 +21,20 @@ const HEADER_LEN: usize = 12;
 /// How many connections of one address are reported.
 pub(crate) const MAX_REPORTED_CLIENTS: usize = 1024;
 
-/// A client of an address, with the port of the address to which it is connected.
+/// A client of an address, with the server port to which it is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TcpClient {
     /// Its address, which has the same family as the address to which it is connected.
     pub(crate) ip: IpAddr,
-    /// Its port.
     pub(crate) port: u16,
-    /// The port at the address.
     pub(crate) server_port: u16,
 }
 
 /// One part of a holder's list for one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClientPage {
-    /// The address.
     pub(crate) address: IpAddr,
-    /// A number for the holder's process, which separates the editions of different lives.
+    /// Differs between runs of the holder's daemon, whose versions are not comparable.
     pub(crate) generation: u32,
     /// Grows with each new list.
     pub(crate) version: u32,
@@ -45,7 +42,6 @@ pub(crate) struct ClientPage {
     pub(crate) page: u8,
     /// The number of all parts, at least one.
     pub(crate) pages: u8,
-    /// Its clients.
     pub(crate) clients: Vec<TcpClient>,
 }
 
@@ -59,9 +55,14 @@ const fn address_len(address: IpAddr) -> usize {
     if address.is_ipv4() { 4 } else { 16 }
 }
 
-/// Divides a list into pages. Clients of the other family, and those beyond [`MAX_REPORTED_CLIENTS`], are
-/// left out.
-pub(crate) fn encode_pages(address: IpAddr, life: u32, edition: u32, clients: &[TcpClient]) -> Vec<Vec<u8>> {
+/// Divides a list into pages. Clients of the other family, and those beyond
+/// [`MAX_REPORTED_CLIENTS`], are left out.
+pub(crate) fn encode_pages(
+    address: IpAddr,
+    generation: u32,
+    version: u32,
+    clients: &[TcpClient],
+) -> Vec<Vec<u8>> {
     let clients: Vec<_> =
         clients.iter().filter(|c| c.ip.is_ipv4() == address.is_ipv4()).take(MAX_REPORTED_CLIENTS).collect();
     let mut parts: Vec<_> = clients.chunks(per_page(address)).collect();
@@ -69,20 +70,21 @@ pub(crate) fn encode_pages(address: IpAddr, life: u32, edition: u32, clients: &[
         parts.push(&[]);
     }
     let count = u8::try_from(parts.len()).unwrap_or(u8::MAX);
-    let page = |(n, part): (usize, &&[&TcpClient])| {
+    let mut pages = Vec::new();
+    for (number, part) in parts.into_iter().enumerate() {
         let mut bytes = vec![FORMAT_VERSION, if address.is_ipv4() { 4 } else { 6 }];
-        bytes.extend([u8::try_from(n).unwrap_or(u8::MAX), count]);
-        bytes.extend(life.to_be_bytes());
-        bytes.extend(edition.to_be_bytes());
+        bytes.extend([u8::try_from(number).unwrap_or(u8::MAX), count]);
+        bytes.extend(generation.to_be_bytes());
+        bytes.extend(version.to_be_bytes());
         push_address(&mut bytes, address);
-        for client in *part {
+        for client in part {
             push_address(&mut bytes, client.ip);
             bytes.extend(client.port.to_be_bytes());
             bytes.extend(client.server_port.to_be_bytes());
         }
-        bytes
-    };
-    parts.iter().enumerate().map(page).collect()
+        pages.push(bytes);
+    }
+    pages
 }
 
 fn push_address(bytes: &mut Vec<u8>, ip: IpAddr) {
@@ -115,8 +117,8 @@ impl ClientPage {
             }
         };
         let address = ip(&mut rest)?;
-        let most = MAX_REPORTED_CLIENTS.div_ceil(per_page(address));
-        if page >= pages || usize::from(pages) > most || bytes.len() > limits::MAX_USER_MESSAGE_LEN {
+        let max_pages = MAX_REPORTED_CLIENTS.div_ceil(per_page(address));
+        if page >= pages || usize::from(pages) > max_pages || bytes.len() > limits::MAX_USER_MESSAGE_LEN {
             return None;
         }
         let mut clients = Vec::with_capacity(rest.len() / (address_len(address) + 4));
@@ -124,8 +126,11 @@ impl ClientPage {
             let client = ip(&mut rest)?;
             let (&[a, b, c, d], after) = rest.split_first_chunk::<4>()?;
             rest = after;
-            let (port, to) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
-            clients.push(TcpClient { ip: client, port, server_port: to });
+            clients.push(TcpClient {
+                ip: client,
+                port: u16::from_be_bytes([a, b]),
+                server_port: u16::from_be_bytes([c, d]),
+            });
         }
         Some(Self { address, generation: number(4), version: number(8), page, pages, clients })
     }
@@ -159,25 +164,25 @@ mod tests {
             let address = address.parse().unwrap();
             for count in [0, 1, 48, 49, 123, 124, MAX_REPORTED_CLIENTS, MAX_REPORTED_CLIENTS + 5] {
                 let all = clients(client, count);
-                let told = encode_pages(address, 1, 2, &all);
+                let encoded = encode_pages(address, 1, 2, &all);
                 assert!(
-                    told.iter().all(|bytes| bytes.len() <= limits::MAX_USER_MESSAGE_LEN),
+                    encoded.iter().all(|bytes| bytes.len() <= limits::MAX_USER_MESSAGE_LEN),
                     "{address} {count}"
                 );
-                let read: Vec<_> = told.iter().map(|bytes| ClientPage::decode(bytes).unwrap()).collect();
+                let read: Vec<_> = encoded.iter().map(|bytes| ClientPage::decode(bytes).unwrap()).collect();
                 assert!(read.iter().all(|page| page.address == address && page.pages as usize == read.len()));
                 let back: Vec<_> = read.into_iter().flat_map(|page| page.clients).collect();
                 assert_eq!(back, all[..count.min(MAX_REPORTED_CLIENTS)], "{address} {count}");
             }
             // Clients of the other family are left out.
             let other = if client.contains(':') { "198.51.100.7" } else { "2001:db8::7" };
-            let told = encode_pages(address, 1, 2, &clients(other, 3));
-            assert_eq!(ClientPage::decode(&told[0]).unwrap().clients, []);
+            let encoded = encode_pages(address, 1, 2, &clients(other, 3));
+            assert_eq!(ClientPage::decode(&encoded[0]).unwrap().clients, []);
         }
     }
 
     #[test]
-    fn what_is_no_page_is_refused() {
+    fn invalid_pages_are_rejected() {
         let good = encode_pages("192.0.2.1".parse().unwrap(), 1, 2, &clients("198.51.100.7", 2)).remove(0);
         assert!(ClientPage::decode(&good).is_some());
         // Skips lengths that end exactly after an entry.

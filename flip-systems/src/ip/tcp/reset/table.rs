@@ -1,5 +1,5 @@
 //! The connections that other servers reported. They are kept until this server takes an address
-//! and notifies its clients.
+//! and resets its clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use super::page::{ClientPage, TcpClient};
 
 /// How long a list is valid. Its holder repeats it every half minute.
 const CLIENT_LIST_TTL: Duration = Duration::from_secs(600);
-/// How many clients are kept in total. Beyond that, the lists that were heard least recently are
+/// How many clients are kept in total. Beyond that, the lists that were received least recently are
 /// dropped.
 const MAX_STORED_CLIENTS: usize = 131_072;
 
@@ -27,22 +27,22 @@ struct ClientList {
     version: u32,
     page_count: u8,
     pages: BTreeMap<u8, Vec<TcpClient>>,
-    /// The clients of the previous edition, until this one is complete.
+    /// The clients of the previous version, until this one is complete.
     previous_clients: Vec<TcpClient>,
     received_at: Time,
 }
 
 impl ClientList {
-    fn new(from: usize, page: ClientPage, before: Vec<TcpClient>, at: Time) -> Self {
-        let ClientPage { generation: life, version: edition, pages: count, page, clients, .. } = page;
+    fn new(from: usize, page: ClientPage, previous_clients: Vec<TcpClient>, received_at: Time) -> Self {
+        let ClientPage { generation, version, pages: page_count, page, clients, .. } = page;
         Self {
             from,
-            generation: life,
-            version: edition,
-            page_count: count,
+            generation,
+            version,
+            page_count,
             pages: BTreeMap::from([(page, clients)]),
-            previous_clients: before,
-            received_at: at,
+            previous_clients,
+            received_at,
         }
     }
 
@@ -51,8 +51,8 @@ impl ClientList {
     }
 
     fn clients(&self) -> BTreeSet<TcpClient> {
-        let before = self.previous_clients.iter().filter(|_| !self.is_complete());
-        self.pages.values().flatten().chain(before).copied().collect()
+        let previous_clients: &[TcpClient] = if self.is_complete() { &[] } else { &self.previous_clients };
+        self.pages.values().flatten().chain(previous_clients).copied().collect()
     }
 
     fn len(&self) -> usize {
@@ -67,18 +67,23 @@ impl PeerClientTable {
         let address = page.address;
         match self.lists.get_mut(&address) {
             Some(list) if list.from == from && list.generation == page.generation => {
-                let newer = page.version.wrapping_sub(list.version);
-                if newer == 0 && page.pages == list.page_count {
+                let ahead = page.version.wrapping_sub(list.version);
+                if ahead == 0 && page.pages == list.page_count {
                     list.pages.insert(page.page, page.clients);
                     if list.is_complete() {
                         list.previous_clients = Vec::new();
                     }
                     list.received_at = now;
-                } else if (1..1 << 31).contains(&newer) {
-                    let before: Vec<_> =
+                } else if (1..1 << 31).contains(&ahead) {
+                    let previous_clients: Vec<_> =
                         list.clients().into_iter().take(super::page::MAX_REPORTED_CLIENTS).collect();
-                    let whole = page.pages == 1;
-                    *list = ClientList::new(from, page, if whole { Vec::new() } else { before }, now);
+                    let is_single_page = page.pages == 1;
+                    *list = ClientList::new(
+                        from,
+                        page,
+                        if is_single_page { Vec::new() } else { previous_clients },
+                        now,
+                    );
                 }
             }
             // A new holder does not know the connections of the previous one.
@@ -94,7 +99,7 @@ impl PeerClientTable {
         }
     }
 
-    /// Returns the clients to notify, in order, when this server has taken an address. The list is
+    /// Returns the clients to reset, in order, when this server has taken an address. The list is
     /// removed.
     pub(super) fn take(&mut self, address: IpAddr, now: Time) -> Vec<TcpClient> {
         let list = self.lists.remove(&address).filter(|list| now.since(list.received_at) <= CLIENT_LIST_TTL);
@@ -118,14 +123,14 @@ mod tests {
     }
 
     /// Returns the pages of a list as they are received.
-    fn told(life: u32, edition: u32, clients: &[TcpClient]) -> Vec<ClientPage> {
-        encode_pages(address(1), life, edition, clients)
+    fn pages_of(generation: u32, version: u32, clients: &[TcpClient]) -> Vec<ClientPage> {
+        encode_pages(address(1), generation, version, clients)
             .iter()
             .map(|bytes| ClientPage::decode(bytes).unwrap())
             .collect()
     }
 
-    fn hear(table: &mut PeerClientTable, from: usize, pages: Vec<ClientPage>) {
+    fn receive_all(table: &mut PeerClientTable, from: usize, pages: Vec<ClientPage>) {
         pages.into_iter().for_each(|page| table.receive(from, page, Time::ZERO));
     }
 
@@ -136,56 +141,56 @@ mod tests {
     #[test]
     fn the_newest_list_counts_and_is_taken_once() {
         let mut table = PeerClientTable::default();
-        hear(&mut table, 1, told(5, 1, &clients(0..300)));
-        hear(&mut table, 1, told(5, 2, &clients(100..200)));
-        // An older edition that arrives late.
-        hear(&mut table, 1, told(5, 1, &clients(0..300)));
+        receive_all(&mut table, 1, pages_of(5, 1, &clients(0..300)));
+        receive_all(&mut table, 1, pages_of(5, 2, &clients(100..200)));
+        // An older version that arrives late.
+        receive_all(&mut table, 1, pages_of(5, 1, &clients(0..300)));
         assert_eq!(take(&mut table), clients(100..200));
         assert_eq!(take(&mut table), []);
         // Numbers wrap around after the largest one.
-        hear(&mut table, 1, told(5, u32::MAX, &clients(0..1)));
-        hear(&mut table, 1, told(5, 0, &clients(1..2)));
+        receive_all(&mut table, 1, pages_of(5, u32::MAX, &clients(0..1)));
+        receive_all(&mut table, 1, pages_of(5, 0, &clients(1..2)));
         assert_eq!(take(&mut table), clients(1..2));
         // Nothing is left when all clients have disconnected.
-        hear(&mut table, 1, told(5, 7, &clients(0..10)));
-        hear(&mut table, 1, told(5, 8, &[]));
+        receive_all(&mut table, 1, pages_of(5, 7, &clients(0..10)));
+        receive_all(&mut table, 1, pages_of(5, 8, &[]));
         assert_eq!(take(&mut table), []);
     }
 
     #[test]
     fn pages_come_in_any_order_and_a_lost_one_loses_little() {
         let mut table = PeerClientTable::default();
-        let mut old = told(5, 1, &clients(0..300));
+        let mut old = pages_of(5, 1, &clients(0..300));
         assert_eq!(old.len(), 3);
         old.reverse();
-        hear(&mut table, 1, old.clone());
-        hear(&mut table, 1, old);
-        let mut new = told(5, 2, &clients(200..500));
+        receive_all(&mut table, 1, old.clone());
+        receive_all(&mut table, 1, old);
+        let mut new = pages_of(5, 2, &clients(200..500));
         let lost = new.remove(1);
-        hear(&mut table, 1, new.clone());
+        receive_all(&mut table, 1, new.clone());
         // The old list is kept as long as the new one has a gap.
         let mut all: BTreeSet<_> = clients(0..300).into_iter().collect();
         all.extend(new.into_iter().flat_map(|page| page.clients));
         assert_eq!(table.lists[&address(1)].clients(), all);
-        hear(&mut table, 1, vec![lost]);
+        receive_all(&mut table, 1, vec![lost]);
         assert_eq!(take(&mut table), clients(200..500));
     }
 
     #[test]
-    fn another_holder_and_another_life_begin_anew() {
+    fn another_holder_or_generation_replaces_the_list() {
         let mut table = PeerClientTable::default();
-        hear(&mut table, 1, told(5, 9, &clients(0..10)));
-        hear(&mut table, 2, told(5, 1, &clients(10..20)));
+        receive_all(&mut table, 1, pages_of(5, 9, &clients(0..10)));
+        receive_all(&mut table, 2, pages_of(5, 1, &clients(10..20)));
         assert_eq!(take(&mut table), clients(10..20));
-        hear(&mut table, 1, told(5, 9, &clients(0..10)));
-        hear(&mut table, 1, told(6, 1, &clients(20..30)));
+        receive_all(&mut table, 1, pages_of(5, 9, &clients(0..10)));
+        receive_all(&mut table, 1, pages_of(6, 1, &clients(20..30)));
         assert_eq!(take(&mut table), clients(20..30));
     }
 
     #[test]
-    fn old_lists_are_not_believed_and_too_many_go_the_oldest_first() {
+    fn lists_expire_and_the_oldest_are_evicted_first() {
         let mut table = PeerClientTable::default();
-        hear(&mut table, 1, told(5, 1, &clients(0..10)));
+        receive_all(&mut table, 1, pages_of(5, 1, &clients(0..10)));
         assert_eq!(table.take(address(1), Time::ZERO + CLIENT_LIST_TTL + Duration::from_secs(1)), []);
         let most = u16::try_from(MAX_STORED_CLIENTS / MAX_REPORTED_CLIENTS).unwrap();
         for n in 0..most + 10 {

@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
+use flip_systems::flip::http_exchange;
 use flip_systems::tls;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
-use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::http::uri::Scheme;
 use hyper::{Method, Request, Response, Uri};
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
@@ -35,19 +34,26 @@ use crate::shared::api::{ErrorBody, ErrorDetail, FEDERATION_PREFIX, UNACKNOWLEDG
 use crate::shared::certificates::read_certificates;
 use crate::shared::outcome::Failure;
 
-/// How long a daemon may take to answer. The daemon itself waits for less time for its loop, so
-/// that its own error arrives before this limit.
+/// The time limit for a response. The daemon's own limit for its event loop is shorter, so that its
+/// error arrives first.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The exit code when a daemon refuses.
 pub const EXIT_REFUSED: u8 = 1;
 /// The exit code when there is no daemon.
 pub const EXIT_NO_DAEMON: u8 = 2;
-/// The exit code when a command is in effect, but part of its outcome is still open.
+/// The exit code when a command is in effect, but has not been acknowledged yet.
 pub const EXIT_PENDING: u8 = 3;
-/// The time between two questions for the status of a federation.
+/// The interval at which the status of a federation is polled.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a connection may take.
+/// The time limit for the TCP handshake, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+type ResponseBody = UnsyncBoxBody<Bytes, hyper::Error>;
+
+/// A connection to a daemon: a Unix socket, TCP, or TLS.
+trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 /// The reason why there is no usable answer.
 #[derive(Debug)]
@@ -82,7 +88,7 @@ impl From<ClientError> for Failure {
 pub struct ApiClient {
     runtime: Runtime,
     target: ApiTarget,
-    /// The beginning of all paths: not empty if the federation is asked.
+    /// The prefix of all request paths; empty unless the requests are for the federation.
     path_prefix: &'static str,
 }
 
@@ -94,7 +100,7 @@ enum ApiTarget {
 struct TcpTarget {
     host: String,
     port: u16,
-    /// The header `Host`.
+    /// The value of the `Host` header.
     authority: HeaderValue,
     tls: Option<Arc<ClientConfig>>,
     token: Option<HeaderValue>,
@@ -112,39 +118,38 @@ impl fmt::Display for ApiTarget {
 impl ApiClient {
     /// Returns a client for the daemon that the command line names.
     pub fn from_args(args: &ClientArgs) -> Result<Self, ClientError> {
-        let made = || {
-            let target = match &args.api {
-                Some(url) => ApiTarget::Url(Box::new(TcpTarget::new(url, args)?)),
-                None => ApiTarget::Socket(paths::find_socket(&args.state, args.id.as_deref())?),
-            };
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let base = if args.global { FEDERATION_PREFIX } else { "" };
-            Ok(Self { runtime, target, path_prefix: base })
+        let target = match &args.api {
+            Some(url) => TcpTarget::new(url, args).map(|target| ApiTarget::Url(Box::new(target))),
+            None => paths::find_socket(&args.state, args.id.as_deref()).map(ApiTarget::Socket),
         };
-        made().map_err(ClientError::NoDaemon)
+        Self::new(target.map_err(ClientError::NoDaemon)?, if args.global { FEDERATION_PREFIX } else { "" })
     }
 
-    /// Returns a client of the daemon with this state.
+    /// Returns a client for the daemon that uses this state directory.
     pub fn from_state_dir(state: &StateArgs, server: Option<&str>) -> Result<Self, ClientError> {
-        let made = || {
-            let target = ApiTarget::Socket(paths::find_socket(state, server)?);
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            Ok(Self { runtime, target, path_prefix: "" })
-        };
-        made().map_err(ClientError::NoDaemon)
+        Self::new(ApiTarget::Socket(paths::find_socket(state, server).map_err(ClientError::NoDaemon)?), "")
     }
 
-    /// Returns the content of a path as text.
+    fn new(target: ApiTarget, path_prefix: &'static str) -> Result<Self, ClientError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        Ok(Self {
+            runtime: runtime.map_err(|error| ClientError::NoDaemon(error.into()))?,
+            target,
+            path_prefix,
+        })
+    }
+
+    /// Sends a GET request and returns the body as text.
     pub fn get_text(&self, path: &str) -> Result<String, ClientError> {
         self.request_text(Method::GET, path, None, REQUEST_TIMEOUT)
     }
 
-    /// Returns the content of a path.
+    /// Sends a GET request and parses the JSON response.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         parse_response(&self.get_text(path)?)
     }
 
-    /// Sends a command and returns the answer.
+    /// Sends a request and parses the JSON response.
     pub fn send<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -155,21 +160,22 @@ impl ApiClient {
         parse_response(&self.request_text(method, path, body, limit)?)
     }
 
-    /// Receives the current status, every later one, and an event of another kind with the reason
-    /// if the stream ends. The channel closes when the daemon ends.
+    /// Subscribes to the status. The channel gets the current status and every later one. If the
+    /// daemon closes the stream, the reason comes as an event of another kind. The channel closes
+    /// when the daemon stops.
     pub fn watch_status(self) -> Result<Receiver<ServerSentEvent>, ClientError> {
         if !self.path_prefix.is_empty() {
             return self.poll_status();
         }
         let mut stream = self.stream("/v1/status/watch")?;
-        let (events, inbox) = channel();
+        let (events, receiver) = channel();
         std::thread::spawn(move || stream.all(|event| events.send(event).is_ok()));
-        Ok(inbox)
+        Ok(receiver)
     }
 
-    /// The same for a federation, which has no streams.
+    /// Like [`Self::watch_status`], by polling: the API of a federation has no streams.
     fn poll_status(self) -> Result<Receiver<ServerSentEvent>, ClientError> {
-        let (events, inbox) = channel();
+        let (events, receiver) = channel();
         let mut data = self.get_text("/v1/status")?;
         std::thread::spawn(move || {
             while events.send(ServerSentEvent { kind: String::new(), data }).is_ok() {
@@ -180,7 +186,7 @@ impl ApiClient {
                 }
             }
         });
-        Ok(inbox)
+        Ok(receiver)
     }
 
     /// Opens the stream of server-sent events at a path. It ends with the daemon.
@@ -191,7 +197,7 @@ impl ApiClient {
         });
         let response = response.map_err(|error| self.no_response_error(error))?;
         if !response.status().is_success() {
-            return Err(self.runtime.block_on(async { error_from_response(response).await }));
+            return Err(self.runtime.block_on(error_from_response(response)));
         }
         Ok(SseStream {
             client: self,
@@ -215,8 +221,8 @@ impl ApiClient {
             if !response.status().is_success() {
                 return Ok(Err(error_from_response(response).await));
             }
-            let whole = response.into_body().collect().await.context("the answer was cut off")?.to_bytes();
-            Ok(Ok(String::from_utf8(whole.to_vec()).context("the answer is not text")?))
+            let body = response.into_body().collect().await.context("the answer was cut off")?.to_bytes();
+            Ok(Ok(String::from_utf8(body.to_vec()).context("the answer is not text")?))
         }));
         answer.map_err(|error| self.no_response_error(error))?
     }
@@ -234,14 +240,16 @@ impl ApiClient {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> anyhow::Result<Response<Incoming>> {
-        let mut sender = self.connect().await.map_err(ConnectError)?;
+    ) -> anyhow::Result<Response<ResponseBody>> {
+        let connection = self.connect().await.map_err(ConnectError)?;
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.path_prefix));
         request = match &self.target {
             ApiTarget::Socket(_) => request.header(HOST, "localhost"),
             ApiTarget::Url(url) => {
-                let request = request.header(HOST, &url.authority);
-                url.token.iter().fold(request, |request, token| request.header(AUTHORIZATION, token))
+                if let Some(token) = &url.token {
+                    request = request.header(AUTHORIZATION, token);
+                }
+                request.header(HOST, &url.authority)
             }
         };
         let body = match body {
@@ -251,26 +259,26 @@ impl ApiClient {
                 serde_json::to_vec(body)?.into()
             }
         };
-        Ok(sender.send_request(request.body(Full::new(body))?).await?)
+        Ok(http_exchange(connection, request.body(Full::new(body))?).await?)
     }
 
-    async fn connect(&self) -> anyhow::Result<SendRequest<Full<Bytes>>> {
+    async fn connect(&self) -> anyhow::Result<Box<dyn Connection>> {
         match &self.target {
             ApiTarget::Socket(path) => {
                 let stream = UnixStream::connect(path).await.with_context(|| no_socket_message(path))?;
-                http_handshake(stream).await
+                Ok(Box::new(stream))
             }
             ApiTarget::Url(url) => {
                 let connect = TcpStream::connect((url.host.as_str(), url.port));
                 let stream = with_timeout(CONNECT_TIMEOUT, async { Ok(connect.await?) }).await;
                 let stream = stream.with_context(|| format!("no daemon at {}", self.target))?;
-                let Some(tls) = &url.tls else { return http_handshake(stream).await };
+                let Some(tls) = &url.tls else { return Ok(Box::new(stream)) };
                 let name = ServerName::try_from(url.host.clone())
-                    .with_context(|| format!("{} is not a name that a certificate can have", url.host))?;
-                let shaken = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
-                let shaken = async { shaken.await.map_err(|error| anyhow!(tls::explain(&error))) };
-                let stream = with_timeout(CONNECT_TIMEOUT, shaken).await;
-                http_handshake(stream.with_context(|| format!("no TLS with {}", self.target))?).await
+                    .with_context(|| format!("{} is not a valid TLS server name", url.host))?;
+                let handshake = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
+                let handshake = async { handshake.await.map_err(|error| anyhow!(tls::explain(&error))) };
+                let stream = with_timeout(CONNECT_TIMEOUT, handshake).await;
+                Ok(Box::new(stream.with_context(|| format!("no TLS with {}", self.target))?))
             }
         }
     }
@@ -290,34 +298,24 @@ impl std::error::Error for ConnectError {}
 
 fn no_socket_message(path: &Path) -> String {
     let help = match path.try_exists() {
-        Ok(true) => "the daemon that made it has ended, or you may not ask it",
+        Ok(true) => "the daemon that created it has stopped, or you lack permission to connect",
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            "ask as root, or as the daemon's user"
+            "run this as root, or as the daemon's user"
         }
         Ok(false) | Err(_) => "start one with `flip --config FILE`, or name its socket with --socket",
     };
     format!("no daemon at {} ({help})", path.display())
 }
 
-async fn http_handshake<S>(stream: S) -> anyhow::Result<SendRequest<Full<Bytes>>>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // The request reports errors of its connection.
-    tokio::spawn(connection);
-    Ok(sender)
-}
-
 async fn with_timeout<T>(
     limit: Duration,
-    what: impl Future<Output = anyhow::Result<T>>,
+    future: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    timeout(limit, what).await.unwrap_or_else(|_| Err(anyhow!("nothing came within {limit:?}")))
+    timeout(limit, future).await.unwrap_or_else(|_| Err(anyhow!("timed out after {limit:?}")))
 }
 
 /// Returns the daemon's reason for a refusal.
-async fn error_from_response(response: Response<Incoming>) -> ClientError {
+async fn error_from_response(response: Response<ResponseBody>) -> ClientError {
     let status = response.status();
     let body = match response.into_body().collect().await {
         Ok(body) => body.to_bytes(),
@@ -330,14 +328,14 @@ async fn error_from_response(response: Response<Incoming>) -> ClientError {
     }
 }
 
-/// Parses an answer of the daemon. An error means that it has another version.
+/// Parses a response. An error means that the daemon runs another version.
 pub fn parse_response<T: DeserializeOwned>(text: &str) -> Result<T, ClientError> {
     serde_json::from_str(text)
         .context("the daemon runs another version of flip")
         .map_err(ClientError::NoDaemon)
 }
 
-/// Encodes a name as part of a path.
+/// Percent-encodes a name for use as one path segment.
 pub fn percent_encode(name: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-~".contains(&byte);
     let byte = |byte: u8| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
@@ -353,9 +351,10 @@ impl TcpTarget {
             Some(scheme) if *scheme == Scheme::HTTP => false,
             _ => bail!("--api {text}: {EXPECTED}"),
         };
-        let Some(authority) = uri.authority().filter(|_| matches!(uri.path(), "" | "/")) else {
+        let Some(authority) = uri.authority() else { bail!("--api {text}: {EXPECTED}") };
+        if !matches!(uri.path(), "" | "/") {
             bail!("--api {text}: {EXPECTED}");
-        };
+        }
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
         let token = args.token_file.as_deref().map(read_token).transpose()?;
@@ -380,12 +379,12 @@ fn read_token(file: &Path) -> anyhow::Result<HeaderValue> {
     let token = line.and_then(|line| line.split_whitespace().last());
     let token = token.with_context(|| format!("there is no token in {shown}"))?;
     let mut header = HeaderValue::from_str(&format!("Bearer {token}"))
-        .with_context(|| format!("the token in {shown} has characters that a token cannot have"))?;
+        .with_context(|| format!("the token in {shown} contains invalid characters"))?;
     header.set_sensitive(true);
     Ok(header)
 }
 
-fn tls_client_config(ca: Option<&Path>, own: Option<&Path>) -> anyhow::Result<ClientConfig> {
+fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> anyhow::Result<ClientConfig> {
     let verifier = match ca {
         Some(file) => tls::verifier(read_certificates(file)?)
             .map_err(|error| anyhow!("cannot use the certificates in {}: {error}", file.display()))?,
@@ -398,12 +397,12 @@ fn tls_client_config(ca: Option<&Path>, own: Option<&Path>) -> anyhow::Result<Cl
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let Some(own) = own else { return Ok(builder.with_no_client_auth()) };
-    let key = PrivateKeyDer::from_pem_file(own)
-        .map_err(|error| anyhow!("cannot use the private key in {}: {error}", own.display()))?;
+    let Some(client_cert) = client_cert else { return Ok(builder.with_no_client_auth()) };
+    let key = PrivateKeyDer::from_pem_file(client_cert)
+        .map_err(|error| anyhow!("cannot use the private key in {}: {error}", client_cert.display()))?;
     builder
-        .with_client_auth_cert(read_certificates(own)?, key)
-        .with_context(|| format!("cannot use the certificate in {}", own.display()))
+        .with_client_auth_cert(read_certificates(client_cert)?, key)
+        .with_context(|| format!("cannot use the certificate in {}", client_cert.display()))
 }
 
 /// One event of a stream.
@@ -417,10 +416,10 @@ pub struct ServerSentEvent {
 /// A stream of events. Reading it blocks until the next event.
 pub struct SseStream {
     client: ApiClient,
-    body: Incoming,
+    body: ResponseBody,
     /// The bytes after the last complete event.
     buffer: Vec<u8>,
-    /// The number of bytes in `rest` that have been searched for the end of an event.
+    /// The number of bytes in `buffer` that have been searched for the end of an event.
     searched: usize,
     events: VecDeque<ServerSentEvent>,
 }
@@ -428,7 +427,7 @@ pub struct SseStream {
 impl Iterator for SseStream {
     type Item = ServerSentEvent;
 
-    /// Returns none when the daemon has ended.
+    /// Returns `None` when the daemon has stopped.
     fn next(&mut self) -> Option<ServerSentEvent> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -478,7 +477,7 @@ mod tests {
 
     #[test]
     fn a_server_may_have_the_certificate_that_is_trusted() {
-        // Like a certificate of `openssl req -x509`, it is also one of an authority.
+        // Like a certificate of `openssl req -x509`, it is also a CA certificate.
         let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let key = rcgen::KeyPair::generate().unwrap();
@@ -513,11 +512,11 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         std::fs::write(&other, params.self_signed(&key).unwrap().pem()).unwrap();
         let Err(ClientError::NoDaemon(refused)) = ask(&["--ca", other.to_str().unwrap()]) else { panic!() };
-        assert!(format!("{refused:#}").contains("it signed itself"), "{refused:#}");
+        assert!(format!("{refused:#}").contains("it is self-signed"), "{refused:#}");
     }
 
     #[test]
-    fn events_are_read_and_comments_are_not() {
+    fn events_are_parsed_and_comments_are_skipped() {
         let read = |kind: &str, data: &str| Some(ServerSentEvent { kind: kind.into(), data: data.into() });
         assert_eq!(parse_event("data: {}\n\n"), read("", "{}"));
         assert_eq!(parse_event("id: 7\nevent: lost\ndata: one\ndata:two\n\n"), read("lost", "one\ntwo"));

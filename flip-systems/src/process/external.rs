@@ -1,4 +1,4 @@
-//! Runs programs for checks, hooks and notices. A program succeeds if it exits with code 0.
+//! Runs programs for checks, hooks and `notify`. A program succeeds if it exits with code 0.
 
 use std::future::Future;
 use std::os::unix::process::ExitStatusExt as _;
@@ -9,23 +9,20 @@ use std::time::Duration;
 
 use flip_core::CheckFault;
 use rustix::process::Pid;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::linux::errno::describe_os_error;
-use crate::process::group::ProcessGroup;
-use crate::process::{background_output, children, spawn_error, stuck_processes};
+use crate::process::runner::{self, RunError, RunOptions};
+use crate::process::{spawn_error, stuck_processes};
 
 /// How many bytes at the end of the output are searched for a reason.
 const STDERR_TAIL_BYTES: usize = 4096;
-/// How long to wait for output that is still in the pipe when the program has ended. Programs that
-/// it left in the background may keep the pipe open forever, and write on.
+/// See [`RunOptions::drain_timeout`].
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The exit code of `env` and of shells for a program that is not there.
 const EXIT_NOT_FOUND: i32 = 127;
 
-/// The variables that tell two runs of a program from each other.
+/// The variables that distinguish runs of the same program.
 const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
 
 /// The end of what a program has written to standard error.
@@ -48,31 +45,32 @@ impl StderrTail {
 }
 
 tokio::task_local! {
-    /// Where [`run`] puts the output, so that it outlives a program that is ended.
-    static SAID: StderrTail;
+    /// Where [`run`] puts the output, so that [`with_timeout`] still has it after the program was
+    /// killed.
+    static STDERR_TAIL: StderrTail;
 }
 
 /// Waits for a future that may run a program, but not longer than `limit`.
 ///
 /// # Errors
-/// If the time is up, the program is ended. The error is `what`, with the last line that the
+/// If the time is up, the program is killed. The error is `message`, with the last line that the
 /// program wrote to standard error.
 pub(crate) async fn with_timeout<T>(
     limit: Duration,
-    what: &str,
+    message: &str,
     work: impl Future<Output = T>,
 ) -> Result<T, String> {
-    let said = StderrTail::default();
-    let done = tokio::time::timeout(limit, SAID.scope(said.clone(), work)).await;
-    done.map_err(|_elapsed| match said.last_line() {
-        Some(line) => format!("{what}: {line}"),
-        None => what.to_owned(),
+    let stderr = StderrTail::default();
+    let done = tokio::time::timeout(limit, STDERR_TAIL.scope(stderr.clone(), work)).await;
+    done.map_err(|_elapsed| match stderr.last_line() {
+        Some(line) => format!("{message}: {line}"),
+        None => message.to_owned(),
     })
 }
 
 /// Runs a program without a shell, in a process group of its own, with `input` on its standard
-/// input. Dropping the future kills the whole group. Returns the last line that the program wrote to
-/// standard error, if any.
+/// input. Dropping the future kills the whole group. Returns the last line that the program wrote
+/// to standard error, if any.
 ///
 /// # Errors
 /// One line for the operator, with that last line. [`CheckFault::NotAsked`] if the program does not
@@ -83,68 +81,29 @@ pub(crate) async fn run(
     environment: &[(&'static str, String)],
     input: &str,
 ) -> Result<Option<String>, CheckFault> {
-    let mut order = Command::new(command);
-    order
-        .args(args)
-        .envs(environment.iter().map(|(name, value)| (name, value)))
-        .current_dir("/")
-        .stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() })
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .process_group(0)
-        .kill_on_drop(true);
-    let what = run_key(command, args, environment);
-    if let Some(group) = stuck_processes::surviving_group(&what) {
+    let key = run_key(command, args, environment);
+    if let Some(group) = stuck_processes::surviving_group(&key) {
         return Err(still_running_fault(command, group).await);
     }
-    let mut child = children::spawn(&mut order)
-        .map_err(|error| CheckFault::NotAsked(spawn_error::describe_spawn_error(command, &error)))?;
-    let mut stdin = child.child().and_then(|child| child.stdin.take());
-    let mut stderr = child.child().and_then(|child| child.stderr.take());
-    let mut group = ProcessGroup::of(&mut child).with_key(what);
-    let output = SAID.try_with(StderrTail::clone).unwrap_or_default();
-    let read = async {
-        if let Some(pipe) = &mut stderr {
-            let mut chunk = [0; 1024];
-            // A read error is no reason to fail a check.
-            while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
-                output.append(&chunk[..length]);
-            }
-        }
+    let mut process = Command::new(command);
+    process.args(args).envs(environment.iter().cloned()).current_dir("/").stdout(Stdio::null());
+    let options =
+        RunOptions { input: input.as_bytes(), drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: Some(key) };
+    let stderr = STDERR_TAIL.try_with(StderrTail::clone).unwrap_or_default();
+    let on_stderr = |chunk: &[u8]| {
+        stderr.append(chunk);
+        Ok(())
     };
-    let write = async {
-        if let Some(mut pipe) = stdin.take() {
-            // The program need not read it.
-            let _ = pipe.write_all(input.as_bytes()).await;
-        }
+    let status = match runner::run(&mut process, options, |_| Ok(()), on_stderr).await {
+        Ok(status) => status,
+        Err(RunError::NotStarted(why)) => return Err(CheckFault::NotAsked(why)),
+        Err(RunError::Aborted(why)) => return Err(format!("{command}: {why}").into()),
     };
-    let mut reading = true;
-    let status = {
-        tokio::pin!(read, write);
-        let mut writing = true;
-        let status = loop {
-            tokio::select! {
-                status = child.wait() => break status,
-                () = &mut read, if reading => reading = false,
-                () = &mut write, if writing => writing = false,
-            }
-        };
-        group.mark_reaped();
-        if reading {
-            reading = tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, &mut read).await.is_err();
-        }
-        status
-    };
-    if reading {
-        background_output::drain_in_background(stderr);
-    }
-    let status =
-        status.map_err(|error| format!("cannot wait for {command}: {}", describe_os_error(&error)))?;
-    let said = output.last_line();
+    let last_line = stderr.last_line();
     if status.success() {
-        return Ok(said);
+        return Ok(last_line);
     }
-    // `#!/usr/bin/env sh` with a Windows line end starts, and does not find the interpreter.
+    // `#!/usr/bin/env sh` with a Windows line end starts, but `env` does not find the interpreter.
     if status.code() == Some(EXIT_NOT_FOUND)
         && let Some(why) = spawn_error::diagnose(Path::new(command))
     {
@@ -155,27 +114,30 @@ pub(crate) async fn run(
         (None, Some(signal)) => format!("was ended by signal {signal}"),
         (None, None) => "ended".to_owned(),
     };
-    Err(said.map_or_else(|| format!("{command} {how}"), |line| format!("{command} {how}: {line}")).into())
+    Err(last_line
+        .map_or_else(|| format!("{command} {how}"), |line| format!("{command} {how}: {line}"))
+        .into())
 }
 
-/// Returns a text that tells this run from those of other programs, and for other items.
+/// Returns the key under which a killed run is recorded. It is equal for runs of the same program
+/// with the same arguments, action and item.
 fn run_key(command: &str, args: &[String], environment: &[(&'static str, String)]) -> String {
-    let about: Vec<_> = environment.iter().filter(|(name, _)| RUN_KEY_VARIABLES.contains(name)).collect();
-    format!("{command} {args:?} {about:?}")
+    let variables: Vec<_> = environment.iter().filter(|(name, _)| RUN_KEY_VARIABLES.contains(name)).collect();
+    format!("{command} {args:?} {variables:?}")
 }
 
-/// Returns why a program is not started while its last run, which was killed, has not ended.
+/// Returns why a program is not started while its last run, which was killed, has not exited yet.
 async fn still_running_fault(command: &str, group: Pid) -> CheckFault {
-    let at_disk = tokio::task::spawn_blocking(move || stuck_processes::is_in_disk_sleep(group)).await;
-    if at_disk.unwrap_or(false) {
+    let in_disk_sleep = tokio::task::spawn_blocking(move || stuck_processes::is_in_disk_sleep(group)).await;
+    if in_disk_sleep.unwrap_or(false) {
         // Another run would hang as well.
         return CheckFault::Failed(format!(
-            "cannot run {command}: its last run waits for a disk or a network file system that does not answer: \
-             mend that first"
+            "cannot run {command}: its last run is blocked on a disk or network file system that does not respond: \
+             fix that first"
         ));
     }
     CheckFault::NotAsked(format!(
-        "cannot run {command}: this server is too busy, and its last run has not ended yet, although it was killed"
+        "cannot run {command}: this server is too busy, and its last run was killed but has not exited yet"
     ))
 }
 

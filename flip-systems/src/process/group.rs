@@ -9,29 +9,23 @@ use crate::process::stuck_processes;
 /// have been started as one (`process_group(0)`).
 pub(crate) struct ProcessGroup {
     leader: Option<Pid>,
-    /// The name under which it is [noted](unkilled) when it is killed.
+    /// If the group is killed, it is recorded under this key in [`stuck_processes`].
     key: Option<String>,
 }
 
 impl ProcessGroup {
-    pub(crate) fn of(leader: &mut ChildProcess) -> Self {
+    pub(crate) fn of(leader: &mut ChildProcess, key: Option<String>) -> Self {
         let id = leader.child().and_then(|leader| leader.id());
         let leader = id.and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        Self { leader, key: None }
+        Self { leader, key }
     }
 
     #[cfg(test)]
-    pub(crate) const fn led_by(leader: Pid) -> Self {
-        Self { leader: Some(leader), key: None }
+    pub(crate) fn led_by(leader: Pid, key: &str) -> Self {
+        Self { leader: Some(leader), key: Some(key.to_owned()) }
     }
 
-    /// Lets the same program start again only if nothing is left of this group.
-    pub(crate) fn with_key(mut self, what: String) -> Self {
-        self.key = Some(what);
-        self
-    }
-
-    /// Notes that the leader was waited for: its number may belong to another process from here on.
+    /// Notes that the leader was waited for: its PID may belong to another process from here on.
     pub(crate) const fn mark_reaped(&mut self) {
         self.leader = None;
     }
@@ -40,11 +34,11 @@ impl ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(leader) = self.leader {
-            // The whole group may be gone already. The leader is not reaped yet, so the number is
+            // The whole group may be gone already. The leader is not reaped yet, so the PID is
             // still its own.
             let _ = kill_process_group(leader, Signal::KILL);
-            if let Some(what) = self.key.take() {
-                stuck_processes::record(what, leader);
+            if let Some(key) = self.key.take() {
+                stuck_processes::record(key, leader);
             }
         }
     }

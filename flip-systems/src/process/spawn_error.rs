@@ -8,8 +8,8 @@ use crate::linux::errno::describe_os_error;
 /// How much of a file the kernel reads to find out how to run it (BINPRM_BUF_SIZE).
 const BINPRM_BUF_SIZE: u64 = 256;
 
-/// Returns the problem with the beginning of a program, and its remedy; `None` if there is no
-/// problem or the file cannot be read.
+/// Returns the problem with a script's shebang line, and its remedy; `None` if there is no problem
+/// or the file cannot be read.
 #[must_use]
 pub fn diagnose(path: &Path) -> Option<String> {
     let mut head = Vec::new();
@@ -19,10 +19,9 @@ pub fn diagnose(path: &Path) -> Option<String> {
 
 /// Returns the message for a program that could not be started.
 pub(crate) fn describe_spawn_error(command: &str, error: &io::Error) -> String {
-    match diagnose(Path::new(command)) {
-        Some(why) => format!("cannot run {command}: {why}"),
-        None => format!("cannot run {command}: {}", describe_os_error(error)),
-    }
+    // A name without a slash is searched for in PATH, so its file is not known here.
+    let diagnosis = if command.contains('/') { diagnose(Path::new(command)) } else { None };
+    format!("cannot run {command}: {}", diagnosis.unwrap_or_else(|| describe_os_error(error)))
 }
 
 fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Option<String> {

@@ -1,14 +1,12 @@
-//! A system in a trial (`trial`): another tool has its items, and nothing that flip decides about
-//! them has an effect on this host.
+//! A system in a trial (`trial`): another tool manages its items, and nothing that flip decides
+//! about them has an effect on this host.
 
 use std::future::ready;
 use std::sync::Arc;
 
-use flip_core::Lifetime;
-
 use crate::system::{Context, HookFuture, ObserveFuture, System, SystemAssignment};
 
-/// A system whose hooks do nothing. It still sees what there is on this host and reports it.
+/// A system whose hooks do nothing. It still observes this host and reports what it finds.
 pub(crate) struct TrialSystem(pub(crate) Arc<dyn System>);
 
 fn noop_hook() -> HookFuture {
@@ -18,10 +16,6 @@ fn noop_hook() -> HookFuture {
 impl System for TrialSystem {
     fn alive(&self, _: usize, _: &Context) -> HookFuture {
         noop_hook()
-    }
-
-    fn refresh(&self, _: &[usize], _: Lifetime) -> Vec<usize> {
-        Vec::new()
     }
 
     fn down(&self, _: usize, _: &Context) -> HookFuture {

@@ -1,54 +1,53 @@
-//! Parses frames that show which host has an address, and builds the frames that ask for it.
-//!
-//! For IPv4 the question is an ARP probe (RFC 5227 §2.1.1), a request without a sender address. For
-//! IPv6 it is a neighbour solicitation from the unspecified address (RFC 4862 §5.4.2). The host
-//! that has the address answers both, and neither changes a neighbour's cache.
+//! Parses received ARP and neighbour discovery (NDP) frames.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::frames::{arp_probe, icmpv6_checksum, solicitation};
+use super::frames::{
+    ARPOP_REPLY, ARPOP_REQUEST, ETH_P_ARP, ETH_P_IPV6, IPPROTO_ICMPV6, ND_HOP_LIMIT, ND_NEIGHBOR_ADVERT,
+    ND_NEIGHBOR_SOLICIT, ND_OPT_SOURCE_LINKADDR, ND_OPT_TARGET_LINKADDR, icmpv6_checksum,
+};
 use crate::linux::interfaces::Mac;
 
-/// The information in one frame.
+/// A host's use of an address, as seen in one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ObservedAddressUse {
-    /// The address that it is about.
     pub(crate) address: IpAddr,
-    /// The hardware address of the sender.
+    /// The MAC address of the sender.
     pub(crate) mac: Mac,
     pub(crate) kind: AddressUse,
 }
 
-/// The use of an address that a frame shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressUse {
     /// The sender uses it.
     Claim,
-    /// The sender is about to use it, and asks whether another host does.
+    /// The sender is about to use it, and checks whether another host does.
     Probe,
 }
 
-const ETH_P_ARP: [u8; 2] = [0x08, 0x06];
-const ETH_P_IPV6: [u8; 2] = [0x86, 0xdd];
-const IPPROTO_ICMPV6: u8 = 58;
-const ND_NEIGHBOR_SOLICIT: u8 = 135;
-const ND_NEIGHBOR_ADVERT: u8 = 136;
-/// The options of both message types (RFC 4861 §4.6.1).
-const ND_OPT_SOURCE_LINKADDR: u8 = 1;
-const ND_OPT_TARGET_LINKADDR: u8 = 2;
+/// A frame in which the host with `mac` states that it has `ip`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NeighbourReply {
+    pub(crate) ip: IpAddr,
+    pub(crate) mac: Mac,
+    /// The destination of the Ethernet frame.
+    pub(crate) to_mac: Mac,
+    /// The address that is replied to. `None` for an ARP request, which also reveals its sender.
+    pub(crate) to_ip: Option<IpAddr>,
+}
 
 /// The content of an ARP or neighbour discovery frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NeighbourMessage {
-    /// An ARP packet, with its sender and the address that it is about.
+enum NeighbourMessage {
+    /// An ARP packet, with its sender and its target address.
     Arp { request: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr },
-    /// A solicitation or an advertisement about `target`, sent `by` a hardware address; `option` is
-    /// the one that the message names.
+    /// A solicitation or an advertisement for `target`. `by` is the source of the Ethernet frame,
+    /// and `option` is the link-layer address option.
     Ndp { advertises: bool, from: Ipv6Addr, to: Ipv6Addr, target: Ipv6Addr, by: Mac, option: Option<Mac> },
 }
 
 /// Parses a frame; `None` if it is truncated, of another protocol, or must be ignored.
-pub(crate) fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
+fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     match frame.get(12..14)?.try_into().ok()? {
         ETH_P_ARP => parse_arp(frame.get(14..42)?),
         ETH_P_IPV6 => parse_ndp(frame),
@@ -56,12 +55,27 @@ pub(crate) fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     }
 }
 
+/// Parses an ARP packet that has a sender address, or a neighbour advertisement that names a MAC
+/// address.
+pub(crate) fn parse_reply(frame: &[u8]) -> Option<NeighbourReply> {
+    let (ip, mac, to_ip) = match parse(frame)? {
+        NeighbourMessage::Arp { request, sender: (mac, ip), target } if !ip.is_unspecified() => {
+            (ip.into(), mac, (!request).then_some(target.into()))
+        }
+        NeighbourMessage::Ndp { advertises: true, to, target, option, .. } => {
+            (target.into(), option?, Some(to.into()))
+        }
+        NeighbourMessage::Arp { .. } | NeighbourMessage::Ndp { .. } => return None,
+    };
+    Some(NeighbourReply { ip, mac, to_mac: Mac(*frame.first_chunk()?), to_ip })
+}
+
 /// Returns which host uses an address according to a frame; `None` if the frame does not show that.
 ///
 /// RFC 5227 §1.1: any ARP packet with a sender address is a claim to it, in requests and in
 /// replies. RFC 4862 §5.4.3 and §5.4.4 define the same for IPv6.
 pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
-    let (address, mac, what): (IpAddr, _, _) = match parse(frame)? {
+    let (address, mac, kind): (IpAddr, _, _) = match parse(frame)? {
         NeighbourMessage::Arp { sender: (mac, ip), .. } if !ip.is_unspecified() => {
             (ip.into(), mac, AddressUse::Claim)
         }
@@ -70,36 +84,45 @@ pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
         }
         NeighbourMessage::Arp { .. } => return None,
         NeighbourMessage::Ndp { advertises, from, target, by, option, .. } => {
-            let (address, what) = match (advertises, from.is_unspecified()) {
+            let (address, kind) = match (advertises, from.is_unspecified()) {
                 (true, _) => (target, AddressUse::Claim),
                 (false, true) => (target, AddressUse::Probe),
                 (false, false) => (from, AddressUse::Claim),
             };
-            (address.into(), option.unwrap_or(by), what)
+            (address.into(), option.unwrap_or(by), kind)
         }
     };
-    (!address.is_unspecified()).then_some(ObservedAddressUse { address, mac, kind: what })
+    (!address.is_unspecified()).then_some(ObservedAddressUse { address, mac, kind })
 }
 
 fn parse_arp(packet: &[u8]) -> Option<NeighbourMessage> {
     // The packet must be for Ethernet and IPv4, with addresses of 6 and 4 bytes.
-    if packet[..6] != [0, 1, 8, 0, 6, 4] || packet[6] != 0 || !matches!(packet[7], 1 | 2) {
+    if packet[..6] != [0, 1, 8, 0, 6, 4]
+        || packet[6] != 0
+        || !matches!(packet[7], ARPOP_REQUEST | ARPOP_REPLY)
+    {
         return None;
     }
     let ip = |at: usize| packet.get(at..at + 4).and_then(|b| <[u8; 4]>::try_from(b).ok()).map(Ipv4Addr::from);
     let mac = Mac(packet[8..14].try_into().ok()?);
-    Some(NeighbourMessage::Arp { request: packet[7] == 1, sender: (mac, ip(14)?), target: ip(24)? })
+    Some(NeighbourMessage::Arp {
+        request: packet[7] == ARPOP_REQUEST,
+        sender: (mac, ip(14)?),
+        target: ip(24)?,
+    })
 }
 
 /// Parses a neighbour discovery message. RFC 4861 §7.1 defines the invalid ones.
 fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
-    let (packet, by) = (frame.get(14..)?, Mac(frame.get(6..12)?.try_into().ok()?));
+    let by = Mac(frame.get(6..12)?.try_into().ok()?);
+    let packet = frame.get(14..)?;
     let length = usize::from(u16::from_be_bytes([*packet.get(4)?, *packet.get(5)?]));
     let message = packet.get(40..40 + length)?;
     let ip = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(Ipv6Addr::from);
     let (from, to) = (ip(&packet[8..24])?, ip(&packet[24..40])?);
-    let whole = packet[0] >> 4 == 6 && packet[6] == IPPROTO_ICMPV6 && packet[7] == 255 && message.len() >= 24;
-    if !whole || message[1] != 0 || message.len() % 8 != 0 || icmpv6_checksum(from, to, message) != [0; 2] {
+    let is_valid_header = packet[0] >> 4 == 6 && packet[6] == IPPROTO_ICMPV6 && packet[7] == ND_HOP_LIMIT;
+    let is_valid_message = message.len() >= 24 && message.len() % 8 == 0 && message[1] == 0;
+    if !is_valid_header || !is_valid_message || icmpv6_checksum(from, to, message) != [0; 2] {
         return None;
     }
     let target = ip(&message[8..24])?;
@@ -116,7 +139,7 @@ fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
     Some(NeighbourMessage::Ndp { advertises, from, to, target, by, option })
 }
 
-/// Returns the hardware address in an option, if there is one.
+/// Returns the MAC address in an option, if there is one.
 fn find_link_layer_option(mut options: &[u8], kind: u8) -> Option<&[u8]> {
     while let [found, length, ..] = *options {
         let length = usize::from(length) * 8;
@@ -131,17 +154,10 @@ fn find_link_layer_option(mut options: &[u8], kind: u8) -> Option<&[u8]> {
     None
 }
 
-/// Returns the frame that asks whether any host has `address`.
-pub(crate) fn conflict_probe(address: IpAddr, mac: Mac) -> Vec<u8> {
-    match address {
-        IpAddr::V4(ip) => arp_probe(ip, mac),
-        IpAddr::V6(ip) => solicitation(ip, Ipv6Addr::UNSPECIFIED, mac),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::frames::{announcement, solicited_node};
+    use super::super::frames::{announcement, solicitation, solicited_node, unicast_announcement};
+    use super::super::probe::tests::conflict_probe;
     use super::*;
 
     const MAC: Mac = Mac([0x02, 0x00, 0x5e, 0x0a, 0x0b, 0x0c]);
@@ -181,29 +197,44 @@ mod tests {
     }
 
     #[test]
-    fn what_frames_say() {
+    fn claims_and_probes_are_recognised() {
         let (v4, v6): (IpAddr, IpAddr) = ("192.0.2.7".parse().unwrap(), "2001:db8::5".parse().unwrap());
-        let said = |frame: &[u8]| parse_address_use(frame).map(|s| (s.address, s.mac, s.kind));
+        let parsed = |frame: &[u8]| parse_address_use(frame).map(|s| (s.address, s.mac, s.kind));
         for frame in announcement(v4, MAC, false).iter().chain(&announcement(v6, MAC, true)) {
             let address = if frame.len() == 42 { v4 } else { v6 };
-            assert_eq!(said(frame), Some((address, MAC, AddressUse::Claim)));
+            assert_eq!(parsed(frame), Some((address, MAC, AddressUse::Claim)));
             // A truncated frame shows nothing, wherever it was cut.
             for end in 0..frame.len() {
-                assert_eq!(said(&frame[..end]), None, "{end} bytes");
+                assert_eq!(parsed(&frame[..end]), None, "{end} bytes");
             }
         }
         for address in [v4, v6] {
-            assert_eq!(said(&conflict_probe(address, MAC)), Some((address, MAC, AddressUse::Probe)));
+            assert_eq!(parsed(&conflict_probe(address, MAC)), Some((address, MAC, AddressUse::Probe)));
         }
         // A host that asks for another address claims its own.
         let request =
             "ffffffffffff 02005e0a0b0c 0806 0001080006040001 02005e0a0b0c c0000209 000000000000 c0000207";
         let own: IpAddr = "192.0.2.9".parse().unwrap();
-        assert_eq!(said(&unhex(request)), Some((own, MAC, AddressUse::Claim)));
+        assert_eq!(parsed(&unhex(request)), Some((own, MAC, AddressUse::Claim)));
     }
 
     #[test]
-    fn who_asks_by_ipv6_says_its_own_address() {
+    fn a_reply_names_its_sender_and_its_receiver() {
+        let to_mac = Mac([2, 0, 0, 0, 0, 9]);
+        for (ip, to) in [("192.0.2.7", "192.0.2.9"), ("2001:db8::5", "2001:db8::9")] {
+            let (ip, to): (IpAddr, IpAddr) = (ip.parse().unwrap(), to.parse().unwrap());
+            let mut frames = unicast_announcement(ip, MAC, false, to, to_mac);
+            let reply = NeighbourReply { ip, mac: MAC, to_mac, to_ip: Some(to) };
+            assert_eq!(parse_reply(&frames.pop().unwrap()), Some(reply));
+            for arp_request in frames {
+                assert_eq!(parse_reply(&arp_request), Some(NeighbourReply { to_ip: None, ..reply }));
+            }
+            assert_eq!(parse_reply(&conflict_probe(ip, MAC)), None);
+        }
+    }
+
+    #[test]
+    fn a_solicitation_claims_its_source_address() {
         let (from, target): (Ipv6Addr, Ipv6Addr) =
             ("2001:db8::9".parse().unwrap(), "2001:db8::5".parse().unwrap());
         let mut frame = solicitation(target, Ipv6Addr::UNSPECIFIED, MAC);
@@ -225,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_says_nothing() {
+    fn damaged_frames_are_ignored() {
         let v6 = announcement("2001:db8::5".parse().unwrap(), MAC, false).remove(0);
         // Covers each byte of the packet that its checksum or a rule protects; the flow label is
         // not protected.

@@ -1,5 +1,6 @@
-//! Finds out whether clients can reach the addresses of this server: asks the hosts on their
-//! networks, as [`LanWatch`] decides. What that shows is reported with the state of the links.
+//! Checks whether clients can reach this server's addresses, by sending ARP or NDP requests to
+//! hosts on their networks when [`LanWatch`] decides so. Problems are reported together with the
+//! state of the links.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,71 +13,77 @@ use flip_core::lan::{LanAddresses, LanProbe, LanProblems, LanWatch};
 use ipnet::IpNet;
 
 use super::announcer::is_link_local;
-use super::frames;
+use super::frame_parser::NeighbourReply;
 use super::neighbour_cache::is_host_of;
+use super::probe::NeighbourRequest;
 use super::takeover_check::{ResolveResult, encode_request};
 use crate::ip::address::plan;
 use crate::ip::item::ItemAddress;
 use crate::ip::{AddressState, IpManager};
 use crate::linux::interfaces::Mac;
-use crate::linux::sys;
 use crate::system::bus::{Bus, topic};
 
 /// How many other servers are asked whether a host answers them.
 const MAX_WITNESSES: usize = 4;
-/// Set in the numbers of these questions, so that they differ from those of the takeover check.
+/// Set in the ids of these requests, so that they differ from those of the takeover check.
 const LAN_REQUEST_BIT: u32 = 1 << 31;
-/// How soon a new network is found.
+/// The longest time until a new network is noticed.
 const NETWORK_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The index of a link, and a network on it.
 pub(crate) type LinkNetwork = (u32, IpNet);
 
-/// The networks of the items.
+/// One watch for each network with addresses of items.
 #[derive(Debug, Default)]
 pub(crate) struct LanWatches {
     watches: BTreeMap<LinkNetwork, LanWatch>,
-    /// What is wrong on them, as it was last reported.
+    /// The last reported problems.
     problems: BTreeMap<LinkNetwork, LanProblems>,
-    /// When a network needs attention.
+    /// When to call [`IpManager::watch_lans`] next.
     due: Time,
-    /// The number of the last question to other servers.
+    /// The id of the last request to other servers.
     last_request_id: u32,
 }
 
 impl LanWatches {
-    /// Takes a frame in which a neighbour may answer one of this host's addresses.
-    pub(crate) fn handle_frame(&mut self, frame: &[u8], now: Time) {
-        let Some((asker, neighbour, Mac(mac))) = frames::parse_resolve_reply(frame) else { return };
+    pub(crate) fn handle_reply(&mut self, reply: &NeighbourReply, now: Time) {
+        let Some(asker) = reply.to_ip else { return };
         for (lan, watch) in &mut self.watches {
-            watch.answered(asker, neighbour, mac, now);
+            watch.answered(asker, reply.ip, reply.mac.0, now);
             if self.problems.get(lan).is_some_and(|before| *before != watch.problems()) {
                 self.due = now;
             }
         }
     }
 
-    /// Takes the answer of another server about a host.
-    pub(crate) fn handle_witness_response(&mut self, number: u32, host: IpAddr, answer: &ResolveResult) {
-        let seen = matches!(answer, ResolveResult::Responders(macs) if !macs.is_empty());
-        if seen && number == self.last_request_id | LAN_REQUEST_BIT {
-            self.watches.values_mut().for_each(|watch| watch.seen_elsewhere(host));
+    /// Handles the result of another server's attempt to resolve a host.
+    pub(crate) fn handle_witness_response(&mut self, request_id: u32, host: IpAddr, result: &ResolveResult) {
+        let seen = matches!(result, ResolveResult::Responders(macs) if !macs.is_empty());
+        if seen && request_id == self.last_request_id | LAN_REQUEST_BIT {
+            for watch in self.watches.values_mut() {
+                watch.seen_elsewhere(host);
+            }
         }
     }
 
-    /// Another server sees an address that is here.
+    /// Notes that another server can resolve an address that is here.
     pub(crate) fn on_takeover_confirmed(&mut self, address: IpAddr) {
-        self.watches.values_mut().for_each(|watch| watch.seen(address));
+        for watch in self.watches.values_mut() {
+            watch.seen(address);
+        }
     }
 
-    /// These links have their carrier again.
+    /// Restarts the watches on links that have regained their carrier.
     pub(crate) fn restart(&mut self, links: &[u32]) {
-        let anew = self.watches.iter_mut().filter(|((at, _), _)| links.contains(at));
-        anew.for_each(|(_, watch)| watch.begin_anew());
+        for ((ifindex, _), watch) in &mut self.watches {
+            if links.contains(ifindex) {
+                watch.begin_anew();
+            }
+        }
         self.due = Time::ZERO;
     }
 
-    /// An address has come to this server.
+    /// Brings the next probes forward, because an address has moved to this server.
     pub(crate) fn expedite(&mut self, now: Time) {
         for watch in self.watches.values_mut() {
             watch.hurry(now);
@@ -84,12 +91,12 @@ impl LanWatches {
         }
     }
 
-    /// Logs on which networks nobody answers any more, or somebody does again.
-    fn log_silence_changes(&self, now: &BTreeMap<LinkNetwork, LanProblems>) {
+    /// Logs the networks that have fallen silent, and those that have recovered.
+    fn log_silence_changes(&self, current: &BTreeMap<LinkNetwork, LanProblems>) {
         let silent =
             |all: &BTreeMap<LinkNetwork, LanProblems>, lan| all.get(lan).is_some_and(|lan| lan.silent);
-        for lan @ (_, net) in now.keys() {
-            match (silent(&self.problems, lan), silent(now, lan)) {
+        for lan @ (_, net) in current.keys() {
+            match (silent(&self.problems, lan), silent(current, lan)) {
                 (false, true) => tracing::info!("no host on {net} answers any server: nothing moves"),
                 (true, false) => tracing::info!("hosts on {net} answer again"),
                 _ => {}
@@ -102,35 +109,33 @@ impl LanWatches {
         self.watches.keys().map(|(_, net)| *net)
     }
 
-    /// Returns whether answers of this family are awaited.
+    /// Returns whether any network of this address family is watched.
     pub(crate) fn awaits_replies(&self, v6: bool) -> bool {
         self.watches.keys().any(|(_, net)| net.addr().is_ipv6() == v6)
     }
 }
 
 impl IpManager {
-    /// Asks the hosts on the networks of the items if it is time, and returns when to call this
-    /// again.
+    /// Sends the probes that are due, and returns when to call this again.
     pub(crate) fn watch_lans(self: &Arc<Self>, state: &mut AddressState, bus: &Bus, now: Time) -> Time {
         if now < state.announcer.lan_watches.due {
             return state.announcer.lan_watches.due;
         }
         let mut lans = std::mem::take(&mut state.announcer.lan_watches);
-        let mut here = state.item_lans();
-        // Without answers, all would seem to be silent.
-        here.retain(|(_, net), _| self.ensure_reply_listener(state, net.addr().is_ipv6()));
-        lans.watches.retain(|lan, _| here.contains_key(lan));
+        let mut item_lans = state.item_lans();
+        // Without a listener, every network would appear silent.
+        item_lans.retain(|(_, net), _| self.ensure_reply_listener(state, net.addr().is_ipv6()));
+        lans.watches.retain(|lan, _| item_lans.contains_key(lan));
         lans.due = now + NETWORK_SCAN_INTERVAL;
-        for (lan, items) in here {
+        for (lan, items) in item_lans {
             let own = state.source_address(lan);
             let watch = lans.watches.entry(lan).or_default();
             let work =
                 watch.work(LanAddresses { own, items: &items }, || state.candidate_hosts(lan, now), now);
             lans.due = lans.due.min(watch.due());
-            for question in &work.questions {
-                self.probe_neighbour(state, lan, question);
-                state.announcer.pacer.record_arp_sent(1, now);
-            }
+            let requests: Vec<_> =
+                work.questions.iter().filter_map(|probe| state.lan_request(lan.0, probe)).collect();
+            self.send_requests(state, &requests, now);
             if !work.look_for.is_empty() {
                 lans.last_request_id = lans.last_request_id.wrapping_add(1);
                 let messages = encode_request(lans.last_request_id | LAN_REQUEST_BIT, &work.look_for);
@@ -151,12 +156,12 @@ impl IpManager {
                 }
             }
         }
-        let troubles = lans.watches.iter().map(|(lan, watch)| (*lan, watch.problems())).collect();
-        let changed = lans.problems != troubles;
+        let problems = lans.watches.iter().map(|(lan, watch)| (*lan, watch.problems())).collect();
+        let changed = lans.problems != problems;
         if changed {
-            lans.log_silence_changes(&troubles);
+            lans.log_silence_changes(&problems);
         }
-        lans.problems = troubles;
+        lans.problems = problems;
         let due = lans.due;
         state.announcer.lan_watches = lans;
         if changed {
@@ -164,25 +169,22 @@ impl IpManager {
         }
         due
     }
-
-    fn probe_neighbour(&self, state: &AddressState, lan: LinkNetwork, question: &LanProbe) {
-        let LanProbe { asker, neighbour, at } = *question;
-        let part =
-            state.conflicts.indexes_of(asker).map(|part| &state.addresses[part]).find(|part| part.present);
-        let link = part.and_then(|part| state.link_of(part)).or_else(|| state.links.get(&lan.0));
-        let Some((link, mac)) = link.and_then(|link| Some((link, link.mac?))) else { return };
-        let alone = at.and_then(|at| frames::unicast_arp_request(neighbour, Mac(at), asker, mac));
-        let Some(frame) = alone.or_else(|| frames::resolve_request(neighbour, asker, mac)) else { return };
-        if let Err(error) = sys::send_frame(&self.packet_socket, link.index, &frame) {
-            tracing::debug!(%error, interface = link.name, "cannot ask a neighbour");
-        }
-    }
 }
 
 impl AddressState {
+    /// Returns the request for a probe on the link `ifindex`. A probe from an item's address is
+    /// sent on the link that has that address, which may be a macvlan.
+    fn lan_request(&self, ifindex: u32, probe: &LanProbe) -> Option<NeighbourRequest> {
+        let mut parts = self.conflicts.indexes_of(probe.asker).map(|part| &self.addresses[part]);
+        let item_link = parts.find(|part| part.present).and_then(|part| self.link_of(part));
+        let link = item_link.or_else(|| self.links.get(&ifindex))?;
+        let request = NeighbourRequest::new(link.index, link.mac?, probe.asker, probe.neighbour);
+        Some(NeighbourRequest { unicast_to: probe.at.map(Mac), ..request })
+    }
+
     /// Returns the networks of this host's links, each once.
     pub(crate) fn lan_networks(&mut self) -> BTreeSet<LinkNetwork> {
-        self.connected_networks().iter().map(|(at, net)| (*at, net.trunc())).collect()
+        self.connected_networks().iter().map(|(ifindex, net)| (*ifindex, net.trunc())).collect()
     }
 
     /// Returns the networks of the items that can be here, each with the addresses that only this
@@ -190,11 +192,11 @@ impl AddressState {
     fn item_lans(&mut self) -> BTreeMap<LinkNetwork, Vec<IpAddr>> {
         let networks = self.lan_networks();
         let mut lans: BTreeMap<LinkNetwork, Vec<IpAddr>> = BTreeMap::new();
-        for held in self.items.iter().filter(|held| !held.vacant && !held.trial) {
-            for part in held.addresses.clone() {
+        for managed in self.items.iter().filter(|managed| !managed.vacant && !managed.trial) {
+            for part in managed.addresses.clone() {
                 let Some(lan) = self.lan_of(&self.addresses[part], &networks) else { continue };
                 let items = lans.entry(lan).or_default();
-                if held.single_holder && self.announcer.is_announcing(part) {
+                if managed.single_holder && self.announcer.is_announcing(part) {
                     items.push(self.addresses[part].net.addr());
                 }
             }
@@ -212,51 +214,59 @@ impl AddressState {
         let address = part.net.addr();
         let named = match &part.interface {
             Interface::Name(name) => Some(plan::link_by_name(name, &self.links)?.index),
-            Interface::Auto => part.installed.filter(|_| part.macvlan.is_none()).map(|there| there.ifindex()),
+            Interface::Auto if part.macvlan.is_some() => None,
+            Interface::Auto => part.installed.map(|installed| installed.ifindex()),
         };
-        let around = networks
+        let containing = networks
             .iter()
-            .filter(|(at, net)| named.is_none_or(|named| named == *at) && net.contains(&address));
-        let lan = around.max_by_key(|(_, net)| net.prefix_len()).copied();
-        let has_network = part.net.prefix_len() < part.net.max_prefix_len();
-        let lan = lan.or_else(|| Some((named?, part.net.trunc())).filter(|_| has_network))?;
-        self.links.get(&lan.0).filter(|link| link.up && link.carrier && link.has_arp()).map(|_| lan)
+            .filter(|(ifindex, net)| named.is_none_or(|named| named == *ifindex) && net.contains(&address));
+        let lan = match containing.max_by_key(|(_, net)| net.prefix_len()) {
+            Some(lan) => *lan,
+            None if part.net.prefix_len() < part.net.max_prefix_len() => (named?, part.net.trunc()),
+            None => return None,
+        };
+        let link = self.links.get(&lan.0)?;
+        (link.up && link.carrier && link.has_arp()).then_some(lan)
     }
 
-    /// Returns this host's own address on a network, from which it can ask. IPv4 hosts answer also
-    /// who has none yet.
+    /// Returns this host's own address on a network, as the source of requests. IPv4 falls back to
+    /// the unspecified address, which hosts answer too.
     pub(crate) fn source_address(&mut self, lan: LinkNetwork) -> Option<IpAddr> {
         let v6 = lan.1.addr().is_ipv6();
         let there: Vec<_> = self
             .connected_networks()
             .iter()
-            .filter(|(at, _)| *at == lan.0)
+            .filter(|(ifindex, _)| *ifindex == lan.0)
             .map(|(_, net)| net.addr())
             .collect();
-        let mut own = there
-            .into_iter()
-            .filter(|ip| ip.is_ipv6() == v6 && self.conflicts.indexes_of(*ip).next().is_none());
-        let any = || (!v6).then_some(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let mut own =
+            there.into_iter().filter(|ip| ip.is_ipv6() == v6 && !self.conflicts.is_item_address(*ip));
         own.clone()
             .find(|ip| lan.1.contains(ip))
             .or_else(|| own.find(|ip| v6 && is_link_local(*ip)))
-            .or_else(any)
+            .or((!v6).then_some(Ipv4Addr::UNSPECIFIED.into()))
     }
 
     /// Returns the hosts that may be on a network: those that this host has seen, then the other
     /// servers, then those that other servers have seen.
     fn candidate_hosts(&mut self, lan: LinkNetwork, now: Time) -> Vec<IpAddr> {
-        let near = self.cached_neighbours(now);
-        let is_there =
-            |at: u32| at == lan.0 || self.links.get(&at).is_some_and(|link| link.parent == Some(lan.0));
-        let seen = near.iter().filter(|one| is_there(one.ifindex)).map(|one| one.ip);
-        let told = self.announcer.reported_neighbours.unexpired(now).map(|(ip, _)| ip);
-        let all = seen.chain(self.peer_ips.iter().copied()).chain(told);
-        let mine = |ip: IpAddr| self.host_addresses.iter().any(|net| net.addr() == ip);
-        // Addresses of items are on other servers one after the other.
-        let is_item = |ip: IpAddr| self.conflicts.indexes_of(ip).next().is_some();
+        let neighbours = self.cached_neighbours(now);
+        let is_there = |ifindex: u32| {
+            ifindex == lan.0 || self.links.get(&ifindex).is_some_and(|link| link.parent == Some(lan.0))
+        };
+        let seen = neighbours.iter().filter(|one| is_there(one.ifindex)).map(|one| one.ip);
+        let reported = self.announcer.reported_neighbours.unexpired(now).map(|(ip, _)| ip);
+        let all = seen.chain(self.peer_ips.iter().copied()).chain(reported);
+        let mut hosts = Vec::new();
         let mut known = BTreeSet::new();
-        all.filter(|ip| is_host_of(&lan.1, *ip) && !mine(*ip) && !is_item(*ip) && known.insert(*ip)).collect()
+        for ip in all.filter(|ip| is_host_of(&lan.1, *ip)) {
+            let is_own = self.host_addresses.iter().any(|net| net.addr() == ip);
+            // Addresses of items move between servers.
+            if !is_own && !self.conflicts.is_item_address(ip) && known.insert(ip) {
+                hosts.push(ip);
+            }
+        }
+        hosts
     }
 
     /// Returns why clients cannot reach one of these addresses here, although their links work.
@@ -265,32 +275,30 @@ impl AddressState {
         parts: &[ItemAddress],
         networks: &BTreeSet<LinkNetwork>,
     ) -> Option<String> {
-        let keeps = |trouble: &LanProblems| trouble.cut_off || trouble.new || !trouble.dropped.is_empty();
-        if !self.announcer.lan_watches.problems.values().any(keeps) {
+        let mut all = self.announcer.lan_watches.problems.values();
+        if !all.any(|problems| problems.cut_off || problems.new || !problems.dropped.is_empty()) {
             return None;
         }
         parts.iter().find_map(|part| {
             let lan = self.lan_of(part, networks)?;
             let LanProblems { cut_off, dropped, new, .. } = self.announcer.lan_watches.problems.get(&lan)?;
             let link = &self.links.get(&lan.0)?.name;
-            let cut_off = cut_off.then(|| match networks.contains(&lan) {
-                true => {
-                    format!("{link} has a carrier, but only other servers get answers there: check its VLAN")
-                }
-                false => format!(
-                    "only other servers get answers on {} at {link}: check its VLAN, or see docs/routed.md",
-                    lan.1
-                ),
-            });
-            let new = new.then(|| format!("{link} has a carrier, but no host has answered there yet"));
-            let dropped = || {
-                dropped.contains(&part.net.addr()).then(|| {
+            Some(if *cut_off && networks.contains(&lan) {
+                format!("{link} has a carrier, but only other servers get answers there: check its VLAN")
+            } else if *cut_off {
+                let net = lan.1;
+                format!(
+                    "only other servers get answers on {net} at {link}: check its VLAN, or see docs/routed.md"
+                )
+            } else if *new {
+                format!("{link} has a carrier, but no host has answered there yet")
+            } else if dropped.contains(&part.net.addr()) {
                 format!(
                     "the network drops virtual addresses at {link}: allow them on that port (port security)"
                 )
+            } else {
+                return None;
             })
-            };
-            cut_off.or(new).or_else(dropped)
         })
     }
 }

@@ -1,8 +1,8 @@
-//! Checks a takeover: the server that announced an address asks another one which hardware address
+//! Checks a takeover: the server that announced an address asks another one which MAC address
 //! answers for it.
 //!
-//! This module handles the sockets for both sides. The module `protocol` decides which server is
-//! asked and when, and `look` finds the answer.
+//! This module exchanges the messages for both sides. The module `protocol` decides which server is
+//! asked and when, and `arp::probe` resolves the address on that server.
 
 mod protocol;
 
@@ -15,27 +15,24 @@ use flip_core::{AddressResponder, Time};
 
 use self::protocol::TakeoverCheckOutcome;
 pub(crate) use self::protocol::{
-    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_request, decode_response, encode_request,
-    round_up_to_batch,
+    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_address, decode_request, decode_response,
+    encode_address, encode_request, pack_messages, round_up_to_batch,
 };
 use super::announcer::is_link_local;
 use super::conflicts::MacOwner;
-use super::frames;
-use super::listener::FrameListener;
-use super::probe::{self, ProbeRequester};
+use super::probe::{NeighbourRequest, ProbeRequester};
 use crate::ip::{AddressState, IpManager};
-use crate::linux::clock;
 use crate::linux::interfaces::Mac;
 use crate::system::bus::{Bus, TakeoverCheckResult, topic};
 
 impl IpManager {
-    /// Sends the questions that are due, about addresses that are announced here.
+    /// Sends the requests that are due, about addresses that are announced here.
     pub(crate) fn send_takeover_check_requests(&self, state: &mut AddressState, bus: &Bus, now: Time) {
         let members = self.witnesses(state);
-        let questions = state.announcer.takeover_checks.poll_requests(&members, now);
-        for ((member, number), parts) in questions {
+        let requests = state.announcer.takeover_checks.poll_requests(&members, now);
+        for ((member, request_id), parts) in requests {
             let addresses: Vec<_> = parts.iter().map(|part| state.addresses[*part].net.addr()).collect();
-            for message in protocol::encode_request(number, &addresses) {
+            for message in protocol::encode_request(request_id, &addresses) {
                 bus.send(Some(member), topic::RESOLVE, message);
             }
         }
@@ -43,70 +40,75 @@ impl IpManager {
 
     /// Returns the other servers that are up and may be asked, in order of preference.
     pub(crate) fn witnesses(&self, state: &AddressState) -> Vec<usize> {
-        let up = |peer: &usize| state.announcer.members.contains(peer);
-        self.announcer_handle.peer_numbers().into_iter().filter(up).collect()
+        self.announcer_handle
+            .peer_numbers()
+            .into_iter()
+            .filter(|peer| state.announcer.members.contains(peer))
+            .collect()
     }
 
     pub(crate) fn send_resolve_responses(
         &self,
         bus: &Bus,
-        found: Vec<(ProbeRequester, IpAddr, ResolveResult)>,
+        finished: Vec<(ProbeRequester, IpAddr, ResolveResult)>,
     ) {
-        let mut answers: BTreeMap<ProbeRequester, Vec<(IpAddr, ResolveResult)>> = BTreeMap::new();
-        for (asker, ip, answer) in found {
-            answers.entry(asker).or_default().push((ip, answer));
+        let mut results: BTreeMap<ProbeRequester, Vec<(IpAddr, ResolveResult)>> = BTreeMap::new();
+        for (requester, ip, result) in finished {
+            results.entry(requester).or_default().push((ip, result));
         }
-        for ((member, number), answers) in answers {
-            for message in protocol::encode_response(number, &answers) {
+        for (ProbeRequester { member, request_id }, results) in results {
+            for message in protocol::encode_response(request_id, &results) {
                 bus.send(Some(member), topic::RESOLVED, message);
             }
         }
     }
 
-    /// Starts to look for addresses, because another server wants to know who answers for them.
+    /// Starts to resolve addresses on behalf of another server.
     pub(crate) fn handle_resolve_request(
         self: &Arc<Self>,
         state: &mut AddressState,
-        asker: ProbeRequester,
+        requester: ProbeRequester,
         addresses: &[IpAddr],
         now: Time,
     ) {
-        let mut found = Vec::new();
+        let mut finished = Vec::new();
         state.announcer.prober.adjust_pace(addresses.len());
         for &ip in addresses {
-            // A link-local address may be on each of several links, and the question names none.
+            // A link-local address may be on each of several links, and the request names none.
             if is_link_local(ip) && state.conflicts.indexes_of(ip).nth(1).is_some() {
-                found.push((asker, ip, ResolveResult::NotOnLink));
+                finished.push((requester, ip, ResolveResult::NotOnLink));
                 continue;
             }
             let here =
                 state.conflicts.indexes_of(ip).map(|part| &state.addresses[part]).find(|part| part.present);
             if let Some(mac) = here.and_then(|part| state.link_of(part)?.mac) {
-                found.push((asker, ip, ResolveResult::Responders(vec![mac])));
+                finished.push((requester, ip, ResolveResult::Responders(vec![mac])));
                 continue;
             }
-            let from = state.probe_source_for(ip).filter(|_| self.ensure_reply_listener(state, ip.is_ipv6()));
-            let Some((index, mac, own)) = from else {
-                found.push((asker, ip, ResolveResult::NotOnLink));
-                continue;
-            };
-            // A server that asks for too many at once gets no answer, and asks another one.
-            state.announcer.prober.start(ip, probe::ProbeSource { ifindex: index, mac, ip: own }, asker, now);
+            if let Some(request) = state.request_for(ip)
+                && self.ensure_reply_listener(state, ip.is_ipv6())
+            {
+                // Beyond the limit of pending probes, the requester times out and tries another
+                // server.
+                state.announcer.prober.start(request, requester, now);
+            } else {
+                finished.push((requester, ip, ResolveResult::NotOnLink));
+            }
         }
         if let Some(bus) = &self.announcer_handle.bus {
-            self.send_resolve_responses(bus, found);
+            self.send_resolve_responses(bus, finished);
         }
         self.announcer_handle.wakeup.notify_one();
     }
 
-    /// Handles the answer of another server.
+    /// Handles another server's result for one address.
     pub(crate) fn handle_resolve_response(
         self: &Arc<Self>,
         state: &mut AddressState,
         from: usize,
-        number: u32,
+        request_id: u32,
         ip: IpAddr,
-        answer: &ResolveResult,
+        result: &ResolveResult,
         now: Time,
     ) {
         let announced = |part: &usize| state.announcer.is_announcing(*part);
@@ -115,18 +117,18 @@ impl IpManager {
             let Some(ours) = state.link_of(&state.addresses[part]).and_then(|link| link.mac) else {
                 continue;
             };
-            let Some(answer) = self.normalize_responders(state, part, answer, ours, now) else {
-                state.announcer.takeover_checks.retry_later(part, from, number, now);
+            let Some(result) = self.normalize_responders(state, part, result, ours, now) else {
+                state.announcer.takeover_checks.retry_later(part, from, request_id, now);
                 continue;
             };
             let Some(outcome) =
-                state.announcer.takeover_checks.handle_response(part, from, number, &answer, ours, now)
+                state.announcer.takeover_checks.handle_response(part, from, request_id, &result, ours, now)
             else {
                 continue;
             };
             let item = state.item_of(part);
             let at = state.items[item].item_ref;
-            let tell = |answered| {
+            let report = |answered| {
                 if let Some(bus) = &self.announcer_handle.bus {
                     bus.confirm(TakeoverCheckResult { item: at, by: from, answered });
                 }
@@ -135,18 +137,17 @@ impl IpManager {
                 TakeoverCheckOutcome::Confirmed => {
                     state.announcer.confirmed_by.insert(part, from);
                     state.announcer.lan_watches.on_takeover_confirmed(ip);
-                    let mut rest = state.items[item].addresses.clone();
                     // Addresses on links without neighbours cannot be confirmed, and need not be.
-                    if rest.all(|part| {
-                        !state.announcer.is_announcing(part)
-                            || state.announcer.confirmed_by.contains_key(&part)
-                    }) {
-                        tell(AddressResponder::Here);
+                    let announcer = &state.announcer;
+                    let mut announced =
+                        state.items[item].addresses.clone().filter(|part| announcer.is_announcing(*part));
+                    if announced.all(|part| announcer.confirmed_by.contains_key(&part)) {
+                        report(AddressResponder::Here);
                     }
                 }
                 TakeoverCheckOutcome::WrongMac { mac: Mac(mac), again } => {
                     state.announcer.confirmed_by.remove(&part);
-                    tell(AddressResponder::Other(mac));
+                    report(AddressResponder::Other(mac));
                     if again {
                         state.announcer.pacer.start(part, state.items[item].announce.clone(), now);
                         self.send_due_announcements(state, now);
@@ -157,25 +158,25 @@ impl IpManager {
         }
     }
 
-    /// Returns an answer about an address as far as it says which host has it: another card of this
-    /// host counts as `ours`, and a proxy does not count. `None` if a host is still being identified.
+    /// Normalizes a result: any other network card of this host counts as `ours`, and ARP proxies
+    /// are left out. `None` while a responder is still being identified.
     fn normalize_responders(
         self: &Arc<Self>,
         state: &mut AddressState,
         part: usize,
-        answer: &ResolveResult,
+        result: &ResolveResult,
         ours: Mac,
         now: Time,
     ) -> Option<ResolveResult> {
-        let ResolveResult::Responders(seen) = answer else { return Some(answer.clone()) };
+        let ResolveResult::Responders(responders) = result else { return Some(result.clone()) };
         let up = self.peers_up();
         let mut hosts = Vec::new();
-        for &mac in seen {
-            let (who, controls) = state.classify_mac(mac, part, &up, now);
-            if let Some(controls) = controls {
-                self.identify_mac_owner(state, part, &controls);
+        for &mac in responders {
+            let (owner, test_addresses) = state.classify_mac(mac, part, &up, now);
+            if let Some(test_addresses) = test_addresses {
+                self.identify_mac_owner(state, part, &test_addresses);
             }
-            match who {
+            match owner {
                 MacOwner::ThisHost => hosts.push(ours),
                 MacOwner::ArpProxy => {}
                 MacOwner::Unknown if state.conflicts.member_macs.has_pending_query(now) => return None,
@@ -184,66 +185,18 @@ impl IpManager {
         }
         Some(ResolveResult::Responders(hosts))
     }
-
-    /// Makes sure that a listener for answers runs. Returns false if the kernel does not allow it.
-    pub(crate) fn ensure_reply_listener(self: &Arc<Self>, state: &mut AddressState, v6: bool) -> bool {
-        let listens = &mut state.announcer.has_reply_listener[usize::from(v6)];
-        if *listens {
-            return true;
-        }
-        match FrameListener::for_replies(v6) {
-            Ok(ear) => {
-                let heard = |world: &Arc<Self>, index, frame: &[u8]| world.handle_reply_frame(frame, index);
-                let goes_on = move |world: &Self| world.keep_reply_listener(v6);
-                tokio::spawn(ear.run_while("answers", Arc::downgrade(self), heard, goes_on));
-                *listens = true;
-                true
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot listen for answers to ARP and NDP questions");
-                false
-            }
-        }
-    }
-
-    /// Handles a received frame.
-    fn handle_reply_frame(&self, frame: &[u8], index: u32) {
-        let (Some((ip, mac)), Some(to)) = (frames::parse_claim(frame), frame.first_chunk()) else { return };
-        self.on_former_holder_reply(mac);
-        let mut state = self.lock();
-        let now = clock::now();
-        state.announcer.prober.handle_reply((index, Mac(*to)), ip, mac, now);
-        state.announcer.lan_watches.handle_frame(frame, now);
-        self.handle_duplicate_mac_reply(&mut state, ip, mac);
-        if state.conflicts.member_macs.record_proxy_test_reply(mac, ip, now) {
-            let interface = state.links.get(&index).map_or("?", |link| link.name.as_str());
-            tracing::info!("{mac} on {interface} answers for every address (proxy ARP): not a conflict");
-        }
-        self.announcer_handle.wakeup.notify_one();
-    }
-
-    /// Returns whether answers of this family are still awaited. If not, the listener ends.
-    fn keep_reply_listener(&self, v6: bool) -> bool {
-        let mut state = self.lock();
-        let identifies = state.conflicts.member_macs.has_pending_query(clock::now());
-        let goes_on = identifies
-            || state.announcer.prober.awaits_replies(v6)
-            || state.announcer.lan_watches.awaits_replies(v6);
-        state.announcer.has_reply_listener[usize::from(v6)] = goes_on;
-        goes_on
-    }
 }
 
 impl AddressState {
-    /// Returns the interface on whose network an address is, with its hardware address and this
-    /// host's own address there.
-    fn probe_source_for(&mut self, ip: IpAddr) -> Option<(u32, Mac, IpAddr)> {
+    /// Returns a request for `ip` from this host's own address in the most specific network that
+    /// contains it.
+    fn request_for(&mut self, ip: IpAddr) -> Option<NeighbourRequest> {
         let mut all: Vec<_> = self.connected_networks().to_vec();
         all.retain(|(_, net)| net.contains(&ip) && !is_link_local(net.addr()));
         all.sort_by_key(|(_, net)| Reverse(net.prefix_len()));
         all.into_iter().find_map(|(index, net)| {
             let link = self.links.get(&index).filter(|link| link.up && link.carrier && link.has_arp())?;
-            Some((index, link.mac?, net.addr()))
+            Some(NeighbourRequest::new(index, link.mac?, net.addr(), ip))
         })
     }
 }

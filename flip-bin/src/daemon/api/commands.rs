@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use flip_core::Command;
 use flip_systems::flip::CommandError;
 use serde::Deserialize;
@@ -29,9 +29,7 @@ pub async fn await_command(
 
 /// Answers that `done` was done, and passes that on to the guard, which reports the change.
 fn command_response(done: String) -> Response {
-    let mut response = json::response(&CommandResponse { done: done.clone() }).into_response();
-    response.extensions_mut().insert(AuditResult(Ok(done)));
-    response
+    AuditResult(Ok(done.clone())).attach(json::response(&CommandResponse { done }))
 }
 
 async fn run_command(api: &ApiState, command: Command) -> Result<Response, ApiError> {

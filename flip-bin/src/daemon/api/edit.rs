@@ -29,7 +29,7 @@ pub const DEFAULT_EDIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest `timeout_ms`.
 const MAX_EDIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the loop may take beyond the timeout of the edit.
-const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+pub const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Edits that take effect together or not at all.
 #[derive(Debug, Deserialize, ToSchema)]

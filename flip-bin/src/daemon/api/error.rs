@@ -80,13 +80,11 @@ impl From<flip::CommandError> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let mut response = (self.status, json::bytes(&self.body())).into_response();
-        json::set_content_type(&mut response);
+        let mut response = (self.status, json::response(&self.body())).into_response();
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
-        response.extensions_mut().insert(AuditResult(Err(self.message)));
-        response
+        AuditResult(Err(self.message)).attach(response)
     }
 }
 

@@ -17,6 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{
@@ -48,6 +49,13 @@ pub enum ApiPeer {
 /// The result of a change, for the event that reports it.
 #[derive(Clone, Debug)]
 pub struct AuditResult(pub Result<String, String>);
+
+impl AuditResult {
+    /// Adds this result to a response, where the guard finds it.
+    pub fn attach(self, response: impl IntoResponse) -> Response {
+        (Extension(self), response).into_response()
+    }
+}
 
 pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next) -> Response {
     let Some(peer) = request.extensions().get::<ApiPeer>().cloned() else {

@@ -63,9 +63,7 @@ pub struct ReadinessResponse {
 pub async fn readyz(State(api): State<ApiState>) -> Result<Response, ApiError> {
     let ready = readiness(&*current_status(&api).await?);
     let code = if ready.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut response = (code, json::bytes(&ready)).into_response();
-    json::set_content_type(&mut response);
-    Ok(response)
+    Ok((code, json::response(&ready)).into_response())
 }
 
 fn readiness(status: &Status) -> ReadinessResponse {

@@ -28,16 +28,14 @@ pub fn bytes<T: Serialize>(value: &T) -> Bytes {
     line.into()
 }
 
-/// Marks a response as JSON.
-pub fn set_content_type(response: &mut Response) {
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+/// Returns a response whose body is JSON already.
+pub fn raw_response(body: impl IntoResponse) -> Response {
+    ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response()
 }
 
-/// Returns a value as a response.
+/// Serializes a value into a JSON response.
 pub fn response<T: Serialize>(value: &T) -> Response {
-    let mut response = bytes(value).into_response();
-    set_content_type(&mut response);
-    response
+    raw_response(bytes(value))
 }
 
 /// Writes a response on another thread, because it may be large and the loop must not wait for it.

@@ -41,8 +41,7 @@ async fn forward_to_leader(
         true => text(&said["done"]).map(Ok),
         false => text(&said["error"]["message"]).map(Err),
     });
-    let mut response = (status, body).into_response();
-    json::set_content_type(&mut response);
+    let mut response = json::raw_response((status, body));
     if let Some(audited) = audited {
         response.extensions_mut().insert(AuditResult(audited));
     }

@@ -10,13 +10,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::ip::{self, LinkHealthCheck, LinkIp, LinkIpList, NewLinkIp, UpdateChecksRequest};
-use super::{
-    IpSystemQuery, LinkApiError, add_to_this_server, audited_response, find_ip_system, find_requested_item,
-};
+use super::{IpSystemQuery, ItemRequest, LinkApiError, add_to_this_server, created, list_as};
 use crate::daemon::api::ApiState;
 use crate::daemon::api::error::ErrorResponses;
-use crate::daemon::api::json::{self, PathName, QueryParams};
-use crate::daemon::api::status::current_status;
+use crate::daemon::api::json::{self, QueryParams};
 
 /// The only plugin.
 const ARP_PLUGIN: &str = "arp";
@@ -56,6 +53,12 @@ impl From<LinkIp> for LinkEndpoint {
 #[schema(as = Endpoints)]
 pub struct LinkEndpointList {
     endpoints: Vec<LinkEndpoint>,
+}
+
+impl From<LinkIpList> for LinkEndpointList {
+    fn from(list: LinkIpList) -> Self {
+        Self { endpoints: list.ips.into_iter().map(LinkEndpoint::from).collect() }
+    }
 }
 
 /// One endpoint.
@@ -105,8 +108,7 @@ pub struct ArpPluginConfig {
 impl NewLinkEndpoint {
     /// Returns it as an IP of version 2.
     fn parse(body: &[u8]) -> Result<NewLinkIp, LinkApiError> {
-        let new: Self =
-            serde_json::from_slice(body).map_err(|_| LinkApiError::bad_request("invalid json"))?;
+        let new: Self = ip::parse_body(body)?;
         let invalid = |msg: String| LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg);
         if new.plugin != ARP_PLUGIN {
             return Err(invalid(format!(
@@ -133,12 +135,7 @@ pub async fn list(
     State(api): State<ApiState>,
     QueryParams(asked): QueryParams<IpSystemQuery>,
 ) -> Result<Response, LinkApiError> {
-    let config = api.node.config();
-    let system = find_ip_system(&config, &asked)?;
-    let status = current_status(&api).await?;
-    let all =
-        move || LinkIpList::of(&config, system, &status).ips.into_iter().map(LinkEndpoint::from).collect();
-    Ok(json::render_blocking(move || Ok(json::response(&LinkEndpointList { endpoints: all() }))).await?)
+    list_as::<LinkEndpointList>(&api, &asked).await
 }
 
 /// Adds an endpoint to this server, as `POST /ips` does.
@@ -166,8 +163,7 @@ pub async fn add(
         checks: new.checks,
         healthcheck_interval: new.interval.seconds(),
     };
-    let endpoint = ip.into();
-    Ok(audited_response(StatusCode::CREATED, Some(json::response(&LinkEndpointEnvelope { endpoint })), done))
+    Ok(created(&LinkEndpointEnvelope { endpoint: ip.into() }, done))
 }
 
 /// One endpoint.
@@ -177,14 +173,8 @@ pub async fn add(
     params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
     responses((status = 200, body = LinkEndpointEnvelope, description = "the endpoint"), ErrorResponses),
 )]
-pub async fn get(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
-    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
-    let endpoint = LinkIp::of(&config, system, item, &*current_status(&api).await?).into();
-    Ok(json::response(&LinkEndpointEnvelope { endpoint }))
+pub async fn get(target: ItemRequest) -> Result<Response, LinkApiError> {
+    Ok(json::response(&LinkEndpointEnvelope { endpoint: target.current_ip().await?.into() }))
 }
 
 /// Removes an endpoint from this server, as `DELETE /ips/{id}` does.
@@ -194,12 +184,8 @@ pub async fn get(
     params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn remove(
-    api: State<ApiState>,
-    id: PathName,
-    asked: QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
-    super::remove(api, id, asked).await
+pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
+    super::remove(target).await
 }
 
 /// Replaces the checks of an endpoint.
@@ -210,15 +196,8 @@ pub async fn remove(
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkEndpoint, description = "the endpoint with its new checks"), ErrorResponses),
 )]
-pub async fn patch(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-    request: Request,
-) -> Result<Response, LinkApiError> {
-    let checks = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
-    let (ip, done) = super::replace_checks(&api, &asked, &id, checks).await?;
-    Ok(audited_response(StatusCode::OK, Some(json::response(&LinkEndpoint::from(ip))), done))
+pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+    target.replace_checks::<LinkEndpoint>(request).await
 }
 
 /// Replaces the checks of an endpoint, as PATCH does.
@@ -229,13 +208,8 @@ pub async fn patch(
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkEndpoint, description = "the endpoint with its new checks"), ErrorResponses),
 )]
-pub async fn put(
-    api: State<ApiState>,
-    id: PathName,
-    asked: QueryParams<IpSystemQuery>,
-    request: Request,
-) -> Result<Response, LinkApiError> {
-    patch(api, id, asked, request).await
+pub async fn put(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+    patch(target, request).await
 }
 
 /// Moves an endpoint from this server to another one, where it stays.
@@ -245,12 +219,8 @@ pub async fn put(
     params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn failover(
-    api: State<ApiState>,
-    id: PathName,
-    asked: QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
-    super::failover(api, id, asked).await
+pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
+    super::failover(target).await
 }
 
 /// The servers that may hold an endpoint.
@@ -260,12 +230,8 @@ pub async fn failover(
     params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
     responses((status = 200, body = LinkHostList, description = "the servers"), ErrorResponses),
 )]
-pub async fn hosts(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
-    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
+pub async fn hosts(target: ItemRequest) -> Result<Response, LinkApiError> {
+    let (config, system, item) = target.find()?;
     let item = &config.systems[system].items[item];
     let servers = ip::servers(&config, item).unwrap_or_else(|| system_servers(&config, system));
     let hosts = servers.into_iter().map(|hostname| LinkHost { hostname }).collect();

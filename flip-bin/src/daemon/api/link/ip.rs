@@ -217,7 +217,7 @@ fn first_address(item: &Item) -> String {
 }
 
 /// Parses a body as LINK does: unknown keys are ignored.
-fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, LinkApiError> {
+pub fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, LinkApiError> {
     serde_json::from_slice(body).map_err(|_| LinkApiError::bad_request("invalid json"))
 }
 

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
-use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
+use axum::extract::{FromRequestParts, Request, State};
+use axum::http::header::{AUTHORIZATION, USER_AGENT};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use flip_core::Command;
@@ -27,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use utoipa::{IntoParams, ToSchema};
 
 use super::ApiState;
-use super::edit::DEFAULT_EDIT_TIMEOUT;
+use super::edit::{DEFAULT_EDIT_TIMEOUT, EDIT_TIMEOUT_MARGIN};
 use super::error::{ApiError, ErrorResponses};
 use super::guard::{ApiPeer, AuditResult};
 use super::json::{self, PathName, QueryParams};
@@ -40,8 +41,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an edit waits for servers that may be down.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long an edit may take beyond its own limit.
-const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Selects the ip system.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -86,28 +85,92 @@ impl From<ApiError> for LinkApiError {
 
 impl IntoResponse for LinkApiError {
     fn into_response(self) -> Response {
-        let (mut response, why) = match self {
-            Self::Flip(error) => return error.into_response(),
+        match self {
+            Self::Flip(error) => error.into_response(),
             Self::Msg(status, msg) => {
-                let mut response = (status, serde_json::json!({ "msg": msg }).to_string()).into_response();
-                json::set_content_type(&mut response);
-                (response, msg)
+                let body = json::raw_response(serde_json::json!({ "msg": msg }).to_string());
+                AuditResult(Err(msg)).attach((status, body))
             }
             Self::Text(text) => {
-                let plain = [(CONTENT_TYPE, "text/plain; charset=utf-8")];
-                ((StatusCode::INTERNAL_SERVER_ERROR, plain, text.clone()).into_response(), text)
+                AuditResult(Err(text.clone())).attach((StatusCode::INTERNAL_SERVER_ERROR, text))
             }
-        };
-        response.extensions_mut().insert(AuditResult(Err(why)));
-        response
+        }
     }
 }
 
-fn audited_response(status: StatusCode, body: Option<Response>, what: String) -> Response {
-    let mut response = body.unwrap_or_else(|| ().into_response());
-    *response.status_mut() = status;
-    response.extensions_mut().insert(AuditResult(Ok(what)));
-    response
+/// A request for a single IP, in either version of the API.
+pub struct ItemRequest {
+    api: ApiState,
+    id: String,
+    query: IpSystemQuery,
+}
+
+impl FromRequestParts<ApiState> for ItemRequest {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
+        let PathName(id) = PathName::from_request_parts(parts, api).await?;
+        let QueryParams(query) = QueryParams::from_request_parts(parts, api).await?;
+        Ok(Self { api: api.clone(), id, query })
+    }
+}
+
+impl ItemRequest {
+    /// Returns the config, and the indexes of the requested system and item in it.
+    fn find(&self) -> Result<(Arc<Config>, usize, usize), LinkApiError> {
+        let config = self.api.node.config();
+        let system = find_ip_system(&config, &self.query)?;
+        if !ip::is_id(&self.id) {
+            return Err(LinkApiError::bad_request("invalid ID"));
+        }
+        let item = ip::find(&config, system, &self.id).ok_or_else(LinkApiError::not_found)?;
+        Ok((config, system, item))
+    }
+
+    async fn current_ip(&self) -> Result<LinkIp, LinkApiError> {
+        let (config, system, item) = self.find()?;
+        Ok(LinkIp::of(&config, system, item, &*current_status(&self.api).await?))
+    }
+
+    /// Replaces the checks of the IP with those in the body, and responds with the IP as a `T`.
+    async fn replace_checks<T: From<LinkIp> + Serialize>(
+        &self,
+        request: Request,
+    ) -> Result<Response, LinkApiError> {
+        let update = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
+        let (config, system, item) = self.find()?;
+        let Some(change) = update.to_item_change(&config.systems[system].items[item]) else {
+            let msg = "this IP was not made by this API: change its checks where it was made";
+            return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
+        };
+        let name = config.systems[system].items[item].name.clone();
+        let edit = Edit::ChangeItem { system: config.systems[system].name.clone(), item: name, change };
+        let done = submit_edits(&self.api, vec![edit]).await?;
+        let old = LinkIp::of(&config, system, item, &*current_status(&self.api).await?);
+        let healthcheck_interval = update.interval.seconds().or(old.healthcheck_interval);
+        let new = T::from(LinkIp { healthcheck_interval, checks: update.checks, ..old });
+        Ok(AuditResult(Ok(done)).attach(json::response(&new)))
+    }
+}
+
+/// Responds with all IPs of the requested system as a `T`.
+async fn list_as<T: From<LinkIpList> + Serialize>(
+    api: &ApiState,
+    query: &IpSystemQuery,
+) -> Result<Response, LinkApiError> {
+    let config = api.node.config();
+    let system = find_ip_system(&config, query)?;
+    let status = current_status(api).await?;
+    let render = move || Ok(json::response(&T::from(LinkIpList::of(&config, system, &status))));
+    Ok(json::render_blocking(render).await?)
+}
+
+fn created(body: &impl Serialize, done: String) -> Response {
+    AuditResult(Ok(done)).attach((StatusCode::CREATED, json::response(body)))
+}
+
+fn no_content(done: String) -> Response {
+    AuditResult(Ok(done)).attach(StatusCode::NO_CONTENT)
 }
 
 /// Returns the position of the ip system that the request means.
@@ -138,10 +201,7 @@ pub async fn list(
     State(api): State<ApiState>,
     QueryParams(asked): QueryParams<IpSystemQuery>,
 ) -> Result<Response, LinkApiError> {
-    let config = api.node.config();
-    let system = find_ip_system(&config, &asked)?;
-    let status = current_status(&api).await?;
-    Ok(json::render_blocking(move || Ok(json::response(&LinkIpList::of(&config, system, &status)))).await?)
+    list_as::<LinkIpList>(&api, &asked).await
 }
 
 /// Returns whether the config says what the items of a system do without a quorum.
@@ -174,7 +234,7 @@ pub async fn add(
 ) -> Result<Response, LinkApiError> {
     let mut new = NewLinkIp::parse(&json::read_body(request).await?)?;
     let (id, done) = add_to_this_server(&api, &asked, &mut new).await?;
-    Ok(audited_response(StatusCode::CREATED, Some(json::response(&new.to_response(&id))), done))
+    Ok(created(&new.to_response(&id), done))
 }
 
 /// Lets this server hold an IP. Returns its id, and the result for the log. If the IP is there
@@ -245,13 +305,10 @@ async fn add_to_this_server(
     params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn remove(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
+pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
+    let ItemRequest { api, id, query } = target;
     let config = api.node.config();
-    let system = find_ip_system(&config, &asked)?;
+    let system = find_ip_system(&config, &query)?;
     let item = ip::find(&config, system, &id).ok_or_else(LinkApiError::not_found)?;
     let found = &config.systems[system].items[item];
     let me = config.my().id.clone();
@@ -275,7 +332,7 @@ pub async fn remove(
         let mut holders = holders(&*current_status(&api).await?, &system, &item);
         holders.retain(|holder| !stays || *holder == me);
         if holders.is_empty() {
-            return Ok(audited_response(StatusCode::NO_CONTENT, None, done));
+            return Ok(no_content(done));
         }
         if Instant::now() >= end {
             return Err(LinkApiError::Text(format!(
@@ -316,15 +373,11 @@ fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
     ),
 )]
 pub async fn get(
-    State(api): State<ApiState>,
     Extension(peer): Extension<ApiPeer>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
+    target: ItemRequest,
     headers: HeaderMap,
 ) -> Result<Response, LinkApiError> {
-    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
-    let status = current_status(&api).await?;
-    let ip = LinkIp::of(&config, system, item, &status);
+    let ip = target.current_ip().await?;
     Ok(if matches!(peer, ApiPeer::Remote { .. }) && is_links_client(&headers) {
         json::response(&LinkIpEnvelope { ip })
     } else {
@@ -361,33 +414,15 @@ pub async fn version() -> Response {
     json::response(&VersionResponse { version: env!("CARGO_PKG_VERSION") })
 }
 
-/// Returns the config, and the positions of the system and the item that the request means.
-fn find_requested_item(
-    api: &ApiState,
-    asked: &IpSystemQuery,
-    id: &str,
-) -> Result<(Arc<Config>, usize, usize), LinkApiError> {
-    let config = api.node.config();
-    let system = find_ip_system(&config, asked)?;
-    if !ip::is_id(id) {
-        return Err(LinkApiError::bad_request("invalid ID"));
-    }
-    let item = ip::find(&config, system, id).ok_or_else(LinkApiError::not_found)?;
-    Ok((config, system, item))
-}
-
 /// Moves an IP from this server to another one, where it stays.
 #[utoipa::path(
     post, path = "/ips/{id}/failover", tag = "link",
     params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn failover(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
-    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
+pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
+    let (config, system, item) = target.find()?;
+    let api = target.api;
     let (system, item) =
         (config.systems[system].name.clone(), config.systems[system].items[item].name.clone());
     let me = config.my().id.clone();
@@ -401,7 +436,7 @@ pub async fn failover(
         return Err(LinkApiError::bad_request("no other nodes are listening for this endpoint"));
     };
     let done = submit_edits(&api, vec![Edit::MoveItem { system, item, to }]).await?;
-    Ok(audited_response(StatusCode::NO_CONTENT, None, done))
+    Ok(no_content(done))
 }
 
 /// Lets this server try at once to get an IP that it could not get before. It takes one that nobody
@@ -411,16 +446,13 @@ pub async fn failover(
     params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
     responses((status = 204, description = "it tries, if the IP is free"), ErrorResponses),
 )]
-pub async fn lock(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
-    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
+pub async fn lock(target: ItemRequest) -> Result<Response, LinkApiError> {
+    let (config, system, item) = target.find()?;
     let item = config.systems[system].items[item].name.clone();
     // A refusal says that nothing has failed here.
-    let done = api.node.command(Command::Retry { item }).await.unwrap_or_else(|refusal| refusal.to_string());
-    Ok(audited_response(StatusCode::NO_CONTENT, None, done))
+    let retried = target.api.node.command(Command::Retry { item }).await;
+    let done = retried.unwrap_or_else(|refusal| refusal.to_string());
+    Ok(no_content(done))
 }
 
 /// Replaces the checks of an IP that was added by this API.
@@ -430,36 +462,8 @@ pub async fn lock(
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
-pub async fn patch(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-    request: Request,
-) -> Result<Response, LinkApiError> {
-    let checks = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
-    let (ip, done) = replace_checks(&api, &asked, &id, checks).await?;
-    Ok(audited_response(StatusCode::OK, Some(json::response(&ip)), done))
-}
-
-/// Replaces the checks of an IP. Returns it with them, and the result for the log.
-async fn replace_checks(
-    api: &ApiState,
-    asked: &IpSystemQuery,
-    id: &str,
-    checks: UpdateChecksRequest,
-) -> Result<(LinkIp, String), LinkApiError> {
-    let (config, at, item) = find_requested_item(api, asked, id)?;
-    let Some(change) = checks.to_item_change(&config.systems[at].items[item]) else {
-        let msg = "this IP was not made by this API: change its checks where it was made";
-        return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
-    };
-    let name = config.systems[at].items[item].name.clone();
-    let edit = Edit::ChangeItem { system: config.systems[at].name.clone(), item: name, change };
-    let done = submit_edits(api, vec![edit]).await?;
-    let status = current_status(api).await?;
-    let shown = LinkIp::of(&config, at, item, &status);
-    let healthcheck_interval = checks.interval.seconds().or(shown.healthcheck_interval);
-    Ok((LinkIp { healthcheck_interval, checks: checks.checks, ..shown }, done))
+pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+    target.replace_checks::<LinkIp>(request).await
 }
 
 /// Replaces the checks of an IP that was added by this API, as PATCH does.
@@ -469,13 +473,8 @@ async fn replace_checks(
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
-pub async fn put(
-    api: State<ApiState>,
-    id: PathName,
-    asked: QueryParams<IpSystemQuery>,
-    request: Request,
-) -> Result<Response, LinkApiError> {
-    patch(api, id, asked, request).await
+pub async fn put(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+    patch(target, request).await
 }
 
 /// Waits until all servers have the edits of this one. Tools of LINK ask one host after another,
@@ -493,14 +492,10 @@ async fn wait_for_replication(api: &ApiState) {
 /// Edits the catalog. Errors are plain text, as LINK sends them.
 async fn submit_edits(api: &ApiState, edits: Vec<Edit>) -> Result<String, LinkApiError> {
     let command = Command::Edit { edits, local: false, force: false, timeout: DEFAULT_EDIT_TIMEOUT };
-    match timeout(DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN, api.node.command(command)).await {
-        Ok(Ok(done)) => {
-            let _ = timeout(REPLICATION_TIMEOUT, wait_for_replication(api)).await;
-            Ok(done)
-        }
-        Ok(Err(refusal)) => Err(LinkApiError::Text(refusal.to_string())),
-        Err(_) => {
-            Err(LinkApiError::Text(ApiError::timed_out(DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN).message))
-        }
-    }
+    let limit = DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN;
+    let done = timeout(limit, api.node.command(command)).await;
+    let done = done.map_err(|_| LinkApiError::Text(ApiError::timed_out(limit).message))?;
+    let done = done.map_err(|error| LinkApiError::Text(error.to_string()))?;
+    let _ = timeout(REPLICATION_TIMEOUT, wait_for_replication(api)).await;
+    Ok(done)
 }

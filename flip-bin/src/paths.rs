@@ -19,6 +19,25 @@ pub const SOCKET_NAME: &str = "flip.sock";
 /// look. No server's folder has such a name.
 const READ_ONLY_SOCKET_DIR: &str = ".look";
 
+/// The directories and sockets of one daemon.
+pub struct DaemonPaths {
+    pub state_dir: PathBuf,
+    /// This server's directory in the state dir.
+    pub server_dir: PathBuf,
+    /// The API socket with full rights.
+    pub socket: PathBuf,
+    pub read_only_socket: PathBuf,
+}
+
+impl DaemonPaths {
+    pub fn new(args: &StateArgs, id: &str) -> anyhow::Result<Self> {
+        let state_dir = state_dir(args)?;
+        let server_dir = server_dir(&state_dir, id);
+        let socket = args.socket.clone().unwrap_or_else(|| server_dir.join(SOCKET_NAME));
+        Ok(Self { read_only_socket: read_only_socket_path(&state_dir, id), state_dir, server_dir, socket })
+    }
+}
+
 /// Returns the state dir: from the command line, from systemd (`StateDirectory=`), /var/lib/flip
 /// for root, else the user's.
 pub fn state_dir(args: &StateArgs) -> anyhow::Result<PathBuf> {
@@ -55,7 +74,7 @@ pub fn read_only_socket_path(state_dir: &Path, id: &str) -> PathBuf {
 }
 
 /// Creates the folder of those sockets, for a daemon of this user and group.
-pub fn create_read_only_socket_dir(state_dir: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
+pub fn create_read_only_socket_dir(state_dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let dir = state_dir.join(READ_ONLY_SOCKET_DIR);
     match std::fs::create_dir(&dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),

@@ -36,8 +36,8 @@ use crate::shared::service::ServiceNotifier;
 /// How long the process may take to end, once the node has left.
 const EXIT_MARGIN: Duration = Duration::from_secs(5);
 
-/// The parts that [`DaemonHooks::new`] takes.
-pub struct DaemonServices {
+/// The parts of the daemon that the event loop calls.
+pub struct DaemonHooks {
     pub state: StateDir,
     pub pending_writes: PendingStateWrites,
     pub host_monitor: HostMonitor,
@@ -52,14 +52,22 @@ pub struct DaemonServices {
     pub config_key_id: ConfigKeyId,
     pub recorder: OutageRecorder,
     pub address_cache: MemberAddressCache,
-    /// The version of the config file here and that of the cluster, if this one was ignored at the
-    /// start.
-    pub outdated_config_versions: Option<(u64, u64)>,
+    pub outdated_config: Option<OutdatedConfig>,
+    /// Gets the status after each change.
+    pub status_updates: watch::Sender<Option<Arc<StatusSnapshot>>>,
+    pub turns: TurnState,
 }
 
-pub struct DaemonHooks {
-    services: DaemonServices,
-    status_updates: watch::Sender<Option<Arc<StatusSnapshot>>>,
+/// A config file that was ignored at startup, because the cluster runs a later version.
+#[derive(Clone, Copy)]
+pub struct OutdatedConfig {
+    pub file_version: u64,
+    pub cluster_version: u64,
+}
+
+/// What the hooks remember from one turn of the event loop to the next.
+#[derive(Default)]
+pub struct TurnState {
     /// The status that watchers got last, as [`without_volatile_fields`] leaves it.
     last_published: Option<Status>,
     throttle: StatusThrottle,
@@ -76,47 +84,22 @@ pub struct DaemonHooks {
 }
 
 impl DaemonHooks {
-    /// Also returns a receiver that gets the status after each change.
-    pub fn new(parts: DaemonServices) -> (Self, watch::Receiver<Option<Arc<StatusSnapshot>>>) {
-        let (changes, watched) = watch::channel(None);
-        let (throttle, log) = (StatusThrottle::default(), EventLogger::default());
-        (
-            Self {
-                services: parts,
-                status_updates: changes,
-                last_published: None,
-                throttle,
-                log,
-                config_changed: false,
-                addresses_changed: false,
-                missing_privileges_hint: None,
-                checks_paused: false,
-                shutdown_progress: ShutdownProgress::default(),
-            },
-            watched,
-        )
-    }
-}
-
-impl DaemonHooks {
     /// Sends the status to watchers if more than ages and counters has changed.
     fn publish_status(&mut self, node: &Node, now: Time) {
         let mut status = node.status(now);
         self.picture(&mut status);
         let still = without_volatile_fields(status.clone());
-        if self.last_published.as_ref() == Some(&still) {
+        if self.turns.last_published.as_ref() == Some(&still) {
             return;
         }
-        self.last_published = Some(still);
+        self.turns.last_published = Some(still);
         self.status_updates.send_replace(Some(StatusSnapshot::new(Arc::new(status))));
     }
-}
 
-impl DaemonHooks {
     /// Returns a hint if the config file here is older than the one that the cluster runs. An
     /// operator may have put it back.
     fn outdated_config_hint(&self, status: &Status) -> Option<String> {
-        let (own, running) = self.services.outdated_config_versions?;
+        let OutdatedConfig { file_version: own, cluster_version: running } = self.outdated_config?;
         let is_so = status.catalog.as_ref().is_some_and(|catalog| catalog.version == running);
         is_so.then(|| {
             format!(
@@ -130,33 +113,33 @@ impl DaemonHooks {
 
 impl Program for DaemonHooks {
     fn record(&mut self, event: &Event, record: &Record, now: Time) {
-        if let Some(plugins) = &self.services.plugins
+        if let Some(plugins) = &self.plugins
             && let Some(event) = plugin_event(event, record)
         {
             lock(plugins).notify(&event);
         }
-        self.config_changed |= matches!(event, Event::ConfigChanged { .. });
-        self.services.recorder.handle_event(record);
-        self.addresses_changed |= matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. });
-        self.log.record(record, now);
+        self.turns.config_changed |= matches!(event, Event::ConfigChanged { .. });
+        self.recorder.handle_event(record);
+        self.turns.addresses_changed |= matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. });
+        self.turns.log.record(record, now);
     }
 
     fn told(&mut self, record: &Record, now: Time) {
-        self.log.record(record, now);
+        self.turns.log.record(record, now);
     }
 
     // A full disk must not cost this server its items: the daemon runs on, and `flip status` says
     // what is at risk.
     fn store_generation(&mut self, generation: u64) {
-        self.services.pending_writes.store_generation(&self.services.state, generation);
+        self.pending_writes.store_generation(&self.state, generation);
     }
 
     fn store_lease(&mut self, lease: Duration) {
-        self.services.pending_writes.store_lease(&self.services.state, lease);
+        self.pending_writes.store_lease(&self.state, lease);
     }
 
     fn commands_run(&mut self) {
-        if let Err(error) = self.services.state.record_commands_running() {
+        if let Err(error) = self.state.record_commands_running() {
             tracing::warn!(
                 "{error:#}: if this daemon crashes, do not move items within the length of a lease after its next start"
             );
@@ -164,95 +147,96 @@ impl Program for DaemonHooks {
     }
 
     fn remembers_leases(&self) -> bool {
-        self.services.pending_writes.remembers_leases()
+        self.pending_writes.remembers_leases()
     }
 
     fn store_keys(&mut self, keys: &StoredKeys) {
-        self.services.pending_writes.store_keys(&self.services.state, keys);
+        self.pending_writes.store_keys(&self.state, keys);
     }
 
     fn store_marks(&mut self, marks: &StoredFlags) {
-        self.services.writer.store_flags(marks);
+        self.writer.store_flags(marks);
     }
 
     fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        self.services.writer.store_catalog(bytes, whole, done);
+        self.writer.store_catalog(bytes, whole, done);
     }
 
     fn asked(&mut self, question: ProgramRequest) {
-        self.services.recorder.handle_request(question);
+        self.recorder.handle_request(question);
     }
 
     fn due(&self) -> Option<Time> {
-        let service = self.services.service.as_ref().map(ServiceNotifier::next_deadline);
+        let service = self.service.as_ref().map(ServiceNotifier::next_deadline);
         let parts = [
-            self.services.pending_writes.next_deadline(),
-            self.throttle.next_deadline(),
-            self.log.next_deadline(),
-            self.shutdown_progress.report_at,
+            self.pending_writes.next_deadline(),
+            self.turns.throttle.next_deadline(),
+            self.turns.log.next_deadline(),
+            self.turns.shutdown_progress.report_at,
         ];
         parts.into_iter().chain([service]).flatten().min()
     }
 
     fn picture(&self, status: &mut Status) {
-        status.privileges = Some(self.services.privileges.status.clone());
-        if let Some(id) = &*self.services.config_key_id.lock().unwrap_or_else(PoisonError::into_inner) {
+        status.privileges = Some(self.privileges.status.clone());
+        if let Some(id) = &*self.config_key_id.lock().unwrap_or_else(PoisonError::into_inner) {
             status.keys.iter_mut().for_each(|key| key.in_config = key.id == *id);
         }
-        let hint = |frozen| freeze_expiry::hint(frozen, self.checks_paused, clock::wall_millis());
+        let hint = |frozen| freeze_expiry::hint(frozen, self.turns.checks_paused, clock::wall_millis());
         let frozen = status.frozen.as_ref().map(hint);
-        let mut others: Vec<String> = self.missing_privileges_hint.iter().cloned().collect();
+        let mut others: Vec<String> = self.turns.missing_privileges_hint.iter().cloned().collect();
         others.extend(self.outdated_config_hint(status));
-        others.extend(self.services.pending_writes.hints());
-        others.extend(self.services.host_monitor.hints());
-        others.extend(self.services.pool_problems.hints());
-        others.extend(self.services.federation.iter().flat_map(FederationHandle::hints));
+        others.extend(self.pending_writes.hints());
+        others.extend(self.host_monitor.hints());
+        others.extend(self.pool_problems.hints());
+        others.extend(self.federation.iter().flat_map(FederationHandle::hints));
         let others = others.into_iter().map(OperatorHint::new);
         frozen.into_iter().chain(others).for_each(|hint| status.add_hint(&hint));
-        status.federation = self.services.federation.as_ref().and_then(FederationHandle::sites);
+        status.federation = self.federation.as_ref().and_then(FederationHandle::sites);
     }
 
     /// Feeds the service manager, and sends the status to watchers if it has changed.
     fn turn(&mut self, node: &Node, now: Time) {
-        if let Some(service) = &mut self.services.service {
+        if let Some(service) = &mut self.service {
             service.tick(node, now);
         }
-        self.log.report_suppressed(now);
+        self.turns.log.report_suppressed(now);
         if node.is_leaving() {
-            self.shutdown_progress.tick(node, now);
+            self.turns.shutdown_progress.tick(node, now);
         }
-        self.services.pending_writes.retry_if_due(&self.services.state, now);
-        if std::mem::take(&mut self.addresses_changed) {
-            self.services.address_cache.store_resolved_hosts(node.host_answers());
+        self.pending_writes.retry_if_due(&self.state, now);
+        if std::mem::take(&mut self.turns.addresses_changed) {
+            self.address_cache.store_resolved_hosts(node.host_answers());
             if let Some(all) = node.addresses() {
-                self.services.address_cache.store_addresses(all);
+                self.address_cache.store_addresses(all);
             }
         }
-        if std::mem::take(&mut self.config_changed) {
-            let missed = self.services.privileges.missing_for(node.config());
-            if let Some(missed) = missed.as_ref().filter(|_| missed != self.missing_privileges_hint) {
+        if std::mem::take(&mut self.turns.config_changed) {
+            let missed = self.privileges.missing_for(node.config());
+            if let Some(missed) = missed.as_ref().filter(|_| missed != self.turns.missing_privileges_hint) {
                 tracing::warn!("{missed}");
             }
-            self.missing_privileges_hint = missed;
-            self.checks_paused = node.config().checks_pause;
+            self.turns.missing_privileges_hint = missed;
+            self.turns.checks_paused = node.config().checks_pause;
         }
         // The API itself keeps one receiver.
         if self.status_updates.receiver_count() <= 1 {
-            (self.last_published, self.throttle) = (None, StatusThrottle::default());
+            self.turns.last_published = None;
+            self.turns.throttle = StatusThrottle::default();
             return;
         }
         let began = clock::now();
-        if self.throttle.try_acquire(began) {
+        if self.turns.throttle.try_acquire(began) {
             self.publish_status(node, now);
-            self.throttle.record_cost(began, clock::now());
+            self.turns.throttle.record_cost(began, clock::now());
         }
     }
 
     fn left(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        let limit = self.services.plugin_stop_timeout;
+        let limit = self.plugin_stop_timeout;
         Box::pin(async move {
-            if let Some(plugins) = &self.services.plugins {
-                if let Some(service) = &mut self.services.service {
+            if let Some(plugins) = &self.plugins {
+                if let Some(service) = &mut self.service {
                     service.extend_timeout(limit + EXIT_MARGIN);
                 }
                 let stopped = lock(plugins).stop();

@@ -28,6 +28,7 @@ use super::privileges;
 use super::startup_wait::{self, WaitReporter};
 use super::state::StateDir;
 use crate::cli::DaemonArgs;
+use crate::paths::DaemonPaths;
 use crate::shared::journal::{self, SyslogPriority};
 
 /// How long to wait for the catalog of one member.
@@ -48,8 +49,7 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub fn ensure_membership(
     read: &mut ConfigBundle,
     args: &DaemonArgs,
-    dirs: [&Path; 2],
-    socket: &Path,
+    paths: &DaemonPaths,
 ) -> anyhow::Result<Option<MemberAddressSources>> {
     if read.joining.is_none() && !args.join.is_empty() {
         bail!(
@@ -58,11 +58,11 @@ pub fn ensure_membership(
         );
     }
     let named = if args.join.is_empty() { read.members.clone() } else { args.join.clone() };
-    privileges::prepare_state_dirs(&read.config.privilege_plan(), dirs)?;
-    let answers = address_cache::last_resolved_hosts(dirs[1]);
+    privileges::prepare_state_dirs(&read.config.privilege_plan(), paths)?;
+    let answers = address_cache::last_resolved_hosts(&paths.server_dir);
     answers.apply(&mut read.config);
     read.local = read.local.clone().with_answers(answers);
-    let state = StateDir::open(dirs[1])?;
+    let state = StateDir::open(&paths.server_dir)?;
     let mut notes = Vec::new();
     let mut known = state.load_catalog(&mut notes)?;
     notes.iter().for_each(|note| journal::log(SyslogPriority::Warning, note));
@@ -70,15 +70,15 @@ pub fn ensure_membership(
         // A server that was removed asks to enter again.
         known = known.filter(|known| !catalog::is_removed_from_cluster(&read.file, &read.local, known));
         if known.is_none() {
-            let Some(catalog) = join_cluster(read, args, &named, socket)? else { return Ok(None) };
+            let Some(catalog) = join_cluster(read, args, &named, &paths.socket)? else { return Ok(None) };
             state.store_catalog(&catalog)?;
             print_voter_status(&catalog, read);
             known = Some(catalog);
         }
     }
-    let last = address_cache::last_address(dirs[1]);
+    let last = address_cache::last_address(&paths.server_dir);
     if start_blocker(read, known.as_ref(), last).is_some() {
-        let present = startup_wait::serve_while_waiting(&read.config, socket, async |lack| {
+        let present = startup_wait::serve_while_waiting(&read.config, &paths.socket, async |lack| {
             wait_until_startable(read, known, last, lack).await
         })?;
         let Some(present) = present else { return Ok(None) };
@@ -93,7 +93,7 @@ pub fn ensure_membership(
         adopt_cluster_config(read, known)?;
     }
     Ok(Some(MemberAddressSources {
-        addresses: [others, address_cache::last_members(dirs[1])].concat(),
+        addresses: [others, address_cache::last_members(&paths.server_dir)].concat(),
         peers: named,
     }))
 }

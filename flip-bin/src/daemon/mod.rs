@@ -9,6 +9,7 @@
 
 mod address_cache;
 pub mod api;
+mod disk;
 mod etcd_discovery;
 pub mod federation;
 mod freeze_expiry;
@@ -30,6 +31,7 @@ mod state;
 mod status_throttle;
 mod write_retry;
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::ExitCode;
@@ -37,28 +39,33 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use flip_core::config::{ClusterKey, LogLevel};
+use flip_core::Time;
+use flip_core::catalog::{self, StartupState};
+use flip_core::config::LogLevel;
 use flip_core::wire::ring::key_id;
-use flip_core::{Time, catalog};
-use flip_systems::files::{ConfigBundle, ConfigFiles};
+use flip_systems::files::ConfigBundle;
 use flip_systems::flip::{Error, Flip, NodeExit};
-use flip_systems::lua::{Plugins, Scripts};
+use flip_systems::lua::Plugins;
 use flip_systems::udp::is_local_address;
 use flip_systems::{children, clock};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
+use tracing_appender::non_blocking::WorkerGuard;
 
 use crate::cli::{ConfigArgs, DaemonArgs, LogFormat};
 use crate::config::{self, ConfigLoadError};
-use crate::paths;
+use crate::paths::DaemonPaths;
 use crate::shared::journal::{self, SyslogPriority};
+use crate::shared::keys::to_hex;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::service::ServiceNotifier;
-use api::{AccessControl, ApiState, StatusSnapshot, TcpApiListener, UnixApiListener};
+use api::{AccessControl, ApiState, TcpApiListener, UnixApiListener};
 use federation::FederationHandle;
-use hooks::{DaemonHooks, DaemonServices};
+use hooks::{DaemonHooks, OutdatedConfig, TurnState};
 use outages::{OutageRecorder, WatchedItemNames};
-use reload::{ConfigKeyId, ConfigReloader};
+use privileges::RetainedPrivileges;
+use reload::ConfigReloader;
+use state::StateDir;
 
 /// A supervisor may signal the process and its group. Signals within this time count as one.
 const SIGNAL_DEBOUNCE_WINDOW: Duration = Duration::from_millis(500);
@@ -75,225 +82,241 @@ const HOST_NAME_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The names that hosts have until they get their own one, some seconds after the boot.
 const PLACEHOLDER_HOST_NAMES: [&str; 4] = ["", "(none)", "localhost", "localhost.localdomain"];
 
-/// Returns whether a config can be used, and only the name of this host is missing.
-fn lacks_only_host_name(from: &ConfigArgs) -> bool {
-    let name = rustix::system::uname();
-    PLACEHOLDER_HOST_NAMES.iter().any(|unnamed| name.nodename().to_bytes() == unnamed.as_bytes())
-        && config::read_on_any_host(from).is_ok_and(|read| read.elsewhere)
-}
-
-pub fn run(config: PathBuf, args: DaemonArgs) -> Outcome {
-    let meeting = etcd_discovery::discover(&config, &args)?;
-    let config = meeting.as_ref().map_or(config, |meeting| meeting.config.clone());
-    let from = ConfigArgs { config, id: args.id.clone() };
-    let mut waits = false;
-    let mut read = loop {
-        match config::read_any(&from) {
-            Ok(read) => break read,
-            Err(ConfigLoadError(text)) if !lacks_only_host_name(&from) => {
-                journal::log(SyslogPriority::Error, &text);
-                return Ok(ExitCode::from(EXIT_INVALID_CONFIG));
-            }
-            Err(ConfigLoadError(text)) => {
-                if !std::mem::replace(&mut waits, true) {
-                    journal::log(
-                        SyslogPriority::Warning,
-                        &format!("{text}\nwaiting for the name of this host"),
-                    );
-                }
-                std::thread::sleep(HOST_NAME_POLL_INTERVAL);
-            }
-        }
-    };
-    let state_dir = paths::state_dir(&args.state)?;
-    let dir = paths::server_dir(&state_dir, &read.config.my().id);
-    let own = read.config.my().addr;
-    let socket = args.state.socket.clone().unwrap_or_else(|| dir.join(paths::SOCKET_NAME));
-    let Some(others) = join::ensure_membership(&mut read, &args, [&state_dir, &dir], &socket)? else {
+/// Runs the daemon until it is stopped.
+pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
+    let discovery = etcd_discovery::discover(&config_file, &args)?;
+    let config_file = discovery.as_ref().map_or(config_file, |discovery| discovery.config.clone());
+    let config_args = ConfigArgs { config: config_file, id: args.id.clone() };
+    let Some(mut bundle) = read_config(&config_args) else { return Ok(ExitCode::from(EXIT_INVALID_CONFIG)) };
+    let paths = DaemonPaths::new(&args.state, &bundle.config.my().id)?;
+    let file_address = bundle.config.my().addr;
+    let Some(members) = join::ensure_membership(&mut bundle, &args, &paths)? else {
         return Ok(ExitCode::SUCCESS);
     };
-    if let Some(meeting) = meeting {
-        meeting.register()?;
+    if let Some(discovery) = discovery {
+        discovery.register()?;
     }
-    let ConfigBundle { config, warnings, scripts, known, file, mut local, files, .. } = read;
-    privileges::prepare_state_dirs(&config.privilege_plan(), [&state_dir, &dir])?;
-    let state = state::StateDir::open(&dir)?;
-    let mut notes = Vec::new();
-    // Another start would fail in the same way. The exit code says so to the supervisor.
-    let unusable =
-        |invalid: catalog::InvalidCatalog| Failure { code: EXIT_INVALID_CONFIG, error: invalid.into() };
-    let stored = state.load_catalog(&mut notes)?;
-    // The config of the last life, if the file may change it.
-    let outdated = stored.as_ref().filter(|stored| !file.is_empty() && *stored.file() != file);
-    let last_config = outdated.and_then(|stored| catalog::config(stored, &local).ok());
-    let watched = last_config.map(|config| WatchedItemNames::of(&config));
-    let mut begun = catalog::load_at_start(&file, &local, stored).map_err(unusable)?;
-    let watched = watched.unwrap_or_else(|| WatchedItemNames::of(&begun.config));
-    let running = begun.catalog.file().version;
-    let ignored = (!file.is_empty() && file.version < running).then_some((file.version, running));
-    begun.notes.extend(notes);
-    let last = address_cache::last_address(&dir);
-    begun.listen(&mut local, own, last, |addr| is_local_address(addr.ip()));
-    // The cluster's config may need more privileges than the file alone. This has to happen before
-    // there is another thread, because that one would keep all of them.
-    let privileges = privileges::drop_privileges(&begun.config, [&state_dir, &dir])?;
-    let level = args.log_level.map_or(begun.config.log_level, LogLevel::from);
-    let log = log::start(args.log, level);
-    match args.log {
-        LogFormat::Text if !warnings.is_empty() && level <= LogLevel::Warning => {
-            config::print_problems(&warnings)
-        }
-        LogFormat::Text => {}
-        LogFormat::Json => warnings.iter().for_each(log::warning),
-    }
-    if !own_name::resolve_listen_address(&mut begun, &local, [Some(own), last], &socket)? {
+    let last_address = address_cache::last_address(&paths.server_dir);
+    let mut daemon = Daemon::prepare(bundle, paths, file_address, last_address)?;
+    let log = daemon.start_log(&args);
+    let Daemon { startup, bundle, paths, .. } = &mut daemon;
+    let known_addresses = [Some(file_address), last_address];
+    if !own_name::resolve_listen_address(startup, &bundle.local, known_addresses, &paths.socket)? {
         return Ok(ExitCode::SUCCESS);
     }
-    address_cache::store_address(&dir, begun.config.my().addr);
+    address_cache::store_address(&paths.server_dir, startup.config.my().addr);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let local = local.with_members(runtime.block_on(others.resolve()));
-    // The daemon also starts if it cannot reach the service manager: its items matter more.
-    let service = ServiceNotifier::from_environment().unwrap_or_else(|error| {
-        tracing::warn!("{error:#}; running without");
-        None
-    });
-    let beside = from.config.parent().unwrap_or(Path::new("")).to_owned();
-    let federation_key = federation::read_key(&config, &beside)?;
-    let look = paths::read_only_socket_path(&state_dir, &config.my().id);
-    let host = StartupResources {
-        dir,
-        socket,
-        read_only_socket: look,
-        config_dir: beside,
-        state,
-        privileges,
-        service,
-        federation_key,
-        outdated_config_versions: ignored,
-        watched,
-    };
-    let result = runtime.block_on(start((begun, local), scripts, (files, known), host));
-    // Drops the tasks that still run, and writes the last lines of the log.
+    let members = runtime.block_on(members.resolve());
+    let config_dir = config_args.config.parent().unwrap_or(Path::new(""));
+    let result = runtime.block_on(daemon.run(config_dir, members));
+    // Drop the remaining tasks first, then flush the log.
     runtime.shutdown_background();
     drop(log);
     result
 }
 
-/// The parts of the daemon that exist before its node.
-struct StartupResources {
-    /// This server's folder of the state dir.
-    dir: PathBuf,
-    /// The socket for tools.
-    socket: PathBuf,
-    /// The socket by which every user of the host may look.
-    read_only_socket: PathBuf,
-    /// The folder of the config.
-    config_dir: PathBuf,
-    state: state::StateDir,
-    privileges: privileges::RetainedPrivileges,
-    service: Option<ServiceNotifier>,
-    federation_key: Option<ClusterKey>,
-    /// The version of the config file here and that of the cluster, if this one is ignored.
-    outdated_config_versions: Option<(u64, u64)>,
-    /// The items that the record of outages knows from the last life.
-    watched: WatchedItemNames,
+/// Reads the config, and waits if only the host name is missing. Logs the errors of an invalid one.
+fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
+    let mut is_waiting = false;
+    loop {
+        let ConfigLoadError(errors) = match config::read_any(args) {
+            Ok(bundle) => return Some(bundle),
+            Err(error) => error,
+        };
+        if !lacks_only_host_name(args) {
+            journal::log(SyslogPriority::Error, &errors);
+            return None;
+        }
+        if !is_waiting {
+            journal::log(SyslogPriority::Warning, &format!("{errors}\nwaiting for the name of this host"));
+            is_waiting = true;
+        }
+        std::thread::sleep(HOST_NAME_POLL_INTERVAL);
+    }
 }
 
-async fn start(
-    (begun, local): (catalog::StartupState, catalog::LocalSettings),
-    scripts: Scripts,
-    files: (ConfigFiles, Vec<catalog::ResolvedScript>),
-    host: StartupResources,
-) -> Outcome {
-    let StartupResources {
-        dir,
-        socket,
-        read_only_socket: look,
-        config_dir: beside,
-        state,
-        privileges,
-        service,
-        federation_key,
-        outdated_config_versions: ignored,
-        watched,
-    } = host;
-    begun.notes.iter().for_each(|note| tracing::warn!("{note}"));
-    let config = Arc::new(begun.config);
-    privileges::log(&privileges.status);
-    let builder = Flip::builder(Arc::clone(&config)).bind().await?;
-    let sockets = [UnixApiListener::bind(&socket)?, UnixApiListener::bind_read_only(&look)];
-    let tcp = match &config.admin {
-        Some(admin) => Some(TcpApiListener::bind(AccessControl::read(admin, &beside)?).await?),
-        None => None,
-    };
-    let builder = builder.scripts(scripts)?;
-    let engine = builder.engine().cloned().context("the builder has no engine for scripts")?;
-    let plugins = match config.lua.plugins.as_slice() {
-        [] => None,
-        names => {
-            let started = Plugins::start(&engine, names, config.timing.hook_timeout);
-            Some(Arc::new(Mutex::new(started.map_err(|name| anyhow!("there is no script {name}"))?)))
+/// Returns whether the config is valid, but this host has no name yet by which to find itself in it.
+fn lacks_only_host_name(args: &ConfigArgs) -> bool {
+    let uname = rustix::system::uname();
+    PLACEHOLDER_HOST_NAMES.iter().any(|name| uname.nodename().to_bytes() == name.as_bytes())
+        && config::read_on_any_host(args).is_ok_and(|bundle| bundle.elsewhere)
+}
+
+/// A daemon that has locked its state dir and dropped its privileges, and whose node can start.
+struct Daemon {
+    /// The config file with its scripts.
+    bundle: ConfigBundle,
+    /// The config to run: the file merged with the stored catalog.
+    startup: StartupState,
+    paths: DaemonPaths,
+    state: StateDir,
+    privileges: RetainedPrivileges,
+    outdated_config: Option<OutdatedConfig>,
+    /// The items that the outage log covered in the previous run.
+    watched_items: WatchedItemNames,
+}
+
+impl Daemon {
+    /// Loads the stored catalog and drops privileges. Call it before any other thread starts,
+    /// because that thread would keep them.
+    fn prepare(
+        mut bundle: ConfigBundle,
+        paths: DaemonPaths,
+        file_address: SocketAddr,
+        last_address: Option<SocketAddr>,
+    ) -> Result<Self, Failure> {
+        privileges::prepare_state_dirs(&bundle.config.privilege_plan(), &paths)?;
+        let state = StateDir::open(&paths.server_dir)?;
+        let mut notes = Vec::new();
+        let stored = state.load_catalog(&mut notes)?;
+        let ConfigBundle { file, local, .. } = &mut bundle;
+        // If the file has changed, only the stored catalog has the items of the previous run.
+        let previous = stored.as_ref().filter(|stored| !file.is_empty() && stored.file() != file);
+        let previous_config = previous.and_then(|stored| catalog::config(stored, local).ok());
+        // The exit code tells the service manager that a restart would fail too.
+        let mut startup = catalog::load_at_start(file, local, stored)
+            .map_err(|invalid| Failure { code: EXIT_INVALID_CONFIG, error: invalid.into() })?;
+        let watched_items = WatchedItemNames::of(previous_config.as_ref().unwrap_or(&startup.config));
+        let cluster_version = startup.catalog.file().version;
+        let outdated_config = (!file.is_empty() && file.version < cluster_version)
+            .then_some(OutdatedConfig { file_version: file.version, cluster_version });
+        startup.notes.extend(notes);
+        startup.listen(local, file_address, last_address, |addr| is_local_address(addr.ip()));
+        // The cluster's config may need more privileges than the file alone.
+        let privileges = privileges::drop_privileges(&startup.config, &paths)?;
+        Ok(Self { bundle, startup, paths, state, privileges, outdated_config, watched_items })
+    }
+
+    /// Starts the log, and writes the warnings about the config file.
+    fn start_log(&self, args: &DaemonArgs) -> WorkerGuard {
+        let level = args.log_level.map_or(self.startup.config.log_level, LogLevel::from);
+        let guard = log::start(args.log, level);
+        let warnings = &self.bundle.warnings;
+        match args.log {
+            LogFormat::Text if warnings.is_empty() || level > LogLevel::Warning => {}
+            LogFormat::Text => config::print_problems(warnings),
+            LogFormat::Json => warnings.iter().for_each(log::warning),
         }
-    };
-    let (generation, longest) = (state.next_generation()?, state.longest_lease()?);
-    let disk = write_retry::PendingStateWrites::start(&state, generation, longest, &config);
-    let keys = state.load_keys()?;
-    if keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
-        let id = key_id(&config.key);
-        tracing::warn!(
-            "the config has a new key: all servers learn it now, and the present one stays in use until you run `flip key \
-             use {id:02x}`"
+        guard
+    }
+
+    /// Starts the node, the API and the background tasks, and runs until the node stops. `members`
+    /// are further addresses at which the other servers may be.
+    async fn run(self, config_dir: &Path, members: Vec<SocketAddr>) -> Outcome {
+        let Self { bundle, startup, paths, state, privileges, outdated_config, watched_items } = self;
+        // The items matter more than the service manager, so start even if it is unreachable.
+        let service = ServiceNotifier::from_environment().unwrap_or_else(|error| {
+            tracing::warn!("{error:#}; running without");
+            None
+        });
+        let federation_key = federation::read_key(&bundle.config, config_dir)?;
+        for note in &startup.notes {
+            tracing::warn!("{note}");
+        }
+        let config = Arc::new(startup.config);
+        privileges::log(&privileges.status);
+
+        // Sockets and scripts.
+        let builder = Flip::builder(Arc::clone(&config)).bind().await?;
+        let mut socket = UnixApiListener::bind(&paths.socket)?;
+        let mut read_only_socket = UnixApiListener::bind_read_only(&paths);
+        let tcp = match &config.admin {
+            Some(admin) => Some(TcpApiListener::bind(AccessControl::read(admin, config_dir)?).await?),
+            None => None,
+        };
+        let builder = builder.scripts(bundle.scripts)?;
+        let engine = builder.engine().cloned().context("the builder has no engine for scripts")?;
+        let plugins = match config.lua.plugins.as_slice() {
+            [] => None,
+            names => {
+                let started = Plugins::start(&engine, names, config.timing.hook_timeout);
+                Some(Arc::new(Mutex::new(started.map_err(|name| anyhow!("there is no script {name}"))?)))
+            }
+        };
+
+        // The state from the previous run.
+        let generation = state.next_generation()?;
+        let longest_lease = state.longest_lease()?;
+        let pending_writes =
+            write_retry::PendingStateWrites::start(&state, generation, longest_lease, &config);
+        let keys = state.load_keys()?;
+        if keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
+            let id = to_hex(&[key_id(&config.key)]);
+            tracing::warn!(
+                "the config has a new key: all servers learn it now, and the present one stays in use until you run `flip key \
+                 use {id}`"
+            );
+        }
+        let builder = builder
+            .generation(generation)
+            .keys(keys)
+            .longest_lease(longest_lease)
+            .commands_left(state.commands_may_be_running())
+            .kept(privileges.plan())
+            .marks(state.load_flags()?)
+            .catalog(startup.catalog, bundle.local.with_members(members));
+        let writer = state.spawn_writer()?;
+        if config.is_urgent() {
+            raise_priority();
+        }
+
+        // The hooks, and the tasks that report to them.
+        let node = builder.handle();
+        let access = tcp.as_ref().map(TcpApiListener::access);
+        let reloader =
+            ConfigReloader::new(bundle.files, bundle.known, engine, plugins.clone(), access, node.clone());
+        let reloader = Arc::new(reloader);
+        let site = config.federation.clone().zip(federation_key);
+        let federation = site.map(|(settings, key)| FederationHandle::new(settings, key, node.clone()));
+        let recorder = OutageRecorder::open(&paths.server_dir, node.clone());
+        let (status_sender, status_updates) = watch::channel(None);
+        let hooks = DaemonHooks {
+            state,
+            pending_writes,
+            host_monitor: host::HostMonitor::default(),
+            pool_problems: pool::PoolProblems::default(),
+            federation: federation.clone(),
+            writer,
+            plugins,
+            plugin_stop_timeout: config.timing.hook_timeout,
+            privileges,
+            service,
+            config_key_id: reloader.config_key_id(),
+            recorder: recorder.clone(),
+            address_cache: address_cache::MemberAddressCache::new(&paths.server_dir),
+            outdated_config,
+            status_updates: status_sender,
+            turns: TurnState::default(),
+        };
+        tokio::spawn(hooks.host_monitor.clone().watch(node.clone()));
+        tokio::spawn(pool::watch(node.clone(), hooks.pool_problems.clone(), paths.server_dir));
+        tokio::spawn(recorder.clone().run(watched_items));
+        let flip = builder.program(hooks).start().await?;
+
+        // The tasks that need a started node.
+        tokio::spawn(freeze_expiry::watch(node.clone()));
+        tokio::spawn(problems::watch(node.clone()));
+        if let Some(federation) = &federation {
+            tokio::spawn(federation.clone().run());
+        }
+        let api = ApiState::new(
+            node,
+            Some(Arc::clone(&reloader)),
+            federation,
+            Some(recorder.clone()),
+            status_updates,
         );
+        let router = api.clone().router();
+        tokio::spawn(socket.serve(router.clone()));
+        api::serve_readers(&mut read_only_socket, tcp, router)
+            .context("cannot start the thread of the API")?;
+        tokio::spawn(async {
+            // As PID 1 of a container, the daemon inherits the orphans of checks and hooks.
+            let Err(error) = children::reap().await;
+            tracing::warn!(%error, "cannot wait for processes that checks and hooks leave behind");
+        });
+        run_node(flip, reloader, recorder, api).await
     }
-    let builder = builder.generation(generation).keys(keys);
-    let builder = builder
-        .longest_lease(longest)
-        .commands_left(state.commands_may_be_running())
-        .kept(privileges.plan())
-        .marks(state.load_flags()?);
-    let (builder, writer) = (builder.catalog(begun.catalog, local), state.spawn_writer()?);
-    if config.is_urgent() {
-        raise_priority();
-    }
-    let access = tcp.as_ref().map(TcpApiListener::access);
-    let file_key = ConfigKeyId::default();
-    let reload = Arc::new(ConfigReloader::new(
-        files,
-        engine,
-        plugins.clone(),
-        access,
-        builder.handle(),
-        file_key.clone(),
-    ));
-    let (host, limit) = (host::HostMonitor::default(), config.timing.hook_timeout);
-    tokio::spawn(host.clone().watch(builder.handle()));
-    let pools = pool::PoolProblems::default();
-    tokio::spawn(pool::watch(builder.handle(), pools.clone(), dir.clone()));
-    let own = config.federation.clone().zip(federation_key);
-    let federation = own.map(|(own, key)| FederationHandle::new(own, key, builder.handle()));
-    let sites = federation.clone();
-    let recorder = OutageRecorder::open(&dir, builder.handle());
-    tokio::spawn(recorder.clone().run(watched));
-    let members = address_cache::MemberAddressCache::new(&dir);
-    let parts = DaemonServices {
-        state,
-        pending_writes: disk,
-        host_monitor: host,
-        pool_problems: pools,
-        federation: sites,
-        writer,
-        plugins,
-        plugin_stop_timeout: limit,
-        privileges,
-        service,
-        config_key_id: file_key,
-        recorder: recorder.clone(),
-        address_cache: members,
-        outdated_config_versions: ignored,
-    };
-    let (surroundings, changes) = DaemonHooks::new(parts);
-    let flip = builder.program(surroundings).start().await?;
-    serve(flip, (sockets, tcp), (reload, federation, recorder), changes).await
 }
 
 fn raise_priority() {
@@ -304,33 +327,18 @@ fn raise_priority() {
     }
 }
 
-/// Runs the node until it has left or a second signal ends it.
-async fn serve(
+/// Runs the node and handles signals, until the node has left or a second signal forces an exit.
+async fn run_node(
     flip: Flip,
-    ([mut socket, mut read_only], tcp): ([UnixApiListener; 2], Option<TcpApiListener>),
-    (reload, federation, recorder): (Arc<ConfigReloader>, Option<FederationHandle>, OutageRecorder),
-    changes: watch::Receiver<Option<Arc<StatusSnapshot>>>,
+    reloader: Arc<ConfigReloader>,
+    recorder: OutageRecorder,
+    api: ApiState,
 ) -> Outcome {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
     let mut announce = signal(SignalKind::user_defined1())?;
     let node = flip.handle();
-    tokio::spawn(freeze_expiry::watch(node.clone()));
-    tokio::spawn(problems::watch(node.clone()));
-    if let Some(federation) = &federation {
-        tokio::spawn(federation.clone().run());
-    }
-    let api = ApiState::new(node.clone(), Arc::clone(&reload), (federation, recorder.clone()), changes);
-    let router = api.clone().router();
-    tokio::spawn(socket.serve(router.clone()));
-    api::serve_readers(&mut read_only, tcp, router).context("cannot start the thread of the API")?;
-    tokio::spawn(async {
-        // In a container, the daemon may be the first process. It is then the parent of all
-        // processes that checks and hooks leave behind.
-        let Err(error) = children::reap().await;
-        tracing::warn!(%error, "cannot wait for processes that checks and hooks leave behind");
-    });
     let mut asked: Option<Time> = None;
     flip_systems::return_memory();
     let mut run = pin!(flip.run());
@@ -349,9 +357,9 @@ async fn serve(
                 }
             },
             Some(()) = hangup.recv() => {
-                let reload = Arc::clone(&reload);
+                let reloader = Arc::clone(&reloader);
                 // The log has the result.
-                tokio::spawn(async move { drop(reload.run(false).await) });
+                tokio::spawn(async move { drop(reloader.run(false).await) });
             }
             Some(()) = announce.recv() => {
                 let node = node.clone();

@@ -12,7 +12,7 @@ use flip_core::status::PrivilegeStatus;
 use flip_systems::privileges::{self, Identity, ProcessPrivileges};
 use rustix::process::geteuid;
 
-use crate::paths;
+use crate::paths::{self, DaemonPaths};
 
 /// The privileges that the daemon kept, and why.
 pub struct RetainedPrivileges {
@@ -36,10 +36,10 @@ impl RetainedPrivileges {
 
 /// Gives up the privileges that `config` does not need. `dirs` are the state dir and this server's
 /// folder in it: the daemon must still be able to use them as its new user.
-pub fn drop_privileges(config: &Config, dirs: [&Path; 2]) -> anyhow::Result<RetainedPrivileges> {
+pub fn drop_privileges(config: &Config, paths: &DaemonPaths) -> anyhow::Result<RetainedPrivileges> {
     let plan = config.privilege_plan();
     let was_root = geteuid().is_root();
-    let identity = prepare_state_dirs(&plan, dirs)?;
+    let identity = prepare_state_dirs(&plan, paths)?;
     privileges::drop_privileges(&plan, identity.as_ref())?;
     Ok(RetainedPrivileges {
         status: status(&plan, privileges::current_privileges()?),
@@ -48,13 +48,13 @@ pub fn drop_privileges(config: &Config, dirs: [&Path; 2]) -> anyhow::Result<Reta
 }
 
 /// Creates the folders so that the daemon's new user can use them.
-pub fn prepare_state_dirs(plan: &PrivilegePlan, dirs: [&Path; 2]) -> anyhow::Result<Option<Identity>> {
+pub fn prepare_state_dirs(plan: &PrivilegePlan, paths: &DaemonPaths) -> anyhow::Result<Option<Identity>> {
     let identity = plan.user.as_deref().map(privileges::find_user).transpose()?;
     if geteuid().is_root() {
         // Other users may pass through the folder, but not list it.
-        create_dir(dirs[0], 0o711)?;
+        create_dir(&paths.state_dir, 0o711)?;
         if plan.keep.is_some() {
-            chown_server_dir(dirs, identity.as_ref())?;
+            chown_server_dir(paths, identity.as_ref())?;
         }
     }
     Ok(identity)
@@ -97,11 +97,12 @@ pub fn log(status: &PrivilegeStatus) {
 
 /// Gives the server's folder to the daemon's new user. Without CAP_DAC_OVERRIDE, not even root can
 /// use files of others.
-fn chown_server_dir([state_dir, dir]: [&Path; 2], identity: Option<&Identity>) -> anyhow::Result<()> {
+fn chown_server_dir(paths: &DaemonPaths, identity: Option<&Identity>) -> anyhow::Result<()> {
+    let dir = &paths.server_dir;
     create_dir(dir, 0o700)?;
     let (uid, gid) = identity.map_or((0, 0), |identity| (identity.uid, identity.gid));
     // The socket in it reports the error.
-    let _ = paths::create_read_only_socket_dir(state_dir, (uid, gid));
+    let _ = paths::create_read_only_socket_dir(&paths.state_dir, uid, gid);
     let give = |path: &Path| -> io::Result<()> {
         if path.symlink_metadata()?.uid() != uid {
             lchown(path, Some(uid), Some(gid))?;

@@ -12,6 +12,7 @@ use flip_systems::flip::CommandError;
 use flip_systems::lua::{Engine, Plugins, Scripts};
 
 use super::api::AccessControl;
+use crate::shared::keys::to_hex;
 
 /// The id of the config's key at the last reload; none before the first one.
 pub type ConfigKeyId = Arc<Mutex<Option<String>>>;
@@ -37,20 +38,21 @@ struct AppliedFiles {
 
 impl ConfigReloader {
     pub fn new(
-        (files, known): (ConfigFiles, Vec<ResolvedScript>),
+        files: ConfigFiles,
+        known_scripts: Vec<ResolvedScript>,
         engine: Arc<Engine>,
         plugins: Option<Arc<Mutex<Plugins>>>,
         access: Option<Arc<AccessControl>>,
         node: Handle,
-        file_key: ConfigKeyId,
     ) -> Self {
-        let scripts = engine.scripts();
-        let turn = tokio::sync::Mutex::new(AppliedFiles {
-            text: files.text().to_owned(),
-            known_scripts: known,
-            scripts,
-        });
-        Self { files, engine, plugins, access, node, config_key_id: file_key, applied: turn }
+        let applied =
+            AppliedFiles { text: files.text().to_owned(), known_scripts, scripts: engine.scripts() };
+        Self { files, engine, plugins, access, node, config_key_id: Arc::default(), applied: applied.into() }
+    }
+
+    /// Returns the shared cell that each reload updates.
+    pub fn config_key_id(&self) -> ConfigKeyId {
+        Arc::clone(&self.config_key_id)
     }
 
     /// Reads the files and reports the result: to the caller, to the log, and as an event. With
@@ -107,13 +109,12 @@ impl ConfigReloader {
                     if let Err(why) = self.reload_plugins(&applied.scripts).await {
                         tracing::error!("not all previous plugins run again: {why}");
                     }
-                    let why = why.to_string();
-                    return Err(refused(why.strip_prefix("nothing was changed: ").unwrap_or(&why)));
+                    return Err(format!("{why}; the previous config and scripts stay in use"));
                 }
             }
         };
         *applied = AppliedFiles { text, known_scripts: known, scripts };
-        let key = key_id.map(|id| format!("{id:02x}"));
+        let key = key_id.map(|id| to_hex(&[id]));
         let is_known = match &key {
             Some(id) if other_key => {
                 self.node.status().await.is_some_and(|status| status.keys.iter().any(|key| key.id == *id))

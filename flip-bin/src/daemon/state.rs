@@ -31,6 +31,8 @@ use flip_core::Start;
 use flip_systems::clock;
 use rustix::fs::{FlockOperation, flock};
 
+use super::disk::replace_file;
+
 /// The file with the generation, and its copy.
 const GENERATION_FILES: [&str; 2] = ["generation", "generation.copy"];
 
@@ -104,24 +106,11 @@ impl StateDir {
 
     /// Replaces the stored generation durably.
     pub fn store_generation(&self, generation: u64) -> anyhow::Result<()> {
-        self.write_generation_files(generation).with_context(|| {
-            let [file, copy] = GENERATION_FILES;
-            format!("cannot store the generation in {file} and {copy} in {}", self.dir.display())
-        })
-    }
-
-    fn write_generation_files(&self, generation: u64) -> io::Result<()> {
-        let new = |name: &str| self.dir.join(format!("{name}.new"));
-        for name in GENERATION_FILES {
-            let mut file =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(new(name))?;
-            writeln!(file, "{generation}")?;
-            file.sync_all()?;
-        }
-        for name in GENERATION_FILES {
-            std::fs::rename(new(name), self.dir.join(name))?;
-        }
-        File::open(&self.dir)?.sync_all()
+        let [file, copy] = GENERATION_FILES;
+        let line = format!("{generation}\n");
+        self.write(file, line.as_bytes()).and_then(|()| self.write(copy, line.as_bytes())).with_context(
+            || format!("cannot store the generation in {file} and {copy} in {}", self.dir.display()),
+        )
     }
 
     /// Reads a file of this folder, up to `most` bytes. Returns none if there is no such file.
@@ -139,7 +128,7 @@ impl StateDir {
 
     /// Replaces a file of this folder as a whole, and durably. Only its owner may read it.
     pub fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        write_atomically(&self.dir, name, bytes)
+        replace_file(&self.dir, name, bytes).map(drop)
     }
 
     /// Returns the number that an earlier life stored. A damaged file is renamed.
@@ -174,15 +163,6 @@ impl StateDir {
 pub fn is_disk_unwritable(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
-}
-
-fn write_atomically(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let new = dir.join(format!("{name}.new"));
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(&new, dir.join(name))?;
-    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ impl TryFrom<String> for HexKey {
 
 impl From<HexKey> for String {
     fn from(key: HexKey) -> Self {
-        key.0.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        to_hex(&key.0.0)
     }
 }
 
@@ -97,11 +97,16 @@ impl TryFrom<String> for KeyId {
 
 impl From<KeyId> for String {
     fn from(id: KeyId) -> Self {
-        format!("{:02x}", id.0)
+        to_hex(&[id.0])
     }
 }
 
-/// Returns a new key.
+/// Formats bytes as lowercase hexadecimal digits.
+pub fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Generates a random key.
 pub fn random() -> anyhow::Result<HexKey> {
     let mut key = ClusterKey([0; 32]);
     flip_systems::entropy(&mut key.0)?;

@@ -16,6 +16,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use rustix::process::{getegid, geteuid};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -26,7 +27,7 @@ use super::access::AccessControl;
 use super::guard::ApiPeer;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeoutStream};
 use crate::daemon::state::is_disk_unwritable;
-use crate::paths;
+use crate::paths::{self, DaemonPaths};
 
 /// The number of connections at a time, by each socket and by TCP: a flood of one does not block
 /// the others.
@@ -122,13 +123,11 @@ impl UnixApiListener {
     }
 
     /// Binds the socket by which every user of the host may look. The daemon also runs without.
-    pub fn bind_read_only(path: &Path) -> Self {
-        let ids = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let made = path
-            .ancestors()
-            .nth(2)
-            .map_or(Ok(()), |state_dir| paths::create_read_only_socket_dir(state_dir, ids));
-        let listener = made.and_then(|()| bind_unix(path, 0o666));
+    pub fn bind_read_only(paths: &DaemonPaths) -> Self {
+        let path = &paths.read_only_socket;
+        let created =
+            paths::create_read_only_socket_dir(&paths.state_dir, geteuid().as_raw(), getegid().as_raw());
+        let listener = created.and_then(|()| bind_unix(path, 0o666));
         if let Err(error) = &listener {
             tracing::info!(
                 "only root and this daemon's user can ask it: cannot make {}: {error}",

@@ -103,25 +103,17 @@ impl std::ops::Deref for ApiState {
 }
 
 impl ApiState {
+    /// Returns the API of a site's node in its federation.
+    pub fn for_federation(node: Handle) -> Self {
+        Self::new(node, None, None, None, watch::channel(None).1)
+    }
+
     pub fn new(
         node: Handle,
-        reload: Arc<ConfigReloader>,
-        (federation, recorder): (Option<FederationHandle>, OutageRecorder),
-        changes: watch::Receiver<Option<Arc<StatusSnapshot>>>,
-    ) -> Self {
-        Self::from_parts(node, Some(reload), (federation, Some(recorder)), changes)
-    }
-
-    /// Returns the API of the node that a site has in its federation.
-    pub fn for_federation(node: Handle) -> Self {
-        Self::from_parts(node, None, (None, None), watch::channel(None).1)
-    }
-
-    fn from_parts(
-        node: Handle,
         reload: Option<Arc<ConfigReloader>>,
-        (federation, recorder): (Option<FederationHandle>, Option<OutageRecorder>),
-        changes: watch::Receiver<Option<Arc<StatusSnapshot>>>,
+        federation: Option<FederationHandle>,
+        recorder: Option<OutageRecorder>,
+        status_updates: watch::Receiver<Option<Arc<StatusSnapshot>>>,
     ) -> Self {
         Self(Arc::new(ApiStateInner {
             node,
@@ -129,7 +121,7 @@ impl ApiState {
             federation,
             recorder,
             runtime: tokio::runtime::Handle::current(),
-            status_updates: changes,
+            status_updates,
             admin_streams: Arc::new(Semaphore::new(stream::MAX_STREAMS)),
             reader_streams: Arc::new(Semaphore::new(stream::MAX_STREAMS)),
             queues: queue::ReaderQueues::default(),
@@ -163,12 +155,8 @@ impl ApiState {
     fn routes(self) -> Router {
         let (router, document) = documented_routes().split_for_parts();
         let document = json::bytes(&document);
-        let document = move || {
-            let document = document.clone();
-            async move { ([(axum::http::header::CONTENT_TYPE, "application/json")], document) }
-        };
         router
-            .route("/openapi.json", get(document))
+            .route("/openapi.json", get(move || std::future::ready(json::raw_response(document.clone()))))
             // Probes of load balancers.
             .route("/healthz", options(health::healthz))
             .route("/readyz", options(health::readyz))

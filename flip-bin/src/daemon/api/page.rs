@@ -5,6 +5,7 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, REFERRER_POLICY};
 use axum::response::{Html, IntoResponse, Response};
 
 use super::error::{ApiError, ErrorResponses};
+use crate::shared::keys::to_hex;
 
 const PAGE: &str = include_str!("page.html");
 /// The placeholder for the nonce in the page.
@@ -26,7 +27,7 @@ const NONCE_PLACEHOLDER: &str = "{{nonce}}";
 pub async fn page() -> Result<Response, ApiError> {
     let mut random = [0; 16];
     flip_systems::entropy(&mut random).map_err(|_| ApiError::shutting_down())?;
-    let nonce: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+    let nonce = to_hex(&random);
     let mut response = Html(PAGE.replace(NONCE_PLACEHOLDER, &nonce)).into_response();
     // Names come from configs. If the page ever took one for more than text, this policy would keep
     // it from running code and from sending data elsewhere.

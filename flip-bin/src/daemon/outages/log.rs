@@ -9,9 +9,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use flip_core::outages::{HOST_ONLY_SUBJECT, ObservedSpan, SpanKind};
 use serde::{Deserialize, Serialize};
 
-use super::writer::LogWriter;
+use super::writer::{FILE_NAME, LogWriter};
 
-const FILE_NAME: &str = "outages";
 /// The largest file, in bytes.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 /// How long the end of the daemon waits for the disk.
@@ -46,7 +45,7 @@ impl OutageLog {
         let last =
             last.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(now, |at| at.as_millis() as u64);
         let mut book = Self {
-            writer: LogWriter::open(&path, clock),
+            writer: LogWriter::open(dir, clock),
             size: text.len() as u64,
             closed: Vec::new(),
             open: BTreeMap::new(),

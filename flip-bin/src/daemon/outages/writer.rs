@@ -1,13 +1,16 @@
 //! The file of the record. A thread of its own writes it: a disk may stand still for minutes, while
 //! a backup takes a snapshot, and the node must not.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
+
+use crate::daemon::disk::{replace_file, spawn_writer};
+
+pub(super) const FILE_NAME: &str = "outages";
 
 /// The time between two signs of life, which set the time of the file. After a power cut, the
 /// record ends with the last one.
@@ -29,34 +32,33 @@ pub(super) struct LogWriter(Option<mpsc::Sender<LogWriterJob>>);
 impl LogWriter {
     /// Opens the file, and starts the thread. It ends when this is dropped. `now` returns
     /// milliseconds since 1970.
-    pub(super) fn open(path: &Path, now: impl Fn() -> u64 + Send + 'static) -> Self {
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
-        let started = file.and_then(|file| Self::spawn(file, path.to_owned(), now));
+    pub(super) fn open(dir: &Path, now: impl Fn() -> u64 + Send + 'static) -> Self {
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(dir.join(FILE_NAME));
+        let started = file.and_then(|file| Self::spawn(file, dir.to_owned(), now));
         Self(started.inspect_err(|error| tracing::warn!(%error, "outages are not recorded on disk")).ok())
     }
 
     fn spawn(
         mut file: File,
-        path: PathBuf,
+        dir: PathBuf,
         now: impl Fn() -> u64 + Send + 'static,
     ) -> io::Result<mpsc::Sender<LogWriterJob>> {
-        let (jobs, work) = mpsc::channel();
-        thread::Builder::new().name("outages".to_owned()).spawn(move || {
-            let mut end = None;
-            loop {
-                // A disk that takes nothing now may do so later. The reader skips half a line.
-                match work.recv_timeout(HEARTBEAT_INTERVAL) {
-                    Ok(LogWriterJob::Append(text)) => drop(file.write_all(&text)),
-                    Ok(LogWriterJob::SetEndTime(at)) => end = Some(at),
-                    Ok(LogWriterJob::Replace(text)) => drop(replace_file(&path, &text).map(|new| file = new)),
-                    Ok(LogWriterJob::Flush(done)) => drop(done.send(())),
-                    Err(mpsc::RecvTimeoutError::Timeout) => {}
-                    Err(mpsc::RecvTimeoutError::Disconnected) => return,
+        let mut end_time = None;
+        spawn_writer("outages", HEARTBEAT_INTERVAL, move |job| {
+            // Errors are ignored: a later write may succeed, and the reader skips a partial line.
+            match job {
+                Some(LogWriterJob::Append(text)) => drop(file.write_all(&text)),
+                Some(LogWriterJob::SetEndTime(at)) => end_time = Some(at),
+                Some(LogWriterJob::Replace(text)) => {
+                    if let Ok(new) = replace_file(&dir, FILE_NAME, &text) {
+                        file = new;
+                    }
                 }
-                drop(file.set_modified(UNIX_EPOCH + Duration::from_millis(end.unwrap_or_else(&now))));
+                Some(LogWriterJob::Flush(done)) => drop(done.send(())),
+                None => {}
             }
-        })?;
-        Ok(jobs)
+            drop(file.set_modified(UNIX_EPOCH + Duration::from_millis(end_time.unwrap_or_else(&now))));
+        })
     }
 
     fn submit(&self, job: LogWriterJob) {
@@ -87,14 +89,6 @@ impl LogWriter {
             tracing::warn!("the disk stands still: the last outages are not recorded there");
         }
     }
-}
-
-fn replace_file(path: &Path, text: &[u8]) -> io::Result<File> {
-    let new = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(text)?;
-    fs::rename(&new, path)?;
-    OpenOptions::new().append(true).open(path)
 }
 
 #[cfg(test)]

@@ -5,11 +5,10 @@
 //! the file was replaced. A damaged file, or one of a later release, is renamed; the other servers
 //! still have its content.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::time::Duration;
 
 use anyhow::Context;
 use flip_core::catalog::{Catalog, disk};
@@ -17,9 +16,10 @@ use flip_core::stored::StoredFlags;
 use flip_systems::flip::StoreCallback;
 
 use super::StateDir;
+use crate::daemon::disk::{replace_file, spawn_writer};
 
 /// The largest catalog that is read. A longer file counts as damaged.
-const MAX_CATALOG_BYTES: u64 = 512 << 20;
+const MAX_CATALOG_BYTES: usize = 512 << 20;
 const FILE_NAME: &str = "catalog";
 
 enum WriteJob {
@@ -61,14 +61,8 @@ impl StateDir {
     /// operator go into `notes`.
     pub fn load_catalog(&self, notes: &mut Vec<String>) -> anyhow::Result<Option<Catalog>> {
         let path = self.dir.join(FILE_NAME);
-        let mut bytes = Vec::new();
-        match File::open(&path) {
-            Ok(file) => file.take(MAX_CATALOG_BYTES + 1).read_to_end(&mut bytes),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => Err(error),
-        }
-        .with_context(|| format!("cannot read {}", path.display()))?;
-        let read = if bytes.len() as u64 > MAX_CATALOG_BYTES {
+        let Some(bytes) = self.read(FILE_NAME, MAX_CATALOG_BYTES + 1)? else { return Ok(None) };
+        let read = if bytes.len() > MAX_CATALOG_BYTES {
             Err(flip_core::stored::CorruptFile)
         } else {
             disk::read(&bytes)
@@ -96,51 +90,40 @@ impl StateDir {
 
     /// Stores a catalog that came from a member, in place of the old one.
     pub fn store_catalog(&self, catalog: &Catalog) -> anyhow::Result<()> {
-        let stored = replace(&self.dir, &disk::encode_file(catalog), &mut None);
+        let stored = self.write(FILE_NAME, &disk::encode_file(catalog));
         stored.with_context(|| format!("cannot write {}", self.dir.join(FILE_NAME).display()))
     }
 
     /// Starts the thread that writes the catalog. It ends when the writer is dropped.
     pub fn spawn_writer(&self) -> anyhow::Result<StateWriter> {
         let dir = self.dir.clone();
-        let (jobs, writes) = mpsc::channel::<WriteJob>();
-        let marks = Arc::<Mutex<Option<StoredFlags>>>::default();
-        let waiting = Arc::clone(&marks);
-        std::thread::Builder::new()
-            .name("catalog".into())
-            .spawn(move || {
-                let mut file = None;
-                while let Ok(job) = writes.recv() {
-                    let WriteJob::Catalog { bytes, whole, done } = job else {
-                        let marks = waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
-                        marks.iter().for_each(|marks| super::flags::write(&dir, marks));
-                        continue;
-                    };
-                    let result =
-                        if whole { replace(&dir, &bytes, &mut file) } else { append(&mut file, &bytes) };
-                    if result.is_err() {
-                        // A part of this write may be in the file, so the next write replaces the
-                        // file.
-                        file = None;
-                    }
-                    done(result.map_err(|error| format!("{}: {error}", dir.join(FILE_NAME).display())));
+        let pending_flags = Arc::<Mutex<Option<StoredFlags>>>::default();
+        let newest_flags = Arc::clone(&pending_flags);
+        let mut file = None;
+        let jobs = spawn_writer("catalog", Duration::MAX, move |job| match job {
+            Some(WriteJob::Catalog { bytes, whole, done }) => {
+                let result = if whole {
+                    replace_file(&dir, FILE_NAME, &bytes).map(|new| file = Some(new))
+                } else {
+                    append(&mut file, &bytes)
+                };
+                if result.is_err() {
+                    // The file may end with a partial write, so the next write must replace it.
+                    file = None;
                 }
-            })
-            .context("cannot start the thread that writes the catalog")?;
-        Ok(StateWriter { jobs, pending_flags: marks })
+                done(result.map_err(|error| format!("{}: {error}", dir.join(FILE_NAME).display())));
+            }
+            Some(WriteJob::Flags) => {
+                let flags = newest_flags.lock().unwrap_or_else(PoisonError::into_inner).take();
+                if let Some(flags) = flags {
+                    super::flags::write(&dir, &flags);
+                }
+            }
+            None => {}
+        });
+        let jobs = jobs.context("cannot start the thread that writes the catalog")?;
+        Ok(StateWriter { jobs, pending_flags })
     }
-}
-
-fn replace(dir: &Path, bytes: &[u8], file: &mut Option<File>) -> io::Result<()> {
-    let (new, path): (PathBuf, PathBuf) = (dir.join(format!("{FILE_NAME}.new")), dir.join(FILE_NAME));
-    *file = None;
-    let mut made = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    made.write_all(bytes)?;
-    made.sync_all()?;
-    std::fs::rename(&new, &path)?;
-    File::open(dir)?.sync_all()?;
-    *file = Some(made);
-    Ok(())
 }
 
 fn append(file: &mut Option<File>, bytes: &[u8]) -> io::Result<()> {

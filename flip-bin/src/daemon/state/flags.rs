@@ -6,12 +6,13 @@ use std::path::Path;
 use flip_core::stored::{MAX_FLAGS_FILE_LEN, StoredFlags};
 
 use super::StateDir;
+use crate::daemon::disk::replace_file;
 
 const FILE_NAME: &str = "marks";
 
 /// Replaces the stored marks durably. If that fails, the other servers still know them.
 pub(super) fn write(dir: &Path, marks: &StoredFlags) {
-    if let Err(error) = super::write_atomically(dir, FILE_NAME, &marks.to_bytes()) {
+    if let Err(error) = replace_file(dir, FILE_NAME, &marks.to_bytes()) {
         tracing::error!(
             file = %dir.join(FILE_NAME).display(), %error,
             "cannot store which servers are drained and which items are unclean: make room, or a restart \

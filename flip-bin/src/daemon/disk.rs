@@ -1,0 +1,59 @@
+//! Atomic replacement of files, and background threads for disk writes.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+/// Replaces the file `name` in `dir` atomically and durably, with mode 0600. Returns the new file,
+/// positioned at its end.
+pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<File> {
+    let temporary = dir.join(format!("{name}.new"));
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    std::fs::rename(&temporary, dir.join(name))?;
+    File::open(dir)?.sync_all()?;
+    Ok(file)
+}
+
+/// Starts a thread that passes jobs to `write` in order, and `None` after each `idle_interval`
+/// without a job. The thread exits when the sender is dropped.
+///
+/// A disk can stall for minutes, for example during a snapshot, and the event loop must not.
+pub fn spawn_writer<Job: Send + 'static>(
+    name: &str,
+    idle_interval: Duration,
+    mut write: impl FnMut(Option<Job>) + Send + 'static,
+) -> io::Result<mpsc::Sender<Job>> {
+    let (sender, jobs) = mpsc::channel();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        loop {
+            match jobs.recv_timeout(idle_interval) {
+                Err(RecvTimeoutError::Disconnected) => return,
+                job => write(job.ok()),
+            }
+        }
+    })?;
+    Ok(sender)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_replaced_file_is_private_and_can_be_appended_to() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        std::fs::write(&path, "old and longer").unwrap();
+        replace_file(dir.path(), "file", b"new").unwrap().write_all(b"er").unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "newer");
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left");
+    }
+}

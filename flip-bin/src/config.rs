@@ -39,8 +39,14 @@ pub fn require_cluster_config(
 /// Reads the config that the command line names, also that of a server that joins, and checks that
 /// its interfaces exist.
 pub fn read_any(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
-    let (id, registry) = (args.id.as_deref(), Registry::default());
-    check_interfaces(files::read_with(&args.config, id, &registry, false, import::read_config_text))
+    let id = args.id.as_deref();
+    check_interfaces(files::read_with(
+        &args.config,
+        id,
+        &Registry::default(),
+        false,
+        import::read_config_text,
+    ))
 }
 
 /// Like [`read_any`], but also works on a host that is none of the servers. Its interfaces do not
@@ -51,7 +57,8 @@ pub fn read_on_any_host(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadErr
 
 /// Like [`read_on_any_host`], for a file that will lie at `place`.
 pub fn read_as_if_at(args: &ConfigArgs, place: &Path) -> Result<ConfigBundle, ConfigLoadError> {
-    let (id, registry) = (args.id.as_deref(), Registry::default());
+    let id = args.id.as_deref();
+    let registry = Registry::default();
     let mut read =
         check_interfaces(files::inspect_copy(&args.config, place, id, &registry, import::read_config_text))?;
     if !read.elsewhere {
@@ -102,34 +109,31 @@ fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProbl
     for system in config.my().systems.iter().map(|at| &config.systems[*at]) {
         let setting = system.config.get("interface").and_then(|name| name.as_str());
         // One warning per interface, because each warning reads the file again to find its place.
-        let (mut warned, mut unclear) = (BTreeSet::new(), None);
-        for (at, item) in system.items.iter().enumerate() {
+        let mut warned = BTreeSet::new();
+        let mut auto_warning = None;
+        for (index, item) in system.items.iter().enumerate() {
+            let index = index.to_string();
+            let item_path = ["cluster", "system", &system.name, "data", &index];
             for part in item.ip.iter().flat_map(|ip| &ip.parts) {
                 let Interface::Name(name) = &part.interface else {
-                    if unclear.is_none() {
-                        let fit = flip_systems::with_network_of(&present, part.net.addr());
-                        unclear = auto_interface_warning(
-                            source,
-                            &fit,
-                            part.net.addr(),
-                            &system.name,
-                            &at.to_string(),
-                        );
+                    if auto_warning.is_none() {
+                        let matching = flip_systems::with_network_of(&present, part.net.addr());
+                        auto_warning = auto_interface_warning(source, &matching, part.net.addr(), &item_path);
                     }
                     continue;
                 };
-                if names.contains(&name.as_str()) || host.nic(name).is_some() || !warned.insert(name) {
+                let exists = names.contains(&name.as_str()) || host.nic(name).is_some();
+                if exists || !warned.insert(name) {
                     continue;
                 }
                 if setting == Some(name) {
                     problems.push(missing(&interface_path(source, &config.my().id, &system.name), name));
                 } else {
-                    problems
-                        .push(missing(&["cluster", "system", &system.name, "data", &at.to_string()], name));
+                    problems.push(missing(&item_path, name));
                 }
             }
         }
-        problems.extend(unclear);
+        problems.extend(auto_warning);
     }
     problems
 }
@@ -140,8 +144,7 @@ fn auto_interface_warning(
     source: &ConfigSource,
     fit: &[&str],
     address: IpAddr,
-    system: &str,
-    at: &str,
+    path: &[&str],
 ) -> Option<ConfigProblem> {
     let message = match fit {
         [_] => return None,
@@ -154,9 +157,8 @@ fn auto_interface_warning(
             format!("the interface of {address} is `auto`, and {} are all in its network", fit.join(" and "))
         }
     };
-    let path = ["cluster", "system", system, "data", at];
     let help = "name the interface, unless this changes before the item comes here";
-    Some(ConfigProblem::at(source, Severity::Warning, &path, &message, Some(help)))
+    Some(ConfigProblem::at(source, Severity::Warning, path, &message, Some(help)))
 }
 
 /// Returns where the interface of a system is set for this server: in the server's config, the

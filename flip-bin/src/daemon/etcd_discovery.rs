@@ -164,10 +164,9 @@ impl EtcdDiscovery {
                 "server {id} begins a cluster; those that start with the same folder of etcd join it"
             );
         } else {
-            let (name, address) = (format!("flip/servers/{id}"), address.to_string());
-            let mut etcd = Etcd::new(pool);
-            let told = async { etcd.set(&name, &address).await };
-            runtime()?.block_on(told).map_err(|why| anyhow!("cannot register this server in etcd: {why}"))?;
+            let name = format!("flip/servers/{id}");
+            let registered = runtime()?.block_on(Etcd::new(pool).set(&name, &address.to_string()));
+            registered.map_err(|why| anyhow!("cannot register this server in etcd: {why}"))?;
         }
         StateDir::open(&self.dir)?.write(CLUSTER_FILE, &serde_json::to_vec(&found)?)?;
         Ok(())
@@ -184,7 +183,8 @@ fn find_or_bootstrap(
     own: &BootstrapEntry,
     patience: Duration,
 ) -> anyhow::Result<DiscoveredCluster> {
-    let (mut etcd, until) = (Etcd::new(Arc::clone(pool)), Instant::now() + patience);
+    let mut etcd = Etcd::new(Arc::clone(pool));
+    let until = Instant::now() + patience;
     let value = serde_json::to_string(own)?;
     runtime()?.block_on(async {
         loop {

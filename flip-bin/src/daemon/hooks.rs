@@ -180,10 +180,13 @@ impl Program for DaemonHooks {
     fn picture(&self, status: &mut Status) {
         status.privileges = Some(self.privileges.status.clone());
         if let Some(id) = &*self.config_key_id.lock().unwrap_or_else(PoisonError::into_inner) {
-            status.keys.iter_mut().for_each(|key| key.in_config = key.id == *id);
+            for key in &mut status.keys {
+                key.in_config = key.id == *id;
+            }
         }
-        let hint = |frozen| freeze_expiry::hint(frozen, self.turns.checks_paused, clock::wall_millis());
-        let frozen = status.frozen.as_ref().map(hint);
+        let frozen = status.frozen.as_ref();
+        let frozen =
+            frozen.map(|frozen| freeze_expiry::hint(frozen, self.turns.checks_paused, clock::wall_millis()));
         let mut others: Vec<String> = self.turns.missing_privileges_hint.iter().cloned().collect();
         others.extend(self.outdated_config_hint(status));
         others.extend(self.pending_writes.hints());
@@ -191,7 +194,9 @@ impl Program for DaemonHooks {
         others.extend(self.pool_problems.hints());
         others.extend(self.federation.iter().flat_map(FederationHandle::hints));
         let others = others.into_iter().map(OperatorHint::new);
-        frozen.into_iter().chain(others).for_each(|hint| status.add_hint(&hint));
+        for hint in frozen.into_iter().chain(others) {
+            status.add_hint(&hint);
+        }
         status.federation = self.federation.as_ref().and_then(FederationHandle::sites);
     }
 
@@ -213,7 +218,9 @@ impl Program for DaemonHooks {
         }
         if std::mem::take(&mut self.turns.config_changed) {
             let missed = self.privileges.missing_for(node.config());
-            if let Some(missed) = missed.as_ref().filter(|_| missed != self.turns.missing_privileges_hint) {
+            if missed != self.turns.missing_privileges_hint
+                && let Some(missed) = &missed
+            {
                 tracing::warn!("{missed}");
             }
             self.turns.missing_privileges_hint = missed;
@@ -270,19 +277,23 @@ fn without_volatile_fields(mut status: Status) -> Status {
     for site in status.federation.iter_mut().flat_map(|federation| &mut federation.sites) {
         site.since_ms = 0;
     }
-    status.hint_details.iter_mut().for_each(|hint| hint.ends_ms = hint.ends_ms.map(|_| 0));
+    for hint in &mut status.hint_details {
+        hint.ends_ms = hint.ends_ms.map(|_| 0);
+    }
     for item in &mut status.items {
         item.lease_ms = item.lease_ms.map(|_| 0);
-        item.older.iter_mut().for_each(|older| older.left_ms = 0);
+        for draining in &mut item.older {
+            draining.left_ms = 0;
+        }
         for check in &mut item.checks {
             (check.since_ms, check.failures, check.error_ms) = (0, 0, None);
         }
         if let Some(failure) = &mut item.failure {
             failure.retry_ms = failure.retry_ms.map(|_| 0);
         }
-    }
-    for holder in status.items.iter_mut().flat_map(|item| &mut item.holders) {
-        holder.since_ms = 0;
+        for holder in &mut item.holders {
+            holder.since_ms = 0;
+        }
     }
     status
 }

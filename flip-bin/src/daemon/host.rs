@@ -33,11 +33,12 @@ impl HostMonitor {
                     &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
                     now.clone(),
                 );
-                now.iter().filter(|text| !before.contains(text)).for_each(|text| tracing::warn!("{text}"));
-                before
-                    .iter()
-                    .filter(|text| !now.contains(text))
-                    .for_each(|text| tracing::info!("over: {text}"));
+                for problem in now.iter().filter(|problem| !before.contains(problem)) {
+                    tracing::warn!("{problem}");
+                }
+                for problem in before.iter().filter(|problem| !now.contains(problem)) {
+                    tracing::info!("over: {problem}");
+                }
             }
             tokio::time::sleep(HOST_CHECK_INTERVAL).await;
         }

@@ -65,7 +65,9 @@ pub fn ensure_membership(
     let state = StateDir::open(&paths.server_dir)?;
     let mut notes = Vec::new();
     let mut known = state.load_catalog(&mut notes)?;
-    notes.iter().for_each(|note| journal::log(SyslogPriority::Warning, note));
+    for note in &notes {
+        journal::log(SyslogPriority::Warning, note);
+    }
     if read.joining.is_some() {
         // A server that was removed asks to enter again.
         known = known.filter(|known| !catalog::is_removed_from_cluster(&read.file, &read.local, known));
@@ -82,7 +84,9 @@ pub fn ensure_membership(
             wait_until_startable(read, known, last, lack).await
         })?;
         let Some(present) = present else { return Ok(None) };
-        present.iter().try_for_each(|present| state.store_catalog(present))?;
+        if let Some(present) = &present {
+            state.store_catalog(present)?;
+        }
         known = present;
     }
     let others = read.config.servers.iter().filter(|server| server.is_resolved()).map(|server| server.addr);
@@ -165,7 +169,8 @@ fn start_blocker(
         Some(remedy) => format!("correct it in {file}; {remedy}"),
         None => format!("bring it up, or correct it in {file}"),
     };
-    let (id, ip) = (&own.id, known.ip());
+    let id = &own.id;
+    let ip = known.ip();
     let why =
         format!("server {id} waits for its address {ip}, which is not an address of this host: {remedy}");
     Some(StartBlocker { reason: why, addresses })
@@ -175,11 +180,11 @@ fn start_blocker(
 /// Meanwhile, somebody may add it again or correct its address.
 async fn wait_until_startable(
     read: &ConfigBundle,
-    known: Option<Catalog>,
+    mut known: Option<Catalog>,
     last: Option<SocketAddr>,
     lack: &WaitReporter,
 ) -> Option<Catalog> {
-    let (mut known, mut turn) = (known, 0);
+    let mut turn = 0;
     while let Some(StartBlocker { reason: why, addresses }) = start_blocker(read, known.as_ref(), last) {
         lack.report(&why);
         let here = async {
@@ -278,7 +283,9 @@ fn adopt_cluster_config(read: &mut ConfigBundle, catalog: &Catalog) -> anyhow::R
     read.known = read.local.resolved_scripts().to_vec();
     let begun = catalog::load_at_start(&read.file, &read.local, Some(catalog.clone()));
     let config = begun.context("cannot use the config of the cluster here")?.config;
-    let (own, known, id) = (read.config.my().addr, config.my().addr, &config.my().id);
+    let own = read.config.my().addr;
+    let known = config.my().addr;
+    let id = &config.my().id;
     if own != known && config.my().host.is_none() && is_local_address(known.ip()) {
         let message = format!("this file says {own}, but the cluster has {known} for {id}, and uses that");
         let help =

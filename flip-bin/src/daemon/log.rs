@@ -191,6 +191,8 @@ impl EventLogger {
     /// Writes a record, unless there are too many of its kind.
     pub fn record(&mut self, record: &Record, now: Time) {
         self.report_suppressed(now);
+        let is_repeated_removal =
+            record.on == Some(false) && record.times.is_some_and(|times| times >= REPEATED_REMOVAL_THRESHOLD);
         match record.kind.as_ref() {
             "reannounced" if !self.announced_limit.try_acquire(now) => {
                 write_record(record, EventLevel::Debug, &record.text, None)
@@ -209,22 +211,13 @@ impl EventLogger {
                 if let Some(hint) = refusal_hint(&why)
                     && let Some(left_out) = self.check_rate_limit(RateLimitKey::Refused(why), now)
                 {
-                    write_record(
-                        record,
-                        EventLevel::Warning,
-                        &format!("{}: {hint}", record.text),
-                        Some(left_out),
-                    );
+                    let text = format!("{}: {hint}", record.text);
+                    write_record(record, EventLevel::Warning, &text, Some(left_out));
                 }
             }
-            "drift"
-                if record.on == Some(false)
-                    && record.times.is_some_and(|times| times >= REPEATED_REMOVAL_THRESHOLD) =>
-            {
-                if let Some(left_out) = self.check_rate_limit(
-                    RateLimitKey::RepeatedRemoval(record.system.clone(), record.item.clone()),
-                    now,
-                ) {
+            "drift" if is_repeated_removal => {
+                let key = RateLimitKey::RepeatedRemoval(record.system.clone(), record.item.clone());
+                if let Some(left_out) = self.check_rate_limit(key, now) {
                     write_record(record, record.level, REPEATED_REMOVAL_HINT, Some(left_out));
                 }
             }

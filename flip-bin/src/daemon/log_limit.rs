@@ -24,7 +24,8 @@ impl LogRateLimiter {
     /// or the count of the last window goes into the next one.
     pub fn try_acquire(&mut self, now: Time) -> bool {
         if self.window_start.is_none_or(|since| now.since(since) >= RATE_LIMIT_WINDOW) {
-            (self.window_start, self.written) = (Some(now), 0);
+            self.window_start = Some(now);
+            self.written = 0;
         }
         let own = self.written < MAX_LINES_PER_WINDOW;
         if own {
@@ -38,12 +39,13 @@ impl LogRateLimiter {
     /// Returns how many lines were left out, once their window is over.
     pub fn take_suppressed(&mut self, now: Time) -> Option<u64> {
         let over = self.next_deadline().is_some_and(|due| due <= now);
-        over.then(|| std::mem::take(&mut self.suppressed))
+        if over { Some(std::mem::take(&mut self.suppressed)) } else { None }
     }
 
     /// Returns when [`Self::take_suppressed`] has a number.
     pub fn next_deadline(&self) -> Option<Time> {
-        self.window_start.filter(|_| self.suppressed > 0).map(|since| since + RATE_LIMIT_WINDOW)
+        let start = self.window_start?;
+        (self.suppressed > 0).then(|| start + RATE_LIMIT_WINDOW)
     }
 }
 

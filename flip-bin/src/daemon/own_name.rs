@@ -50,11 +50,11 @@ pub fn resolve_listen_address(
             break here;
         }
     };
-    let Some(here) = at_once
-        .map_or_else(|| startup_wait::serve_while_waiting(config, socket, wait), |here| Ok(Some(here)))?
-    else {
-        return Ok(false);
+    let here = match at_once {
+        Some(here) => Some(here),
+        None => startup_wait::serve_while_waiting(config, socket, wait)?,
     };
+    let Some(here) = here else { return Ok(false) };
     local.answers().clone().at(here).apply(&mut begun.config);
     Ok(true)
 }

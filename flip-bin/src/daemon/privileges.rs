@@ -10,6 +10,7 @@ use flip_core::config::Config;
 use flip_core::config::privileges::PrivilegePlan;
 use flip_core::status::PrivilegeStatus;
 use flip_systems::privileges::{self, Identity, ProcessPrivileges};
+use rustix::fs::Mode;
 use rustix::process::geteuid;
 
 use crate::paths::{self, DaemonPaths};
@@ -130,12 +131,14 @@ fn check_dir_reachable(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     for above in dir.ancestors().skip(1) {
         let metadata = above.metadata().with_context(|| format!("cannot look at {}", above.display()))?;
-        let needed = match () {
-            () if metadata.uid() == identity.uid => 0o100,
-            () if identity.is_in(metadata.gid()) => 0o010,
-            () => 0o001,
+        let needed = if metadata.uid() == identity.uid {
+            Mode::XUSR
+        } else if identity.is_in(metadata.gid()) {
+            Mode::XGRP
+        } else {
+            Mode::XOTH
         };
-        if metadata.mode() & needed == 0 {
+        if metadata.mode() & needed.bits() == 0 {
             anyhow::bail!(
                 "user {} cannot reach the state dir {}: {} is closed to it; `chmod a+x {}`, or choose another \
                  folder with --state-dir",

@@ -5,7 +5,7 @@
 //!                             └▶ event `standby` and hints with commands, when they last for a while
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flip_core::config::{Check, Config};
@@ -33,9 +33,11 @@ const MAX_TOTAL_PROBLEM_BYTES: usize = 400;
 pub async fn watch(node: Handle) {
     let mut events = node.events();
     let mut told = BTreeMap::new();
-    let (mut standby, mut hints) = (StandbyMonitor::default(), PersistentHints::default());
+    let mut standby = StandbyMonitor::default();
+    let mut hints = PersistentHints::default();
     loop {
-        let (began, config) = (clock::now(), node.config());
+        let began = clock::now();
+        let config = node.config();
         let Some(status) = node.status().await else { return };
         let took = clock::now().since(began);
         let programs = tokio::task::spawn_blocking({
@@ -47,14 +49,16 @@ pub async fn watch(node: Handle) {
         let troubles = truncate_problems(troubles);
         if troubles != told {
             // Texts can always be written as JSON.
-            let text = serde_json::to_string(&troubles).ok().filter(|_| !troubles.is_empty());
+            let text = if troubles.is_empty() { None } else { serde_json::to_string(&troubles).ok() };
             // If scripts need all the space, the others show no reasons.
             if let Err(error) = node.set_fact(PROBLEMS_FACT.to_owned(), text).await {
                 tracing::debug!(%error, "cannot tell the other servers what is wrong here");
             }
             told = troubles;
         }
-        hints.update(&status, Instant::now()).iter().for_each(|hint| tracing::warn!("{hint}"));
+        for hint in hints.update(&status, Instant::now()) {
+            tracing::warn!("{hint}");
+        }
         if let Some(record) = standby.update(&status, Instant::now()) {
             node.report(record).await;
         }
@@ -126,8 +130,14 @@ impl PersistentHints {
         let hints = hints.filter(|(_, hint)| hint.steps.iter().any(|step| step.command.is_some()));
         let hints = hints.map(|(text, _)| (text.clone(), *self.0.get(text).unwrap_or(&(now, false))));
         self.0 = hints.collect();
-        let due = self.0.iter_mut().filter(|(_, (since, said))| !said && *since + REPORT_DELAY <= now);
-        due.map(|(text, (_, said))| (text.clone(), *said = true).0).collect()
+        let mut due = Vec::new();
+        for (text, (since, logged)) in &mut self.0 {
+            if !*logged && *since + REPORT_DELAY <= now {
+                *logged = true;
+                due.push(text.clone());
+            }
+        }
+        due
     }
 }
 
@@ -141,7 +151,10 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
             conflicts.insert(format!("{}/{}", item.system, item.item), conflict);
         }
         let failing = item.holders.iter().any(|h| h.server == status.node && h.state == ItemState::Failing);
-        let Some(why) = item.local_problem().filter(|_| failing) else { continue };
+        if !failing {
+            continue;
+        }
+        let Some(why) = item.local_problem() else { continue };
         let spec = config.systems.iter().find(|system| system.name == item.system);
         let own = spec.and_then(|system| system.items.iter().find(|one| one.name == item.item));
         let mut checks =
@@ -155,9 +168,10 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
     for (system, reasons) in systems {
         let alone = reasons.len() == 1;
         for (why, items) in reasons {
-            let keys =
-                items.iter().map(|item| if alone { system.to_owned() } else { format!("{system}/{item}") });
-            troubles.extend(keys.collect::<BTreeSet<_>>().into_iter().map(|key| (key, why.clone())));
+            for item in items {
+                let key = if alone { system.to_owned() } else { format!("{system}/{item}") };
+                troubles.insert(key, why.clone());
+            }
         }
     }
     troubles
@@ -166,13 +180,17 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
 /// Shortens the texts, and leaves out the last ones if there are too many.
 fn truncate_problems(troubles: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut bytes = 0;
-    let short = troubles.into_iter().map(|(key, why)| (key, truncate_text(why)));
-    short
-        .take_while(|(key, why)| {
-            bytes += key.len() + why.len() + 6;
-            bytes <= MAX_TOTAL_PROBLEM_BYTES
-        })
-        .collect()
+    let mut kept = BTreeMap::new();
+    for (key, why) in troubles {
+        let why = truncate_text(why);
+        // JSON adds four quotes, a colon and a comma.
+        bytes += key.len() + why.len() + 6;
+        if bytes > MAX_TOTAL_PROBLEM_BYTES {
+            break;
+        }
+        kept.insert(key, why);
+    }
+    kept
 }
 
 fn truncate_text(mut text: String) -> String {

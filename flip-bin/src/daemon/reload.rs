@@ -67,8 +67,8 @@ impl ConfigReloader {
     /// nothing.
     pub async fn preview(&self) -> Result<String, CommandError> {
         let files = self.files.clone();
-        let read = tokio::task::spawn_blocking(move || files.again()).await;
-        let Ok(read) = read else { return Err(CommandError::Ended) };
+        let read =
+            tokio::task::spawn_blocking(move || files.again()).await.map_err(|_| CommandError::Ended)?;
         let again = read.map_err(|problems| CommandError::Refused(problems.join("; ")))?;
         Ok(format!("flip reload {}", self.compare(again.file).await?))
     }
@@ -96,7 +96,8 @@ impl ConfigReloader {
         // Scripts that were deleted may still have to take down their items.
         self.engine.replace(scripts.clone().or(&applied.scripts));
         let what = describe_script_changes(&applied.scripts, &scripts, &restarted);
-        let done = if (&text, &known) == (&applied.text, &applied.known_scripts) {
+        let is_unchanged = text == applied.text && known == applied.known_scripts;
+        let done = if is_unchanged {
             "the config did not change".to_owned()
         } else {
             let change = self.compare(file).await.map_err(|why| refused(&why.to_string()))?;

@@ -15,7 +15,7 @@ const MAX_EXPLAINED_ITEMS: usize = 3;
 /// The log's line about a stop that takes long.
 #[derive(Default)]
 pub struct ShutdownProgress {
-    started_at: Option<Time>,
+    has_started: bool,
     /// When to write it; none before the stop, and afterwards.
     pub report_at: Option<Time>,
 }
@@ -23,8 +23,9 @@ pub struct ShutdownProgress {
 impl ShutdownProgress {
     /// Takes part in a turn of the loop of a node that leaves.
     pub fn tick(&mut self, node: &Node, now: Time) {
-        if self.started_at.is_none() {
-            (self.started_at, self.report_at) = (Some(now), Some(now + REPORT_DELAY));
+        if !self.has_started {
+            self.has_started = true;
+            self.report_at = Some(now + REPORT_DELAY);
         }
         if self.report_at.take_if(|due| *due <= now).is_none() {
             return;

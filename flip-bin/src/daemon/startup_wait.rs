@@ -35,8 +35,8 @@ pub struct WaitReporter(watch::Sender<String>);
 impl WaitReporter {
     /// Tells the operator what the server waits for, unless that was the last message.
     pub fn report(&self, why: &str) {
-        let is_new = |last: &mut String| (last != why).then(|| why.clone_into(last)).is_some();
-        if self.0.send_if_modified(is_new) {
+        if *self.0.borrow() != why {
+            self.0.send_replace(why.to_owned());
             journal::log(SyslogPriority::Warning, why);
         }
     }
@@ -55,8 +55,8 @@ pub fn serve_while_waiting<T>(
         let mut socket = UnixApiListener::bind(socket)?;
         let place = StartupApiState { config: Arc::new(config.clone()), wait_reason: waits.clone() };
         let router = Router::new().route("/v1/status", get(status)).fallback(refuse).with_state(place);
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let lack = WaitReporter(lack);
         let mut enter = pin!(enter(&lack));
         tokio::select! {
@@ -94,7 +94,8 @@ async fn status(State(place): State<StartupApiState>) -> Response {
     let start = Start { generation: 1, seed: [0; 32], keys: None };
     let node = Node::new(place.config, start, clock::now());
     let mut status = node.status(clock::now());
-    (status.hints, status.hint_details) = (Vec::new(), Vec::new());
+    status.hints.clear();
+    status.hint_details.clear();
     status.add_hint(&OperatorHint::new(place.wait_reason.borrow().as_str()));
     json::response(&status)
 }

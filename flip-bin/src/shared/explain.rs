@@ -103,7 +103,7 @@ fn describe_home(why: &ItemExplanation) -> Vec<String> {
 
 fn describe_candidate(one: &CandidateServer) -> String {
     let against: Vec<_> = one.against.iter().map(describe_obstacle).collect();
-    let (server, items) = (&one.server, one.items);
+    let CandidateServer { server, items, .. } = one;
     match (one.eligible, &against[..]) {
         (true, []) => format!("{server} may have it (items of this system there: {items})"),
         (true, _) => {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow};
 use flip_core::config::ClusterKey;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
@@ -81,9 +81,10 @@ impl std::str::FromStr for KeyId {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let digits = text.len() == 2 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let id = u8::from_str_radix(text, 16).ok().filter(|_| digits);
-        id.map(Self)
-            .ok_or_else(|| "expected a key's id: two hexadecimal digits, as `flip key list` shows".to_owned())
+        match u8::from_str_radix(text, 16) {
+            Ok(id) if digits => Ok(Self(id)),
+            _ => Err("expected a key's id: two hexadecimal digits, as `flip key list` shows".to_owned()),
+        }
     }
 }
 
@@ -124,10 +125,7 @@ pub fn read(file: &Path) -> anyhow::Result<HexKey> {
     read.with_context(|| format!("cannot read the key in {}", file.display()))?;
     let key = HexKey::try_from(text.trim().to_owned());
     text.zeroize();
-    match key {
-        Ok(key) => Ok(key),
-        Err(error) => bail!("{}: {error}", file.display()),
-    }
+    key.map_err(|error| anyhow!("{}: {error}", file.display()))
 }
 
 #[cfg(test)]

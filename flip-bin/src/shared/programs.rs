@@ -17,14 +17,18 @@ pub fn programs(system: &System) -> impl Iterator<Item = (&'static str, &Executa
 
 /// Returns the programs of this server's systems that cannot be run here, by `system key`.
 pub fn missing_programs(config: &Config) -> Vec<(String, String)> {
-    let systems = config.my().systems.iter().map(|system| &config.systems[*system]);
-    let of = |system| {
-        programs(system).filter_map(move |(key, program, then)| {
-            let why = check_executable(Path::new(&program.path)).err()?;
-            Some((format!("{} {key}", system.name), format!("{} {why}: {then}", program.path)))
-        })
-    };
-    systems.flat_map(of).collect()
+    let mut missing = Vec::new();
+    for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
+        for (key, program, consequence) in programs(system) {
+            if let Err(why) = check_executable(Path::new(&program.path)) {
+                missing.push((
+                    format!("{} {key}", system.name),
+                    format!("{} {why}: {consequence}", program.path),
+                ));
+            }
+        }
+    }
+    missing
 }
 
 /// Returns an error if the file is not a program that can be run.

@@ -8,6 +8,13 @@ pub const fn holds(state: ItemState) -> bool {
     matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing)
 }
 
+/// Returns whether an item is active on a server.
+pub fn is_active_on(status: &Status, system: &str, item: &str, server: &str) -> bool {
+    let item = status.items.iter().find(|found| found.system == system && found.item == item);
+    let mut holders = item.into_iter().flat_map(|item| &item.holders);
+    holders.any(|holder| holder.server == server && holder.state == ItemState::Active)
+}
+
 /// The items that are left on a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemainingItems {

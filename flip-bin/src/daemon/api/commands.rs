@@ -1,5 +1,6 @@
 //! Routes for the commands of operators.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -13,6 +14,7 @@ use super::error::{ApiError, ErrorResponses};
 use super::guard::AuditResult;
 use super::json::{self, JsonBody, PathName, QueryParams};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
+use crate::daemon::reload::ConfigReloader;
 use crate::shared::api::CommandResponse;
 use crate::shared::keys::{HexKey, KeyId, KeyToAdd};
 
@@ -146,9 +148,7 @@ pub async fn reload(
     QueryParams(by): QueryParams<ForceQuery>,
 ) -> Result<Response, ApiError> {
     // A task of its own, so that the reload goes on if the client closes the connection.
-    let Some(reload) = api.reload.clone() else {
-        return Err(ApiError::not_found("the federation has no files of its own"));
-    };
+    let reload = reloader(&api)?;
     let run = tokio::spawn(async move { reload.run(by.force).await });
     await_command(RELOAD_TIMEOUT, async { run.await.unwrap_or(Err(CommandError::Ended)) }).await
 }
@@ -159,10 +159,11 @@ pub async fn reload(
     responses((status = 200, body = CommandResponse, description = "what would be done"), ErrorResponses),
 )]
 pub async fn reload_preview(State(api): State<ApiState>) -> Result<Response, ApiError> {
-    let Some(reload) = api.reload.clone() else {
-        return Err(ApiError::not_found("the federation has no files of its own"));
-    };
-    await_command(RELOAD_TIMEOUT, async move { reload.preview().await }).await
+    await_command(RELOAD_TIMEOUT, reloader(&api)?.preview()).await
+}
+
+fn reloader(api: &ApiState) -> Result<Arc<ConfigReloader>, ApiError> {
+    api.reload.clone().ok_or_else(|| ApiError::not_found("the federation has no files of its own"))
 }
 
 /// A new key.

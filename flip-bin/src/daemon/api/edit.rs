@@ -111,9 +111,8 @@ fn missing_files(edits: &[Edit], me: &str) -> String {
     let trouble = |keys: &[&str], judge: fn(&Path) -> Result<(), String>| -> String {
         let mut files = BTreeSet::new();
         find_files(&edits, keys, &mut files);
-        let line =
-            |path: &String| Some(format!("; warning: on {me}, {path} {}", judge(Path::new(path)).err()?));
-        files.iter().filter_map(line).collect()
+        let errors = files.iter().filter_map(|path| Some((path, judge(Path::new(path)).err()?)));
+        errors.map(|(path, why)| format!("; warning: on {me}, {path} {why}")).collect()
     };
     trouble(&["alive", "down", "notify", "command"], check_executable)
         + &trouble(&["ca_file", "cert_file", "key_file", "password_file"], is_readable)
@@ -121,10 +120,7 @@ fn missing_files(edits: &[Edit], me: &str) -> String {
 
 /// Returns what keeps this process from reading a file, if anything does.
 fn is_readable(path: &Path) -> Result<(), String> {
-    match File::open(path) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(format!("cannot be read: {}", why_unreadable(&error))),
-    }
+    File::open(path).map(drop).map_err(|error| format!("cannot be read: {}", why_unreadable(&error)))
 }
 
 /// Finds the absolute paths under these keys, alone or with arguments.
@@ -139,7 +135,11 @@ fn find_files(value: &Value, under: &[&str], found: &mut BTreeSet<String>) {
                 find_files(value, under, found);
             }
         }
-        Value::Array(values) => values.iter().for_each(|value| find_files(value, under, found)),
+        Value::Array(values) => {
+            for value in values {
+                find_files(value, under, found);
+            }
+        }
         _ => {}
     }
 }

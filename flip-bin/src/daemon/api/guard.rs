@@ -35,13 +35,16 @@ use super::queue::RequestCost;
 use super::{ApiState, json, readers};
 use crate::shared::api::FEDERATION_PREFIX;
 
-/// The origin of a request.
+/// Refused requests beyond this number are logged only once per thousand.
+const MAX_LOGGED_REFUSALS: u64 = 20;
+
+/// The connection on which a request arrived.
 #[derive(Clone, Debug)]
 pub enum ApiPeer {
     /// The Unix socket.
     Local { uid: u32, pid: Option<i32> },
     /// The Unix socket by which every user of the host may look.
-    Looks { uid: u32 },
+    ReadOnly { uid: u32 },
     /// TCP.
     Remote { addr: SocketAddr, tls: bool, access: Arc<AccessControl> },
 }
@@ -63,7 +66,8 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
         return ApiError::new(StatusCode::FORBIDDEN, "forbidden", "the sender of the request is unknown")
             .into_response();
     };
-    let (method, what) = (request.method().clone(), format!("{} {}", request.method(), request.uri().path()));
+    let method = request.method().clone();
+    let what = format!("{method} {}", request.uri().path());
     let whole = request.uri().path();
     let path = whole.strip_prefix(FEDERATION_PREFIX).unwrap_or(whole);
     // Another server may have to answer for the federation.
@@ -76,13 +80,13 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
         Ok(client) => client,
         Err(error) => {
             // The page asks without a token first, to see whether one is needed.
-            if request.headers().get(TOKEN_HEADER).is_some_and(HeaderValue::is_empty) {
-                return with_security_headers(add_auth_challenge(error.into_response(), request.headers()));
-            }
-            let refused = api.refused_requests.fetch_add(1, Ordering::Relaxed);
-            // A few refusals point to a mistake, many to an attack. Neither may fill the disk.
-            if refused < MAX_LOGGED_REFUSALS || refused.is_multiple_of(1000) {
-                tracing::warn!(from = %describe_peer(&peer), %what, refused = refused + 1, "API: {}", error.message);
+            let is_page_probe = request.headers().get(TOKEN_HEADER).is_some_and(HeaderValue::is_empty);
+            if !is_page_probe {
+                let refused = api.refused_requests.fetch_add(1, Ordering::Relaxed);
+                // A few refusals point to a mistake, many to an attack. Neither may fill the disk.
+                if refused < MAX_LOGGED_REFUSALS || refused.is_multiple_of(1000) {
+                    tracing::warn!(from = %describe_peer(&peer), %what, refused = refused + 1, "API: {}", error.message);
+                }
             }
             return with_security_headers(add_auth_challenge(error.into_response(), request.headers()));
         }
@@ -100,14 +104,12 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
     };
     let mut response = answer.unwrap_or_else(IntoResponse::into_response);
     if changes {
-        let audited = response.extensions_mut().remove::<AuditResult>();
-        let result = audited.map_or_else(
-            || match response.status() {
-                status if status.is_success() => Ok(status.to_string()),
-                status => Err(status.to_string()),
-            },
-            |AuditResult(result)| result,
-        );
+        let status = response.status();
+        let result = match response.extensions_mut().remove::<AuditResult>() {
+            Some(AuditResult(result)) => result,
+            None if status.is_success() => Ok(status.to_string()),
+            None => Err(status.to_string()),
+        };
         api.node.asked(by, describe_peer(&peer), what, result).await;
     }
     with_security_headers(response)
@@ -131,9 +133,6 @@ async fn run_reader_request(
     }
     Ok(response)
 }
-
-/// The number of refusals that are logged one by one.
-const MAX_LOGGED_REFUSALS: u64 = 20;
 
 /// Adds to an answer 401 the kinds of passwords that are accepted.
 fn add_auth_challenge(mut response: Response, asked: &HeaderMap) -> Response {
@@ -170,7 +169,7 @@ fn with_security_headers(mut response: Response) -> Response {
 
 fn describe_peer(peer: &ApiPeer) -> String {
     match peer {
-        ApiPeer::Local { .. } | ApiPeer::Looks { .. } => "the Unix socket".to_owned(),
+        ApiPeer::Local { .. } | ApiPeer::ReadOnly { .. } => "the Unix socket".to_owned(),
         ApiPeer::Remote { addr, .. } => addr.to_string(),
     }
 }
@@ -191,18 +190,18 @@ fn authorize(
         ApiPeer::Local { uid, pid: None } => return Ok((format!("user {uid}"), ClientRole::Admin)),
         // Load balancers send the name of their service as `Host`, or HTTP/1.0 without one.
         _ if looks && is_health_probe(request.uri().path()) => return anybody(),
-        ApiPeer::Looks { uid } if looks => return Ok((format!("user {uid}"), ClientRole::Read)),
-        ApiPeer::Looks { .. } => {
+        ApiPeer::ReadOnly { uid } if looks => return Ok((format!("user {uid}"), ClientRole::Read)),
+        ApiPeer::ReadOnly { .. } => {
             let message = "this user may look at the status, items and events, but not do this";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", message)
                 .hint("run this as root, or as the daemon's user"));
         }
         ApiPeer::Remote { tls, access, .. } => (*tls, access),
     };
-    let (headers, path) = (request.headers(), request.uri().path());
+    let headers = request.headers();
     let host = check_host(headers, access)?;
     check_origin(headers, host, tls)?;
-    if looks && path == "/" {
+    if looks && request.uri().path() == "/" {
         return anybody();
     }
     let refuse = |message: &str| ApiError::new(StatusCode::FORBIDDEN, "forbidden", message);

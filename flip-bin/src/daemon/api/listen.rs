@@ -139,11 +139,13 @@ impl UnixApiListener {
 
     /// Serves clients until the future is dropped.
     pub fn serve(&mut self, router: Router) -> impl Future<Output = ()> + Send + use<> {
-        let (listener, path, looks) = (self.listener.take(), self.path.clone(), self.read_only);
+        let listener = self.listener.take();
+        let path = self.path.clone();
+        let read_only = self.read_only;
         async move {
             let listener = match listener {
                 Some(listener) => listener,
-                None if looks => return,
+                None if read_only => return,
                 None => retry_bind_unix(&path).await,
             };
             let listener = match UnixListener::from_std(listener) {
@@ -154,8 +156,8 @@ impl UnixApiListener {
             while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
                 match listener.accept().await {
                     Ok((stream, _)) => {
-                        let peer = stream.peer_cred().map(|cred| match looks {
-                            true => ApiPeer::Looks { uid: cred.uid() },
+                        let peer = stream.peer_cred().map(|cred| match read_only {
+                            true => ApiPeer::ReadOnly { uid: cred.uid() },
                             false => ApiPeer::Local { uid: cred.uid(), pid: cred.pid() },
                         });
                         // Changes by an unknown peer could not be attributed to anybody.
@@ -229,7 +231,8 @@ impl TcpApiListener {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot serve {}", self.access.listen_addr()),
         };
-        let (slots, is_full) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), watch::Sender::new(false));
+        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let is_full = watch::Sender::new(false);
         loop {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
@@ -287,10 +290,9 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     slot: ConnectionSlot,
 ) {
     let inner = TowerToHyperService::new(router);
-    let (from, shared) = (peer.clone(), slot.clone());
-    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(from.clone());
-        request.extensions_mut().insert(shared.clone());
+    let service = service_fn(|mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(peer.clone());
+        request.extensions_mut().insert(slot.clone());
         inner.call(request)
     });
     let connection = http1::Builder::new()
@@ -302,5 +304,4 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     if let Err(error) = connection.await {
         tracing::debug!(?peer, %error, "API: a connection was cut");
     }
-    drop(slot);
 }

@@ -74,13 +74,11 @@ pub async fn run(
             PrerequisiteProgress::Waits
         }),
     };
-    let seat =
-        with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, start)).await.map_err(
-            |error| match error.status {
-                StatusCode::CONFLICT => ApiError::not_found(error.message),
-                _ => error,
-            },
-        )?;
+    let seat = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, start)).await;
+    let seat = seat.map_err(|error| match error.status {
+        StatusCode::CONFLICT => ApiError::not_found(error.message),
+        _ => error,
+    })?;
     tokio::spawn(stream_lease_status(seat, writer, request.into_body()));
     Ok(response)
 }

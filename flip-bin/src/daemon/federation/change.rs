@@ -35,7 +35,7 @@ impl SiteLeader {
         let _one_at_a_time =
             self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
         self.apply_step(&SiteTransition::Found).await?;
-        let node = self.node();
+        let node = self.node.clone();
         let config = node.config();
         if config.servers.iter().any(|site| site.id == name && !site.retired) {
             return Err(format!("the federation has a site {name} already"));
@@ -107,7 +107,7 @@ impl SiteLeader {
     pub async fn remove_site(&self, name: &str) -> Result<String, String> {
         let _one_at_a_time =
             self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
-        let node = self.node();
+        let node = self.node.clone();
         let config = node.config();
         let sites: Vec<_> = config.servers.iter().filter(|site| !site.retired).collect();
         let Some(site) = sites.iter().find(|site| site.id == name) else {

@@ -45,7 +45,7 @@ impl GlobalItem {
         if is_ip {
             entry.entry("ip").or_insert_with(|| self.name.as_str().into());
             entry.insert("global".to_owned(), true.into());
-        } else if !entry.keys().any(|key| key != "name") {
+        } else if entry.keys().all(|key| key == "name") {
             return self.name.as_str().into();
         }
         entry.insert("name".to_owned(), self.name.as_str().into());
@@ -57,7 +57,9 @@ impl GlobalItems {
     fn new(node: Handle, assigned: &SystemAssignment<'_>) -> Self {
         let items = assigned.system.items.iter().map(|item| {
             let mut own = item.own.clone().unwrap_or_default();
-            SITE_LEVEL_KEYS.iter().for_each(|key| drop(own.remove(*key)));
+            for key in SITE_LEVEL_KEYS {
+                own.remove(key);
+            }
             Arc::new(GlobalItem { name: item.name.clone(), settings: own })
         });
         Self { node, system: assigned.system.name.clone(), items: items.collect() }
@@ -71,7 +73,8 @@ impl GlobalItems {
         limit: Duration,
         is_done: fn(&ItemStatus) -> bool,
     ) -> HookFuture {
-        let (node, system) = (self.node.clone(), self.system.clone());
+        let node = self.node.clone();
+        let system = self.system.clone();
         let name = self.items[item].name.clone();
         let removes = matches!(edit, Edit::RemoveItem { .. });
         Box::pin(async move {
@@ -121,7 +124,9 @@ impl System for GlobalItems {
     }
 
     fn observe(&self) -> ObserveFuture {
-        let (node, system, items) = (self.node.clone(), self.system.clone(), self.items.clone());
+        let node = self.node.clone();
+        let system = self.system.clone();
+        let items = self.items.clone();
         Box::pin(async move {
             let status = node.status().await.ok_or("the daemon is ending")?;
             let is_here = |item: &Arc<GlobalItem>| {

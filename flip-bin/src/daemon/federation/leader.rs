@@ -16,11 +16,11 @@ use flip_core::federation::{SiteMembership, SiteTransition};
 use flip_core::record::Record;
 use flip_core::status::{FederationStatus, MemberState, SiteStatus, Status};
 use flip_core::stored::{StoredFlags, StoredKeys};
-use flip_systems::flip::{NodeExit, Program, ProgramRequest as Asked, StoreCallback};
+use flip_systems::flip::{NodeExit, Program, ProgramRequest, StoreCallback};
 use flip_systems::{Flip, Handle, Registry, clock, join};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::{Mutex as Turn, Notify, mpsc};
+use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc};
 
 use super::change::{complete_global_edits, with_default_name};
 use super::global_items::{HANDLERS, register};
@@ -30,6 +30,7 @@ use super::{
 };
 use crate::daemon::api::ApiState;
 use crate::shared::keys::HexKey;
+use crate::shared::remaining::is_active_on;
 
 /// The time between two looks at the state of the site, and at whether this server speaks for it.
 const LEADER_TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,18 +56,12 @@ pub async fn run(federation: FederationHandle) {
 
 /// Returns whether this server holds the address of the site; none if the node has ended.
 async fn holds_site_address(federation: &FederationHandle, node: &Handle) -> Option<bool> {
-    let (status, config) = (node.status().await?, node.config());
+    let status = node.status().await?;
+    let config = node.config();
     let address = federation.0.settings.address.ip();
     let items = config.systems.iter().flat_map(|system| system.items.iter().map(move |item| (system, item)));
     let mut voices = items.filter(|(_, item)| item.ip.as_ref().is_some_and(|ip| ip.has(address)));
-    let me = &config.my().id;
-    Some(voices.any(|(system, item)| {
-        let shown = status.items.iter().find(|shown| shown.system == system.name && shown.item == item.name);
-        shown.is_some_and(|shown| {
-            let mut holders = shown.holders.iter();
-            holders.any(|holder| holder.server == *me && holder.state == ItemState::Active)
-        })
-    }))
+    Some(voices.any(|(system, item)| is_active_on(&status, &system.name, &item.name, &config.my().id)))
 }
 
 /// Runs the node of the site until this server no longer has its address.
@@ -86,8 +81,8 @@ async fn run_as_leader(federation: &FederationHandle, node: &Handle) {
     }
     let voice = federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(voice) = voice {
-        voice.node().abort();
-        voice.node().ended().await;
+        voice.node.abort();
+        voice.node.ended().await;
     }
     tracing::info!("no longer speaks for site {}", federation.0.settings.site);
 }
@@ -117,7 +112,7 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
     let state = Arc::new(SiteStore {
         node: node.clone(),
         stored: Mutex::new(saved.clone()),
-        write_lock: Turn::new(()),
+        write_lock: AsyncMutex::new(()),
         maybe_removed: AtomicBool::new(false),
     });
     let longest = Duration::from_millis(saved.lease_ms);
@@ -135,14 +130,13 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
         let state = Arc::clone(&state);
         tokio::spawn(async move { state.update(|_| ()).await });
     }
-    let (own, another) = (flip.handle(), Arc::new(Notify::new()));
     let voice = Arc::new(SiteLeader {
         federation: federation.clone(),
         state,
-        node: own.clone(),
-        restart: Arc::clone(&another),
-        published: Turn::default(),
-        change_lock: Turn::new(()),
+        node: flip.handle(),
+        restart: Notify::new(),
+        published: AsyncMutex::default(),
+        change_lock: AsyncMutex::new(()),
     });
     *federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&voice));
     let mut running = tokio::spawn(flip.run());
@@ -162,7 +156,7 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(error) => Err(error.to_string()),
             },
-            () = another.notified() => own.abort(),
+            () = voice.restart.notified() => voice.node.abort(),
             Some(question) = asked.recv() => {
                 let voice = Arc::clone(&voice);
                 tokio::spawn(async move {
@@ -182,7 +176,7 @@ fn site_node_config(
     let own = &federation.0.settings;
     let scripts = HANDLERS.map(|name| NamedScript { name, found: ScriptFileStatus::Body });
     let known = scripts.iter().map(ResolvedScript::of).collect();
-    let stored = saved.catalog().filter(|_| is_member(&saved.site));
+    let stored = if is_member(&saved.site) { saved.catalog() } else { None };
     let file = if stored.is_some() {
         FileLayer::default()
     } else {
@@ -216,7 +210,7 @@ struct SiteStore {
     node: Handle,
     stored: Mutex<StoredSiteState>,
     /// One write at a time, so that the last one has everything.
-    write_lock: Turn<()>,
+    write_lock: AsyncMutex<()>,
     /// True if a site with a quorum does not know this one.
     maybe_removed: AtomicBool,
 }
@@ -237,7 +231,7 @@ impl SiteStore {
 /// Stores what the site's node wants to keep.
 struct SiteNodeHooks {
     state: Arc<SiteStore>,
-    requests: mpsc::UnboundedSender<Asked>,
+    requests: mpsc::UnboundedSender<ProgramRequest>,
 }
 
 impl SiteNodeHooks {
@@ -289,7 +283,7 @@ impl Program for SiteNodeHooks {
         true
     }
 
-    fn asked(&mut self, question: Asked) {
+    fn asked(&mut self, question: ProgramRequest) {
         // Without a voice, nobody answers.
         let _ = self.requests.send(question);
     }
@@ -299,16 +293,17 @@ impl Program for SiteNodeHooks {
 pub struct SiteLeader {
     pub(super) federation: FederationHandle,
     state: Arc<SiteStore>,
-    node: Handle,
+    /// The site's node in the federation.
+    pub(super) node: Handle,
     /// Asks for another node, with the saved state.
-    restart: Arc<Notify>,
+    restart: Notify,
     /// Items that were given to the federation. If somebody removes one there, it stays removed.
-    published: Turn<BTreeSet<(String, String)>>,
+    published: AsyncMutex<BTreeSet<(String, String)>>,
     /// Held by a change of the sites.
-    pub(super) change_lock: Turn<()>,
+    pub(super) change_lock: AsyncMutex<()>,
 }
 
-/// A site to add.
+/// The body of `POST /v1/sites`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SiteToAdd {
@@ -318,10 +313,6 @@ struct SiteToAdd {
 }
 
 impl SiteLeader {
-    pub(super) fn node(&self) -> Handle {
-        self.node.clone()
-    }
-
     /// Takes a step of the site to another state.
     pub(super) async fn apply_step(&self, step: &SiteTransition) -> Result<(), String> {
         let before = self.state.get().site;
@@ -343,7 +334,8 @@ impl SiteLeader {
 
     /// Does what the state of the site wants without being asked.
     async fn tick(&self) {
-        let (site, now) = (self.state.get().site, clock::wall_millis());
+        let site = self.state.get().site;
+        let now = clock::wall_millis();
         match &site {
             SiteMembership::Invited { members, until_ms, .. } if now < *until_ms => {
                 let members = members.clone();
@@ -484,13 +476,15 @@ impl SiteLeader {
 
     /// Returns the sites as this one sees them.
     async fn sites(&self) -> FederationStatus {
-        let (local, site) = (&self.state.node, self.state.get().site.at(clock::wall_millis()));
+        let site = self.state.get().site.at(clock::wall_millis());
         let Some(status) = self.node.status().await else { return FederationStatus::default() };
         let mut held: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for item in &status.items {
             let holders = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
             let name = format!("{}/{}", item.system, item.item);
-            holders.for_each(|holder| held.entry(&holder.server).or_default().push(name.clone()));
+            for holder in holders {
+                held.entry(&holder.server).or_default().push(name.clone());
+            }
         }
         let shown = status.members.iter().filter(|member| !member.retired).map(|member| SiteStatus {
             name: member.id.clone(),
@@ -503,7 +497,7 @@ impl SiteLeader {
         FederationStatus {
             site: self.federation.0.settings.site.clone(),
             state: site.name().to_owned(),
-            voice: local.config().my().id.clone(),
+            voice: self.state.node.config().my().id.clone(),
             hints: hints(&status),
             sites,
         }

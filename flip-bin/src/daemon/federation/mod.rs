@@ -27,7 +27,7 @@ use std::time::Duration;
 use anyhow::Context;
 use flip_core::Command;
 use flip_core::catalog::Edit;
-use flip_core::config::{ClusterKey, Config, FederationConfig as Settings};
+use flip_core::config::{ClusterKey, Config, FederationConfig};
 use flip_core::federation::{ADDITION_TIMEOUT_MS, SiteMembership, SiteTransition};
 use flip_core::record::Record;
 use flip_core::status::{FederationStatus, SiteStatus};
@@ -122,7 +122,7 @@ impl FederationResponse {
 pub struct FederationHandle(Arc<FederationInner>);
 
 struct FederationInner {
-    settings: Settings,
+    settings: FederationConfig,
     key: ClusterKey,
     node: Handle,
     /// Some while this server speaks for the site.
@@ -144,7 +144,7 @@ fn changed_sites<'a>(
         let mut sites = before.iter().flat_map(|sites| &sites.sites);
         sites.any(|site| site.name == name && site.is_up())
     };
-    let Some(now) = now.filter(|_| before.is_some()) else { return Vec::new() };
+    let (Some(_), Some(now)) = (before, now) else { return Vec::new() };
     now.sites.iter().filter(|site| site.name != now.site && site.is_up() != was_up(&site.name)).collect()
 }
 
@@ -161,25 +161,22 @@ pub fn read_key(config: &Config, beside: &Path) -> anyhow::Result<Option<Cluster
 }
 
 impl FederationHandle {
-    pub fn new(own: Settings, key: ClusterKey, node: Handle) -> Self {
-        let (voice, seen, answers) = (Mutex::default(), Mutex::default(), Mutex::default());
+    pub fn new(settings: FederationConfig, key: ClusterKey, node: Handle) -> Self {
         Self(Arc::new(FederationInner {
-            settings: own,
+            settings,
             key,
             node,
-            leader: voice,
-            last_sites: seen,
-            response_cache: answers,
+            leader: Mutex::default(),
+            last_sites: Mutex::default(),
+            response_cache: Mutex::default(),
         }))
     }
 
     /// Speaks for the site whenever this server has its address, for as long as the node runs.
     pub async fn run(self) {
-        let looks = self.clone().poll_sites();
-        let speaks = leader::run(self);
         tokio::select! {
-            () = looks => {}
-            () = speaks => {}
+            () = self.clone().poll_sites() => {}
+            () = leader::run(self) => {}
         }
     }
 
@@ -297,7 +294,7 @@ impl FederationHandle {
         let answer =
             self.send_to_leader(self.0.settings.address, &SiteMessage::Request(request), patience).await;
         let answer = answer.map_err(|why| {
-            let Settings { site, address, .. } = &self.0.settings;
+            let FederationConfig { site, address, .. } = &self.0.settings;
             format!("nobody speaks for site {site} at {address}: {why}")
         })?;
         serde_json::from_value(answer).map_err(|error| error.to_string())

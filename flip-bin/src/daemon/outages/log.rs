@@ -68,14 +68,9 @@ impl OutageLog {
     fn apply(&mut self, what: SpanKind, item: &str, is: bool, at: u64) -> bool {
         if what == SpanKind::Watched && item.is_empty() && !is {
             // The end of a life ends everything that it saw.
-            let open = std::mem::take(&mut self.open).into_iter();
-            let span = |((what, item), from): ((SpanKind, String), u64)| ObservedSpan {
-                what,
-                item,
-                from,
-                to: at.max(from),
-            };
-            self.closed.extend(open.map(span));
+            for ((what, item), from) in std::mem::take(&mut self.open) {
+                self.closed.push(ObservedSpan { what, item, from, to: at.max(from) });
+            }
             return true;
         }
         let key = (what, item.to_owned());
@@ -149,7 +144,9 @@ impl OutageLog {
         let horizon = self.closed.drain(..self.closed.len() / 2).map(|span| span.to).max().unwrap_or(0);
         self.closed.retain(|span| span.to > horizon);
         let starts = self.closed.iter_mut().map(|span| &mut span.from).chain(self.open.values_mut());
-        starts.for_each(|from| *from = horizon.max(*from));
+        for from in starts {
+            *from = horizon.max(*from);
+        }
     }
 
     /// Replaces the file by what is left.

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::config::{ClusterKey, Config, Server, System, SystemKind};
+use flip_core::config::{Config, Server, System, SystemKind};
 use flip_core::event::ItemState;
 use flip_core::outages::{
     self, FullOutageReport, ObservedSpan, PeerObservation, ReachabilityChange, ReachabilityTracker,
@@ -46,8 +46,10 @@ const RELIST_BACKOFF_FACTOR: u32 = 100;
 const MIN_STALL_MS: u64 = 1_000;
 /// How long the kernel of a server that was declared down may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time between two questions to an address, and between two while one was in vain.
-const PROBE_INTERVALS: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(100)];
+/// The interval between pings to an address.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval after a ping got no reply.
+const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How many questions are asked a second, at most.
 const MAX_PROBES_PER_SECOND: u32 = 200;
 /// How many addresses are asked, at most.
@@ -182,19 +184,20 @@ impl OutageRecorder {
     pub async fn run(self, mut known: WatchedItemNames) {
         let mut recorded_members = recorded_member_ids(&self.node.config());
         loop {
-            let (config, at) = (self.node.config(), self.clock.now());
+            let config = self.node.config();
+            let at = self.clock.now();
             let items = WatchedItem::all(&config);
             let before = std::mem::replace(&mut known, WatchedItemNames::of_items(&items));
-            known.0.difference(&before.0).for_each(|name| self.lock_log().record_item_added(name, at));
-            before.0.difference(&known.0).for_each(|name| self.record(SpanKind::Has, name, false, at));
+            for added in known.0.difference(&before.0) {
+                self.lock_log().record_item_added(added, at);
+            }
+            for removed in before.0.difference(&known.0) {
+                self.record(SpanKind::Has, removed, false, at);
+            }
             let before = std::mem::replace(&mut recorded_members, recorded_member_ids(&config));
             for id in before.symmetric_difference(&recorded_members) {
-                self.record(
-                    SpanKind::Watched,
-                    &PeerObservation::Member.subject_for(id),
-                    recorded_members.contains(id),
-                    at,
-                );
+                let subject = PeerObservation::Member.subject_for(id);
+                self.record(SpanKind::Watched, &subject, recorded_members.contains(id), at);
             }
             let _questions = self.spawn_probes(&items);
             tokio::select! {
@@ -218,9 +221,13 @@ impl OutageRecorder {
             let pause = RELIST_DELAY.max(clock::now().since(began) * RELIST_BACKOFF_FACTOR);
             // A list that cannot be read now can be read in a moment.
             if let Ok(mut watch) = opened {
-                items.iter().for_each(|item| note(item, &watch));
+                for item in items {
+                    note(item, &watch);
+                }
                 while let Ok(changed) = watch.changed().await {
-                    changed.iter().filter_map(|ip| by_address.get(ip)).for_each(|item| note(item, &watch));
+                    for item in changed.iter().filter_map(|ip| by_address.get(ip)) {
+                        note(item, &watch);
+                    }
                 }
             }
             sleep(pause.saturating_sub(clock::now().since(began))).await;
@@ -249,23 +256,20 @@ impl OutageRecorder {
         let least = Duration::from_secs(1) * asked.len() as u32 / MAX_PROBES_PER_SECOND;
         for item in asked {
             let Some(address) = item.addresses.first() else { continue };
-            questions.spawn(self.clone().probe_address(
-                item.name.clone(),
-                *address,
-                PROBE_INTERVALS.map(|pause| pause.max(least)),
-            ));
+            questions.spawn(self.clone().probe_address(item.name.clone(), *address, least));
         }
         questions
     }
 
     /// Asks an address again and again whether it answers, as clients do.
-    async fn probe_address(self, item: String, address: IpAddr, [each, sooner]: [Duration; 2]) {
+    async fn probe_address(self, item: String, address: IpAddr, least: Duration) {
         let Ok(witness) = Witness::open(address) else { return };
         let mut questions = ReachabilityTracker::default();
         for nonce in (0..=u16::MAX).cycle() {
             let at = self.clock.now();
             witness.ping(nonce);
-            let pause = if questions.is_in_doubt() { sooner } else { each };
+            let pause =
+                least.max(if questions.is_in_doubt() { PROBE_RETRY_INTERVAL } else { PROBE_INTERVAL });
             let wait = sleep(pause);
             let answered = timeout(pause, witness.answered()).await.is_ok_and(|answer| answer.is_ok());
             match questions.take(answered, at) {
@@ -281,7 +285,8 @@ impl OutageRecorder {
     fn spans_since(&self, from: u64) -> OutageLogResponse {
         let wall_ms = self.clock.now();
         let mut spans = self.lock_log().spans_since(from, wall_ms);
-        let (config, here) = (self.node.config(), interfaces::addresses().unwrap_or_default());
+        let config = self.node.config();
+        let here = interfaces::addresses().unwrap_or_default();
         let is_here = |server: &&Server| server.addr.ip().is_loopback() || here.contains(&server.addr.ip());
         spans.extend(config.servers.iter().filter(is_here).map(|server| ObservedSpan {
             what: SpanKind::Watched,
@@ -306,15 +311,16 @@ impl OutageRecorder {
     pub async fn report(&self, since: u64) -> FullOutageReport {
         let config = self.node.config();
         let early = since.saturating_sub(outages::ORPHAN_TTL_MS);
-        let (mut asked, mut missing) = (JoinSet::new(), Vec::new());
+        let mut asked = JoinSet::new();
+        let mut missing = Vec::new();
         for server in config.servers.iter().filter(|server| server.id != config.my().id) {
             if !server.is_resolved() {
                 missing.push(format!("{}: {} was not found", server.id, server.written()));
                 continue;
             }
-            let (id, addr) = (server.id.clone(), server.addr);
-            let (key, cluster) = (config.key.clone(), config.cluster_id.clone());
-            asked.spawn(async move { (id, fetch_spans(addr, (&key, &cluster), early).await) });
+            let Server { id, addr, .. } = server.clone();
+            let config = Arc::clone(&config);
+            asked.spawn(async move { (id, fetch_spans(addr, &config, early).await) });
         }
         let own = self.spans_since(0);
         // The report ends here, as the records do, however long a dead server is waited for.
@@ -340,7 +346,8 @@ impl OutageRecorder {
         let unrecorded = recorded_member_ids(&config).into_iter().filter(|id| !servers.contains(id));
         records.extend(unrecorded.map(|server| ServerSpans { server, spans: Vec::new() }));
         let mut full = FullOutageReport::new(&records, &items, from_ms, to_ms);
-        (full.report.servers, full.report.missing) = (servers, missing);
+        full.report.servers = servers;
+        full.report.missing = missing;
         full
     }
 }
@@ -359,15 +366,11 @@ fn recorded_member_ids(config: &Config) -> BTreeSet<String> {
 }
 
 /// Returns the record of another server, by the clock of this one.
-async fn fetch_spans(
-    addr: SocketAddr,
-    cluster: (&ClusterKey, &str),
-    since: u64,
-) -> Result<Vec<ObservedSpan>, String> {
+async fn fetch_spans(addr: SocketAddr, config: &Config, since: u64) -> Result<Vec<ObservedSpan>, String> {
     let text = serde_json::to_string(&OutageLogRequest { outages_since: since })
         .map_err(|error| error.to_string())?;
     let before = clock::wall_millis();
-    let answer = join::ask_program(addr, cluster, &text, FETCH_TIMEOUT).await?;
+    let answer = join::ask_program(addr, (&config.key, &config.cluster_id), &text, FETCH_TIMEOUT).await?;
     // It was answered in the middle of the round trip.
     let here = before.midpoint(clock::wall_millis());
     let OutageLogResponse { wall_ms, spans } =
@@ -404,14 +407,18 @@ struct WatchedItem {
 
 impl WatchedItem {
     fn all(config: &Config) -> Vec<Self> {
-        let systems = config.systems.iter().filter(|system| system.kind == SystemKind::Shard);
-        let of_system = |system: &'_ System| {
-            let item = |item: &flip_core::config::Item| {
-                let addresses = item.ip.as_ref()?.parts.iter().map(|part| part.net.addr()).collect();
-                Some(Self { name: format!("{}/{}", system.name, item.name), addresses, trial: system.trial })
-            };
-            system.items.iter().filter_map(item).collect::<Vec<_>>()
-        };
-        systems.flat_map(of_system).collect()
+        let mut all = Vec::new();
+        for system in config.systems.iter().filter(|system| system.kind == SystemKind::Shard) {
+            for item in &system.items {
+                let Some(ip) = &item.ip else { continue };
+                let addresses = ip.parts.iter().map(|part| part.net.addr()).collect();
+                all.push(Self {
+                    name: format!("{}/{}", system.name, item.name),
+                    addresses,
+                    trial: system.trial,
+                });
+            }
+        }
+        all
     }
 }

@@ -18,8 +18,7 @@ use std::time::Duration;
 use flip_core::Command;
 use flip_core::Time;
 use flip_core::catalog::Edit;
-use flip_core::config::{Config, EtcdPool, Item};
-use flip_core::event::ItemState;
+use flip_core::config::{Config, EtcdPool};
 use flip_core::status::Status;
 use flip_systems::etcd::{Etcd, PoolListing, Revision};
 use flip_systems::flip::CommandError;
@@ -31,6 +30,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use self::change::{PoolDiff, pool_items};
 use super::etcd_discovery;
 use crate::shared::durations::format_minutes;
+use crate::shared::remaining::is_active_on;
 
 /// The beginning of the hint about a pool in trouble.
 pub const HINT_PREFIX: &str = "the pool of system";
@@ -267,14 +267,9 @@ fn check_entries_valid(listed: &PoolListing) -> Result<(), PoolSyncError> {
 
 /// Returns the addresses of the pool that this server holds.
 fn held_addresses(config: &Config, system: &str, status: &Status) -> Vec<IpAddr> {
-    let me = &config.my().id;
-    let holds = |item: &Item| {
-        let shown = status.items.iter().find(|shown| shown.system == system && shown.item == item.name);
-        shown.is_some_and(|shown| {
-            shown.holders.iter().any(|holder| holder.server == *me && holder.state == ItemState::Active)
-        })
-    };
-    pool_items(config, system).filter(|(item, _)| holds(item)).map(|(_, address)| address).collect()
+    let held = pool_items(config, system)
+        .filter(|(item, _)| is_active_on(status, system, &item.name, &config.my().id));
+    held.map(|(_, address)| address).collect()
 }
 
 /// Returns whether this server is fit for an item of the system, or the system has none.

@@ -247,10 +247,12 @@ async fn add_to_this_server(
     let config = api.node.config();
     let system = find_ip_system(&config, asked)?;
     let address = new.net.addr();
-    let (me, takes_part) = (config.my().id.clone(), config.takes_part(config.me, system));
+    let me = config.my().id.clone();
+    let takes_part = config.takes_part(config.me, system);
     let name = config.systems[system].name.clone();
-    if let Some(item) = ip::find_api_item(&config, system, address).filter(|_| takes_part)
-        && let Some(catalog) = api.node.catalog().await.ok()
+    if takes_part
+        && let Some(item) = ip::find_api_item(&config, system, address)
+        && let Ok(catalog) = api.node.catalog().await
         && let Some(mut servers) = assigned_servers(&catalog, &config, &name, item)
         && !servers.contains(&me)
     {
@@ -318,7 +320,8 @@ pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
     }
     others.retain(|server| *server != me);
     let stays = !others.is_empty();
-    let (system, item) = (config.systems[system].name.clone(), found.name.clone());
+    let system = config.systems[system].name.clone();
+    let item = found.name.clone();
     let edit = if stays {
         let change = Map::from_iter([("servers".to_owned(), others.into())]);
         Edit::ChangeItem { system: system.clone(), item: item.clone(), change }
@@ -423,8 +426,8 @@ pub async fn version() -> Response {
 pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
     let (config, system, item) = target.find()?;
     let api = target.api;
-    let (system, item) =
-        (config.systems[system].name.clone(), config.systems[system].items[item].name.clone());
+    let item = config.systems[system].items[item].name.clone();
+    let system = config.systems[system].name.clone();
     let me = config.my().id.clone();
     if !holders(&*current_status(&api).await?, &system, &item).contains(&me) {
         return Err(LinkApiError::bad_request("this node is not master of this endpoint"));

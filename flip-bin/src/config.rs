@@ -13,7 +13,7 @@ use flip_systems::files::{self, ConfigBundle, ReadError};
 use crate::cli::ConfigArgs;
 use crate::import;
 
-/// The reason why there is no config: one text, ready to print.
+/// Why the config could not be loaded, formatted for printing.
 pub struct ConfigLoadError(pub String);
 
 /// Reads the config of a whole cluster.
@@ -21,19 +21,19 @@ pub fn read_cluster_config(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoad
     require_cluster_config(args, read_any(args)?)
 }
 
-/// Refuses the config of a server that joins a cluster.
+/// Rejects the config of a joining server, which does not list the cluster's servers.
 pub fn require_cluster_config(
     args: &ConfigArgs,
-    read: ConfigBundle,
+    bundle: ConfigBundle,
 ) -> Result<ConfigBundle, ConfigLoadError> {
-    if read.joining.is_some() {
+    if bundle.joining.is_some() {
         return Err(ConfigLoadError(format!(
             "error: {} is the config of a server that joins a cluster (it has `bind` and no `servers`), expected one \
              that names the servers",
             args.config.display()
         )));
     }
-    Ok(read)
+    Ok(bundle)
 }
 
 /// Reads the config that the command line names, also that of a server that joins, and checks that
@@ -55,29 +55,30 @@ pub fn read_on_any_host(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadErr
     read_as_if_at(args, &args.config)
 }
 
-/// Like [`read_on_any_host`], for a file that will lie at `place`.
+/// Like [`read_on_any_host`], for a file that will be installed at `place`.
 pub fn read_as_if_at(args: &ConfigArgs, place: &Path) -> Result<ConfigBundle, ConfigLoadError> {
     let id = args.id.as_deref();
     let registry = Registry::default();
-    let mut read =
+    let mut bundle =
         check_interfaces(files::inspect_copy(&args.config, place, id, &registry, import::read_config_text))?;
-    if !read.elsewhere {
-        let file = read.files.file();
-        read.warnings.extend(host_warnings(&read.files.source(&file), &read.config));
+    if !bundle.elsewhere {
+        let file = bundle.files.file();
+        bundle.warnings.extend(host_warnings(&bundle.files.source(&file), &bundle.config));
     }
-    Ok(read)
+    Ok(bundle)
 }
 
 /// Finds settings of this host that keep clients from reaching the items. A running daemon repeats
 /// this check.
 fn host_warnings(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
-    let problem = |found: HostFinding| {
-        let item = found.item.map(|(system, item)| (config.systems[system].name.as_str(), item.to_string()));
+    let problem = |finding: HostFinding| {
+        let item =
+            finding.item.map(|(system, item)| (config.systems[system].name.as_str(), item.to_string()));
         let path = match &item {
             Some((system, item)) => vec!["cluster", "system", system, "data", item],
             None => vec!["servers", &config.my().id, "ip"],
         };
-        ConfigProblem::at(source, Severity::Warning, &path, &found.text, Some(&found.help))
+        ConfigProblem::at(source, Severity::Warning, &path, &finding.text, Some(&finding.help))
     };
     flip_systems::host::findings(config).into_iter().map(problem).collect()
 }
@@ -138,15 +139,14 @@ fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProbl
     problems
 }
 
-/// Warns about an address whose interface is `auto`, unless exactly one interface of this host
-/// fits.
+/// Warns about an address with interface `auto`, unless exactly one interface is in its network.
 fn auto_interface_warning(
     source: &ConfigSource,
-    fit: &[&str],
+    matching: &[&str],
     address: IpAddr,
     path: &[&str],
 ) -> Option<ConfigProblem> {
-    let message = match fit {
+    let message = match matching {
         [_] => return None,
         [] => {
             format!(
@@ -154,7 +154,10 @@ fn auto_interface_warning(
             )
         }
         _ => {
-            format!("the interface of {address} is `auto`, and {} are all in its network", fit.join(" and "))
+            format!(
+                "the interface of {address} is `auto`, and {} are all in its network",
+                matching.join(" and ")
+            )
         }
     };
     let help = "name the interface, unless this changes before the item comes here";
@@ -164,13 +167,13 @@ fn auto_interface_warning(
 /// Returns where the interface of a system is set for this server: in the server's config, the
 /// system's or the cluster's.
 fn interface_path<'a>(source: &ConfigSource, server: &'a str, system: &'a str) -> Vec<&'a str> {
-    let places = [
+    let candidates = [
         vec!["servers", server, "config", "interface"],
         vec!["cluster", "system", system, "config", "interface"],
         vec!["cluster", "systems", system, "config", "interface"],
         vec!["cluster", "config", "interface"],
     ];
-    let found = places.into_iter().find(|path| config::has_key(source, path));
+    let found = candidates.into_iter().find(|path| config::has_key(source, path));
     found.unwrap_or_else(|| vec!["cluster"])
 }
 
@@ -180,6 +183,6 @@ fn format_problems(problems: &[ConfigProblem]) -> String {
 
 /// Prints problems to standard error, with an empty line between them.
 pub fn print_problems(problems: &[ConfigProblem]) {
-    // A closed standard error is no reason to fail.
+    // Ignore a closed standard error.
     let _ = writeln!(std::io::stderr(), "{}", format_problems(problems));
 }

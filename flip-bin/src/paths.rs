@@ -15,8 +15,8 @@ pub const ROOT_STATE_DIR: &str = "/var/lib/flip";
 /// The socket's name within a server's folder.
 pub const SOCKET_NAME: &str = "flip.sock";
 
-/// The folder in the state dir with a socket for each daemon, by which every user of the host may
-/// look. No server's folder has such a name.
+/// The subdirectory of the state dir that holds each daemon's read-only socket. No server's
+/// directory can have this name.
 const READ_ONLY_SOCKET_DIR: &str = ".look";
 
 /// The directories and sockets of one daemon.
@@ -68,12 +68,12 @@ pub fn server_dir(state_dir: &Path, id: &str) -> PathBuf {
     state_dir.join(file_name(id))
 }
 
-/// Returns the socket by which every user of the host may look.
+/// Returns the path of the read-only socket, which every user of the host may use.
 pub fn read_only_socket_path(state_dir: &Path, id: &str) -> PathBuf {
     state_dir.join(READ_ONLY_SOCKET_DIR).join(file_name(id))
 }
 
-/// Creates the folder of those sockets, for a daemon of this user and group.
+/// Creates the directory for read-only sockets, owned by this user and group.
 pub fn create_read_only_socket_dir(state_dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let dir = state_dir.join(READ_ONLY_SOCKET_DIR);
     match std::fs::create_dir(&dir) {
@@ -105,7 +105,7 @@ fn file_name(id: &str) -> String {
 }
 
 /// Finds the socket of the daemon: the named one, that of the named id, or the only one there is.
-/// Users who may not use any of those get one by which they can look.
+/// Users who may not use any of those get the read-only socket.
 pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf> {
     if let Some(socket) = &args.socket {
         return Ok(socket.clone());
@@ -115,11 +115,12 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
     if rustix::process::geteuid().is_root() || found.as_ref().is_ok_and(|path| path.exists()) {
         return found;
     }
-    let of_root = args.state_dir.is_none().then(|| PathBuf::from(ROOT_STATE_DIR));
-    for dir in [Some(dir), of_root].into_iter().flatten() {
+    let root_dir = args.state_dir.is_none().then(|| PathBuf::from(ROOT_STATE_DIR));
+    for dir in [Some(dir), root_dir].into_iter().flatten() {
         let mut sockets = match std::fs::read_dir(dir.join(READ_ONLY_SOCKET_DIR)) {
             Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
-            // This one may have a daemon of an earlier release, or be closed to this user.
+            // Root's daemon may be an older release without a read-only socket, or the directory
+            // may be inaccessible.
             Err(_) if dir == Path::new(ROOT_STATE_DIR) && dir.exists() => {
                 bail!("{}", not_allowed_message(&dir))
             }
@@ -134,7 +135,8 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
     found
 }
 
-/// Returns the only socket of several daemons; `name` finds the folder or file with a server's id.
+/// Returns the only socket, or an error that lists the ids if there are several. `name` extracts
+/// the id from a path.
 fn single_socket(
     mut sockets: Vec<PathBuf>,
     dir: &Path,
@@ -159,7 +161,7 @@ fn find_socket_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Res
         read => read.with_context(|| no_daemon_message(args, dir))?,
     };
     let mut found: Vec<_> = entries.flatten().map(|entry| entry.path().join(SOCKET_NAME)).collect();
-    // Only the daemon's user may look into its folder.
+    // Only the daemon's user can access its directory.
     let denied =
         |path: &PathBuf| path.try_exists().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
     let hidden = found.iter().any(denied);
@@ -184,10 +186,10 @@ fn not_allowed_message(dir: &Path) -> String {
 
 fn no_daemon_message(args: &StateArgs, dir: &Path) -> String {
     let is_root = rustix::process::geteuid().is_root();
-    let of_root =
+    let alternative =
         if args.state_dir.is_none() && !is_root { format!(" or {ROOT_STATE_DIR}") } else { String::new() };
     format!(
-        "no daemon runs with the state dir {}{of_root} (start one with `flip --config FILE`, or name its socket with \
+        "no daemon runs with the state dir {}{alternative} (start one with `flip --config FILE`, or name its socket with \
          --socket)",
         dir.display()
     )

@@ -1,12 +1,13 @@
-//! Servers that start from yaim.yml meet in etcd, because that file names no other server.
+//! Peer discovery through etcd, for servers that start from yaim.yml: that file names no other
+//! server.
 //!
 //! | entry below the folder of the pool | content |
 //! | --- | --- |
-//! | `flip/cluster` | the key of the cluster, and the server that began it |
+//! | `flip/cluster` | the key of the cluster, and the server that bootstrapped it |
 //! | `flip/servers/ID` | the address of a server that joined |
 //!
-//! The first server begins the cluster, and all others join it. The state dir keeps what a server
-//! has learned, so that later starts need no etcd.
+//! The first server bootstraps the cluster, and the others join it. The result is stored in the
+//! state dir, so that later starts need no etcd.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -26,15 +27,15 @@ use crate::import::YaimServer;
 use crate::paths;
 use crate::shared::keys::{self, HexKey};
 
-/// The files in the state dir: the config, the cluster as etcd had it, and the password of etcd.
+/// Files in the state dir: the generated config, the discovered cluster, and etcd's password.
 const CONFIG_FILE: &str = "yaim.json";
 const CLUSTER_FILE: &str = "etcd-cluster";
 const PASSWORD_FILE: &str = "etcd-password";
 /// The longest file that this module writes.
 const MAX_FILE_BYTES: usize = 1 << 20;
-/// How long to wait for etcd, unless `--join-timeout` says it.
+/// How long to wait for etcd without `--join-timeout`.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time from one question to the next while etcd does not answer.
+/// The retry interval while etcd is unreachable.
 const DISCOVERY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The entry that the first server makes.
@@ -49,12 +50,12 @@ struct BootstrapEntry {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct DiscoveredCluster {
     key: HexKey,
-    /// Members to join; none if this server begins the cluster.
+    /// Members to join; empty if this server bootstraps the cluster.
     members: Vec<SocketAddr>,
 }
 
-/// Returns a pool with this server's own file of the password. Each server that starts from yaim.yml
-/// has one, and the config of the cluster names that of the server that began it.
+/// Returns the pool with this server's own password file. Every server that starts from yaim.yml
+/// has one, but the cluster's config names that of the bootstrapping server.
 pub fn with_own_password(pool: &Arc<EtcdPool>, dir: &Path) -> Arc<EtcdPool> {
     let own = dir.join(PASSWORD_FILE);
     match &pool.login {
@@ -68,10 +69,10 @@ pub fn with_own_password(pool: &Arc<EtcdPool>, dir: &Path) -> Arc<EtcdPool> {
 
 /// A server that starts from yaim.yml.
 pub struct EtcdDiscovery {
-    /// Its config, in the words of flip.
+    /// The path of the flip config that was generated for it.
     pub config: PathBuf,
     dir: PathBuf,
-    /// None if the state dir has what it learned.
+    /// `None` if the server was registered in an earlier run.
     registration: Option<PendingRegistration>,
 }
 
@@ -83,7 +84,7 @@ struct PendingRegistration {
 }
 
 /// Finds the cluster of a server that starts from yaim.yml, and writes its config into the state
-/// dir. Returns none for every other config.
+/// dir. Returns `None` for every other config.
 ///
 /// # Errors
 /// When the file cannot be used, or etcd does not answer in time.
@@ -105,8 +106,8 @@ pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDis
         .map(|bytes| serde_json::from_slice::<DiscoveredCluster>(&bytes));
     let stored =
         stored.transpose().with_context(|| format!("cannot read {}", dir.join(CLUSTER_FILE).display()))?;
-    let (found, new) = match stored {
-        Some(found) => (found, None),
+    let (cluster, registration) = match stored {
+        Some(cluster) => (cluster, None),
         None => {
             let key = keys::random()?;
             let text = text(&key);
@@ -117,25 +118,26 @@ pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDis
                 anyhow!("{}: {}", file.display(), problems.join("\n"))
             })?;
             let pool = loaded.config.pools.first().context("yaim.yml names no etcd")?;
-            let begun = BootstrapEntry { key, server: server.id.clone(), address };
-            let found = find_or_bootstrap(
+            let bootstrap = BootstrapEntry { key, server: server.id.clone(), address };
+            let cluster = find_or_bootstrap(
                 pool,
-                &begun,
+                &bootstrap,
                 args.join_timeout.map_or(DISCOVERY_TIMEOUT, Duration::from_secs),
             )?;
             let id = server.id.clone();
-            let new = PendingRegistration { id, address, pool: Arc::clone(pool), cluster: found.clone() };
-            (found, Some(new))
+            let registration =
+                PendingRegistration { id, address, pool: Arc::clone(pool), cluster: cluster.clone() };
+            (cluster, Some(registration))
         }
     };
-    let text = if found.members.is_empty() {
-        text(&found.key)
+    let text = if cluster.members.is_empty() {
+        text(&cluster.key)
     } else {
         let mut own = json!({
             "id": server.id,
-            "key": found.key,
+            "key": cluster.key,
             "bind": server.ip,
-            "join": found.members,
+            "join": cluster.members,
             "systems": ["ip"],
         });
         if server.interface != "auto" {
@@ -144,21 +146,20 @@ pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDis
         own.to_string()
     };
     state.write(CONFIG_FILE, text.as_bytes())?;
-    Ok(Some(EtcdDiscovery { config: dir.join(CONFIG_FILE), dir, registration: new }))
+    Ok(Some(EtcdDiscovery { config: dir.join(CONFIG_FILE), dir, registration }))
 }
 
 impl EtcdDiscovery {
-    /// Notes that this server belongs to the cluster: in etcd for servers to come, and in its state
-    /// dir.
+    /// Records that this server is a member: in etcd for later servers, and in its state dir.
     ///
     /// # Errors
     /// When etcd does not answer, or the state dir cannot be written.
     pub fn register(self) -> anyhow::Result<()> {
-        let Some(PendingRegistration { id, address, pool, cluster: found }) = self.registration else {
+        let Some(PendingRegistration { id, address, pool, cluster }) = self.registration else {
             return Ok(());
         };
-        if found.members.is_empty() {
-            // A closed standard error is no reason to fail.
+        if cluster.members.is_empty() {
+            // Ignore a closed standard error.
             let _ = writeln!(
                 std::io::stderr(),
                 "server {id} begins a cluster; those that start with the same folder of etcd join it"
@@ -168,7 +169,7 @@ impl EtcdDiscovery {
             let registered = runtime()?.block_on(Etcd::new(pool).set(&name, &address.to_string()));
             registered.map_err(|why| anyhow!("cannot register this server in etcd: {why}"))?;
         }
-        StateDir::open(&self.dir)?.write(CLUSTER_FILE, &serde_json::to_vec(&found)?)?;
+        StateDir::open(&self.dir)?.write(CLUSTER_FILE, &serde_json::to_vec(&cluster)?)?;
         Ok(())
     }
 }
@@ -177,31 +178,31 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// Asks etcd for the cluster, and begins it if there is none.
+/// Looks up the cluster in etcd, and bootstraps it if there is none.
 fn find_or_bootstrap(
     pool: &Arc<EtcdPool>,
     own: &BootstrapEntry,
-    patience: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<DiscoveredCluster> {
     let mut etcd = Etcd::new(Arc::clone(pool));
-    let until = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     let value = serde_json::to_string(own)?;
     runtime()?.block_on(async {
         loop {
-            let answer = async {
-                let begun = etcd.get_or_create("flip/cluster", &value).await?;
-                Ok::<_, String>((begun, etcd.folder("flip/servers").await?))
+            let lookup = async {
+                let bootstrap = etcd.get_or_create("flip/cluster", &value).await?;
+                Ok::<_, String>((bootstrap, etcd.folder("flip/servers").await?))
             };
-            match answer.await {
-                Ok((begun, joined)) => {
-                    let begun: BootstrapEntry = serde_json::from_str(&begun).with_context(|| {
+            match lookup.await {
+                Ok((bootstrap, joined)) => {
+                    let bootstrap: BootstrapEntry = serde_json::from_str(&bootstrap).with_context(|| {
                         format!("etcd has no key of a cluster at {}flip/cluster", pool.service)
                     })?;
                     let joined = joined.into_iter().filter_map(|(id, at)| Some((id, at.parse().ok()?)));
-                    return Ok(cluster_to_join(begun, joined.collect(), &own.server));
+                    return Ok(cluster_to_join(bootstrap, joined.collect(), &own.server));
                 }
-                Err(why) if Instant::now() < until => {
-                    // A closed standard error is no reason to fail.
+                Err(why) if Instant::now() < deadline => {
+                    // Ignore a closed standard error.
                     let _ = writeln!(std::io::stderr(), "looking for the other servers: {why}; trying again");
                     tokio::time::sleep(DISCOVERY_RETRY_INTERVAL).await;
                 }
@@ -211,16 +212,19 @@ fn find_or_bootstrap(
     })
 }
 
-/// Returns the members that a server can join. The server that began the cluster has none, unless
-/// others joined: then it has lost its disk.
+/// Returns the members that a server can join. For the bootstrapping server there are none, unless
+/// others have joined: then it has lost its disk, and rejoins them.
 fn cluster_to_join(
-    begun: BootstrapEntry,
+    bootstrap: BootstrapEntry,
     mut joined: Vec<(String, SocketAddr)>,
     me: &str,
 ) -> DiscoveredCluster {
-    joined.insert(0, (begun.server, begun.address));
+    joined.insert(0, (bootstrap.server, bootstrap.address));
     joined.retain(|(id, _)| id != me);
-    DiscoveredCluster { key: begun.key, members: joined.into_iter().map(|(_, address)| address).collect() }
+    DiscoveredCluster {
+        key: bootstrap.key,
+        members: joined.into_iter().map(|(_, address)| address).collect(),
+    }
 }
 
 #[cfg(test)]
@@ -244,20 +248,20 @@ mod tests {
     }
 
     #[test]
-    fn one_server_begins_and_the_others_join() {
-        let begun = || BootstrapEntry {
+    fn one_server_bootstraps_and_the_others_join() {
+        let bootstrap = || BootstrapEntry {
             key: "07".repeat(32).try_into().unwrap(),
             server: "db1".to_owned(),
             address: "10.0.0.1:2200".parse().unwrap(),
         };
         let db2 = ("db2".to_owned(), "10.0.0.2:2200".parse().unwrap());
-        let found = |joined: &[(String, SocketAddr)], me: &str| {
-            let members = cluster_to_join(begun(), joined.to_vec(), me).members;
+        let cluster = |joined: &[(String, SocketAddr)], me: &str| {
+            let members = cluster_to_join(bootstrap(), joined.to_vec(), me).members;
             members.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert!(found(&[], "db1").is_empty(), "it begins");
-        assert_eq!(found(&[], "db2"), ["10.0.0.1:2200"]);
-        assert_eq!(found(std::slice::from_ref(&db2), "db3"), ["10.0.0.1:2200", "10.0.0.2:2200"]);
-        assert_eq!(found(&[db2], "db1"), ["10.0.0.2:2200"], "it has lost its disk");
+        assert!(cluster(&[], "db1").is_empty(), "it begins");
+        assert_eq!(cluster(&[], "db2"), ["10.0.0.1:2200"]);
+        assert_eq!(cluster(std::slice::from_ref(&db2), "db3"), ["10.0.0.1:2200", "10.0.0.2:2200"]);
+        assert_eq!(cluster(&[db2], "db1"), ["10.0.0.2:2200"], "it has lost its disk");
     }
 }

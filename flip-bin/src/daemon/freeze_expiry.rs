@@ -1,7 +1,7 @@
-//! Ends a freeze of the cluster when its time is over, and says until then that there is one.
+//! Lifts a cluster freeze when it expires, and provides the hint that is shown until then.
 //!
-//! Every daemon does so, because the one that was asked may be gone by then. The first one ends it,
-//! and the others find it ended.
+//! Every daemon tries, because the one that received the freeze may be gone by then. The first one
+//! succeeds, and the others find it lifted.
 
 use std::time::Duration;
 
@@ -15,30 +15,31 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::shared::durations::format_minutes;
 
-/// How long the disk may take. After that, it is tried again.
+/// The timeout of the edit, and the delay before a retry.
 const UNFREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Watches the config for as long as the node runs.
 pub async fn watch(node: Handle) {
     let mut events = node.events();
     loop {
-        let ends = unfreeze_at_expiry(&node);
-        tokio::pin!(ends);
+        let expiry = unfreeze_at_expiry(&node);
+        tokio::pin!(expiry);
         loop {
             tokio::select! {
                 event = events.recv() => match event {
-                    Ok(happened) if matches!(happened.event, Event::ConfigChanged { .. }) => break,
+                    Ok(received) if matches!(received.event, Event::ConfigChanged { .. }) => break,
                     Err(RecvError::Lagged(_)) => break,
                     Err(RecvError::Closed) => return,
                     Ok(_) => {}
                 },
-                () = &mut ends => break,
+                () = &mut expiry => break,
             }
         }
     }
 }
 
-/// Waits until the present freeze is over, and ends it. Waits for ever if there is none to end.
+/// Waits until the current freeze expires, and lifts it. Never returns if there is none, or it has
+/// no expiry.
 async fn unfreeze_at_expiry(node: &Handle) {
     let frozen = node.config().frozen.clone();
     let Some((since_ms, until_ms)) = frozen.and_then(|frozen| Some((frozen.since_ms, frozen.until_ms?)))
@@ -46,28 +47,27 @@ async fn unfreeze_at_expiry(node: &Handle) {
         return std::future::pending().await;
     };
     // The wall clock may be set meanwhile, so it is read again from time to time.
-    while let left @ 1.. = until_ms.saturating_sub(clock::wall_millis()) {
-        tokio::time::sleep(Duration::from_millis(left).min(Duration::from_secs(60))).await;
+    while let remaining @ 1.. = until_ms.saturating_sub(clock::wall_millis()) {
+        tokio::time::sleep(Duration::from_millis(remaining).min(Duration::from_secs(60))).await;
     }
     let edits = vec![Edit::Unfreeze { since_ms: Some(since_ms) }];
     match node.command(Command::Edit { edits, local: true, force: false, timeout: UNFREEZE_TIMEOUT }).await {
-        Ok(_) => tracing::info!("the time of `flip freeze` is over"),
+        Ok(_) => tracing::info!("the freeze has expired"),
         Err(why) => {
-            tracing::debug!(%why, "cannot end the freeze now");
+            tracing::debug!(%why, "cannot lift the freeze now");
             tokio::time::sleep(UNFREEZE_TIMEOUT).await;
         }
     }
 }
 
-/// Returns what everybody has to know about a freeze.
+/// Returns the hint about a freeze for `flip status`.
 pub fn hint(frozen: &ClusterFreeze, checks_pause: bool, now_ms: u64) -> OperatorHint {
     let since = format_minutes(now_ms.saturating_sub(frozen.since_ms));
     let left = frozen.until_ms.map(|until| until.saturating_sub(now_ms));
     let checks = if checks_pause { ", and no health check runs" } else { "" };
-    let trouble =
-        format!("frozen by {} {since} ago: items move only if their server fails{checks}", frozen.by);
+    let text = format!("frozen by {} {since} ago: items move only if their server fails{checks}", frozen.by);
     let unfreeze = Command::from_edits(vec![Edit::Unfreeze { since_ms: None }], false);
-    OperatorHint { ends: left.map(Duration::from_millis), ..OperatorHint::new(trouble) }
+    OperatorHint { ends: left.map(Duration::from_millis), ..OperatorHint::new(text) }
         .run(StepPrecondition::Wish("to end it now".into()), unfreeze)
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_reads_by_whom_and_for_how_long() {
+    fn the_hint_shows_who_froze_the_cluster_and_for_how_long() {
         let frozen = ClusterFreeze { by: "anna on web1".into(), since_ms: 1_000, until_ms: Some(3_601_000) };
         let text = hint(&frozen, false, 601_000).to_string();
         let expected = "frozen by anna on web1 10 min ago: items move only if their server fails. To end it now, run \

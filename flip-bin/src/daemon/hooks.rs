@@ -1,5 +1,5 @@
-//! Connects the node with its surroundings: the log, plugins, the state dir, the service manager,
-//! and watchers of the status.
+//! The daemon's callbacks for the event loop. They connect the node to the log, plugins, the state
+//! dir, the service manager and status watchers.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,7 +33,7 @@ use super::status_throttle::StatusThrottle;
 use super::write_retry::PendingStateWrites;
 use crate::shared::service::ServiceNotifier;
 
-/// How long the process may take to end, once the node has left.
+/// Time for the process to exit after the plugins have stopped.
 const EXIT_MARGIN: Duration = Duration::from_secs(5);
 
 /// The parts of the daemon that the event loop calls.
@@ -45,7 +45,7 @@ pub struct DaemonHooks {
     pub federation: Option<FederationHandle>,
     pub writer: StateWriter,
     pub plugins: Option<Arc<Mutex<Plugins>>>,
-    /// How long plugins may take to end.
+    /// How long plugins may take to stop.
     pub plugin_stop_timeout: Duration,
     pub privileges: RetainedPrivileges,
     pub service: Option<ServiceNotifier>,
@@ -72,13 +72,13 @@ pub struct TurnState {
     last_published: Option<Status>,
     throttle: StatusThrottle,
     log: EventLogger,
-    /// The config has changed since `missed` was computed.
+    /// The config has changed since `missing_privileges_hint` was computed.
     config_changed: bool,
-    /// A server came up, or its address may have changed, since `members` were stored.
+    /// A server came up or the config changed since the address cache was written.
     addresses_changed: bool,
     /// A hint about privileges that the config needs and the daemon gave up.
     missing_privileges_hint: Option<String>,
-    /// No health check runs, because somebody froze the cluster so.
+    /// A freeze has paused the health checks.
     checks_paused: bool,
     shutdown_progress: ShutdownProgress,
 }
@@ -88,11 +88,11 @@ impl DaemonHooks {
     fn publish_status(&mut self, node: &Node, now: Time) {
         let mut status = node.status(now);
         self.picture(&mut status);
-        let still = without_volatile_fields(status.clone());
-        if self.turns.last_published.as_ref() == Some(&still) {
+        let stable = without_volatile_fields(status.clone());
+        if self.turns.last_published.as_ref() == Some(&stable) {
             return;
         }
-        self.turns.last_published = Some(still);
+        self.turns.last_published = Some(stable);
         self.status_updates.send_replace(Some(StatusSnapshot::new(Arc::new(status))));
     }
 
@@ -100,8 +100,8 @@ impl DaemonHooks {
     /// operator may have put it back.
     fn outdated_config_hint(&self, status: &Status) -> Option<String> {
         let OutdatedConfig { file_version: own, cluster_version: running } = self.outdated_config?;
-        let is_so = status.catalog.as_ref().is_some_and(|catalog| catalog.version == running);
-        is_so.then(|| {
+        let is_still_ignored = status.catalog.as_ref().is_some_and(|catalog| catalog.version == running);
+        is_still_ignored.then(|| {
             format!(
                 "the config file here has version {own}, and the cluster runs version {running}, so it is ignored. If it \
                  is the right one, write `\"version\": {}` into it and run `flip reload`",
@@ -128,7 +128,7 @@ impl Program for DaemonHooks {
         self.turns.log.record(record, now);
     }
 
-    // A full disk must not cost this server its items: the daemon runs on, and `flip status` says
+    // A full disk must not cost this server its items: the daemon runs on, and `flip status` shows
     // what is at risk.
     fn store_generation(&mut self, generation: u64) {
         self.pending_writes.store_generation(&self.state, generation);
@@ -154,27 +154,27 @@ impl Program for DaemonHooks {
         self.pending_writes.store_keys(&self.state, keys);
     }
 
-    fn store_marks(&mut self, marks: &StoredFlags) {
-        self.writer.store_flags(marks);
+    fn store_marks(&mut self, flags: &StoredFlags) {
+        self.writer.store_flags(flags);
     }
 
     fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
         self.writer.store_catalog(bytes, whole, done);
     }
 
-    fn asked(&mut self, question: ProgramRequest) {
-        self.recorder.handle_request(question);
+    fn asked(&mut self, request: ProgramRequest) {
+        self.recorder.handle_request(request);
     }
 
     fn due(&self) -> Option<Time> {
         let service = self.service.as_ref().map(ServiceNotifier::next_deadline);
-        let parts = [
+        let deadlines = [
             self.pending_writes.next_deadline(),
             self.turns.throttle.next_deadline(),
             self.turns.log.next_deadline(),
             self.turns.shutdown_progress.report_at,
         ];
-        parts.into_iter().chain([service]).flatten().min()
+        deadlines.into_iter().chain([service]).flatten().min()
     }
 
     fn picture(&self, status: &mut Status) {
@@ -200,7 +200,7 @@ impl Program for DaemonHooks {
         status.federation = self.federation.as_ref().and_then(FederationHandle::sites);
     }
 
-    /// Feeds the service manager, and sends the status to watchers if it has changed.
+    /// Does the periodic work after each turn of the event loop, and publishes a changed status.
     fn turn(&mut self, node: &Node, now: Time) {
         if let Some(service) = &mut self.service {
             service.tick(node, now);
@@ -217,13 +217,13 @@ impl Program for DaemonHooks {
             }
         }
         if std::mem::take(&mut self.turns.config_changed) {
-            let missed = self.privileges.missing_for(node.config());
-            if missed != self.turns.missing_privileges_hint
-                && let Some(missed) = &missed
+            let missing = self.privileges.missing_for(node.config());
+            if missing != self.turns.missing_privileges_hint
+                && let Some(missing) = &missing
             {
-                tracing::warn!("{missed}");
+                tracing::warn!("{missing}");
             }
-            self.turns.missing_privileges_hint = missed;
+            self.turns.missing_privileges_hint = missing;
             self.turns.checks_paused = node.config().checks_pause;
         }
         // The API itself keeps one receiver.
@@ -247,7 +247,7 @@ impl Program for DaemonHooks {
                     service.extend_timeout(limit + EXIT_MARGIN);
                 }
                 let stopped = lock(plugins).stop();
-                // Plugins that take longer end with the process.
+                // Plugins that take longer are stopped when the process exits.
                 let _ = tokio::time::timeout(limit, stopped).await;
             }
         })
@@ -255,13 +255,13 @@ impl Program for DaemonHooks {
 }
 
 fn lock(plugins: &Mutex<Plugins>) -> MutexGuard<'_, Plugins> {
-    // No code panics between two changes that belong together, so the value is still good.
+    // No update can panic halfway, so a poisoned value is still consistent.
     plugins.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Clears the parts of a status that change all the time: ages, counters and estimates.
 fn without_volatile_fields(mut status: Status) -> Status {
-    // It may have the seconds that are left until something.
+    // The summary may contain a countdown.
     status.summary.clear();
     status.refused.clear();
     status.sent_datagrams = 0;

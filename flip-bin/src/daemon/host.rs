@@ -1,5 +1,5 @@
-//! Looks for problems of this host that affect the items that may come to it. They are logged once,
-//! and are hints in `flip status` for as long as they last.
+//! Monitors this host for settings that would keep clients from reaching its items. Each problem is
+//! logged once, and is a hint in `flip status` while it lasts.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -19,25 +19,25 @@ impl HostMonitor {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Repeats the search for as long as it is polled.
+    /// Checks the host periodically, forever.
     pub async fn watch(self, node: Handle) {
         loop {
             let config = node.config();
             // This reads files, and lists of thousands of interfaces.
-            let look = tokio::task::spawn_blocking(move || {
-                let found = flip_systems::host::findings(&config).into_iter();
-                found.map(|found| format!("{}; {}", found.text, found.help)).collect::<Vec<_>>()
+            let check = tokio::task::spawn_blocking(move || {
+                let findings = flip_systems::host::findings(&config).into_iter();
+                findings.map(|finding| format!("{}; {}", finding.text, finding.help)).collect::<Vec<_>>()
             });
-            if let Ok(now) = look.await {
+            if let Ok(current) = check.await {
                 let before = std::mem::replace(
                     &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
-                    now.clone(),
+                    current.clone(),
                 );
-                for problem in now.iter().filter(|problem| !before.contains(problem)) {
+                for problem in current.iter().filter(|problem| !before.contains(problem)) {
                     tracing::warn!("{problem}");
                 }
-                for problem in before.iter().filter(|problem| !now.contains(problem)) {
-                    tracing::info!("over: {problem}");
+                for problem in before.iter().filter(|problem| !current.contains(problem)) {
+                    tracing::info!("resolved: {problem}");
                 }
             }
             tokio::time::sleep(HOST_CHECK_INTERVAL).await;

@@ -22,8 +22,8 @@ use super::log_limit::LogRateLimiter;
 use crate::cli::LogFormat;
 use crate::shared::journal::{self, SyslogPriority};
 
-/// Writes one line at a level. It is a macro because `tracing` needs the level and the names of
-/// fields at compile time. Fields that the record does not have are left out.
+/// Logs a record at a level. This is a macro because `tracing` needs the level and the field names
+/// at compile time. Unset fields are omitted.
 macro_rules! write_line {
     ($level:ident, $record:ident, $text:ident, $left_out:ident) => {
         $level!(
@@ -64,11 +64,11 @@ macro_rules! write_line {
     };
 }
 
-/// How many lines wait for a slow reader. The queue has its full size from the start.
+/// How many lines are buffered for a slow reader. The buffer is allocated in full at startup.
 const MAX_BUFFERED_LINES: usize = 10_000;
 
-/// Starts the log, which ends when the guard is dropped. A thread of its own writes the lines, so
-/// that a stalled reader of standard error cannot hold up the loop; lines are dropped then.
+/// Starts logging until the guard is dropped. A separate thread writes the lines, so that a stalled
+/// reader of standard error cannot block the event loop; lines are dropped instead.
 pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
     let (writer, guard) = NonBlockingBuilder::default()
         .lossy(true)
@@ -80,7 +80,7 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
         LogLevel::Info => LevelFilter::INFO,
         LogLevel::Warning => LevelFilter::WARN,
         LogLevel::Error => LevelFilter::ERROR,
-        // main prints the error that ends the daemon.
+        // `main` prints fatal errors itself.
         LogLevel::Fatal => LevelFilter::OFF,
     };
     let ours = ["flip", "flip_core", "flip_systems"].map(|target| (target, level));
@@ -130,13 +130,13 @@ where
     }
 }
 
-/// Writes a problem of the config as `flip check` finds it, but as one line.
+/// Logs a config warning as a single line.
 pub fn warning(problem: &ConfigProblem) {
     let ConfigProblem { file, line, column, path, message, help, .. } = problem;
     warn!(file, line, column, key = path, help, "{message}");
 }
 
-/// So many removals in a row are not by accident.
+/// After this many removals of an address in a row, another program is the likely cause.
 const REPEATED_REMOVAL_THRESHOLD: u64 = 5;
 /// Names programs that remove foreign addresses, and the setting that prevents it
 /// (systemd.network(5)).
@@ -144,14 +144,14 @@ const REPEATED_REMOVAL_HINT: &str = "another program removes it again and again,
     Usually that is the manager of the interface: for systemd-networkd set KeepConfiguration=yes in the \
     interface's .network file. NetworkManager removes it once when it activates a connection: that is normal";
 
-/// How long a line that would repeat is held back after it was written.
+/// How long repeats of a line are suppressed.
 const REPEAT_SUPPRESSION_WINDOW: Duration = Duration::from_secs(60);
 
-/// Writes records. Records that may come many times a second are written only once in a while, with
-/// the number of those left out: a flood of datagrams must not fill the disk.
+/// Logs records. Those that can occur many times a second are rate limited, with a count of the
+/// suppressed ones: a flood of datagrams must not fill the disk.
 #[derive(Debug, Default)]
 pub struct EventLogger {
-    /// When each kind was written last, and how many were left out since.
+    /// When each kind was last logged, and how many were suppressed since.
     repeats: BTreeMap<RateLimitKey, (Time, u64)>,
     /// Limits for items that are announced again, and for those that others confirm. Both happen to
     /// all items at once, for instance when a member comes up.
@@ -159,7 +159,7 @@ pub struct EventLogger {
     confirmed_limit: LogRateLimiter,
 }
 
-/// The kinds of records that are written only once in a while.
+/// The kinds of records that are logged at most once per [`REPEAT_SUPPRESSION_WINDOW`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum RateLimitKey {
     Stalled,
@@ -178,7 +178,7 @@ impl EventLogger {
             .min()
     }
 
-    /// Writes how many items had no line of their own.
+    /// Logs how many lines about announcements were suppressed.
     pub fn report_suppressed(&mut self, now: Time) {
         if let Some(items) = self.announced_limit.take_suppressed(now) {
             info!(items, "announced again: more items than those above");
@@ -225,26 +225,27 @@ impl EventLogger {
         }
     }
 
-    /// Returns how many records were left out before this one; none if this one is left out too.
-    fn check_rate_limit(&mut self, what: RateLimitKey, now: Time) -> Option<u64> {
-        match self.repeats.get_mut(&what) {
-            Some((written, left_out)) if now.since(*written) < REPEAT_SUPPRESSION_WINDOW => {
-                *left_out += 1;
+    /// Returns how many records were suppressed before this one; `None` if this one is suppressed
+    /// too.
+    fn check_rate_limit(&mut self, key: RateLimitKey, now: Time) -> Option<u64> {
+        match self.repeats.get_mut(&key) {
+            Some((logged_at, suppressed)) if now.since(*logged_at) < REPEAT_SUPPRESSION_WINDOW => {
+                *suppressed += 1;
                 None
             }
-            Some((written, left_out)) => {
-                *written = now;
-                Some(std::mem::take(left_out))
+            Some((logged_at, suppressed)) => {
+                *logged_at = now;
+                Some(std::mem::take(suppressed))
             }
             None => {
-                self.repeats.insert(what, (now, 0));
+                self.repeats.insert(key, (now, 0));
                 Some(0)
             }
         }
     }
 }
 
-/// Returns advice for the operator if a refusal means more than chance or an attack.
+/// Returns advice if the reason for dropping a datagram points to a misconfiguration.
 fn refusal_hint(why: &str) -> Option<&'static str> {
     if why == Refusal::Cluster.name() {
         Some(
@@ -278,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_repeats_is_told_once_in_a_while() {
+    fn repeated_records_are_rate_limited() {
         let mut log = EventLogger::default();
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let table = [(0, Some(0)), (1, None), (59, None), (60, Some(2)), (119, None), (500, Some(1))];

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use flip_core::Time;
 
-/// The time in which [`MAX_LINES_PER_WINDOW`] lines of one kind are written.
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
-/// The number of lines of one kind that are written within [`RATE_LIMIT_WINDOW`].
 const MAX_LINES_PER_WINDOW: u32 = 8;
 
 /// Limits the log lines of one kind.
@@ -27,19 +25,19 @@ impl LogRateLimiter {
             self.window_start = Some(now);
             self.written = 0;
         }
-        let own = self.written < MAX_LINES_PER_WINDOW;
-        if own {
+        let is_allowed = self.written < MAX_LINES_PER_WINDOW;
+        if is_allowed {
             self.written += 1;
         } else {
             self.suppressed += 1;
         }
-        own
+        is_allowed
     }
 
-    /// Returns how many lines were left out, once their window is over.
+    /// Returns how many lines were suppressed, once their window is over.
     pub fn take_suppressed(&mut self, now: Time) -> Option<u64> {
-        let over = self.next_deadline().is_some_and(|due| due <= now);
-        if over { Some(std::mem::take(&mut self.suppressed)) } else { None }
+        let is_window_over = self.next_deadline().is_some_and(|due| due <= now);
+        if is_window_over { Some(std::mem::take(&mut self.suppressed)) } else { None }
     }
 
     /// Returns when [`Self::take_suppressed`] has a number.

@@ -1,10 +1,10 @@
-//! The daemon: [`Flip`] drives the node on one thread; this adds signals, a state dir, an API for
-//! tools and a log.
+//! The daemon. [`Flip`] runs the node's event loop on one thread; this module adds signals, the
+//! state dir, the HTTP API and the log.
 //!
 //! ```text
 //!  signals ─────► Handle ─┐
-//!  tools ─► API ──────────┴─► Flip ─► Surroundings: log, plugins, state dir, status for watchers,
-//!                                     Service
+//!  tools ─► API ──────────┴─► Flip ─► DaemonHooks: log, plugins, state dir, status watchers,
+//!                                     service manager
 //! ```
 
 mod address_cache;
@@ -76,10 +76,9 @@ const EXIT_INVALID_CONFIG: u8 = 2;
 /// The exit code if another daemon runs as this server.
 const EXIT_DUPLICATE_DAEMON: u8 = 3;
 
-/// The pause between two looks at the name of this host.
 const HOST_NAME_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The names that hosts have until they get their own one, some seconds after the boot.
+/// The names that a host has early in its boot, until it gets its own.
 const PLACEHOLDER_HOST_NAMES: [&str; 4] = ["", "(none)", "localhost", "localhost.localdomain"];
 
 /// Runs the daemon until it is stopped.
@@ -339,39 +338,38 @@ async fn run_node(
     let mut hangup = signal(SignalKind::hangup())?;
     let mut announce = signal(SignalKind::user_defined1())?;
     let node = flip.handle();
-    let mut asked: Option<Time> = None;
+    let mut first_signal_at: Option<Time> = None;
     flip_systems::return_memory();
     let mut run = pin!(flip.run());
     loop {
         tokio::select! {
             biased;
-            Some(()) = recv_either(&mut terminate, &mut interrupt) => match asked {
+            Some(()) = recv_either(&mut terminate, &mut interrupt) => match first_signal_at {
                 None => {
-                    tracing::info!("asked to end: releasing all items and saying goodbye");
-                    asked = Some(clock::now());
+                    tracing::info!("shutting down: releasing all items and leaving the cluster");
+                    first_signal_at = Some(clock::now());
                     node.leave();
                 }
                 Some(first) if clock::now().since(first) < SIGNAL_DEBOUNCE_WINDOW => {}
                 Some(_) => {
-                    return Err(anyhow!("asked twice to end: items may be left behind on this host").into());
+                    return Err(anyhow!("second signal received, exiting now: items may be left behind on this host").into());
                 }
             },
             Some(()) = hangup.recv() => {
                 let reloader = Arc::clone(&reloader);
-                // The log has the result.
+                // The reloader logs the result.
                 tokio::spawn(async move { drop(reloader.run(false).await) });
             }
             Some(()) = announce.recv() => {
                 let node = node.clone();
                 tokio::spawn(async move {
-                    // The log has the result, or the reason why there is none.
                     match node.announce(None).await {
                         Ok(done) => tracing::info!("SIGUSR1: {done}"),
                         Err(why) => tracing::warn!("SIGUSR1: {why}"),
                     }
                 });
             }
-            end = &mut run => return match end {
+            exit = &mut run => return match exit {
                 Ok(NodeExit::Left | NodeExit::Aborted) => {
                     recorder.record_shutdown();
                     api.wait_for_in_flight_changes().await;

@@ -1,9 +1,9 @@
-//! The address of this server if the config has a host name for it. The others find it by that
-//! name, and it has to listen where they look.
+//! Chooses this server's listen address when the config has a host name for it. Peers resolve that
+//! name, so the server must listen where they will send.
 //!
-//! On many hosts, the own name leads to 127.0.1.1, or the resolver does not run yet. So the address
-//! is, in this order: one to which the name leads and that this host has, the one that the server
-//! had last, the one from which it reaches another server, or the only one of this host.
+//! On many hosts, the own name resolves to 127.0.1.1, or the resolver is not running yet. So the
+//! address is, in this order: a local address to which the name resolves, the address of the
+//! previous run, the source address toward another server, or the only address of this host.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -18,81 +18,79 @@ use tokio::time::{sleep, timeout};
 use super::startup_wait;
 use crate::import::{sole_local_address, source_address};
 
-/// How long a start may wait for one lookup.
+/// How long startup waits for one lookup.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same if the address that this server had last is still here, and does without an answer.
+/// The timeout if the previous address is still local, and can serve as a fallback.
 const CACHED_RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause between two attempts.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Finds the address at which this server has to listen, if its config has a host name for it.
-/// `before` are addresses that it had earlier. Returns false if the daemon was asked to end while
-/// it waited for an address.
+/// Sets this server's address in `startup`, if its config has a host name for it. `previous` are
+/// addresses that it had before. Returns false if a signal stopped the wait for an address.
 pub fn resolve_listen_address(
-    begun: &mut StartupState,
+    startup: &mut StartupState,
     local: &LocalSettings,
-    before: [Option<SocketAddr>; 2],
+    previous: [Option<SocketAddr>; 2],
     socket: &Path,
 ) -> anyhow::Result<bool> {
-    let config = &begun.config;
+    let config = &startup.config;
     let Some(host) = config.my().host.clone() else { return Ok(true) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let at_once = runtime.block_on(own_address(&host, config, before));
-    let wait = async |lack: &startup_wait::WaitReporter| loop {
-        lack.report(&format!(
-            "server {} waits for its address: {} leads to none of this host, which has several or none; correct the \
+    let first_try = runtime.block_on(own_address(&host, config, previous));
+    let wait = async |reporter: &startup_wait::WaitReporter| loop {
+        reporter.report(&format!(
+            "server {} waits for its address: {} resolves to no local address, and this host has several or none; correct the \
              name in DNS or in /etc/hosts, or write the address instead",
             config.my().id,
             host.name
         ));
         sleep(RESOLVE_RETRY_INTERVAL).await;
-        if let Some(here) = own_address(&host, config, before).await {
-            break here;
+        if let Some(address) = own_address(&host, config, previous).await {
+            break address;
         }
     };
-    let here = match at_once {
-        Some(here) => Some(here),
+    let address = match first_try {
+        Some(address) => Some(address),
         None => startup_wait::serve_while_waiting(config, socket, wait)?,
     };
-    let Some(here) = here else { return Ok(false) };
-    local.answers().clone().at(here).apply(&mut begun.config);
+    let Some(address) = address else { return Ok(false) };
+    local.answers().clone().at(address).apply(&mut startup.config);
     Ok(true)
 }
 
 /// Returns the address at which the others reach this host.
-async fn own_address(host: &HostName, config: &Config, before: [Option<SocketAddr>; 2]) -> Option<IpAddr> {
-    let before =
-        before.iter().flatten().map(SocketAddr::ip).find(|ip| is_routable(ip) && is_local_address(*ip));
-    let limit = if before.is_some() { CACHED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT };
-    let found = timeout(limit, resolve_host(&host.name)).await;
-    let found = found.unwrap_or_else(|_| Err("the resolver does not answer".to_owned()));
-    if let Ok(found) = &found {
+async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketAddr>; 2]) -> Option<IpAddr> {
+    let previous =
+        previous.iter().flatten().map(SocketAddr::ip).find(|ip| is_routable(ip) && is_local_address(*ip));
+    let limit = if previous.is_some() { CACHED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT };
+    let lookup = timeout(limit, resolve_host(&host.name)).await;
+    let lookup = lookup.unwrap_or_else(|_| Err("the resolver does not answer".to_owned()));
+    if let Ok(ips) = &lookup {
         let mut own = config.clone();
-        let mut answers = ResolvedHosts::default();
-        answers.set(&host.name, found.iter().copied().filter(|ip| is_local_address(*ip)).collect());
-        answers.apply(&mut own);
+        let mut resolved = ResolvedHosts::default();
+        resolved.set(&host.name, ips.iter().copied().filter(|ip| is_local_address(*ip)).collect());
+        resolved.apply(&mut own);
         if own.my().is_resolved() {
             return Some(own.my().addr.ip());
         }
     }
-    let here = match before {
-        Some(here) => here,
+    let address = match previous {
+        Some(address) => address,
         None => source_address_to_peers(host, config).await.or_else(|| sole_local_address(AUTO))?,
     };
-    let why = match &found {
-        Ok(found) => {
-            let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-            format!("{} leads to {}, where no other server reaches this host", host.name, found.join(", "))
+    let why = match &lookup {
+        Ok(ips) => {
+            let ips: Vec<_> = ips.iter().map(ToString::to_string).collect();
+            format!("{} resolves to {}, where no other server reaches this host", host.name, ips.join(", "))
         }
         Err(why) => format!("cannot find {}: {why}", host.name),
     };
-    let what = format!("{why}; server {} listens at {here}", config.my().id);
-    // Debian's installer lets a host's own name lead to a loopback address.
-    match found.is_ok_and(|found| found.iter().all(IpAddr::is_loopback)) {
-        true => tracing::info!("{what}"),
-        false => tracing::warn!("{what}"),
+    let message = format!("{why}; server {} listens at {address}", config.my().id);
+    // Debian maps a host's own name to a loopback address, so that is normal.
+    match lookup.is_ok_and(|ips| ips.iter().all(IpAddr::is_loopback)) {
+        true => tracing::info!("{message}"),
+        false => tracing::warn!("{message}"),
     }
-    Some(here)
+    Some(address)
 }
 
 /// Returns the address from which this host reaches another server.

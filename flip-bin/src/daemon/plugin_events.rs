@@ -6,8 +6,8 @@ use flip_core::record::Record;
 use flip_systems::lua::plugin::{self, HookPhase};
 use flip_systems::lua::reason;
 
-/// Returns the event as plugins get it, with the names of its record; none if plugins do not get
-/// such events.
+/// Converts an event for plugins, with the names from its record; `None` if plugins do not receive
+/// its kind.
 pub fn plugin_event(event: &Event, record: &Record) -> Option<plugin::PluginEvent> {
     let item_event = |up, phase, why: Reason, error| {
         Some(plugin::PluginEvent::Item {

@@ -18,7 +18,7 @@ use crate::paths::{self, DaemonPaths};
 /// The privileges that the daemon kept, and why.
 pub struct RetainedPrivileges {
     pub status: PrivilegeStatus,
-    /// The privileges that the daemon needed at its start. None if it was not root and gave up
+    /// The privileges that the daemon needed at startup; `None` if it was not root and dropped
     /// nothing.
     plan: Option<PrivilegePlan>,
 }
@@ -35,8 +35,8 @@ impl RetainedPrivileges {
     }
 }
 
-/// Gives up the privileges that `config` does not need. `dirs` are the state dir and this server's
-/// folder in it: the daemon must still be able to use them as its new user.
+/// Drops the privileges that `config` does not need, after making the state dir usable for the new
+/// user.
 pub fn drop_privileges(config: &Config, paths: &DaemonPaths) -> anyhow::Result<RetainedPrivileges> {
     let plan = config.privilege_plan();
     let was_root = geteuid().is_root();
@@ -62,8 +62,8 @@ pub fn prepare_state_dirs(plan: &PrivilegePlan, paths: &DaemonPaths) -> anyhow::
 }
 
 fn create_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
-    let made = DirBuilder::new().recursive(true).mode(mode).create(path);
-    made.with_context(|| {
+    let created = DirBuilder::new().recursive(true).mode(mode).create(path);
+    created.with_context(|| {
         format!("cannot make the state dir {}; choose another folder with --state-dir", path.display())
     })
 }
@@ -96,30 +96,30 @@ pub fn log(status: &PrivilegeStatus) {
     }
 }
 
-/// Gives the server's folder to the daemon's new user. Without CAP_DAC_OVERRIDE, not even root can
-/// use files of others.
+/// Changes the owner of the server's directory to the daemon's new user. Without CAP_DAC_OVERRIDE,
+/// not even root can use other users' files.
 fn chown_server_dir(paths: &DaemonPaths, identity: Option<&Identity>) -> anyhow::Result<()> {
     let dir = &paths.server_dir;
     create_dir(dir, 0o700)?;
     let (uid, gid) = identity.map_or((0, 0), |identity| (identity.uid, identity.gid));
-    // The socket in it reports the error.
+    // Binding the socket reports any error later.
     let _ = paths::create_read_only_socket_dir(&paths.state_dir, uid, gid);
-    let give = |path: &Path| -> io::Result<()> {
+    let chown = |path: &Path| -> io::Result<()> {
         if path.symlink_metadata()?.uid() != uid {
             lchown(path, Some(uid), Some(gid))?;
         }
         Ok(())
     };
-    let all = || -> io::Result<()> {
-        // The content goes first: until the folder is theirs, the new user cannot put anything
+    let chown_all = || -> io::Result<()> {
+        // Change the content first: until the new user owns the directory, it cannot plant anything
         // there.
         for entry in fs::read_dir(dir)? {
-            give(&entry?.path())?;
+            chown(&entry?.path())?;
         }
-        give(dir)
+        chown(dir)
     };
     let name = identity.map_or("root", |identity| &identity.name);
-    all().with_context(|| format!("cannot give the state dir {} to user {name}", dir.display()))?;
+    chown_all().with_context(|| format!("cannot give the state dir {} to user {name}", dir.display()))?;
     if let Some(identity) = identity {
         check_dir_reachable(dir, identity)?;
     }
@@ -129,8 +129,8 @@ fn chown_server_dir(paths: &DaemonPaths, identity: Option<&Identity>) -> anyhow:
 /// Returns an error if `identity` cannot reach its folder.
 fn check_dir_reachable(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
-    for above in dir.ancestors().skip(1) {
-        let metadata = above.metadata().with_context(|| format!("cannot look at {}", above.display()))?;
+    for ancestor in dir.ancestors().skip(1) {
+        let metadata = ancestor.metadata().with_context(|| format!("cannot stat {}", ancestor.display()))?;
         let needed = if metadata.uid() == identity.uid {
             Mode::XUSR
         } else if identity.is_in(metadata.gid()) {
@@ -144,8 +144,8 @@ fn check_dir_reachable(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
                  folder with --state-dir",
                 identity.name,
                 dir.display(),
-                above.display(),
-                above.display()
+                ancestor.display(),
+                ancestor.display()
             );
         }
     }

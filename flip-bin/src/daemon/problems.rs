@@ -1,4 +1,4 @@
-//! Tells the other servers what is wrong on this one, and everybody when no server could take over.
+//! Publishes this server's problems to its peers, and reports items that no server could take over.
 //!
 //! ```text
 //!  events ─▶ pause ─▶ status ─┬▶ texts for the other servers, when they change
@@ -19,20 +19,20 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::shared::programs::missing_programs;
 
-/// The shortest time between two looks at the status.
+/// The shortest interval between status checks.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The part of the time that looks may take.
+/// The interval is at least this multiple of the time that getting the status took.
 const BACKOFF_FACTOR: u32 = 30;
-/// How long nobody can take over before there is an event. A handover is shorter.
+/// How long a condition must last to be reported. A normal handover is shorter.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
-/// The length of one text, and of all together, in bytes. Scripts share the space.
+/// Size limits for one problem and for all. They share the space for facts with scripts.
 const MAX_PROBLEM_BYTES: usize = 120;
 const MAX_TOTAL_PROBLEM_BYTES: usize = 400;
 
-/// Runs until the node ends.
+/// Checks the status after events, until the node stops.
 pub async fn watch(node: Handle) {
     let mut events = node.events();
-    let mut told = BTreeMap::new();
+    let mut published = BTreeMap::new();
     let mut standby = StandbyMonitor::default();
     let mut hints = PersistentHints::default();
     loop {
@@ -44,17 +44,16 @@ pub async fn watch(node: Handle) {
             let config = config.clone();
             move || missing_programs(&config)
         });
-        let mut troubles = item_problems(&status, &config);
-        troubles.extend(programs.await.unwrap_or_default());
-        let troubles = truncate_problems(troubles);
-        if troubles != told {
-            // Texts can always be written as JSON.
-            let text = if troubles.is_empty() { None } else { serde_json::to_string(&troubles).ok() };
+        let mut problems = item_problems(&status, &config);
+        problems.extend(programs.await.unwrap_or_default());
+        let problems = truncate_problems(problems);
+        if problems != published {
+            let text = if problems.is_empty() { None } else { serde_json::to_string(&problems).ok() };
             // If scripts need all the space, the others show no reasons.
             if let Err(error) = node.set_fact(PROBLEMS_FACT.to_owned(), text).await {
-                tracing::debug!(%error, "cannot tell the other servers what is wrong here");
+                tracing::debug!(%error, "cannot publish this server's problems");
             }
-            told = troubles;
+            published = problems;
         }
         for hint in hints.update(&status, Instant::now()) {
             tracing::warn!("{hint}");
@@ -63,12 +62,12 @@ pub async fn watch(node: Handle) {
             node.report(record).await;
         }
         sleep_until(Instant::now() + MIN_CHECK_INTERVAL.max(took * BACKOFF_FACTOR)).await;
-        // Events that came meanwhile are one reason to look.
-        let mut seen = false;
+        // Coalesce the events that arrived meanwhile into one check.
+        let mut has_events = false;
         while let Ok(_) | Err(TryRecvError::Lagged(_)) = events.try_recv() {
-            seen = true;
+            has_events = true;
         }
-        if seen {
+        if has_events {
             continue;
         }
         let next = events.recv();
@@ -82,12 +81,12 @@ pub async fn watch(node: Handle) {
     }
 }
 
-/// The events about items that no server could take over.
+/// Emits the `standby` event about items that no server could take over.
 #[derive(Default)]
 struct StandbyMonitor {
-    /// The last event, empty if all is well.
+    /// The text of the last event; empty if all was well.
     reported: String,
-    /// The text that would be right now, and since when.
+    /// The text for the current status, and since when it applies.
     current: Option<(String, Instant)>,
 }
 
@@ -101,27 +100,27 @@ impl StandbyMonitor {
 
     /// Returns the event that is due.
     fn update(&mut self, status: &Status, now: Instant) -> Option<Record> {
-        // Without a quorum, an event of its own says so.
+        // `exposed` is unset without a quorum, which has its own event.
         let exposed = status.exposed.as_ref()?.iter().filter(|exposed| exposed.by != ExposureCause::Config);
-        let trouble = exposed.clone().any(|exposed| exposed.by == ExposureCause::Trouble);
+        let is_failure = exposed.clone().any(|exposed| exposed.by == ExposureCause::Trouble);
         let text = exposed.map(|exposed| exposed.text.as_str()).collect::<Vec<_>>().join("; ");
         if self.current.as_ref().is_none_or(|(before, _)| *before != text) {
             self.current = Some((text.clone(), now));
         }
         self.next_deadline().filter(|due| *due <= now)?;
         self.reported.clone_from(&text);
-        Some(Record::standby(text, trouble))
+        Some(Record::standby(text, is_failure))
     }
 }
 
-/// The hints with a command to type, and since when each has been there. Somebody who reads the log
-/// the next day also wants to know what would have helped.
+/// The hints that suggest a command, each with when it appeared and whether it was logged. They are
+/// logged so that the remedy can still be found afterwards.
 #[derive(Default)]
 struct PersistentHints(BTreeMap<String, (Instant, bool)>);
 
 impl PersistentHints {
     fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().filter(|(_, said)| !said).map(|(since, _)| *since + REPORT_DELAY).min()
+        self.0.values().filter(|(_, logged)| !logged).map(|(since, _)| *since + REPORT_DELAY).min()
     }
 
     /// Returns the hints that have lasted long enough, once each.
@@ -141,8 +140,8 @@ impl PersistentHints {
     }
 }
 
-/// Returns why items cannot be here, by system or `system/item`, and which other hosts disturb
-/// those that are.
+/// Returns why items fail on this server, and their address conflicts, keyed by system or
+/// `system/item`.
 fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
     let mut systems: BTreeMap<&str, BTreeMap<String, Vec<&str>>> = BTreeMap::new();
     let mut conflicts = BTreeMap::new();
@@ -159,29 +158,29 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
         let own = spec.and_then(|system| system.items.iter().find(|one| one.name == item.item));
         let mut checks =
             spec.iter().flat_map(|system| &system.checks).chain(own.iter().flat_map(|i| &i.checks));
-        // The standby of a database is well.
+        // A failing role check is normal, for example on a database standby.
         if !checks.any(Check::looks_for_role) {
             systems.entry(&item.system).or_default().entry(why).or_default().push(&item.item);
         }
     }
-    let mut troubles = conflicts;
+    let mut problems = conflicts;
     for (system, reasons) in systems {
-        let alone = reasons.len() == 1;
+        let has_one_reason = reasons.len() == 1;
         for (why, items) in reasons {
             for item in items {
-                let key = if alone { system.to_owned() } else { format!("{system}/{item}") };
-                troubles.insert(key, why.clone());
+                let key = if has_one_reason { system.to_owned() } else { format!("{system}/{item}") };
+                problems.insert(key, why.clone());
             }
         }
     }
-    troubles
+    problems
 }
 
 /// Shortens the texts, and leaves out the last ones if there are too many.
-fn truncate_problems(troubles: BTreeMap<String, String>) -> BTreeMap<String, String> {
+fn truncate_problems(problems: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut bytes = 0;
     let mut kept = BTreeMap::new();
-    for (key, why) in troubles {
+    for (key, why) in problems {
         let why = truncate_text(why);
         // JSON adds four quotes, a colon and a comma.
         bytes += key.len() + why.len() + 6;

@@ -1,6 +1,6 @@
-//! Reads the scripts, the tokens and certificates of the API, and the config again. All scripts are
-//! compiled and checked before they replace the old ones together. Then the new config is compared
-//! as a whole, and its differences are applied.
+//! Reloads the scripts, the API's tokens and certificates, and the config. All scripts are compiled
+//! and checked before they replace the old ones together. Then the new config is compared with the
+//! running one, and the differences are applied.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -14,10 +14,10 @@ use flip_systems::lua::{Engine, Plugins, Scripts};
 use super::api::AccessControl;
 use crate::shared::keys::to_hex;
 
-/// The id of the config's key at the last reload; none before the first one.
+/// The id of the config's key at the last reload; `None` before the first one.
 pub type ConfigKeyId = Arc<Mutex<Option<String>>>;
 
-/// The parts of the daemon that a reload needs.
+/// Carries out `flip reload` and SIGHUP.
 pub struct ConfigReloader {
     files: ConfigFiles,
     engine: Arc<Engine>,
@@ -29,7 +29,7 @@ pub struct ConfigReloader {
     applied: tokio::sync::Mutex<AppliedFiles>,
 }
 
-/// The content of the files that the node works with.
+/// The config text and the scripts that are in use.
 struct AppliedFiles {
     text: String,
     known_scripts: Vec<ResolvedScript>,
@@ -56,7 +56,7 @@ impl ConfigReloader {
     }
 
     /// Reads the files and reports the result: to the caller, to the log, and as an event. With
-    /// `force`, the operator answers for the servers that are silent.
+    /// `force`, it proceeds without unreachable servers.
     pub async fn run(&self, force: bool) -> Result<String, CommandError> {
         let mut applied = self.applied.lock().await;
         let result = self.check_and_apply(&mut applied, force).await;
@@ -69,8 +69,8 @@ impl ConfigReloader {
         let files = self.files.clone();
         let read =
             tokio::task::spawn_blocking(move || files.again()).await.map_err(|_| CommandError::Ended)?;
-        let again = read.map_err(|problems| CommandError::Refused(problems.join("; ")))?;
-        Ok(format!("flip reload {}", self.compare(again.file).await?))
+        let reloaded = read.map_err(|problems| CommandError::Refused(problems.join("; ")))?;
+        Ok(format!("flip reload {}", self.compare(reloaded.file).await?))
     }
 
     /// Returns what the file changes in the running cluster.
@@ -87,7 +87,7 @@ impl ConfigReloader {
         let files = self.files.clone();
         // Reading and compiling would hold up the loop.
         let read = tokio::task::spawn_blocking(move || files.again());
-        let read = read.await.map_err(|error| format!("a fault in flip: {error}"))?;
+        let read = read.await.map_err(|error| format!("internal error: {error}"))?;
         let ConfigReload { text, file, scripts, known, other_key, key_id } =
             read.map_err(|problems| refused(&problems.join("; ")))?;
         self.reload_access().await.map_err(|why| refused(&why))?;
@@ -95,7 +95,7 @@ impl ConfigReloader {
         let before = self.engine.scripts();
         // Scripts that were deleted may still have to take down their items.
         self.engine.replace(scripts.clone().or(&applied.scripts));
-        let what = describe_script_changes(&applied.scripts, &scripts, &restarted);
+        let script_changes = describe_script_changes(&applied.scripts, &scripts, &restarted);
         let is_unchanged = text == applied.text && known == applied.known_scripts;
         let done = if is_unchanged {
             "the config did not change".to_owned()
@@ -125,13 +125,13 @@ impl ConfigReloader {
         if key.is_some() {
             *self.config_key_id.lock().unwrap_or_else(PoisonError::into_inner) = key;
         }
-        let later = if is_known {
+        let key_note = if is_known {
             ""
         } else {
             "; the config has a new key: from the next start on all servers know it, and the present one \
              stays in use until `flip key use`"
         };
-        Ok(format!("{what}; {done}{later}"))
+        Ok(format!("{script_changes}; {done}{key_note}"))
     }
 
     /// Restarts the plugins whose scripts have changed, and returns their names.
@@ -145,7 +145,7 @@ impl ConfigReloader {
     async fn reload_access(&self) -> Result<(), String> {
         let Some(access) = self.access.clone() else { return Ok(()) };
         let read = tokio::task::spawn_blocking(move || access.reload()).await;
-        read.map_err(|error| format!("a fault in flip: {error}"))?.map_err(|error| format!("{error:#}"))
+        read.map_err(|error| format!("internal error: {error}"))?.map_err(|error| format!("{error:#}"))
     }
 }
 
@@ -159,9 +159,9 @@ fn describe_script_changes(before: &Scripts, after: &Scripts, restarted: &[Strin
         ([], _) => "no script changed".to_owned(),
         (names, all) => format!("{} of {all} scripts changed: {}", names.len(), names.join(", ")),
     };
-    for (what, names) in [("gone", gone.as_slice()), ("plugins started again", restarted)] {
+    for (script_changes, names) in [("gone", gone.as_slice()), ("plugins started again", restarted)] {
         if !names.is_empty() {
-            text += &format!("; {what}: {}", names.join(", "));
+            text += &format!("; {script_changes}: {}", names.join(", "));
         }
     }
     text

@@ -1,4 +1,4 @@
-//! Says what the items wait for that a daemon hands over before it ends.
+//! Logs what a slow shutdown waits for.
 
 use std::time::Duration;
 
@@ -7,21 +7,21 @@ use flip_core::{Node, Time};
 use crate::shared::explain;
 use crate::shared::remaining::RemainingItems;
 
-/// Most items are handed over in less time than this. After some more, they are let go.
+/// Most handovers take less than this.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// The number of items that are explained. The others usually wait for the same.
 const MAX_EXPLAINED_ITEMS: usize = 3;
 
-/// The log's line about a stop that takes long.
+/// Logs once which items delay the shutdown.
 #[derive(Default)]
 pub struct ShutdownProgress {
     has_started: bool,
-    /// When to write it; none before the stop, and afterwards.
+    /// When to log; `None` before the shutdown and after logging.
     pub report_at: Option<Time>,
 }
 
 impl ShutdownProgress {
-    /// Takes part in a turn of the loop of a node that leaves.
+    /// Call this in each turn of the event loop while the node is leaving.
     pub fn tick(&mut self, node: &Node, now: Time) {
         if !self.has_started {
             self.has_started = true;
@@ -30,11 +30,15 @@ impl ShutdownProgress {
         if self.report_at.take_if(|due| *due <= now).is_none() {
             return;
         }
-        let left = RemainingItems::of(&node.status(now), &node.config().my().id);
+        let remaining = RemainingItems::of(&node.status(now), &node.config().my().id);
         let waits =
-            left.moving.iter().take(MAX_EXPLAINED_ITEMS).filter_map(|item| node.explain(item, now).ok());
+            remaining.moving.iter().take(MAX_EXPLAINED_ITEMS).filter_map(|item| node.explain(item, now).ok());
         for why in waits.filter(|why| !why.waits.is_empty()) {
-            tracing::warn!("the stop waits for {}: {}", why.item, explain::describe_waits(&why).join("; "));
+            tracing::warn!(
+                "shutdown is waiting for {}: {}",
+                why.item,
+                explain::describe_waits(&why).join("; ")
+            );
         }
     }
 }

@@ -6,13 +6,12 @@
 //! - With its disk, each start has a larger generation than all before, whatever the clock says.
 //!   The number is stored twice, so that this also holds if one of the files is damaged or missing.
 //! - Without its disk, or with both files damaged, the clock alone decides: a generation is the
-//!   wall clock in milliseconds, or the last one plus one if that is larger. Two lives without a
-//!   disk have different generations if they began in different milliseconds. So the generation
-//!   grows unless the clock is behind that of an earlier life. The same holds after a generation
-//!   that could not be stored because the disk was full: the daemon runs on, and the next start
-//!   reads the clock. If the clock is behind, the others tell this server that they know a later
-//!   life of it, and it goes on with a still larger generation. Promises of an earlier life do not
-//!   depend on its number: the server waits until they have ended (rule R4).
+//!   wall clock in milliseconds, or the last one plus one if that is larger. So the generation
+//!   grows unless the clock is behind that of an earlier run. The same holds after a full disk kept
+//!   a generation from being stored. If the clock is behind, the peers report that they know a
+//!   later generation of this server, and it continues with a still larger one. Leases that an
+//!   earlier run granted do not depend on its generation: the server waits until they have expired
+//!   (rule R4).
 
 mod catalog;
 mod commands;
@@ -36,7 +35,7 @@ use super::disk::replace_file;
 /// The file with the generation, and its copy.
 const GENERATION_FILES: [&str; 2] = ["generation", "generation.copy"];
 
-/// The folder of one server, locked as long as this lives.
+/// One server's directory in the state dir, locked until this is dropped.
 pub struct StateDir {
     dir: PathBuf,
     /// The locks of the folder and of a file in it. A full disk may have no room for the file.
@@ -63,15 +62,16 @@ impl StateDir {
                 Some(file.with_context(|| format!("cannot write to the state dir {}{help}", dir.display()))?)
             }
         };
-        let taken = |lock: &File, path: &Path| match flock(lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(false),
-            Err(rustix::io::Errno::WOULDBLOCK) => Ok(true),
-            Err(error) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
-        };
+        let is_locked_by_other =
+            |lock: &File, path: &Path| match flock(lock, FlockOperation::NonBlockingLockExclusive) {
+                Ok(()) => Ok(false),
+                Err(rustix::io::Errno::WOULDBLOCK) => Ok(true),
+                Err(error) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
+            };
         // Not every file system can lock folders, and an earlier release locks only the file.
-        let by_folder = taken(&folder, dir);
+        let by_folder = is_locked_by_other(&folder, dir);
         let is_taken = match &file {
-            Some(file) => by_folder.unwrap_or(false) || taken(file, &path)?,
+            Some(file) => by_folder.unwrap_or(false) || is_locked_by_other(file, &path)?,
             None => by_folder?,
         };
         if is_taken {
@@ -113,12 +113,12 @@ impl StateDir {
         )
     }
 
-    /// Reads a file of this folder, up to `most` bytes. Returns none if there is no such file.
-    pub fn read(&self, name: &str, most: usize) -> anyhow::Result<Option<Vec<u8>>> {
+    /// Reads up to `limit` bytes of a file in this directory; `None` if it does not exist.
+    pub fn read(&self, name: &str, limit: usize) -> anyhow::Result<Option<Vec<u8>>> {
         let path = self.dir.join(name);
         let mut bytes = Vec::new();
         match File::open(&path) {
-            Ok(file) => file.take(most as u64).read_to_end(&mut bytes),
+            Ok(file) => file.take(limit as u64).read_to_end(&mut bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => Err(error),
         }
@@ -131,7 +131,7 @@ impl StateDir {
         replace_file(&self.dir, name, bytes).map(drop)
     }
 
-    /// Returns the number that an earlier life stored. A damaged file is renamed.
+    /// Reads a stored generation. A damaged file is renamed.
     fn read_generation(&self, name: &str) -> anyhow::Result<Option<u64>> {
         let path = self.dir.join(name);
         let Some(bytes) = self.read(name, 64)? else { return Ok(None) };
@@ -143,7 +143,7 @@ impl StateDir {
         let aside = self.quarantine(name);
         tracing::warn!(
             file = %path.display(), set_aside = %aside.display(),
-            "a stored generation is damaged; going on with its copy and the clock"
+            "a stored generation is damaged; continuing with its copy and the clock"
         );
         Ok(None)
     }
@@ -158,8 +158,7 @@ impl StateDir {
     }
 }
 
-/// Returns whether the disk takes nothing: it is full, as is the quota of the user, or it can only be
-/// read since it had an error.
+/// Returns whether the disk is full, over quota, or read-only.
 pub fn is_disk_unwritable(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)

@@ -1,8 +1,8 @@
 //! Limits how often watchers get a new status of the node.
 //!
-//! A status costs the loop time, and one of a thousand items costs more than the rest of a turn. So
-//! making them takes a tenth of the loop's time at most, however many changes there are and however
-//! slow the machine is. The next status shows all changes since the last one.
+//! Building a status of a thousand items takes longer than the rest of a turn of the event loop.
+//! The throttle limits it to a tenth of the loop's time, however frequent the changes and however
+//! slow the machine. The next status includes all changes since the last one.
 
 use flip_core::Time;
 
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pictures_take_a_tenth_of_the_time_and_none_is_lost() {
+    fn statuses_take_a_tenth_of_the_time_and_none_is_lost() {
         for cost in [Duration::from_micros(40), Duration::from_millis(30)] {
             let mut throttle = StatusThrottle::default();
             let begin = Time::from_millis(1000);

@@ -1,5 +1,4 @@
-//! Writes again what the state dir did not accept, until it does, and tells the operator what is at
-//! risk.
+//! Retries failed writes to the state dir, and reports what is at risk until they succeed.
 //!
 //! A full disk costs this server none of its items, and does not keep its daemon from starting.
 
@@ -22,27 +21,26 @@ pub struct PendingStateWrites {
     generation: Option<(u64, String)>,
     lease: Option<(Duration, String)>,
     keys: Option<(StoredKeys, String)>,
-    /// The disk has no length of leases that covers the promises of this life.
+    /// The stored lease duration does not cover the leases that this run may grant.
     lease_not_persisted: bool,
-    /// The errors that the log already has.
+    /// Each error is logged only once.
     logged_errors: BTreeSet<String>,
     retry_at: Option<Time>,
 }
 
 impl PendingStateWrites {
-    /// Stores the generation of a life that begins. If that fails, the disk must at least know how
-    /// long the promises of this life last, because the next one has to wait until they have ended
-    /// (rule R4).
+    /// Stores the generation of this run. If that fails, the disk must at least have the duration
+    /// of this run's leases, because the next run has to wait until they have expired (rule R4).
     pub fn start(state: &StateDir, generation: u64, stored: Option<Duration>, config: &Config) -> Self {
-        let mut disk = Self::default();
-        disk.store_generation(state, generation);
+        let mut writes = Self::default();
+        writes.store_generation(state, generation);
         let is_drop = |item: &flip_core::config::Item| item.policy.isolated == IsolationPolicy::Drop;
-        let leases = config.systems.iter().flat_map(|system| &system.items).any(is_drop);
-        if disk.generation.is_some() && leases && stored.is_none_or(|stored| stored < config.lease) {
-            disk.store_lease(state, config.lease);
-            disk.lease_not_persisted = disk.lease.is_some();
+        let needs_leases = config.systems.iter().flat_map(|system| &system.items).any(is_drop);
+        if writes.generation.is_some() && needs_leases && stored.is_none_or(|stored| stored < config.lease) {
+            writes.store_lease(state, config.lease);
+            writes.lease_not_persisted = writes.lease.is_some();
         }
-        disk
+        writes
     }
 
     pub fn store_generation(&mut self, state: &StateDir, generation: u64) {
@@ -74,7 +72,7 @@ impl PendingStateWrites {
         Some(error)
     }
 
-    /// Returns whether the next life will know how long the promises of this one last.
+    /// Returns whether the next run will know how long the leases of this one last.
     pub const fn remembers_leases(&self) -> bool {
         !self.lease_not_persisted
     }
@@ -153,7 +151,7 @@ mod tests {
 
     /// Folders in place of the new files stand for a full disk: they stop root as well.
     #[test]
-    fn a_start_without_room_promises_what_the_disk_knows_of() {
+    fn a_start_on_a_full_disk_grants_only_leases_that_the_disk_covers() {
         let long = Duration::from_secs(60);
         for (isolated, stored, remembers) in [
             ("keep", None, true),
@@ -166,19 +164,19 @@ mod tests {
             for name in ["generation.new", "lease.new"] {
                 std::fs::create_dir(dir.path().join(name)).unwrap();
             }
-            let mut disk = PendingStateWrites::start(&state, 7, stored, &config(isolated));
-            assert_eq!(disk.remembers_leases(), remembers, "{isolated} {stored:?}");
-            let hints: Vec<_> = disk.hints().collect();
+            let mut writes = PendingStateWrites::start(&state, 7, stored, &config(isolated));
+            assert_eq!(writes.remembers_leases(), remembers, "{isolated} {stored:?}");
+            let hints: Vec<_> = writes.hints().collect();
             assert!(hints[0].contains("the next start relies on the clock"), "{hints:?}");
             assert_eq!(hints.len(), if remembers { 1 } else { 2 }, "{hints:?}");
             // There is room again.
             for name in ["generation.new", "lease.new"] {
                 std::fs::remove_dir(dir.path().join(name)).unwrap();
             }
-            let due = disk.next_deadline().unwrap();
-            disk.retry_if_due(&state, due);
+            let due = writes.next_deadline().unwrap();
+            writes.retry_if_due(&state, due);
             assert_eq!(
-                (disk.remembers_leases(), disk.hints().count(), disk.next_deadline()),
+                (writes.remembers_leases(), writes.hints().count(), writes.next_deadline()),
                 (true, 0, None)
             );
         }

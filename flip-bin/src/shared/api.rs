@@ -7,38 +7,38 @@ use flip_core::lease::Deadline;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The beginning of all paths that ask the federation instead of this cluster.
+/// The prefix of paths that address the federation instead of this cluster.
 pub const FEDERATION_PREFIX: &str = "/v1/federation";
 
 /// The code of an edit that is in effect, but was not saved by a majority in time.
 pub const UNACKNOWLEDGED: &str = "unacknowledged";
 
-/// The body that says that nothing of the command is left.
+/// The request body with which `flip run` reports that its command has exited.
 pub const RUN_EXITED_BODY: &str = "gone";
-/// The length of the body if it also has lines: more than all of them together.
+/// The declared length of a body that also carries progress lines: more than they can add up to.
 pub const MAX_RUN_BODY_BYTES: usize = 1 << 20;
 
 /// The answer to a command that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Done)]
 pub struct CommandResponse {
-    /// A line of text.
+    /// What was done, in one line.
     pub done: String,
 }
 
-/// A refusal.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorBody {
-    /// The reason.
+    /// What went wrong.
     pub error: ErrorDetail,
 }
 
-/// The reason of a refusal.
+/// The details of an error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorDetail {
-    /// One word for programs, such as `not_found`.
+    /// A machine-readable code, such as `not_found`.
     pub code: String,
-    /// The message, as text.
+    /// A message for people.
     pub message: String,
     /// The next step to take; may be empty.
     pub hint: String,
@@ -48,7 +48,7 @@ pub struct ErrorDetail {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewSite {
-    /// Its name, as its own config has it.
+    /// The site's name, as in its own config.
     pub name: String,
     /// Its address.
     pub ip: String,
@@ -61,36 +61,36 @@ pub struct NewSite {
 #[serde(deny_unknown_fields)]
 #[schema(as = Lost)]
 pub struct LostEvents {
-    /// Their number. None if the first event that the client wants is from an earlier life of the
-    /// daemon: then the number is unknown.
+    /// How many. Absent if unknown, because the first requested event is from before the daemon's
+    /// restart.
     pub lost: Option<u64>,
 }
 
-/// The state of a `flip run`, in its request.
+/// The query of `POST /v1/run`: the current state of a `flip run`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RunQuery {
-    /// How long the command may take to end in a planned move.
+    /// How long the command may take to stop in a planned move.
     pub grace_ms: u64,
     /// True if the command runs already.
     #[serde(default)]
     pub runs: bool,
-    /// The end of the lease that it knows of.
+    /// The last lease expiry that the client received.
     pub until_ns: Option<u64>,
-    /// True if it runs what has to come before an address (`first`).
+    /// True if it runs the prerequisites of an address (`first`).
     #[serde(default)]
     pub first: bool,
-    /// True if that has been done.
+    /// True if the prerequisites have completed.
     #[serde(default)]
     pub ready: bool,
 }
 
-/// The data of `here` and `leaving`.
+/// The data of the events `here` and `leaving`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunDeadline {
-    /// The end of the lease; none if the item needs none.
+    /// When the lease expires; `None` if the item needs no lease.
     pub until_ns: Option<u64>,
-    /// The length of leases.
+    /// The lease duration.
     pub lease_ms: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Files with certificates.
+//! Reads PEM certificate files.
 
 use std::fmt;
 use std::path::Path;
@@ -8,14 +8,14 @@ use rustls::pki_types::pem::PemObject as _;
 
 /// Reads all certificates of a PEM file.
 pub fn read_certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let refused = |error: &dyn fmt::Display| {
+    let unusable = |error: &dyn fmt::Display| {
         anyhow::anyhow!("cannot use the certificates in {}: {error}", file.display())
     };
-    let found: Result<Vec<_>, _> =
-        CertificateDer::pem_file_iter(file).map_err(|error| refused(&error))?.collect();
-    let found = found.map_err(|error| refused(&error))?;
-    if found.is_empty() {
-        return Err(refused(&"there is none"));
+    let certificates: Result<Vec<_>, _> =
+        CertificateDer::pem_file_iter(file).map_err(|error| unusable(&error))?.collect();
+    let certificates = certificates.map_err(|error| unusable(&error))?;
+    if certificates.is_empty() {
+        return Err(unusable(&"there is none"));
     }
-    Ok(found)
+    Ok(certificates)
 }

@@ -1,8 +1,8 @@
-//! Spans of time, as text.
+//! Formats durations for people.
 
 use std::time::Duration;
 
-/// Formats an age in its two largest units.
+/// Formats the sum of `since_ms` and `older` in its two largest units.
 pub fn format_age(since_ms: u64, older: Duration) -> String {
     let ms = since_ms.saturating_add(u64::try_from(older.as_millis()).unwrap_or(u64::MAX));
     let seconds = ms / 1000;
@@ -20,7 +20,8 @@ pub fn format_millis(ms: u64) -> String {
     format_age(ms, Duration::ZERO)
 }
 
-/// Formats a time in minutes, because watchers of the status get every change of a hint.
+/// Formats a duration in whole minutes. Hints use this, because every change of a hint sends a new
+/// status to all watchers.
 pub fn format_minutes(ms: u64) -> String {
     match ms / 60_000 {
         minutes @ 0..60 => format!("{minutes} min"),

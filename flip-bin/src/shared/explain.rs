@@ -10,13 +10,13 @@ use flip_core::why::{
 
 use super::durations::format_millis;
 
-/// Lists all reasons, step by step. Ends with a line feed.
+/// Renders the output of `flip why`, with a trailing newline.
 pub fn render(why: &ItemExplanation) -> String {
     let mut out = String::new();
     // Writing to a string does not fail.
     let _ = writeln!(out, "{} of {}, as {} sees it", why.item, why.system, why.node);
     if why.trial {
-        let _ = writeln!(out, "A trial: another tool has it, and flip says what it would do");
+        let _ = writeln!(out, "A trial: another tool has it, and flip reports what it would do");
     }
     section(&mut out, "Now", &describe_holders(why));
     section(&mut out, "Home", &describe_home(why));
@@ -31,10 +31,10 @@ pub fn render(why: &ItemExplanation) -> String {
 
 /// Lists what an item waits for.
 pub fn describe_waits(why: &ItemExplanation) -> Vec<String> {
-    why.waits.iter().map(|one| describe_wait(one, &why.item, &why.node)).collect()
+    why.waits.iter().map(|reason| describe_wait(reason, &why.item, &why.node)).collect()
 }
 
-/// Lists the hints of the server that answers.
+/// Renders the hints of the responding server.
 pub fn render_hints(status: &Status) -> String {
     let mut out = String::new();
     section(&mut out, &format!("Hints of {}", status.node), &status.hints);
@@ -51,8 +51,8 @@ fn section(out: &mut String, title: &str, lines: &[String]) {
     }
 }
 
-fn or_placeholder(lines: Vec<String>, nothing: &str) -> Vec<String> {
-    if lines.is_empty() { vec![nothing.to_owned()] } else { lines }
+fn or_placeholder(lines: Vec<String>, placeholder: &str) -> Vec<String> {
+    if lines.is_empty() { vec![placeholder.to_owned()] } else { lines }
 }
 
 fn describe_holders(why: &ItemExplanation) -> Vec<String> {
@@ -75,9 +75,9 @@ fn describe_holders(why: &ItemExplanation) -> Vec<String> {
         lines.insert(0, "no server holds it".to_owned());
     }
     if let Some(failure) = &why.failure {
-        let again =
+        let retry =
             failure.retry_ms.map_or_else(String::new, |ms| format!("; next try in {}", format_millis(ms)));
-        lines.push(format!("its hooks failed on {}: {}{again}", why.node, failure.error));
+        lines.push(format!("its hooks failed on {}: {}{retry}", why.node, failure.error));
     }
     lines
 }
@@ -101,10 +101,10 @@ fn describe_home(why: &ItemExplanation) -> Vec<String> {
     }
 }
 
-fn describe_candidate(one: &CandidateServer) -> String {
-    let against: Vec<_> = one.against.iter().map(describe_obstacle).collect();
-    let CandidateServer { server, items, .. } = one;
-    match (one.eligible, &against[..]) {
+fn describe_candidate(candidate: &CandidateServer) -> String {
+    let against: Vec<_> = candidate.against.iter().map(describe_obstacle).collect();
+    let CandidateServer { server, items, .. } = candidate;
+    match (candidate.eligible, &against[..]) {
         (true, []) => format!("{server} may have it (items of this system there: {items})"),
         (true, _) => {
             format!("{server} may have it, because no server is in better health ({})", against.join("; "))
@@ -114,11 +114,11 @@ fn describe_candidate(one: &CandidateServer) -> String {
     }
 }
 
-/// Stands for a reason that was added without words for it here.
+/// The fallback for a variant that has no text here yet.
 const UNKNOWN_REASON: &str = "for a reason that only `flip why --json` names";
 
-fn describe_obstacle(one: &PlacementObstacle) -> String {
-    match one {
+fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
+    match obstacle {
         PlacementObstacle::NotInSystem => "it does not take part in the system".to_owned(),
         PlacementObstacle::NotListed => "it is not in `servers` of the item or its system".to_owned(),
         PlacementObstacle::Apart { from } => format!("it has {from}, and the two must be `apart`"),
@@ -135,14 +135,14 @@ fn describe_obstacle(one: &PlacementObstacle) -> String {
         }
         PlacementObstacle::Leaving => "it is shutting down".to_owned(),
         PlacementObstacle::Immature { for_ms } => {
-            format!("it is not up for long enough, and gets no items for {}", format_millis(*for_ms))
+            format!("it is warming up, and gets no items for {}", format_millis(*for_ms))
         }
         PlacementObstacle::Unhealthy { checks, trouble } => {
-            let said = |check: &flip_core::why::FailedCheck| match &check.error {
+            let describe_check = |check: &flip_core::why::FailedCheck| match &check.error {
                 Some(error) => format!("{}: {error}", check.check),
                 None => check.check.clone(),
             };
-            let texts: Vec<_> = trouble.iter().cloned().chain(checks.iter().map(said)).collect();
+            let texts: Vec<_> = trouble.iter().cloned().chain(checks.iter().map(describe_check)).collect();
             if texts.is_empty() {
                 "unhealthy there".to_owned()
             } else {
@@ -153,13 +153,13 @@ fn describe_obstacle(one: &PlacementObstacle) -> String {
             format!("its link there is back, and has to stay up for {}", format_millis(*ms))
         }
         PlacementObstacle::Unproven { returns_in_ms: None } => {
-            "its health checks there have not ended yet".to_owned()
+            "its health checks there have not finished yet".to_owned()
         }
         PlacementObstacle::Preparing { for_ms: Some(ms) } => {
             format!("its program under `notify` still runs there, for at most {}", format_millis(*ms))
         }
         PlacementObstacle::Preparing { for_ms: None } => {
-            "its health checks or its program under `notify` have not ended there yet".to_owned()
+            "its health checks or its program under `notify` have not finished there yet".to_owned()
         }
         PlacementObstacle::HooksFailing { error: Some(error) } => format!("its hooks fail there ({error})"),
         PlacementObstacle::HooksFailing { error: None } => "its hooks fail there".to_owned(),
@@ -195,8 +195,8 @@ fn describe_placement(why: &ItemExplanation) -> String {
     }
 }
 
-fn describe_wait(one: &WaitReason, item: &str, node: &str) -> String {
-    match one {
+fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
+    match reason {
         WaitReason::NoQuorum { live, quorum } => {
             format!("no quorum ({live} servers up, {quorum} needed), so no item is taken")
         }
@@ -214,9 +214,9 @@ fn describe_wait(one: &WaitReason, item: &str, node: &str) -> String {
             )
         }
         WaitReason::Case { server, heard_by, .. } if !heard_by.is_empty() => {
-            let hear = if heard_by.len() == 1 { "hears" } else { "hear" };
+            let reach = if heard_by.len() == 1 { "reaches" } else { "reach" };
             format!(
-                "{server} does not answer {node}, but {} {hear} it: mend the path between {node} and {server}",
+                "{server} does not answer {node}, but {} {reach} it: check the network path between {node} and {server}",
                 heard_by.join(", ")
             )
         }
@@ -313,32 +313,32 @@ fn describe_cases(why: &ItemExplanation) -> Vec<String> {
     why.cases.iter().map(line).collect()
 }
 
-/// Lists the last moves, the newest first, with the time for which a dead server left the item
-/// alone.
+/// Lists the recent moves, newest first, with how long the item had no holder after a server
+/// failed.
 fn describe_moves(why: &ItemExplanation) -> Vec<String> {
     let before = std::iter::once(None).chain(why.moves.iter().map(Some));
-    let line = |(one, before): (&MoveSummary, Option<&MoveSummary>)| {
-        let lost = before.filter(|before| one.what == MoveKind::Came && before.what == MoveKind::Died);
-        let alone = lost.map(|lost| {
-            format!(", after {} without a holder", format_millis(lost.ago_ms.saturating_sub(one.ago_ms)))
+    let line = |(summary, before): (&MoveSummary, Option<&MoveSummary>)| {
+        let lost = before.filter(|before| summary.what == MoveKind::Came && before.what == MoveKind::Died);
+        let gap = lost.map(|lost| {
+            format!(", after {} without a holder", format_millis(lost.ago_ms.saturating_sub(summary.ago_ms)))
         });
-        describe_move(one) + &alone.unwrap_or_default()
+        describe_move(summary) + &gap.unwrap_or_default()
     };
     let mut lines: Vec<_> = why.moves.iter().zip(before).map(line).collect();
     lines.reverse();
     lines
 }
 
-fn describe_move(one: &MoveSummary) -> String {
-    let what = match one.what {
+fn describe_move(summary: &MoveSummary) -> String {
+    let what = match summary.what {
         MoveKind::Came => "came to",
         MoveKind::Went => "was released by",
         MoveKind::Died => "died with",
         MoveKind::Failed => "could not be held by",
         MoveKind::Stuck => "could not be released by",
     };
-    let because = one.trigger.as_ref().map_or_else(String::new, |trigger| format!(" ({trigger})"));
-    format!("{} ago: {what} {}{because}", format_millis(one.ago_ms), one.server)
+    let because = summary.trigger.as_ref().map_or_else(String::new, |trigger| format!(" ({trigger})"));
+    format!("{} ago: {what} {}{because}", format_millis(summary.ago_ms), summary.server)
 }
 
 #[cfg(test)]

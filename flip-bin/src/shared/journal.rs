@@ -15,18 +15,18 @@ pub enum SyslogPriority {
 
 /// Returns whether standard error is the journal, and not a file or a pipe of a wrapper.
 pub fn is_journal() -> bool {
-    let Ok(named) = std::env::var("JOURNAL_STREAM") else { return false };
-    rustix::fs::fstat(io::stderr()).is_ok_and(|file| named == format!("{}:{}", file.st_dev, file.st_ino))
+    let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
+    rustix::fs::fstat(io::stderr()).is_ok_and(|file| stream == format!("{}:{}", file.st_dev, file.st_ino))
 }
 
-/// Writes lines to standard error. If it is closed, there is no other place for them.
+/// Writes lines to standard error, and ignores write errors.
 pub fn log(priority: SyslogPriority, text: &str) {
     let _ = io::stderr().write_all(format_lines(priority, text, is_journal()).as_bytes());
 }
 
 fn format_lines(priority: SyslogPriority, text: &str, journal: bool) -> String {
-    let start = if journal { format!("<{}>", priority as u8) } else { String::new() };
-    text.lines().map(|line| format!("{start}{line}\n")).collect()
+    let prefix = if journal { format!("<{}>", priority as u8) } else { String::new() };
+    text.lines().map(|line| format!("{prefix}{line}\n")).collect()
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use zeroize::Zeroize;
 /// The largest key file, in bytes.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
-/// Stands in a request for the key in the daemon's config file.
+/// The placeholder in a request for the key in the daemon's config file.
 pub const KEY_FROM_CONFIG: &str = "config";
 
 /// The key in a request to add one.
@@ -80,9 +80,9 @@ impl std::str::FromStr for KeyId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let digits = text.len() == 2 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_two_digits = text.len() == 2 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         match u8::from_str_radix(text, 16) {
-            Ok(id) if digits => Ok(Self(id)),
+            Ok(id) if is_two_digits => Ok(Self(id)),
             _ => Err("expected a key's id: two hexadecimal digits, as `flip key list` shows".to_owned()),
         }
     }

@@ -1,39 +1,39 @@
-//! Looks into shell scripts for lines that fail silently under flip: those that write files which
-//! the systemd unit makes read-only, and those that steer the tool that flip replaces.
+//! Scans shell scripts for lines that fail silently under flip: writes to files that the systemd
+//! unit makes read-only, and commands that stop or start the tool that flip replaces.
 
 use std::path::Path;
 
 use flip_core::config::Executable;
 
-/// Longer scripts are not looked at.
+/// Larger scripts are skipped.
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
-/// Where the unit lets programs write.
+/// The directories that the systemd unit leaves writable.
 const WRITABLE_DIRS: [&str; 5] = ["/dev/", "/proc/", "/sys/", "/tmp/", "/var/lib/flip/"];
-/// Where an administrator changes the unit.
+/// The directory of the administrator's overrides for the unit.
 const UNIT_DROP_IN_DIR: &str = "/etc/systemd/system/flip.service.d";
 
 /// The remedy for a file that the unit makes read-only.
 const READ_WRITE_PATHS_HELP: &str = "run `systemctl edit flip`, and add under [Service] the line ReadWritePaths= with the folder of \
                      that file (docs/install.md, \"The unit\")";
 
-/// The tools that flip replaces, as their services and processes are called.
+/// The service and process names of the tools that flip replaces.
 const REPLACED_TOOLS: [&str; 7] =
     ["keepalived", "pacemaker", "corosync", "ucarp", "vippy", "wackamole", "yaim"];
 
-/// Something that a program does in vain under flip.
+/// A line of a program that has no effect under flip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LintWarning {
     pub message: String,
     pub help: &'static str,
 }
 
-/// Returns what a program does in vain, if it is a check or another program of a config.
+/// Returns all warnings about a program in the config. `is_check` is true for a health check.
 pub fn check_program(program: &Executable, is_check: bool) -> Vec<LintWarning> {
-    let refused = find_read_only_write(program).map(|file| LintWarning {
+    let read_only = find_read_only_write(program).map(|file| LintWarning {
         message: format!("this program writes {file}, which is read-only for it in the systemd unit of flip"),
         help: READ_WRITE_PATHS_HELP,
     });
-    refused.into_iter().chain(replaced_tool_warnings(program, is_check)).collect()
+    read_only.into_iter().chain(replaced_tool_warnings(program, is_check)).collect()
 }
 
 /// Returns the lines of a program, and of the scripts that its arguments name, that stop or start a
@@ -62,30 +62,30 @@ pub fn replaced_tool_warnings(program: &Executable, is_check: bool) -> Vec<LintW
     found
 }
 
-/// Returns the command in a line that stops or starts an old tool, and whether it stops it.
+/// Finds a command in `line` that stops or starts a replaced tool. The flag is true if it stops it.
 fn find_service_control(line: &str) -> Option<(&str, bool)> {
     let commands = line.split([';', '&']).flat_map(|part| part.split("||")).map(str::trim);
     commands.filter(|command| !command.starts_with('#')).find_map(|command| {
         let words = command.split(|c: char| c.is_whitespace() || "'\"`()".contains(c));
         let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-        let names = |word: &&str| {
+        let is_replaced_tool = |word: &&str| {
             let name = word.rsplit('/').next().and_then(|name| name.split('.').next());
             name.is_some_and(|name| REPLACED_TOOLS.contains(&name))
         };
-        let is = |list: &[&str]| {
+        let has_word = |list: &[&str]| {
             words.iter().any(|word| list.contains(&word.rsplit('/').next().unwrap_or_default()))
         };
-        let manages =
-            is(&["systemctl", "service", "rc-service", "invoke-rc.d"]) || command.contains("init.d/");
-        let kills = is(&["kill", "killall", "pkill"]) && !words.contains(&"-0");
-        let stops = kills || manages && is(&["stop"]);
-        let starts = manages && is(&["start", "restart"]);
-        let prints = is(&["echo", "printf", "logger"]);
-        (words.iter().any(names) && !prints && (stops || starts)).then_some((command, stops))
+        let uses_service_manager =
+            has_word(&["systemctl", "service", "rc-service", "invoke-rc.d"]) || command.contains("init.d/");
+        let kills = has_word(&["kill", "killall", "pkill"]) && !words.contains(&"-0");
+        let stops = kills || uses_service_manager && has_word(&["stop"]);
+        let starts = uses_service_manager && has_word(&["start", "restart"]);
+        let prints = has_word(&["echo", "printf", "logger"]);
+        (words.iter().any(is_replaced_tool) && !prints && (stops || starts)).then_some((command, stops))
     })
 }
 
-/// Returns whether a script ends with an error behind the first of these lines, in the same block.
+/// Returns whether a nonzero `exit` follows before the current shell block ends.
 fn fails_after(lines: &[&str]) -> bool {
     let words = lines.iter().flat_map(|line| line.split(|c: char| c.is_whitespace() || c == ';'));
     let words = words.filter(|word| !word.is_empty());
@@ -94,7 +94,7 @@ fn fails_after(lines: &[&str]) -> bool {
     block.windows(2).any(|pair| pair[0] == "exit" && pair[1] != "0")
 }
 
-/// Returns a file that a program writes although the unit does not let it.
+/// Returns a file that the program writes although the unit makes it read-only.
 fn find_read_only_write(program: &Executable) -> Option<String> {
     let allowed = configured_writable_dirs();
     let mut texts = std::iter::once(program.args.join("\n")).chain(scripts(program).map(|(_, text)| text));
@@ -117,7 +117,7 @@ fn scripts(program: &Executable) -> impl Iterator<Item = (String, String)> {
     named.filter_map(|path| Some((path.to_owned(), read_script(Path::new(path))?)))
 }
 
-/// Returns the text of a script; none for other files.
+/// Returns the text of a script; `None` for other files.
 fn read_script(path: &Path) -> Option<String> {
     let is_short =
         std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES);
@@ -139,7 +139,7 @@ fn configured_writable_dirs() -> Vec<String> {
     texts.flat_map(folders).collect()
 }
 
-/// Returns the absolute paths behind `>`, `>>` and `tee`, also by way of a variable.
+/// Returns the absolute paths after `>`, `>>` and `tee`, including those in variables.
 fn written_paths(text: &str) -> impl Iterator<Item = String> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let places = lines.flat_map(|line| {
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_behind_an_arrow_are_written() {
+    fn redirection_targets_are_found() {
         for (text, expected) in [
             ("echo $(date) >> /var/log/state.log", Some("/var/log/state.log")),
             ("LOG=\"/var/log/a.log\"\necho x >>\"$LOG\" 2>&1", Some("/var/log/a.log")),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_is_found_behind_its_shell() {
+    fn a_script_in_the_arguments_of_a_shell_is_scanned() {
         let dir = tempfile::tempdir().unwrap();
         let script = dir.path().join("role.sh");
         std::fs::write(&script, "#!/bin/sh\ndate >/dev/null\necho $1 >/var/log/role\n").unwrap();
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(find_read_only_write(&program(&["-c", "date >/var/lib/flip/state"])), None);
     }
     #[test]
-    fn commands_that_steer_the_old_tool_are_found() {
+    fn commands_that_control_a_replaced_tool_are_found() {
         for (line, expected) in [
             ("service keepalived stop", Some(true)),
             ("  sudo systemctl stop keepalived.service || true", Some(true)),
@@ -229,9 +229,9 @@ mod tests {
             replaced_tool_warnings(&program, is_check)
         };
         let message = format!("{script}, line 3: `service keepalived stop` has no effect on flip");
-        let [vain] = &found("date", true)[..] else { panic!("one line") };
-        assert_eq!(vain.message, message);
-        assert!(vain.help.contains("`exit 1`"));
+        let [warning] = &found("date", true)[..] else { panic!("one line") };
+        assert_eq!(warning.message, message);
+        assert!(warning.help.contains("`exit 1`"));
         assert_eq!(found("exit 1", true), []);
         assert_eq!(found("exit 0", true).len(), 1);
         assert!(found("exit 1", false)[0].help.contains("`flip drain`"));

@@ -1,4 +1,4 @@
-//! The programs that a config names: whether they can be run here.
+//! Checks that the programs in a config can be run on this host.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -6,16 +6,17 @@ use std::path::Path;
 use flip_core::config::{Config, Executable, System};
 use flip_systems::{program, trust};
 
-/// Returns the programs that a system runs: their key, and what follows if one cannot be run.
+/// Returns the programs of a system, each with its config key and the consequence if it cannot run.
 pub fn programs(system: &System) -> impl Iterator<Item = (&'static str, &Executable, &'static str)> {
     let hooks = system.hooks.programs.iter().flat_map(|programs| {
         [("alive", &programs.alive, "the item fails here"), ("down", &programs.down, "no item leaves")]
     });
     let notify = system.items.iter().find_map(|item| item.notify.as_deref());
-    hooks.chain(notify.map(|program| ("notify", program, "nobody is told")))
+    hooks.chain(notify.map(|program| ("notify", program, "no notifications are sent")))
 }
 
-/// Returns the programs of this server's systems that cannot be run here, by `system key`.
+/// Returns a message for each program of this server's systems that cannot run, keyed by `SYSTEM
+/// KEY`.
 pub fn missing_programs(config: &Config) -> Vec<(String, String)> {
     let mut missing = Vec::new();
     for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
@@ -35,8 +36,8 @@ pub fn missing_programs(config: &Config) -> Vec<(String, String)> {
 pub fn check_executable(path: &Path) -> Result<(), String> {
     match std::fs::metadata(path) {
         Err(error) => Err(format!("cannot be read: {error}")),
-        Ok(found) if !found.is_file() => Err("is not a file".to_owned()),
-        Ok(found) if found.permissions().mode() & 0o111 == 0 => Err("is not executable".to_owned()),
+        Ok(metadata) if !metadata.is_file() => Err("is not a file".to_owned()),
+        Ok(metadata) if metadata.permissions().mode() & 0o111 == 0 => Err("is not executable".to_owned()),
         Ok(_) => match (trust::refusal(path), program::diagnose(path)) {
             (Some(why), _) => Err(format!("is refused: {why}")),
             (None, Some(why)) => Err(format!("cannot be run: {why}")),

@@ -1,4 +1,4 @@
-//! The items that are left on a server that is to be empty.
+//! The items that remain on a server that is draining or shutting down.
 
 use flip_core::event::ItemState;
 use flip_core::status::Status;

@@ -16,8 +16,8 @@ use anyhow::{Context, bail};
 use flip_core::supervise::{Supervisor, SupervisorNotice};
 use flip_core::{Node, Time};
 
-/// The number of bytes that are kept while the manager does not read. More is not worth keeping:
-/// only the first READY and the last STATUS matter then.
+/// The most bytes that are buffered while the manager does not read. More would be useless: only
+/// the first READY and the last STATUS matter.
 const MAX_UNSENT_BYTES: usize = 4096;
 
 /// The connection to the service manager.
@@ -26,7 +26,7 @@ pub struct ServiceNotifier {
     supervisor: Supervisor,
     /// Messages that the manager has not accepted yet.
     unsent: String,
-    /// True if the log already has a failure.
+    /// Only the first failure is logged.
     failure_logged: bool,
 }
 
@@ -37,8 +37,11 @@ impl ServiceNotifier {
             return Ok(None);
         };
         let number = |name: &str| env::var(name).ok()?.parse::<u64>().ok();
-        let mine = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
-        let watchdog = number("WATCHDOG_USEC").filter(|usec| *usec > 0 && mine).map(Duration::from_micros);
+        let is_for_this_process =
+            number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
+        let watchdog = number("WATCHDOG_USEC")
+            .filter(|usec| *usec > 0 && is_for_this_process)
+            .map(Duration::from_micros);
         Self::open(&name, watchdog).map(Some)
     }
 
@@ -49,10 +52,10 @@ impl ServiceNotifier {
             [b'/', ..] => SocketAddr::from_pathname(name),
             _ => bail!("NOTIFY_SOCKET is {shown}, expected a path or a name that begins with @"),
         };
-        let wrong = || format!("cannot reach the service manager at {shown} (NOTIFY_SOCKET)");
-        let socket = UnixDatagram::unbound().with_context(wrong)?;
-        socket.set_nonblocking(true).with_context(wrong)?;
-        socket.connect_addr(&address.with_context(wrong)?).with_context(wrong)?;
+        let unreachable = || format!("cannot reach the service manager at {shown} (NOTIFY_SOCKET)");
+        let socket = UnixDatagram::unbound().with_context(unreachable)?;
+        socket.set_nonblocking(true).with_context(unreachable)?;
+        socket.connect_addr(&address.with_context(unreachable)?).with_context(unreachable)?;
         Ok(Self {
             socket,
             supervisor: Supervisor::new(watchdog),
@@ -67,19 +70,19 @@ impl ServiceNotifier {
         self.notify(&notices);
     }
 
-    /// Returns when the next turn has to be at the latest.
+    /// Returns when [`Self::tick`] is due at the latest.
     pub fn next_deadline(&self) -> Time {
         self.supervisor.due()
     }
 
-    /// Tells the manager what a server outside of its cluster waits for. `done` is true if its start
-    /// counts as done.
-    pub fn notify_waiting(&mut self, waits: &str, done: bool) {
-        let ready = if done { &[SupervisorNotice::Ready, SupervisorNotice::Watchdog][..] } else { &[] };
-        self.notify(&[&[SupervisorNotice::Status(waits.to_owned())], ready].concat());
+    /// Reports what a server that has not joined its cluster waits for. With `is_ready`, also
+    /// reports that startup is complete.
+    pub fn notify_waiting(&mut self, reason: &str, is_ready: bool) {
+        let ready = if is_ready { &[SupervisorNotice::Ready, SupervisorNotice::Watchdog][..] } else { &[] };
+        self.notify(&[&[SupervisorNotice::Status(reason.to_owned())], ready].concat());
     }
 
-    /// Asks for more time until the daemon has ended.
+    /// Extends the manager's stop timeout.
     pub fn extend_timeout(&mut self, by: Duration) {
         self.notify(&[SupervisorNotice::Extend(by)]);
     }
@@ -120,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_reach_a_path_and_an_abstract_name() {
+    fn notices_reach_a_path_and_an_abstract_name() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let hidden = format!("flip-test-{}", std::process::id());
@@ -149,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_that_does_not_read_keeps_nobody_waiting_and_hears_it_later() {
+    fn a_stalled_manager_does_not_block_and_gets_notices_later() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();

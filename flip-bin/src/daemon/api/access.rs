@@ -1,5 +1,5 @@
-//! The tokens and certificates of the API by TCP. They are files that are read at the start and
-//! again on `flip reload`.
+//! The tokens and TLS certificates that protect the TCP listener. Their files are read at startup
+//! and on `flip reload`.
 
 use std::fmt;
 use std::io::Read as _;
@@ -23,13 +23,12 @@ use zeroize::Zeroizing;
 
 use super::readers::Redact;
 
-/// The largest file of tokens, in bytes.
 const MAX_TOKEN_FILE_BYTES: u64 = 64 * 1024;
 /// The shortest token. A shorter one could be guessed.
 const MIN_TOKEN_LEN: usize = 16;
 
-/// The header that has only a token. The page uses it, so that the browser can send the password of
-/// a proxy in `Authorization`. It is empty if the page has no token.
+/// A header that carries just the token. The web page uses it, so that `Authorization` stays free
+/// for a proxy's password. It is empty if the page has no token.
 pub const TOKEN_HEADER: &str = "flip-token";
 
 /// The rights of a client. The guard adds them to the extensions of its requests.
@@ -40,16 +39,16 @@ pub enum ClientRole {
 }
 
 impl ClientRole {
-    /// Returns an answer as such a client gets it.
-    pub fn redacted<T: Redact>(self, mut answer: T) -> T {
+    /// Redacts a response if this role may only read.
+    pub fn redacted<T: Redact>(self, mut response: T) -> T {
         if self == Self::Read {
-            answer.redact();
+            response.redact();
         }
-        answer
+        response
     }
 }
 
-/// The token of a request.
+/// The result of authenticating a request. A valid token has a name and a role.
 #[derive(Debug, PartialEq, Eq)]
 pub enum AuthResult {
     Missing,
@@ -57,7 +56,7 @@ pub enum AuthResult {
     Valid(String, ClientRole),
 }
 
-/// The tokens that clients may use by TCP, and the certificates of the server.
+/// The accepted tokens and the server's TLS settings.
 pub struct AccessControl {
     admin: AdminConfig,
     /// The folder of the config. Paths are relative to it.
@@ -68,11 +67,11 @@ pub struct AccessControl {
 struct ApiCredentials {
     tokens: Vec<ApiToken>,
     tls: Option<Arc<ServerConfig>>,
-    /// When each file of `tls` was changed last.
+    /// The modification times of the files behind `tls`.
     tls_mtimes: Vec<Option<SystemTime>>,
 }
 
-/// A token, compared by its hash: that takes the same time for every guess.
+/// A token. Its hash is compared, which takes constant time.
 struct ApiToken {
     name: String,
     role: ClientRole,
@@ -81,21 +80,21 @@ struct ApiToken {
 
 impl fmt::Debug for AccessControl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Access").field("admin", &self.admin).finish_non_exhaustive()
+        f.debug_struct("AccessControl").field("admin", &self.admin).finish_non_exhaustive()
     }
 }
 
 impl AccessControl {
     /// Reads all files; paths are relative to `dir`.
     pub fn read(admin: &AdminConfig, dir: &Path) -> anyhow::Result<Self> {
-        let content = ApiCredentials::read(admin, dir)?;
-        Ok(Self { admin: admin.clone(), dir: dir.to_owned(), credentials: RwLock::new(content) })
+        let credentials = ApiCredentials::read(admin, dir)?;
+        Ok(Self { admin: admin.clone(), dir: dir.to_owned(), credentials: RwLock::new(credentials) })
     }
 
     /// Reads all files again. If one cannot be used, nothing changes.
     pub fn reload(&self) -> anyhow::Result<()> {
-        let content = ApiCredentials::read(&self.admin, &self.dir)?;
-        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = content;
+        let credentials = ApiCredentials::read(&self.admin, &self.dir)?;
+        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
         Ok(())
     }
 
@@ -107,8 +106,8 @@ impl AccessControl {
         &self.admin.hosts
     }
 
-    /// Returns whether requests without a token may read. The config allows that on the loopback
-    /// only.
+    /// Returns whether requests without a token may read. The config allows that only on a loopback
+    /// address.
     pub fn allows_anonymous_read(&self) -> bool {
         self.admin.token_file.is_none() && self.admin.read_token_file.is_none()
     }
@@ -118,27 +117,30 @@ impl AccessControl {
         self.admin.token_file.is_some()
     }
 
-    /// Returns the TLS settings; none for plain HTTP. Certificates that were renewed are read
-    /// again.
+    /// Returns the TLS settings; `None` for plain HTTP. Reloads the certificate if its files have
+    /// changed.
     pub fn tls(&self) -> Option<Arc<ServerConfig>> {
         let files = self.admin.tls.as_ref()?;
-        let changed = tls_file_mtimes(files, &self.dir);
-        if self.credentials().tls_mtimes != changed {
+        let mtimes = tls_file_mtimes(files, &self.dir);
+        if self.credentials().tls_mtimes != mtimes {
             let tls = tls_server_config(files, &self.dir);
-            let mut content = self.credentials.write().unwrap_or_else(PoisonError::into_inner);
-            content.tls_mtimes = changed;
+            let mut credentials = self.credentials.write().unwrap_or_else(PoisonError::into_inner);
+            credentials.tls_mtimes = mtimes;
             match tls {
-                Ok(tls) => content.tls = Some(Arc::new(tls)),
-                // Its other file may be written in a moment, and changes then.
-                Err(error) => tracing::warn!("the certificate was renewed, and the old one stays: {error:#}"),
+                Ok(tls) => credentials.tls = Some(Arc::new(tls)),
+                // The key or the certificate may be written in a moment, which triggers another
+                // reload.
+                Err(error) => {
+                    tracing::warn!("cannot load the renewed certificate, keeping the old one: {error:#}")
+                }
             }
         }
         self.credentials().tls.clone()
     }
 
-    /// Finds the token of a request: in a header of its own, as `Bearer TOKEN`, or as the password
-    /// of `Basic` with any user. If the header of its own is there, the other one is ignored,
-    /// because it is for a proxy.
+    /// Checks the token of a request: in [`TOKEN_HEADER`], as `Bearer TOKEN`, or as the `Basic`
+    /// password of any user. If the first is present, `Authorization` is ignored: it is meant for a
+    /// proxy.
     pub fn authenticate(&self, headers: &HeaderMap) -> AuthResult {
         if let Some(token) = headers.get(TOKEN_HEADER).filter(|token| !token.is_empty()) {
             return self.verify_token(token.as_bytes());
@@ -147,13 +149,12 @@ impl AccessControl {
         parse_authorization(header).map_or(AuthResult::Invalid, |token| self.verify_token(token.as_bytes()))
     }
 
-    /// Returns the owner of a token.
     fn verify_token(&self, token: &[u8]) -> AuthResult {
         let given = blake3::hash(token);
-        // Compares all of them, so that the time does not reveal a near match. The comparison of
-        // hashes takes constant time.
-        let content = self.credentials();
-        let found = content.tokens.iter().fold(None, |found, token| match token.hash == given {
+        // Compare with every token, so that the timing reveals nothing. Hashes compare in constant
+        // time.
+        let credentials = self.credentials();
+        let found = credentials.tokens.iter().fold(None, |found, token| match token.hash == given {
             true => Some(token),
             false => found,
         });
@@ -186,19 +187,19 @@ impl ApiCredentials {
         for (file, role) in files.into_iter().filter_map(|(file, role)| Some((file.as_ref()?, role))) {
             tokens.extend(read_tokens(&dir.join(file), role)?);
         }
-        let changed = admin.tls.as_ref().map_or_else(Vec::new, |tls| tls_file_mtimes(tls, dir));
+        let mtimes = admin.tls.as_ref().map_or_else(Vec::new, |tls| tls_file_mtimes(tls, dir));
         let tls = admin.tls.as_ref().map(|tls| tls_server_config(tls, dir)).transpose()?;
-        Ok(Self { tokens, tls: tls.map(Arc::new), tls_mtimes: changed })
+        Ok(Self { tokens, tls: tls.map(Arc::new), tls_mtimes: mtimes })
     }
 }
 
-/// Returns when each file was changed last; none for one that cannot be looked at.
+/// Returns the modification time of each file; `None` if it cannot be read.
 fn tls_file_mtimes(tls: &AdminTls, dir: &Path) -> Vec<Option<SystemTime>> {
     let files = [Some(&tls.cert), Some(&tls.key), tls.client_ca.as_ref()].into_iter().flatten();
     files.map(|file| std::fs::metadata(dir.join(file)).ok()?.modified().ok()).collect()
 }
 
-/// Reads the tokens of a file: one per line, each after its name if it has one.
+/// Reads a token file. Each line is `TOKEN` or `NAME TOKEN`.
 fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
     let shown = path.display();
     let mut text = Zeroizing::new(String::new());
@@ -206,7 +207,7 @@ fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
     let file = file.with_context(|| {
         format!("cannot read the tokens in {shown}; make one with: flip keygen --out {shown}")
     })?;
-    let mode = file.metadata().with_context(|| format!("cannot look at {shown}"))?.permissions().mode();
+    let mode = file.metadata().with_context(|| format!("cannot stat {shown}"))?.permissions().mode();
     if mode & 0o007 != 0 {
         bail!(
             "everybody on this host can read the tokens in {shown} (mode {:03o}); chmod 600 it",

@@ -21,7 +21,7 @@ use crate::shared::keys::{HexKey, KeyId, KeyToAdd};
 /// How long plugins may take to stop and to start.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
 
-/// Waits for `command`, but no longer than `limit`, and answers the request with its outcome.
+/// Waits up to `limit` for a command, and turns its result into a response.
 pub async fn await_command(
     limit: Duration,
     command: impl Future<Output = Result<String, CommandError>>,
@@ -29,7 +29,7 @@ pub async fn await_command(
     with_timeout(limit, command).await.map(command_response)
 }
 
-/// Answers that `done` was done, and passes that on to the guard, which reports the change.
+/// Responds with `done`, and passes it to the guard for the audit event.
 fn command_response(done: String) -> Response {
     AuditResult(Ok(done.clone())).attach(json::response(&CommandResponse { done }))
 }
@@ -38,12 +38,12 @@ async fn run_command(api: &ApiState, command: Command) -> Result<Response, ApiEr
     await_command(NODE_RESPONSE_TIMEOUT, api.node.command(command)).await
 }
 
-/// Whether the operator answers for silent servers.
+/// Whether to proceed without unreachable servers.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ForceQuery {
-    /// Does it although servers are silent that would have to agree.
+    /// Proceed even if servers whose agreement is needed are unreachable.
     #[serde(default)]
     pub force: bool,
 }
@@ -54,17 +54,17 @@ impl ForceQuery {
     }
 }
 
-/// What happens to open connections that stay with a drained server (`finish`).
+/// What happens to connections that are still draining on the server (`finish`).
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct DrainQuery {
-    /// Resets those that it still serves.
+    /// Reset the connections that the server still serves.
     #[serde(default)]
     pub reset: bool,
 }
 
-/// Moves all items off a server, and gives it none until it is undrained. Answers before the items
+/// Moves all items off a server, and gives it none until it is undrained. Returns before the items
 /// have moved.
 #[utoipa::path(
     post, path = "/v1/drain/{server}", tag = "operate",
@@ -74,11 +74,11 @@ pub struct DrainQuery {
 pub async fn drain(
     State(api): State<ApiState>,
     PathName(server): PathName,
-    QueryParams(older): QueryParams<DrainQuery>,
+    QueryParams(query): QueryParams<DrainQuery>,
 ) -> Result<Response, ApiError> {
     let drained = run_command(&api, Command::Drain { server: server.clone() }).await?;
-    if older.reset {
-        // If the node has ended, so has the service of this server.
+    if query.reset {
+        // If the node has stopped, there is nothing left to reset.
         let _ = api.node.end_older_connections(&server).await;
     }
     Ok(drained)
@@ -145,15 +145,15 @@ pub async fn announce_all(State(api): State<ApiState>) -> Result<Response, ApiEr
 )]
 pub async fn reload(
     State(api): State<ApiState>,
-    QueryParams(by): QueryParams<ForceQuery>,
+    QueryParams(query): QueryParams<ForceQuery>,
 ) -> Result<Response, ApiError> {
-    // A task of its own, so that the reload goes on if the client closes the connection.
+    // Spawned, so that the reload continues if the client disconnects.
     let reload = reloader(&api)?;
-    let run = tokio::spawn(async move { reload.run(by.force).await });
+    let run = tokio::spawn(async move { reload.run(query.force).await });
     await_command(RELOAD_TIMEOUT, async { run.await.unwrap_or(Err(CommandError::Ended)) }).await
 }
 
-/// Says what `POST` would do with the changed config file, and changes nothing.
+/// Shows what `POST` would change, without changing anything.
 #[utoipa::path(
     get, path = "/v1/reload", tag = "operate",
     responses((status = 200, body = CommandResponse, description = "what would be done"), ErrorResponses),
@@ -184,14 +184,14 @@ pub struct NewKey {
 )]
 pub async fn key_add(
     State(api): State<ApiState>,
-    QueryParams(by): QueryParams<ForceQuery>,
-    JsonBody(new): JsonBody<NewKey>,
+    QueryParams(query): QueryParams<ForceQuery>,
+    JsonBody(body): JsonBody<NewKey>,
 ) -> Result<Response, ApiError> {
-    let add = match new.key {
+    let add = match body.key {
         KeyToAdd::OfConfig => Command::KeyAddOwn,
         KeyToAdd::Given(HexKey(key)) => Command::KeyAdd { key },
     };
-    run_command(&api, by.apply(add)).await
+    run_command(&api, query.apply(add)).await
 }
 
 /// Makes all servers use this key.
@@ -203,9 +203,9 @@ pub async fn key_add(
 pub async fn key_use(
     State(api): State<ApiState>,
     PathName(key): PathName,
-    QueryParams(by): QueryParams<ForceQuery>,
+    QueryParams(query): QueryParams<ForceQuery>,
 ) -> Result<Response, ApiError> {
-    run_command(&api, by.apply(Command::KeyUse { id: parse_key_id(&key)?.0 })).await
+    run_command(&api, query.apply(Command::KeyUse { id: parse_key_id(&key)?.0 })).await
 }
 
 /// Removes a key that is not in use.
@@ -217,9 +217,9 @@ pub async fn key_use(
 pub async fn key_remove(
     State(api): State<ApiState>,
     PathName(key): PathName,
-    QueryParams(by): QueryParams<ForceQuery>,
+    QueryParams(query): QueryParams<ForceQuery>,
 ) -> Result<Response, ApiError> {
-    run_command(&api, by.apply(Command::KeyRemove { id: parse_key_id(&key)?.0 })).await
+    run_command(&api, query.apply(Command::KeyRemove { id: parse_key_id(&key)?.0 })).await
 }
 
 fn parse_key_id(text: &str) -> Result<KeyId, ApiError> {

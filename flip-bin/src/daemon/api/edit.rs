@@ -28,7 +28,7 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 pub const DEFAULT_EDIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest `timeout_ms`.
 const MAX_EDIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the loop may take beyond the timeout of the edit.
+/// Extra time for the event loop to respond, on top of an edit's timeout.
 pub const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Edits that take effect together or not at all.
@@ -38,7 +38,7 @@ pub const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 pub struct EditRequestBody {
     /// The edits, in this order.
     pub edits: Vec<Edit>,
-    /// Answer when the asked server has saved the edits, without waiting for a majority of the
+    /// Respond as soon as this server has stored the edits, without waiting for a majority of the
     /// voters.
     #[serde(default)]
     pub local: bool,
@@ -49,8 +49,8 @@ pub struct EditRequestBody {
     pub timeout_ms: Option<u64>,
 }
 
-/// Changes the catalog of the cluster. The answer says whether a majority has saved the change, or
-/// only this server.
+/// Changes the catalog of the cluster. The response shows whether a majority has saved the change,
+/// or only this server.
 #[utoipa::path(
     post, path = "/v1/edit", tag = "edit",
     request_body = EditRequestBody,
@@ -58,9 +58,9 @@ pub struct EditRequestBody {
 )]
 pub async fn edit(
     State(api): State<ApiState>,
-    JsonBody(wanted): JsonBody<EditRequestBody>,
+    JsonBody(body): JsonBody<EditRequestBody>,
 ) -> Result<Response, ApiError> {
-    let EditRequestBody { edits, local, force, timeout_ms } = wanted;
+    let EditRequestBody { edits, local, force, timeout_ms } = body;
     let invalid =
         |message: String| ApiError::new(axum::http::StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
     if edits.is_empty() || edits.len() > MAX_EDITS_PER_COMMAND {
@@ -100,30 +100,29 @@ fn missing_interfaces(edits: &[Edit], me: &str) -> String {
     if missing.is_empty() {
         return String::new();
     }
-    let there: Vec<_> = host.nics.iter().map(|nic| nic.name.as_str()).collect();
-    format!("; warning: {me} has no interface {}, only {}", missing.join(" and "), there.join(", "))
+    let present: Vec<_> = host.nics.iter().map(|nic| nic.name.as_str()).collect();
+    format!("; warning: {me} has no interface {}, only {}", missing.join(" and "), present.join(", "))
 }
 
 /// Warns about programs and files that edits name and that this daemon cannot run or read.
 fn missing_files(edits: &[Edit], me: &str) -> String {
-    // Edits are plain structures, so they can be written.
+    // Serializing edits cannot fail.
     let edits = serde_json::to_value(edits).unwrap_or_default();
-    let trouble = |keys: &[&str], judge: fn(&Path) -> Result<(), String>| -> String {
+    let warnings = |keys: &[&str], check: fn(&Path) -> Result<(), String>| -> String {
         let mut files = BTreeSet::new();
         find_files(&edits, keys, &mut files);
-        let errors = files.iter().filter_map(|path| Some((path, judge(Path::new(path)).err()?)));
+        let errors = files.iter().filter_map(|path| Some((path, check(Path::new(path)).err()?)));
         errors.map(|(path, why)| format!("; warning: on {me}, {path} {why}")).collect()
     };
-    trouble(&["alive", "down", "notify", "command"], check_executable)
-        + &trouble(&["ca_file", "cert_file", "key_file", "password_file"], is_readable)
+    warnings(&["alive", "down", "notify", "command"], check_executable)
+        + &warnings(&["ca_file", "cert_file", "key_file", "password_file"], check_readable)
 }
 
-/// Returns what keeps this process from reading a file, if anything does.
-fn is_readable(path: &Path) -> Result<(), String> {
+fn check_readable(path: &Path) -> Result<(), String> {
     File::open(path).map(drop).map_err(|error| format!("cannot be read: {}", why_unreadable(&error)))
 }
 
-/// Finds the absolute paths under these keys, alone or with arguments.
+/// Collects the absolute paths under these keys: a string, or the first element of an array.
 fn find_files(value: &Value, under: &[&str], found: &mut BTreeSet<String>) {
     match value {
         Value::Object(keys) => {

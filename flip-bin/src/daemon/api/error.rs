@@ -1,4 +1,4 @@
-//! Refusals of requests. They always have the same form: `{"error": {"code", "message", "hint"}}`.
+//! Error responses. All have the form `{"error": {"code", "message", "hint"}}`.
 
 use axum::http::header::{ALLOW, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
@@ -10,7 +10,7 @@ use super::guard::AuditResult;
 use super::json;
 use crate::shared::api::{ErrorBody, ErrorDetail, UNACKNOWLEDGED};
 
-/// Every operation may be refused, always in the same form.
+/// The error responses that every operation has in the OpenAPI document.
 #[derive(IntoResponses)]
 pub enum ErrorResponses {
     /// The request cannot be understood (400, 408, 413, 415, 422), is not allowed (401, 403), or
@@ -24,7 +24,7 @@ pub enum ErrorResponses {
     Server(#[to_schema] ErrorBody),
 }
 
-/// The reason why a request was refused.
+/// An error response.
 #[derive(Clone, Debug)]
 pub struct ApiError {
     pub status: StatusCode,
@@ -53,7 +53,7 @@ impl ApiError {
             .hint("ask the daemon of another server")
     }
 
-    /// The loop did not answer in time.
+    /// The event loop did not respond in time.
     pub fn timed_out(limit: std::time::Duration) -> Self {
         let message = format!("the daemon did not answer within {limit:?}, so the result is unknown");
         Self::new(StatusCode::GATEWAY_TIMEOUT, "late", message).hint("check flip status, then try again")
@@ -66,12 +66,12 @@ impl ApiError {
 }
 
 impl From<flip::CommandError> for ApiError {
-    fn from(refusal: flip::CommandError) -> Self {
-        match refusal {
+    fn from(error: flip::CommandError) -> Self {
+        match error {
             flip::CommandError::Ended => Self::shutting_down(),
             flip::CommandError::Refused(why) => Self::new(StatusCode::CONFLICT, "refused", why),
-            flip::CommandError::Late(how_far) => {
-                Self::new(StatusCode::GATEWAY_TIMEOUT, UNACKNOWLEDGED, how_far)
+            flip::CommandError::Late(progress) => {
+                Self::new(StatusCode::GATEWAY_TIMEOUT, UNACKNOWLEDGED, progress)
                     .hint("do not repeat it: the change was made")
             }
         }
@@ -88,15 +88,15 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// Refuses a path that does not exist.
+/// The fallback for unknown paths.
 pub async fn path_not_found(uri: axum::http::Uri) -> ApiError {
     ApiError::not_found(format!("there is nothing at {}", uri.path()))
-        .hint("GET /openapi.json lists all there is")
+        .hint("GET /openapi.json lists all paths")
 }
 
-/// Refuses a method that the path does not support.
+/// The fallback for methods that a path does not support.
 pub async fn method_not_allowed(method: axum::http::Method, uri: axum::http::Uri) -> ApiError {
     let message = format!("{method} is not supported at {}", uri.path());
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
-        .hint(format!("the header {ALLOW} of this answer lists the methods that do"))
+        .hint(format!("the header {ALLOW} of this response lists the supported methods"))
 }

@@ -24,15 +24,15 @@ pub struct EventsQuery {
     /// new events. The header `Last-Event-ID` has priority: it names the last event that the client
     /// got.
     pub from: Option<u64>,
-    /// False ends the stream after the events that have already happened.
+    /// If false, the stream closes after the past events.
     pub follow: Option<bool>,
 }
 
 /// Events from a given number on, followed by new ones.
 ///
-/// Server-sent events: the id of each is its number, its data a record as JSON. An event of kind
-/// `lost` says how many were dropped because they are too old or the reader is too slow; one of
-/// kind `error` says why the stream ends.
+/// Server-sent events: the id is the event's number, and the data is its record as JSON. A `lost`
+/// event reports how many were dropped because they were too old or the client too slow. An `error`
+/// event reports why the stream closes.
 #[utoipa::path(
     get, path = "/v1/events", tag = "look",
     params(
@@ -40,7 +40,7 @@ pub struct EventsQuery {
         (
             "Last-Event-ID" = Option<u64>,
             Header,
-            description = "the number of the last event that came",
+            description = "the number of the last event received",
         ),
     ),
     responses(
@@ -56,7 +56,7 @@ pub struct EventsQuery {
 pub async fn events(
     State(api): State<ApiState>,
     Extension(role): Extension<ClientRole>,
-    QueryParams(asked): QueryParams<EventsQuery>,
+    QueryParams(query): QueryParams<EventsQuery>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let last = headers.get("last-event-id").map(|id| id.to_str().ok().and_then(|id| id.parse::<u64>().ok()));
@@ -65,20 +65,20 @@ pub async fn events(
         Some(None) => {
             let message = "the header Last-Event-ID is not the number of an event";
             return Err(ApiError::new(axum::http::StatusCode::BAD_REQUEST, "bad_header", message)
-                .hint("leave it out, or send the id of the last event that came"));
+                .hint("leave it out, or send the id of the last event received"));
         }
-        None => asked.from.unwrap_or_else(|| api.node.newest() + 1),
+        None => query.from.unwrap_or_else(|| api.node.newest() + 1),
     };
-    let follow = asked.follow.unwrap_or(true);
+    let follow = query.follow.unwrap_or(true);
     let mut reader = api.node.history(from);
     let (writer, response) = SseWriter::open(api.stream_slots(role))?;
     tokio::spawn(async move {
         loop {
-            let told = match follow {
+            let entry = match follow {
                 true => writer.with_keepalive(reader.next()).await,
                 false => Ok(reader.ready()),
             };
-            let sent = match told {
+            let sent = match entry {
                 Ok(Some(HistoryEntry::Record(record))) => {
                     let Ok(line) = serde_json::to_string(&role.redacted((*record).clone())) else { return };
                     writer.send(Some(record.seq), None, &line).await

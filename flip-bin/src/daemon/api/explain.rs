@@ -19,20 +19,20 @@ use super::json::{self, JsonBody, PathName, QueryParams};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 use crate::shared::explain;
 
-/// Waits for `question`, but no longer than [`NODE_RESPONSE_TIMEOUT`], and answers the request with its result.
+/// Waits up to [`NODE_RESPONSE_TIMEOUT`] for a query, and responds with its result as JSON.
 async fn query_response<T: Serialize + Send + 'static>(
-    question: impl Future<Output = Result<T, CommandError>>,
+    query: impl Future<Output = Result<T, CommandError>>,
 ) -> Result<Response, ApiError> {
-    let result = with_timeout(NODE_RESPONSE_TIMEOUT, question).await?;
+    let result = with_timeout(NODE_RESPONSE_TIMEOUT, query).await?;
     json::render_blocking(move || Ok(json::response(&result))).await
 }
 
-/// The form of the answer.
+/// The response format.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct FormatQuery {
-    /// Answers with sentences instead of JSON.
+    /// Respond with plain text instead of JSON.
     #[serde(default)]
     pub text: bool,
 }
@@ -63,7 +63,7 @@ pub async fn why(
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Moves)]
 pub struct MovesResponse {
-    /// The time of the answer by the host's clock: milliseconds since 1970.
+    /// The server's wall clock time, in milliseconds since 1970.
     pub wall_ms: u64,
     pub moves: Vec<ItemMoveSummary>,
 }
@@ -84,7 +84,7 @@ pub async fn moves(State(api): State<ApiState>) -> Result<Response, ApiError> {
     .await
 }
 
-/// Changes that could happen.
+/// Hypothetical changes to plan for.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Question)]
@@ -93,7 +93,7 @@ pub struct PlanRequest {
     pub what_if: Vec<WhatIf>,
 }
 
-/// The places of all items.
+/// The placement of all items.
 #[utoipa::path(
     get, path = "/v1/plan", tag = "look",
     responses(
@@ -117,12 +117,12 @@ pub async fn plan_now(State(api): State<ApiState>) -> Result<Response, ApiError>
 pub async fn plan(
     State(api): State<ApiState>,
     Extension(role): Extension<ClientRole>,
-    JsonBody(question): JsonBody<PlanRequest>,
+    JsonBody(request): JsonBody<PlanRequest>,
 ) -> Result<Response, ApiError> {
-    query_response(async { api.node.plan(question.what_if).await.map(|plan| role.redacted(plan)) }).await
+    query_response(async { api.node.plan(request.what_if).await.map(|plan| role.redacted(plan)) }).await
 }
 
-/// The time that a report begins with.
+/// The start of the reported period.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -132,8 +132,7 @@ pub struct OutagesQuery {
     pub since_ms: u64,
 }
 
-/// For how long no host had an address, and for how long two had it, from the records of all
-/// servers that answer.
+/// How long each address was on no host, or on two, according to the logs of all reachable servers.
 #[utoipa::path(
     get, path = "/v1/outages", tag = "look",
     params(OutagesQuery),
@@ -172,7 +171,7 @@ pub async fn metrics(State(api): State<ApiState>) -> Result<Response, ApiError> 
         with_timeout(NODE_RESPONSE_TIMEOUT, async { api.node.metrics().await.ok_or(CommandError::Ended) })
             .await?;
     let text = match &api.federation {
-        // The text ends with this mark.
+        // OpenMetrics text must end with this line.
         Some(federation) => text.replace("# EOF\n", &format!("{}# EOF\n", federation.metrics())),
         None => text,
     };

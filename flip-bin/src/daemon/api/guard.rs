@@ -1,17 +1,17 @@
-//! Identifies the client of each request, checks its rights, and reports changes: the layer around
-//! all paths.
+//! The middleware around all routes: it authenticates and authorizes each request, and emits an
+//! audit event for each change.
 //!
 //! | request | who may send it |
 //! | --- | --- |
 //! | over the Unix socket `flip.sock` | everybody who can open the socket |
-//! | `/healthz` and `/readyz`, which tell no secret | everybody, in every way that load balancers ask |
+//! | `/healthz` and `/readyz`, which reveal no secret | everybody, in any form that load balancers send |
 //! | the page at `/`, which has no data itself | everybody |
 //! | the routes of [`readers`] | every user of the host by the read-only socket; any token; without configured tokens, everybody on this host |
 //! | all others | a token of `token_file` |
 //!
-//! By TCP, two checks protect browsers: after DNS rebinding, `Host` has a name that is not allowed,
-//! and `EntryOrigin` shows that a page of another site sends the request. If no token is needed, a wrong
-//! one does no harm: it may be the password of a proxy.
+//! Over TCP, two checks protect against browser attacks: `Host` must name this server (DNS
+//! rebinding), and `Origin` must not be another site (CSRF). Where no token is needed, a wrong one
+//! is ignored: it may be a proxy's password.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -41,15 +41,15 @@ const MAX_LOGGED_REFUSALS: u64 = 20;
 /// The connection on which a request arrived.
 #[derive(Clone, Debug)]
 pub enum ApiPeer {
-    /// The Unix socket.
+    /// The Unix socket with full rights.
     Local { uid: u32, pid: Option<i32> },
-    /// The Unix socket by which every user of the host may look.
+    /// The read-only Unix socket, open to every user of the host.
     ReadOnly { uid: u32 },
     /// TCP.
     Remote { addr: SocketAddr, tls: bool, access: Arc<AccessControl> },
 }
 
-/// The result of a change, for the event that reports it.
+/// The result of a change, for its audit event.
 #[derive(Clone, Debug)]
 pub struct AuditResult(pub Result<String, String>);
 
@@ -68,15 +68,15 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
     };
     let method = request.method().clone();
     let what = format!("{method} {}", request.uri().path());
-    let whole = request.uri().path();
-    let path = whole.strip_prefix(FEDERATION_PREFIX).unwrap_or(whole);
-    // Another server may have to answer for the federation.
+    let full_path = request.uri().path();
+    let path = full_path.strip_prefix(FEDERATION_PREFIX).unwrap_or(full_path);
+    // A federation request may be forwarded to another server.
     let cost = readers::cost_if_allowed(&method, path)
-        .map(|cost| if path == whole { cost } else { RequestCost::Peers });
-    // A command that waits for its item changes nothing. It is a POST because it has a body.
-    let changes =
+        .map(|cost| if path == full_path { cost } else { RequestCost::Peers });
+    // `flip run` changes nothing. It uses POST only because it has a body.
+    let is_change =
         cost.is_none() && !matches!(method, Method::GET | Method::HEAD) && !path.starts_with("/v1/run/");
-    let (by, role) = match authorize(&peer, &request, cost) {
+    let (client, role) = match authorize(&peer, &request, cost) {
         Ok(client) => client,
         Err(error) => {
             // The page asks without a token first, to see whether one is needed.
@@ -92,8 +92,8 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
         }
     };
     request.extensions_mut().insert(role);
-    let _unanswered = if changes { Some(api.in_flight_changes.read().await) } else { None };
-    let answer = match (role, cost, &peer) {
+    let _in_flight = if is_change { Some(api.in_flight_changes.read().await) } else { None };
+    let result = match (role, cost, &peer) {
         (ClientRole::Read, Some(cost), _) => run_reader_request(&api, cost, request, next).await,
         (_, _, ApiPeer::Local { .. }) => Ok(next.run(request).await),
         _ => {
@@ -102,20 +102,20 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
             api.runtime.spawn(next.run(request)).await.map_err(|_| ApiError::shutting_down())
         }
     };
-    let mut response = answer.unwrap_or_else(IntoResponse::into_response);
-    if changes {
+    let mut response = result.unwrap_or_else(IntoResponse::into_response);
+    if is_change {
         let status = response.status();
         let result = match response.extensions_mut().remove::<AuditResult>() {
             Some(AuditResult(result)) => result,
             None if status.is_success() => Ok(status.to_string()),
             None => Err(status.to_string()),
         };
-        api.node.asked(by, describe_peer(&peer), what, result).await;
+        api.node.asked(client, describe_peer(&peer), what, result).await;
     }
     with_security_headers(response)
 }
 
-/// Answers a reader in its turn.
+/// Runs a reader's request through the queue for its cost.
 async fn run_reader_request(
     api: &ApiState,
     cost: RequestCost,
@@ -134,27 +134,26 @@ async fn run_reader_request(
     Ok(response)
 }
 
-/// Adds to an answer 401 the kinds of passwords that are accepted.
-fn add_auth_challenge(mut response: Response, asked: &HeaderMap) -> Response {
+/// Adjusts the authentication challenge of a 401 response to the client.
+fn add_auth_challenge(mut response: Response, request_headers: &HeaderMap) -> Response {
     if response.status() != StatusCode::UNAUTHORIZED {
         return response;
     }
-    if asked.contains_key(TOKEN_HEADER) {
+    if request_headers.contains_key(TOKEN_HEADER) {
         // After 401 a browser forgets the password that it sent, which is for the proxy in front of
         // this daemon.
         *response.status_mut() = StatusCode::FORBIDDEN;
         response.headers_mut().remove(WWW_AUTHENTICATE);
-    } else if !is_browser(asked) {
+    } else if !is_browser(request_headers) {
         response.headers_mut().append(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"flip\""));
     }
     response
 }
 
-/// Returns whether a browser asks: all of them call themselves Mozilla, and most say what they
-/// fetch for. Other clients are offered Basic beside Bearer, because many send a password only
-/// after that offer. A browser would ask for one in a window of its own, over the page that asks
-/// for the token itself. It would also add that password to all requests that other sites make to
-/// this daemon.
+/// Returns whether the client is a browser: all call themselves Mozilla, and most send
+/// `Sec-Fetch-Mode`. Other clients are offered Basic as well as Bearer, because many send a
+/// password only after that challenge. A browser would open its own login dialog over the page, and
+/// then add the password to cross-site requests too.
 fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
     agent.starts_with(b"Mozilla/") || headers.contains_key("sec-fetch-mode")
@@ -174,14 +173,14 @@ fn describe_peer(peer: &ApiPeer) -> String {
     }
 }
 
-/// Returns the name and the role of the client, or an error if it lacks the right. `cost` is none
+/// Returns the name and the role of the client, or an error if it lacks the right. `cost` is `None`
 /// for a request that readers may not send.
 fn authorize(
     peer: &ApiPeer,
     request: &Request,
     cost: Option<RequestCost>,
 ) -> Result<(String, ClientRole), ApiError> {
-    let looks = cost.is_some();
+    let is_read = cost.is_some();
     let anybody = || Ok(("anybody".to_owned(), ClientRole::Read));
     let (tls, access) = match peer {
         ApiPeer::Local { uid, pid: Some(pid) } => {
@@ -189,10 +188,10 @@ fn authorize(
         }
         ApiPeer::Local { uid, pid: None } => return Ok((format!("user {uid}"), ClientRole::Admin)),
         // Load balancers send the name of their service as `Host`, or HTTP/1.0 without one.
-        _ if looks && is_health_probe(request.uri().path()) => return anybody(),
-        ApiPeer::ReadOnly { uid } if looks => return Ok((format!("user {uid}"), ClientRole::Read)),
+        _ if is_read && is_health_probe(request.uri().path()) => return anybody(),
+        ApiPeer::ReadOnly { uid } if is_read => return Ok((format!("user {uid}"), ClientRole::Read)),
         ApiPeer::ReadOnly { .. } => {
-            let message = "this user may look at the status, items and events, but not do this";
+            let message = "this user may only read the status, items and events";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", message)
                 .hint("run this as root, or as the daemon's user"));
         }
@@ -201,19 +200,19 @@ fn authorize(
     let headers = request.headers();
     let host = check_host(headers, access)?;
     check_origin(headers, host, tls)?;
-    if looks && request.uri().path() == "/" {
+    if is_read && request.uri().path() == "/" {
         return anybody();
     }
     let refuse = |message: &str| ApiError::new(StatusCode::FORBIDDEN, "forbidden", message);
     match access.authenticate(headers) {
-        AuthResult::Valid(name, role) if looks || role == ClientRole::Admin => Ok((format!("token {name}"), role)),
+        AuthResult::Valid(name, role) if is_read || role == ClientRole::Admin => Ok((format!("token {name}"), role)),
         AuthResult::Valid(name, _) => {
             Err(refuse(&format!("token {name} may only read, and not the settings")).hint("use one of admin.token_file"))
         }
         // No token is configured, so this one cannot be for flip: a proxy passes on its own
         // password.
-        AuthResult::Missing | AuthResult::Invalid if looks && access.allows_anonymous_read() => anybody(),
-        AuthResult::Missing | AuthResult::Invalid if !looks && !access.has_admin_token() => {
+        AuthResult::Missing | AuthResult::Invalid if is_read && access.allows_anonymous_read() => anybody(),
+        AuthResult::Missing | AuthResult::Invalid if !is_read && !access.has_admin_token() => {
             Err(refuse("nobody may change anything or read the settings by this address, because admin.token_file is not set")
                 .hint("set it, or use the Unix socket"))
         }
@@ -226,7 +225,7 @@ fn authorize(
     }
 }
 
-/// Returns whether a load balancer asks for the health of this server or of its site.
+/// Returns whether a load balancer probes the health of this server or of its site.
 fn is_health_probe(path: &str) -> bool {
     let path = path.strip_prefix(FEDERATION_PREFIX).unwrap_or(path);
     matches!(path.strip_suffix('/').unwrap_or(path), "/healthz" | "/readyz")

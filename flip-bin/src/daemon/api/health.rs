@@ -18,7 +18,7 @@ use super::{ApiState, json};
 /// How long the loop may take to answer.
 const HEALTHZ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The loop answers.
+/// The event loop is responsive.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Healthy)]
 pub struct HealthResponse {
@@ -29,7 +29,7 @@ pub struct HealthResponse {
 /// Checks whether the daemon answers at all.
 #[utoipa::path(
     get, path = "/healthz", tag = "health",
-    responses((status = 200, body = HealthResponse, description = "the loop answers"), ErrorResponses),
+    responses((status = 200, body = HealthResponse, description = "the daemon is responsive"), ErrorResponses),
 )]
 pub async fn healthz(State(api): State<ApiState>) -> Result<Response, ApiError> {
     match timeout(HEALTHZ_TIMEOUT, api.node.answers()).await {
@@ -43,7 +43,7 @@ pub async fn healthz(State(api): State<ApiState>) -> Result<Response, ApiError> 
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[schema(as = Ready)]
 pub struct ReadinessResponse {
-    /// True if there is no reason against it.
+    /// True if `reasons` is empty.
     pub ready: bool,
     /// `alone`: it sees no quorum. `not_joined`: the others do not see it as an up member.
     /// `failing`: it cannot take an item that it should have, or cannot release one.
@@ -55,8 +55,8 @@ pub struct ReadinessResponse {
 #[utoipa::path(
     get, path = "/readyz", tag = "health",
     responses(
-        (status = 200, body = ReadinessResponse, description = "fit for work"),
-        (status = 503, body = ReadinessResponse, description = "not fit for work, and why"),
+        (status = 200, body = ReadinessResponse, description = "ready"),
+        (status = 503, body = ReadinessResponse, description = "not ready, and why"),
         ErrorResponses,
     ),
 )]
@@ -75,6 +75,6 @@ fn readiness(status: &Status) -> ReadinessResponse {
         here || item.failure.is_some()
     });
     let reasons = [(!status.has_quorum, "alone"), (!joined, "not_joined"), (fails, "failing")];
-    let reasons: Vec<_> = reasons.into_iter().filter_map(|(is, why)| is.then_some(why)).collect();
+    let reasons: Vec<_> = reasons.into_iter().filter_map(|(applies, why)| applies.then_some(why)).collect();
     ReadinessResponse { ready: reasons.is_empty(), reasons }
 }

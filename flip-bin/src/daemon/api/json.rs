@@ -20,7 +20,7 @@ pub const MAX_BODY_BYTES: usize = 1024 * 1024;
 /// How long a body may take to arrive.
 const BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns a value as a line of JSON.
+/// Serializes a value as one line of JSON.
 pub fn bytes<T: Serialize>(value: &T) -> Bytes {
     // All values are plain structures with names as keys, so this cannot fail.
     let mut line = serde_json::to_vec(value).unwrap_or_default();
@@ -38,15 +38,15 @@ pub fn response<T: Serialize>(value: &T) -> Response {
     raw_response(bytes(value))
 }
 
-/// Writes a response on another thread, because it may be large and the loop must not wait for it.
-pub async fn render_blocking<F>(write: F) -> Result<Response, ApiError>
+/// Builds a response on a blocking thread: it may be large, and must not stall the event loop.
+pub async fn render_blocking<F>(render: F) -> Result<Response, ApiError>
 where
     F: FnOnce() -> Result<Response, ApiError> + Send + 'static,
 {
-    tokio::task::spawn_blocking(write).await.map_err(|_| ApiError::shutting_down())?
+    tokio::task::spawn_blocking(render).await.map_err(|_| ApiError::shutting_down())?
 }
 
-/// The JSON body of a request. One with an error is refused as a whole.
+/// Extracts a JSON request body.
 pub struct JsonBody<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
@@ -81,9 +81,9 @@ pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
     if length.is_some_and(|length: u64| length > MAX_BODY_BYTES as u64) {
         return Err(too_large());
     }
-    let whole = Limited::<Body>::new(request.into_body(), MAX_BODY_BYTES).collect();
-    match tokio::time::timeout(BODY_READ_TIMEOUT, whole).await {
-        Ok(Ok(whole)) => Ok(whole.to_bytes()),
+    let body = Limited::<Body>::new(request.into_body(), MAX_BODY_BYTES).collect();
+    match tokio::time::timeout(BODY_READ_TIMEOUT, body).await {
+        Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large()),
         Ok(Err(error)) => Err(ApiError::new(
             StatusCode::BAD_REQUEST,
@@ -108,7 +108,7 @@ pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError> {
         if error.is_data() {
             let at = if path == "." { String::new() } else { format!("{path}: ") };
             ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", format!("{at}{error}"))
-                .hint("GET /openapi.json says what is expected")
+                .hint("GET /openapi.json describes the expected body")
         } else {
             ApiError::new(StatusCode::BAD_REQUEST, "bad_json", format!("the body is not JSON: {error}"))
         }
@@ -123,7 +123,7 @@ pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError> {
     Ok(value)
 }
 
-/// The query of a request.
+/// Extracts the query string.
 pub struct QueryParams<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T> {
@@ -137,7 +137,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T>
     }
 }
 
-/// The name in a path. It may have slashes, because some proxies replace `%2F` by `/`.
+/// Extracts the name in a path. It may contain slashes, because some proxies decode `%2F`.
 pub struct PathName(pub String);
 
 impl<S: Send + Sync> FromRequestParts<S> for PathName {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_named_with_its_path() {
+    fn errors_name_the_path_of_the_invalid_value() {
         let table = [
             (r#"{"list": [{"one": 1}]}"#, 200, ""),
             (r#"{"list": [{"one": 1}, {"one": 1, "two": 2}]}"#, 422, "list[1].two: unknown field `two`"),

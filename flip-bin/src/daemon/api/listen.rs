@@ -1,5 +1,5 @@
-//! Listens for clients of the API: always on two Unix sockets, one to change things and one to look,
-//! and by TCP if the config says so. All speak HTTP/1.1.
+//! The listeners of the HTTP/1.1 API: a Unix socket with full rights, a read-only one, and TCP if
+//! it is configured.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -29,18 +29,16 @@ use super::write_timeout::{WRITE_TIMEOUT, WriteTimeoutStream};
 use crate::daemon::state::is_disk_unwritable;
 use crate::paths::{self, DaemonPaths};
 
-/// The number of connections at a time, by each socket and by TCP: a flood of one does not block
-/// the others.
+/// The connection limit of each listener, so that a flood on one does not block the others.
 pub const MAX_CONNECTIONS: usize = 128;
-/// How long a connection by TCP keeps its slot in any case. Only its request shows who the client
-/// is, so without eviction readers could lock out those with full rights.
+/// How long a TCP connection is safe from eviction. A client is known only once its request
+/// arrives, so without eviction readers could lock out admins.
 const EVICTION_DELAY: Duration = Duration::from_secs(1);
-/// How long a client may take for a handshake, for the head of a request, or until its next
-/// request.
+/// The timeout for a TLS handshake, for request headers, and for an idle connection.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between attempts to create the socket on a full disk.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// The largest head of a request, and the largest read-ahead, in bytes.
+/// Limits the request headers and the read-ahead.
 const MAX_READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The slot of a connection, in the extensions of its requests. A handler that has a limit of its
@@ -63,7 +61,7 @@ impl ConnectionSlot {
         }
     }
 
-    /// Completes when the connection has to make room for one that waits.
+    /// Completes when the connection must close to make room for a waiting one.
     async fn evicted(self, mut is_full: watch::Receiver<bool>) {
         tokio::time::sleep(EVICTION_DELAY).await;
         if is_full.wait_for(|is_full| *is_full).await.is_err()
@@ -74,8 +72,8 @@ impl ConnectionSlot {
     }
 }
 
-/// Serves the read-only socket and TCP on a thread of their own until the process ends, so that the
-/// loop waits for nothing that their clients send or read.
+/// Serves the read-only socket and TCP on a separate thread until the process exits, so that their
+/// clients cannot stall the event loop.
 pub fn serve_readers(
     socket: &mut UnixApiListener,
     tcp: Option<TcpApiListener>,
@@ -94,7 +92,6 @@ pub fn serve_readers(
 pub struct UnixApiListener {
     path: PathBuf,
     listener: Option<std::os::unix::net::UnixListener>,
-    /// True if its clients may only look.
     read_only: bool,
 }
 
@@ -122,7 +119,7 @@ impl UnixApiListener {
         Ok(Self { path: path.to_owned(), listener, read_only: false })
     }
 
-    /// Binds the socket by which every user of the host may look. The daemon also runs without.
+    /// Binds the read-only socket. A failure is only logged.
     pub fn bind_read_only(paths: &DaemonPaths) -> Self {
         let path = &paths.read_only_socket;
         let created =
@@ -190,7 +187,7 @@ fn bind_unix(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixListe
 /// Creates the socket as soon as the disk has room for it.
 async fn retry_bind_unix(path: &Path) -> std::os::unix::net::UnixListener {
     loop {
-        // There is no notification of free space.
+        // The kernel does not report free space, so poll.
         tokio::time::sleep(BIND_RETRY_INTERVAL).await;
         match bind_unix(path, 0o600) {
             Ok(listener) => return listener,
@@ -201,12 +198,12 @@ async fn retry_bind_unix(path: &Path) -> std::os::unix::net::UnixListener {
 
 impl Drop for UnixApiListener {
     fn drop(&mut self) {
-        // If it stayed, the next client would find a socket on which nobody listens.
+        // Leave no stale socket for clients to find.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// The address of `admin.listen`.
+/// The TCP listener at `admin.listen`.
 pub struct TcpApiListener {
     listener: std::net::TcpListener,
     access: Arc<AccessControl>,
@@ -270,19 +267,19 @@ async fn handshake_and_serve(
     slot: ConnectionSlot,
 ) {
     let Ok(addr) = stream.peer_addr() else { return };
-    // Answers are small, and a client waits for each of them.
+    // Responses are small, and the client waits for each.
     let _ = stream.set_nodelay(true);
     let tls = access.tls();
     let peer = ApiPeer::Remote { addr, tls: tls.is_some(), access };
     let Some(tls) = tls else { return serve_connection(stream, peer, router, slot).await };
     match timeout(HEADER_READ_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
         Ok(Ok(stream)) => serve_connection(stream, peer, router, slot).await,
-        Ok(Err(error)) => tracing::debug!(%addr, %error, "API: no TLS"),
-        Err(_) => tracing::debug!(%addr, "API: no TLS within {HEADER_READ_TIMEOUT:?}"),
+        Ok(Err(error)) => tracing::debug!(%addr, %error, "API: TLS handshake failed"),
+        Err(_) => tracing::debug!(%addr, "API: no TLS handshake within {HEADER_READ_TIMEOUT:?}"),
     }
 }
 
-/// Serves one connection to its end.
+/// Serves one connection until it closes.
 async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
     peer: ApiPeer,
@@ -302,6 +299,6 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         .serve_connection(TokioIo::new(WriteTimeoutStream::new(stream, WRITE_TIMEOUT)), service);
     // Clients may close their connection at any time, so this line is only for debugging.
     if let Err(error) = connection.await {
-        tracing::debug!(?peer, %error, "API: a connection was cut");
+        tracing::debug!(?peer, %error, "API: connection closed with an error");
     }
 }

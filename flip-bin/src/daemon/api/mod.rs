@@ -1,13 +1,13 @@
-//! The HTTP API: on the Unix socket, and by TCP if the config says so. `docs/api.md` describes how
+//! The HTTP API: on the Unix socket, and over TCP if it is configured. `docs/api.md` describes how
 //! to use it.
 //!
 //! ```text
-//!  listen ─► guard (client, rights, record of changes) ─┬──────────► routes ─► Handle ─► the loop
+//!  listen ─► guard (authentication, rights, auditing)  ─┬──────────► routes ─► Handle ─► the loop
 //!                                               readers └► queue ─┘
 //! ```
 //!
-//! Requests with full rights run on the thread of the loop: handlers only wait for its answers, and
-//! slow work (files, large answers) is done on other threads. Those of readers have their own thread.
+//! Admin requests run on the event loop's thread: handlers only wait for its replies, and slow work
+//! (files, large responses) goes to other threads. Readers' requests have their own thread.
 
 mod access;
 mod commands;
@@ -58,12 +58,12 @@ use crate::shared::api::{ErrorBody, ErrorDetail};
 /// How long the loop may take to answer.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits for an answer of the loop, but no longer than `limit`.
+/// Waits up to `limit` for a reply from the event loop.
 async fn with_timeout<T>(
     limit: Duration,
-    answer: impl Future<Output = Result<T, CommandError>>,
+    reply: impl Future<Output = Result<T, CommandError>>,
 ) -> Result<T, ApiError> {
-    timeout(limit, answer).await.map_err(|_| ApiError::timed_out(limit))?.map_err(ApiError::from)
+    timeout(limit, reply).await.map_err(|_| ApiError::timed_out(limit))?.map_err(ApiError::from)
 }
 
 /// The state that all handlers share.
@@ -72,11 +72,11 @@ pub struct ApiState(Arc<ApiStateInner>);
 
 pub struct ApiStateInner {
     node: Handle,
-    /// None for the node of a site in a federation.
+    /// `None` for a site's node in a federation.
     reload: Option<Arc<ConfigReloader>>,
-    /// None if this cluster is no site.
+    /// `None` unless this cluster is a site of a federation.
     federation: Option<FederationHandle>,
-    /// None for the node of a site in a federation.
+    /// `None` for a site's node in a federation.
     recorder: Option<OutageRecorder>,
     /// The runtime of the loop.
     runtime: tokio::runtime::Handle,
@@ -87,7 +87,7 @@ pub struct ApiStateInner {
     /// Free slots for the streams of readers.
     reader_streams: Arc<Semaphore>,
     queues: queue::ReaderQueues,
-    /// Locked for reading by each change that has no answer yet.
+    /// Each change holds a read lock until it has its response.
     in_flight_changes: tokio::sync::RwLock<()>,
     /// Free slots for the streams of `flip run`.
     run_streams: Arc<Semaphore>,
@@ -131,13 +131,12 @@ impl ApiState {
         }))
     }
 
-    /// Waits a moment for the answers to changes, because one of them may have ended the daemon.
+    /// Waits briefly for pending responses to changes: one of them may have stopped the daemon.
     pub async fn wait_for_in_flight_changes(&self) {
         const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
         drop(tokio::time::timeout(ANSWER_TIMEOUT, self.in_flight_changes.write()).await);
     }
 
-    /// Returns the free slots for the streams of such a client.
     fn stream_slots(&self, role: ClientRole) -> &Arc<Semaphore> {
         match role {
             ClientRole::Admin => &self.admin_streams,
@@ -151,7 +150,7 @@ impl ApiState {
         self.routes().layer(guard)
     }
 
-    /// Returns the router of all paths, for requests that were checked already.
+    /// Returns the router without the guard, for requests that are authorized already.
     fn routes(self) -> Router {
         let (router, document) = documented_routes().split_for_parts();
         let document = json::bytes(&document);
@@ -180,7 +179,7 @@ impl ApiState {
 #[openapi(
     info(
         title = "flip",
-        description = "Looks into a running cluster and changes it. Every answer is of the server that is asked.",
+        description = "Inspects and changes a running cluster. Each response shows the view of the server that sends it.",
         license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT"),
     ),
     components(schemas(ErrorBody, ErrorDetail))

@@ -11,7 +11,7 @@ const PAGE: &str = include_str!("page.html");
 /// The placeholder for the nonce in the page.
 const NONCE_PLACEHOLDER: &str = "{{nonce}}";
 
-/// The cluster as a page for browsers.
+/// A status page for browsers.
 #[utoipa::path(
     get, path = "/", tag = "look",
     responses(
@@ -19,7 +19,7 @@ const NONCE_PLACEHOLDER: &str = "{{nonce}}";
             status = 200,
             body = String,
             content_type = "text/html",
-            description = "one file without references to others",
+            description = "a self-contained HTML page",
         ),
         ErrorResponses,
     ),
@@ -29,8 +29,8 @@ pub async fn page() -> Result<Response, ApiError> {
     flip_systems::entropy(&mut random).map_err(|_| ApiError::shutting_down())?;
     let nonce = to_hex(&random);
     let mut response = Html(PAGE.replace(NONCE_PLACEHOLDER, &nonce)).into_response();
-    // Names come from configs. If the page ever took one for more than text, this policy would keep
-    // it from running code and from sending data elsewhere.
+    // The page shows names from configs. Should it ever treat one as markup, this policy prevents
+    // it from running code or sending data elsewhere.
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; \
          connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"

@@ -1,5 +1,5 @@
-//! Queues for the requests of readers, so that no number of them keeps the loop busy or fills its
-//! inbox. Requests with full rights wait in none of them.
+//! Queues for readers' requests, so that no number of them can overload the event loop or fill its
+//! inbox. Admin requests bypass the queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use super::error::ApiError;
 
 /// The pause after a request, as a multiple of the time that it took.
 const BACKOFF_FACTOR: u32 = 2;
-/// The longest pause. A request also takes long if the daemon was stopped meanwhile.
+/// The longest pause. A request also seems slow if the process was suspended meanwhile.
 const MAX_QUEUE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The cost of a request to the daemon. Each cost has its own queue, so that no probe of a load
-/// balancer waits behind plans, and no status behind a server that does not answer.
+/// What a request costs the daemon. Each cost has its own queue, so that a load balancer's probe
+/// never waits behind a plan, nor a status behind an unreachable peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestCost {
-    /// Nothing of the loop.
+    /// Does not involve the event loop.
     Free,
-    /// An empty turn of the loop.
+    /// One empty turn of the event loop.
     Liveness,
-    /// A status, for a probe.
+    /// One status, for a readiness probe.
     Readiness,
-    /// Time of the loop that grows with the number of items.
+    /// Event loop time that grows with the number of items.
     Loop,
     /// Connections to other servers, which accept only a few from each address.
     Peers,
@@ -41,7 +41,7 @@ impl ReaderQueues {
         cost: RequestCost,
         request: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let pause = match cost {
+        let backoff_factor = match cost {
             RequestCost::Free => return Ok(request.await),
             RequestCost::Liveness | RequestCost::Peers => 0,
             RequestCost::Readiness | RequestCost::Loop => BACKOFF_FACTOR,
@@ -50,12 +50,12 @@ impl ReaderQueues {
         if let Some(time) = not_before.filter(|time| *time > Instant::now()) {
             sleep_until(time).await;
         }
-        // In a task, because the loop does the work even if the client hangs up.
+        // Spawned, because the event loop does the work even if the client disconnects.
         let task = tokio::spawn(async move {
             let began = Instant::now();
-            let answer = request.await;
-            *not_before = Some(Instant::now() + (began.elapsed() * pause).min(MAX_QUEUE_BACKOFF));
-            answer
+            let response = request.await;
+            *not_before = Some(Instant::now() + (began.elapsed() * backoff_factor).min(MAX_QUEUE_BACKOFF));
+            response
         });
         task.await.map_err(|_| ApiError::shutting_down())
     }

@@ -1,5 +1,5 @@
-//! Access for readers. A reader is a client of the read-only socket, one with a token of
-//! `read_token_file`, or one without a token where TCP needs none. All have the same rights.
+//! What readers may request and see. A reader is a client of the read-only socket, one with a token
+//! from `read_token_file`, or one without a token where TCP needs none. All have the same rights.
 //!
 //! Readers learn names, states, and that something fails. They get no settings, and no text that a
 //! check, a hook, a script or the config parser wrote, because such a text may quote a setting.
@@ -39,10 +39,10 @@ const READER_ROUTES: [(&str, RequestCost); 19] = [
 /// Replaces a text that readers do not get.
 const REDACTED: &str = "details only for root or an admin token";
 
-/// The kinds of events whose `error` is flip's own text about a link or a disk.
+/// The event kinds whose `error` is flip's own text about a link or a disk, and needs no redaction.
 const PUBLIC_ERRORS: [&str; 3] = ["usable", "same_mac", "catalog_not_stored"];
 
-/// Returns the cost of a request that readers may send; none if they may not.
+/// Returns the cost of a request that readers may send; `None` if they may not.
 pub fn cost_if_allowed(method: &Method, path: &str) -> Option<RequestCost> {
     let covers = |route: &str| {
         path.strip_prefix(route).is_some_and(|rest| rest.is_empty() || route != "/" && rest.starts_with('/'))
@@ -57,7 +57,7 @@ pub fn cost_if_allowed(method: &Method, path: &str) -> Option<RequestCost> {
     }
 }
 
-/// Removes from a part of an answer what readers do not get.
+/// Removes what readers may not see from a part of a response.
 pub trait Redact {
     fn redact(&mut self);
 }
@@ -105,11 +105,12 @@ impl Redact for Status {
             item.checks.redact();
             item.failure.redact();
         }
-        // Sentences of the status quote these. One of them may be a part of a longer one.
-        let troubles = self.members.iter_mut().flat_map(|member| member.troubles.values_mut());
+        // Other texts in the status quote these. Replace the longest first, since one may contain
+        // another.
+        let problems = self.members.iter_mut().flat_map(|member| member.troubles.values_mut());
         let invalid = self.catalog.iter_mut().flat_map(|catalog| &mut catalog.invalid);
         let mut quoted: Vec<_> =
-            troubles.chain(invalid).map(|text| std::mem::replace(text, REDACTED.to_owned())).collect();
+            problems.chain(invalid).map(|text| std::mem::replace(text, REDACTED.to_owned())).collect();
         quoted.retain(|text| !text.is_empty());
         quoted.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
         quoted.dedup();
@@ -139,7 +140,7 @@ impl Redact for ItemExplanation {
                             redact_url_path(&mut failed.check);
                             failed.error.redact();
                         }
-                        // Of the answering server, it is only the trouble of a link.
+                        // For the responding server, this is only a link problem, which is public.
                         if candidate.server != self.node {
                             trouble.redact();
                         }
@@ -184,7 +185,8 @@ fn redact_after_colon(sentence: &mut String) {
     }
 }
 
-/// Redacts a sentence from its first parenthesis on, where the troubles of other servers begin.
+/// Redacts a sentence from its first parenthesis on, where it starts to quote the problems of other
+/// servers.
 fn redact_from_parenthesis(sentence: &mut String) {
     if let Some((fact, _)) = sentence.split_once(" (") {
         *sentence = format!("{fact} ({REDACTED})");
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_about_exposed_items_names_them_without_the_troubles_of_servers() {
+    fn an_event_about_exposed_items_names_them_without_the_problems_of_servers() {
         let mut record = Record::standby("no other server could take web (b: SECRET (x))".to_owned(), true);
         record.redact();
         assert_eq!(record.text, format!("no other server could take web ({REDACTED})"));

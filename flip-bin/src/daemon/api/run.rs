@@ -1,25 +1,26 @@
-//! The stream that tells a `flip run` on this host when its command may run.
+//! The event stream from which a local `flip run` learns when its command may run.
 //!
 //! ```text
 //!  POST /v1/run/ITEM?grace_ms=10000          ─▶
 //!                                            ◀─  event: away
 //!                                            ◀─  event: here      {"until_ns": T, "lease_ms": 4000}
-//!                                            ◀─  event: leaving   the same: end in peace
+//!                                            ◀─  event: leaving   same data; stop gracefully
 //!                                            ◀─  event: unknown   there is no such item any more
 //!  its body: `gone`, when nothing runs       ─▶
 //! ```
 //!
-//! With `first=true`, it is for what has to run before an address comes (`first`). Then `event:
-//! first` brings the commands before `here`, and the body also has lines:
+//! With `first=true`, the client runs the prerequisites of an address (`first`). Then `event:
+//! first` lists the commands before `here`, and the request body also carries progress lines:
 //!
 //! ```text
 //!  starts COMMAND    failed REASON    ready    stuck REASON    clean
 //! ```
 //!
-//! `stuck` means that a `stop` fails: what it should have stopped may go on. `clean` ends that.
+//! `stuck` means that a `stop` command fails, so its service may still be running. `clean` revokes
+//! that.
 //!
-//! Times are nanoseconds of CLOCK_BOOTTIME, so only this host can use them. If the connection ends
-//! without the body, the command counts as running until the last `until_ns`.
+//! Times are nanoseconds of CLOCK_BOOTTIME, so only this host can use them. If the connection
+//! closes without the body, the command counts as running until the last `until_ns`.
 
 use std::time::Duration;
 
@@ -41,10 +42,9 @@ use super::stream::{SseClosedError, SseWriter};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 use crate::shared::api::{RUN_EXITED_BODY, RunDeadline, RunQuery};
 
-/// The number of commands that may wait or run at a time, beside all other streams: each worker
-/// unit of a server has one.
+/// The limit on commands that wait or run, separate from other streams: a server may have one for
+/// each worker unit.
 pub const MAX_RUN_STREAMS: usize = 256;
-/// The longest line.
 const MAX_LINE_BYTES: usize = 8 * 1024;
 
 /// Serves one `flip run`.
@@ -52,7 +52,7 @@ pub async fn run(
     State(api): State<ApiState>,
     Extension(peer): Extension<ApiPeer>,
     PathName(item): PathName,
-    QueryParams(asked): QueryParams<RunQuery>,
+    QueryParams(query): QueryParams<RunQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
     if !matches!(peer, ApiPeer::Local { .. }) {
@@ -60,77 +60,77 @@ pub async fn run(
         return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", message).hint("use the Unix socket"));
     }
     let (writer, response) = SseWriter::open(&api.run_streams)?;
-    // Commands wait for days. They must not take the connections of everybody else.
+    // Commands can wait for days, so they do not count against the connection limit.
     if let Some(ConnectionSlot { permit, .. }) = request.extensions().get() {
         drop(permit.lock().ok().and_then(|mut permit| permit.take()));
     }
-    let start = CommandRegistration {
-        grace: Duration::from_millis(asked.grace_ms),
-        runs: asked.runs,
-        until: asked.until_ns.map(Time::from_nanos),
-        first: asked.first.then_some(if asked.ready {
+    let registration = CommandRegistration {
+        grace: Duration::from_millis(query.grace_ms),
+        runs: query.runs,
+        until: query.until_ns.map(Time::from_nanos),
+        first: query.first.then_some(if query.ready {
             PrerequisiteProgress::Ready
         } else {
             PrerequisiteProgress::Waits
         }),
     };
-    let seat = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, start)).await;
-    let seat = seat.map_err(|error| match error.status {
+    let command = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, registration)).await;
+    let command = command.map_err(|error| match error.status {
         StatusCode::CONFLICT => ApiError::not_found(error.message),
         _ => error,
     })?;
-    tokio::spawn(stream_lease_status(seat, writer, request.into_body()));
+    tokio::spawn(stream_lease_status(command, writer, request.into_body()));
     Ok(response)
 }
 
-/// Tells a command what it may do, until it is gone.
-async fn stream_lease_status(mut seat: CommandHandle, writer: SseWriter, body: Body) {
-    let mut words = RunReportReader { body, buffer: Vec::new() };
-    let mut first = seat.first();
-    let mut tenure = seat.now();
+/// Streams the lease status to a client until its command has exited or it disconnects.
+async fn stream_lease_status(mut command: CommandHandle, writer: SseWriter, body: Body) {
+    let mut reports = RunReportReader { body, buffer: Vec::new() };
+    let mut first = command.first();
+    let mut status = command.now();
     loop {
-        if let (LeaseStatus::Here(_), Some(_)) = (tenure, &first) {
-            // The newest ones: it may have waited for days.
+        if let (LeaseStatus::Here(_), Some(_)) = (status, &first) {
+            // Read the commands again: the config may have changed while the client waited.
             first = None;
-            let Ok(data) = serde_json::to_string(&seat.first().as_deref()) else { return };
+            let Ok(data) = serde_json::to_string(&command.first().as_deref()) else { return };
             if writer.send(None, Some("first"), &data).await.is_err() {
                 return;
             }
         }
-        let (kind, term) = match tenure {
+        let (kind, deadline) = match status {
             LeaseStatus::Unknown => ("unknown", None),
             LeaseStatus::Away | LeaseStatus::Coming(_) => ("away", None),
-            LeaseStatus::Here(term) => ("here", Some(RunDeadline::from(term))),
-            LeaseStatus::Leaving(term) => ("leaving", Some(RunDeadline::from(term))),
+            LeaseStatus::Here(deadline) => ("here", Some(RunDeadline::from(deadline))),
+            LeaseStatus::Leaving(deadline) => ("leaving", Some(RunDeadline::from(deadline))),
         };
-        let Ok(data) = serde_json::to_string(&term) else { return };
-        let mut told = false;
-        tenure = loop {
+        let Ok(data) = serde_json::to_string(&deadline) else { return };
+        let mut is_sent = false;
+        status = loop {
             let next = async {
-                if !told {
+                if !is_sent {
                     writer.send(None, Some(kind), &data).await?;
-                    told = true;
+                    is_sent = true;
                 }
-                seat.next().await.ok_or(SseClosedError)
+                command.next().await.ok_or(SseClosedError)
             };
-            let word = tokio::select! {
+            let report = tokio::select! {
                 biased;
-                word = words.next() => word,
+                report = reports.next() => report,
                 next = next => match next {
                     Ok(next) => break next,
                     Err(SseClosedError) => return,
                 },
             };
-            match word {
-                Some(RunReport::Exited) => return seat.gone(),
-                Some(RunReport::Progress(progress)) => seat.report(progress),
+            match report {
+                Some(RunReport::Exited) => return command.gone(),
+                Some(RunReport::Progress(progress)) => command.report(progress),
                 None => return,
             }
         };
     }
 }
 
-/// What a command says in the body of its request.
+/// Reads the client's reports from the request body.
 struct RunReportReader {
     body: Body,
     buffer: Vec<u8>,
@@ -143,7 +143,7 @@ enum RunReport {
 }
 
 impl RunReportReader {
-    /// Waits for the next word; `None` if the connection has ended, or says something else. Cancel
+    /// Waits for the next report; `None` if the connection closes or sends anything else. Cancel
     /// safe.
     async fn next(&mut self) -> Option<RunReport> {
         loop {

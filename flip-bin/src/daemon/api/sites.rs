@@ -1,4 +1,4 @@
-//! Routes for the sites of a federation. The server that speaks for this site answers them.
+//! Routes for the sites of a federation. They are forwarded to this site's leader.
 
 use axum::Extension;
 use axum::extract::{Request, State};
@@ -35,15 +35,15 @@ async fn forward_to_leader(
     let unreachable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no_voice", why);
     let FederationResponse { status, body } = federation.request(request).await.map_err(unreachable)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-    let said: Option<serde_json::Value> = serde_json::from_str(&body).ok();
+    let parsed: Option<serde_json::Value> = serde_json::from_str(&body).ok();
     let text = |value: &serde_json::Value| value.as_str().map(str::to_owned);
-    let audited = said.and_then(|said| match status.is_success() {
-        true => text(&said["done"]).map(Ok),
-        false => text(&said["error"]["message"]).map(Err),
+    let audit = parsed.and_then(|parsed| match status.is_success() {
+        true => text(&parsed["done"]).map(Ok),
+        false => text(&parsed["error"]["message"]).map(Err),
     });
     let mut response = json::raw_response((status, body));
-    if let Some(audited) = audited {
-        response.extensions_mut().insert(AuditResult(audited));
+    if let Some(audit) = audit {
+        response.extensions_mut().insert(AuditResult(audit));
     }
     Ok(response)
 }
@@ -60,7 +60,7 @@ pub async fn list(
     forward_to_leader(&api, role, "GET", "/v1/sites", String::new()).await
 }
 
-/// Adds a site to the federation. Answers when it has joined, or when everything is undone.
+/// Adds a site to the federation. Returns when it has joined, or after everything is rolled back.
 #[utoipa::path(
     post, path = "/v1/sites", operation_id = "site_add", tag = "sites",
     request_body = NewSite,
@@ -92,17 +92,17 @@ pub async fn federation(
     request: Request,
 ) -> Result<Response, ApiError> {
     let method = request.method().to_string();
-    let whole = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
-    let path = whole.strip_prefix(FEDERATION_PREFIX).unwrap_or(&whole).to_owned();
+    let full_path = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
+    let path = full_path.strip_prefix(FEDERATION_PREFIX).unwrap_or(&full_path).to_owned();
     let body = json::read_body(request).await?;
     forward_to_leader(&api, role, &method, &path, String::from_utf8_lossy(&body).into_owned()).await
 }
 
 impl ApiState {
-    /// Answers a request that another daemon has checked.
+    /// Serves a request that the forwarding daemon has authorized already.
     pub async fn handle_forwarded(self, request: federation::FederationRequest) -> FederationResponse {
         let federation::FederationRequest { method, path, body, read_only, .. } = request;
-        let endless = ["/v1/status/watch", "/v1/events"].iter().any(|stream| path.starts_with(stream));
+        let is_stream = ["/v1/status/watch", "/v1/events"].iter().any(|stream| path.starts_with(stream));
         let request = Request::builder()
             .method(method.as_str())
             .uri(&path)
@@ -110,7 +110,7 @@ impl ApiState {
             .header("content-type", "application/json")
             .body(axum::body::Body::from(body));
         let response = match request {
-            Ok(request) if !endless => {
+            Ok(request) if !is_stream => {
                 let Ok(response) = TowerToHyperService::new(self.routes()).call(request).await;
                 response
             }

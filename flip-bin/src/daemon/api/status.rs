@@ -19,7 +19,7 @@ use super::json::{self, PathName, QueryParams};
 use super::stream::{self, SseWriter};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 
-/// A status for watchers. It is written once for all of them that have the same role.
+/// A status for watchers, serialized at most once per role.
 pub struct StatusSnapshot {
     status: Arc<Status>,
     for_admins: OnceLock<Bytes>,
@@ -33,16 +33,16 @@ impl StatusSnapshot {
 
     /// Returns the status as an event of a stream.
     fn event(&self, role: ClientRole) -> Bytes {
-        let written = match role {
+        let cached = match role {
             ClientRole::Admin => &self.for_admins,
             ClientRole::Read => &self.for_readers,
         };
-        let write = || {
-            // A status can always be written as JSON.
+        let serialize = || {
+            // Serializing a status cannot fail.
             let line = serde_json::to_string(&status_for_role(&self.status, role)).unwrap_or_default();
             stream::format_event(None, None, &line)
         };
-        written.get_or_init(write).clone()
+        cached.get_or_init(serialize).clone()
     }
 }
 
@@ -54,26 +54,26 @@ fn status_for_role(status: &Status, role: ClientRole) -> Cow<'_, Status> {
     }
 }
 
-/// Returns the current status, with everything that only clients with full rights may get.
+/// Returns the current status, not redacted.
 pub async fn current_status(api: &ApiState) -> Result<Arc<Status>, ApiError> {
     with_timeout(NODE_RESPONSE_TIMEOUT, async { api.node.status().await.ok_or(CommandError::Ended) }).await
 }
 
-/// Answers with a part of the current status.
+/// Responds with a part of the current status.
 async fn respond_with_part<T, F>(api: &ApiState, role: ClientRole, part: F) -> Result<Response, ApiError>
 where
     T: Serialize,
     F: FnOnce(&Status) -> Result<T, ApiError> + Send + 'static,
 {
     let status = current_status(api).await?;
-    let written = move || part(&status_for_role(&status, role)).map(|part| json::response(&part));
-    json::render_blocking(written).await
+    let render = move || part(&status_for_role(&status, role)).map(|part| json::response(&part));
+    json::render_blocking(render).await
 }
 
 /// The whole status.
 #[utoipa::path(
     get, path = "/v1/status", tag = "look",
-    responses((status = 200, body = Status, description = "the whole picture"), ErrorResponses),
+    responses((status = 200, body = Status, description = "the status"), ErrorResponses),
 )]
 pub async fn status(
     State(api): State<ApiState>,
@@ -85,8 +85,8 @@ pub async fn status(
 
 /// The whole status, at once and after every change.
 ///
-/// Server-sent events: the data of each is a status as of `/v1/status`. Changes that
-/// happen before the client has read the last event come as one.
+/// Server-sent events: the data of each is a status as from `/v1/status`. Changes are coalesced
+/// while the client has not read the previous event.
 #[utoipa::path(
     get, path = "/v1/status/watch", tag = "look",
     responses(

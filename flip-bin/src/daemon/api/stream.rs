@@ -1,4 +1,4 @@
-//! Server-sent events: a response that goes on for as long as the client keeps up.
+//! Server-sent events: a response that continues as long as the client keeps up.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,14 +16,13 @@ use tokio::time::timeout;
 
 use super::error::ApiError;
 
-/// The number of streams at a time, of readers and of clients with full rights each. A stream takes
-/// a connection that another client could have.
+/// The limit on open streams, for readers and for admins each. Every stream occupies a connection.
 pub const MAX_STREAMS: usize = 64;
-/// The number of pieces that wait for a slow reader. After that, the writer waits too.
+/// How many chunks are buffered for a slow client before the writer waits.
 const MAX_QUEUED_CHUNKS: usize = 16;
-/// How long a reader may accept no piece.
+/// How long a client may read nothing before its stream is closed.
 const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a silent stream sends a sign of life, so that no proxy takes it for dead.
+/// How often an idle stream sends a comment, so that proxies keep it open.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The writing end of a stream.
@@ -33,26 +32,26 @@ pub struct SseWriter {
     _slot: OwnedSemaphorePermit,
 }
 
-/// The reader is gone, or too slow.
+/// The client has disconnected, or is too slow.
 #[derive(Debug)]
 pub struct SseClosedError;
 
 impl SseWriter {
-    /// Begins a stream.
+    /// Opens a stream, if `streams` has a free slot.
     pub fn open(streams: &Arc<Semaphore>) -> Result<(Self, Response), ApiError> {
         let slot = Arc::clone(streams).try_acquire_owned().map_err(|_| {
             let message = "too many streams are open, and no more are served";
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "too_many_streams", message)
                 .hint("close one of them, or poll instead")
         })?;
-        let (pieces, inbox) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let last = Arc::new(Mutex::new(None));
-        let body = SseBody { inbox, final_chunk: Arc::clone(&last) };
+        let (chunks, inbox) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let final_chunk = Arc::new(Mutex::new(None));
+        let body = SseBody { inbox, final_chunk: Arc::clone(&final_chunk) };
         let mut response = Body::new(body).into_response();
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-        // nginx collects what it passes on until it has some kilobytes, unless it is told not to.
+        // Without this header, nginx buffers some kilobytes before it forwards them.
         response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-        Ok((Self { chunks: pieces, final_chunk: last, _slot: slot }, response))
+        Ok((Self { chunks, final_chunk, _slot: slot }, response))
     }
 
     /// Sends an event, once there is room for it.
@@ -61,20 +60,20 @@ impl SseWriter {
     }
 
     /// Waits for `what`, and keeps the stream alive meanwhile.
-    pub async fn with_keepalive<T>(&self, what: impl Future<Output = T>) -> Result<T, SseClosedError> {
-        let mut what = std::pin::pin!(what);
+    pub async fn with_keepalive<T>(&self, future: impl Future<Output = T>) -> Result<T, SseClosedError> {
+        let mut future = std::pin::pin!(future);
         loop {
             tokio::select! {
-                found = &mut what => return Ok(found),
+                output = &mut future => return Ok(output),
                 () = self.chunks.closed() => return Err(SseClosedError),
                 () = tokio::time::sleep(KEEPALIVE_INTERVAL) => self.send_chunk(Bytes::from_static(b": alive\n\n")).await?,
             }
         }
     }
 
-    /// Sends a piece, such as an [`format_event`], once there is room for it.
-    pub async fn send_chunk(&self, piece: Bytes) -> Result<(), SseClosedError> {
-        match timeout(SLOW_READER_TIMEOUT, self.chunks.send(piece)).await {
+    /// Sends a chunk, such as one from [`format_event`], once there is room for it.
+    pub async fn send_chunk(&self, chunk: Bytes) -> Result<(), SseClosedError> {
+        match timeout(SLOW_READER_TIMEOUT, self.chunks.send(chunk)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(SseClosedError),
             Err(_) => {
@@ -82,14 +81,14 @@ impl SseWriter {
                     format!("the client read nothing for {SLOW_READER_TIMEOUT:?}, so the stream ends");
                 tracing::info!("API: {message}");
                 let why = ApiError::new(StatusCode::REQUEST_TIMEOUT, "slow_reader", message)
-                    .hint("go on from the last id that came, with the header Last-Event-ID");
+                    .hint("resume from the last id received, with the header Last-Event-ID");
                 self.close_with_error(&why);
                 Err(SseClosedError)
             }
         }
     }
 
-    /// Ends the stream. Its last piece says why.
+    /// Sets the `error` event that is sent last, after this writer is dropped.
     pub fn close_with_error(&self, why: &ApiError) {
         let line = String::from_utf8(super::json::bytes(&why.body()).to_vec()).unwrap_or_default();
         *self.final_chunk.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -118,10 +117,10 @@ impl hyper::body::Body for SseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        self.inbox.poll_recv(cx).map(|piece| {
-            let piece =
-                piece.or_else(|| self.final_chunk.lock().unwrap_or_else(PoisonError::into_inner).take());
-            piece.map(|piece| Ok(Frame::data(piece)))
+        self.inbox.poll_recv(cx).map(|chunk| {
+            let chunk =
+                chunk.or_else(|| self.final_chunk.lock().unwrap_or_else(PoisonError::into_inner).take());
+            chunk.map(|chunk| Ok(Frame::data(chunk)))
         })
     }
 }
@@ -133,7 +132,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_reader_that_takes_nothing_is_cut_and_told_why() {
+    async fn a_stalled_client_is_disconnected_with_an_error() {
         let streams = Arc::new(Semaphore::new(1));
         let (writer, response) = SseWriter::open(&streams).unwrap();
         assert!(SseWriter::open(&streams).is_err(), "no more than there is room for");
@@ -152,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_goes_ends_the_wait() {
+    async fn a_disconnect_cancels_the_wait() {
         let streams = Arc::new(Semaphore::new(1));
         let (writer, response) = SseWriter::open(&streams).unwrap();
         assert_eq!(writer.with_keepalive(std::future::ready(7)).await.unwrap(), 7);

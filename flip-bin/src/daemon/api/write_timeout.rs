@@ -1,4 +1,4 @@
-//! A connection that ends if the other end accepts no data for too long.
+//! A stream wrapper that fails if the peer accepts no data for too long.
 
 use std::io;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// How long the other end may accept none of the data that waits for it.
+/// How long a write may make no progress.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection whose writes either make progress in time or fail with [`io::ErrorKind::TimedOut`].
@@ -29,11 +29,11 @@ impl<S> WriteTimeoutStream<S> {
     fn poll_with_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
-        sent: Poll<io::Result<T>>,
+        result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if sent.is_ready() {
+        if result.is_ready() {
             self.is_blocked = false;
-            return sent;
+            return result;
         }
         if !self.is_blocked {
             self.is_blocked = true;
@@ -59,8 +59,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let sent = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.poll_with_timeout(cx, sent)
+        let result = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.poll_with_timeout(cx, result)
     }
 
     fn poll_write_vectored(
@@ -68,8 +68,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let sent = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.poll_with_timeout(cx, sent)
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.poll_with_timeout(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -77,13 +77,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let sent = Pin::new(&mut self.stream).poll_flush(cx);
-        self.poll_with_timeout(cx, sent)
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        self.poll_with_timeout(cx, result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let sent = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.poll_with_timeout(cx, sent)
+        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.poll_with_timeout(cx, result)
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     #[tokio::test]
-    async fn who_takes_nothing_is_cut_and_who_is_slow_is_not() {
+    async fn a_stalled_peer_times_out_and_a_slow_one_does_not() {
         let limit = Duration::from_millis(500);
         let (ours, mut theirs) = duplex(64);
         let mut ours = WriteTimeoutStream::new(ours, limit);

@@ -1,4 +1,4 @@
-//! Changes of the sites: which ones there are, and which global items they share.
+//! Adds and removes sites, and prepares edits of global items.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,24 +16,22 @@ use super::global_items::HANDLERS;
 use super::leader::{SiteLeader, no_majority_hint};
 use super::{FederationRequest, FederationResponse, LEADER_REQUEST_TIMEOUT, STEP_TIMEOUT, SiteMessage};
 
-/// How long the disks of a majority of the sites may take.
+/// How long a majority of the sites may take to store an edit.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The pause before sites are asked again for their consent.
 const VOTER_EDIT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a site may take to arrive after it was let in, in milliseconds.
+/// How long a site may take to come up after it was admitted.
 const SITE_JOIN_TIMEOUT_MS: u64 = 20_000;
-/// How long sites that have just started may refuse a change of the voters, in milliseconds.
+/// How long a refused change of the voter set is retried.
 const VOTER_EDIT_RETRY_WINDOW_MS: u64 = 15_000;
-/// How long a site that leaves may take to give its global items to others.
+/// How long a leaving site may take to hand over its global items.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(50);
-/// The time between two looks while no event comes.
+/// How often the status is polled between events.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl SiteLeader {
-    /// Adds a site (`flip dc add`). If one step fails, all of them are undone.
+    /// Adds a site (`flip dc add`). If one step fails, all are rolled back.
     pub async fn add_site(&self, name: &str, address: SocketAddr) -> Result<String, String> {
-        let _one_at_a_time =
-            self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
+        let _guard = self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
         self.apply_step(&SiteTransition::Found).await?;
         let node = self.node.clone();
         let config = node.config();
@@ -92,7 +90,7 @@ impl SiteLeader {
                         status.members.iter().any(|site| site.id == name && site.state.is_up())
                     };
                     let arrived = wait_for_status(&node, Duration::from_millis(left), is_up).await;
-                    arrived.map_err(|()| format!("site {name} was let in and did not come"))
+                    arrived.map_err(|()| format!("site {name} was admitted but did not come up"))
                 }
                 AdditionAction::Remove => {
                     let remove = vec![Edit::RemoveServer { id: name.to_owned() }];
@@ -105,8 +103,7 @@ impl SiteLeader {
 
     /// Removes a site (`flip dc remove`), after its global items are elsewhere.
     pub async fn remove_site(&self, name: &str) -> Result<String, String> {
-        let _one_at_a_time =
-            self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
+        let _guard = self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
         let node = self.node.clone();
         let config = node.config();
         let sites: Vec<_> = config.servers.iter().filter(|site| !site.retired).collect();
@@ -117,9 +114,9 @@ impl SiteLeader {
         if sites.len() == 1 {
             return Err(format!("{name} is the only site; there is nothing to leave"));
         }
-        let at = config.servers.iter().position(|other| other.id == name);
+        let index = config.servers.iter().position(|other| other.id == name);
         let items = config.systems.iter().flat_map(|system| &system.items);
-        if let Some(item) = items.into_iter().find(|item| item.prefer == at && !item.retired) {
+        if let Some(item) = items.into_iter().find(|item| item.prefer == index && !item.retired) {
             let item = &item.name;
             return Err(format!(
                 "the home of {item} is {name}: give it another one with `flip item set --global SYSTEM {item} prefer=SITE`, \
@@ -140,25 +137,26 @@ impl SiteLeader {
             !is_up || !status.items.iter().any(|item| item.holders.iter().any(|holder| holder.server == name))
         };
         let emptied = wait_for_status(&node, HANDOVER_TIMEOUT, is_empty).await;
-        let last = match emptied {
+        let caveat = match emptied {
             Ok(()) => "",
             Err(()) => ", although it has global items that no other site takes",
         };
         let remove = vec![Edit::RemoveServer { id: name.to_owned() }];
         if let Err(why) = edit_voters(&node, remove, clock::wall_millis() + VOTER_EDIT_RETRY_WINDOW_MS).await
         {
-            // It stays, with all its rights.
+            // Roll back: the site remains a full member.
             let _ = node.undrain(name).await;
             let _ = self.send_step(site.addr, SiteTransition::Admitted).await;
             return Err(why);
         }
-        Ok(format!("site {name} removed{last}"))
+        Ok(format!("site {name} removed{caveat}"))
     }
 
-    /// Lets another site remove this one, because its own node ends before the removal is over.
+    /// Asks another site to remove this one, because this site's node stops before the removal
+    /// completes.
     async fn request_own_removal(&self, sites: &[&Server]) -> Result<String, String> {
         let own = &self.federation.0.settings.site;
-        let mut last = String::new();
+        let mut last_error = String::new();
         for site in sites.iter().filter(|site| site.id != *own) {
             let request = FederationRequest::new("DELETE", &format!("/v1/sites/{own}"), String::new());
             match self
@@ -171,10 +169,10 @@ impl SiteLeader {
                         serde_json::from_value(reply).map_err(|error| error.to_string())?;
                     return reply.to_result();
                 }
-                Err(why) => last = format!("site {}: {why}", site.id),
+                Err(why) => last_error = format!("site {}: {why}", site.id),
             }
         }
-        Err(format!("no other site can let {own} go: {last}"))
+        Err(format!("no other site can remove {own}: {last_error}"))
     }
 
     async fn send_step(&self, to: SocketAddr, step: SiteTransition) -> Result<(), String> {
@@ -199,7 +197,7 @@ async fn edit_voters(node: &Handle, edits: Vec<Edit>, until_ms: u64) -> Result<(
     }
 }
 
-/// Waits until the status is as wanted.
+/// Waits up to `limit` until the status satisfies `is_done`.
 async fn wait_for_status(
     node: &Handle,
     limit: Duration,
@@ -240,7 +238,8 @@ pub fn complete_global_edits(edits: Vec<Edit>, config: &Config) -> Vec<Edit> {
     all
 }
 
-/// Names an address that has no other name, because the sites do not know what an address is.
+/// Uses an item's address as its default name, because the federation identifies items by name
+/// only.
 pub fn with_default_name(mut value: Value) -> Value {
     let ip = value.get("ip").cloned();
     if let (Some(entry), Some(ip)) = (value.as_object_mut(), ip) {

@@ -16,14 +16,14 @@ use serde_json::{Map, Value};
 pub const HANDLERS: [&str; 2] = [SITE_HANDLERS.0, SITE_HANDLERS.1];
 /// Keys of a global item that concern sites. All others are for the cluster that holds it.
 const SITE_LEVEL_KEYS: [&str; 6] = ["global", "prefer", "servers", "apart", "isolated", "failback"];
-/// The time between two looks while no event comes.
+/// How often the status is polled between events.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Adds the systems of a federation to a registry. `node` is that of the site's own cluster.
 pub fn register(registry: &mut Registry, node: &Handle) {
     let node = node.clone();
     let [up, down] = HANDLERS;
-    registry.register_with(up, down, move |assigned| GlobalItems::new(node.clone(), assigned));
+    registry.register_with(up, down, move |assignment| GlobalItems::new(node.clone(), assignment));
 }
 
 struct GlobalItems {
@@ -54,18 +54,18 @@ impl GlobalItem {
 }
 
 impl GlobalItems {
-    fn new(node: Handle, assigned: &SystemAssignment<'_>) -> Self {
-        let items = assigned.system.items.iter().map(|item| {
-            let mut own = item.own.clone().unwrap_or_default();
+    fn new(node: Handle, assignment: &SystemAssignment<'_>) -> Self {
+        let items = assignment.system.items.iter().map(|item| {
+            let mut settings = item.own.clone().unwrap_or_default();
             for key in SITE_LEVEL_KEYS {
-                own.remove(key);
+                settings.remove(key);
             }
-            Arc::new(GlobalItem { name: item.name.clone(), settings: own })
+            Arc::new(GlobalItem { name: item.name.clone(), settings })
         });
-        Self { node, system: assigned.system.name.clone(), items: items.collect() }
+        Self { node, system: assignment.system.name.clone(), items: items.collect() }
     }
 
-    /// Makes an edit, and waits until the item is as wanted on all servers of the site.
+    /// Submits an edit, and waits until the item's status in this site satisfies `is_done`.
     fn edit_and_wait(
         &self,
         item: usize,
@@ -79,7 +79,7 @@ impl GlobalItems {
         let removes = matches!(edit, Edit::RemoveItem { .. });
         Box::pin(async move {
             let mut events = node.events();
-            let status = node.status().await.ok_or("the daemon is ending")?;
+            let status = node.status().await.ok_or("the daemon is shutting down")?;
             let found = find_item(&status, &system, &name);
             if removes && found.is_none() {
                 return Ok(());
@@ -89,11 +89,11 @@ impl GlobalItems {
                 super::submit_edits(&node, vec![edit], limit).await?;
             }
             loop {
-                let status = node.status().await.ok_or("the daemon is ending")?;
+                let status = node.status().await.ok_or("the daemon is shutting down")?;
                 if find_item(&status, &system, &name).map_or(removes, is_done) {
                     return Ok(());
                 }
-                // The caller's time limit ends this.
+                // The hook's timeout bounds this loop.
                 let _ = tokio::time::timeout(STATUS_POLL_INTERVAL, events.recv()).await;
             }
         })
@@ -128,7 +128,7 @@ impl System for GlobalItems {
         let system = self.system.clone();
         let items = self.items.clone();
         Box::pin(async move {
-            let status = node.status().await.ok_or("the daemon is ending")?;
+            let status = node.status().await.ok_or("the daemon is shutting down")?;
             let is_here = |item: &Arc<GlobalItem>| {
                 find_item(&status, &system, &item.name).is_some_and(|found| !found.retired)
             };

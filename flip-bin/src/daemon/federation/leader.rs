@@ -1,4 +1,4 @@
-//! The server that speaks for its site: it has the site's address, and runs the site's node in the
+//! The site leader: the server that holds the site's address. It runs the site's node in the
 //! federation.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,15 +32,14 @@ use crate::daemon::api::ApiState;
 use crate::shared::keys::HexKey;
 use crate::shared::remaining::is_active_on;
 
-/// The time between two looks at the state of the site, and at whether this server speaks for it.
+/// How often the site's state and the leadership are checked.
 const LEADER_TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause before an item is given to the federation again.
+/// The delay before publishing a global item is retried.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How long a lease of global items lasts, in milliseconds: longer than another server of the site
-/// needs to take over as the voice.
+/// The lease duration for global items: longer than a failover of the site leader takes.
 const LEASE_MS: u64 = 15_000;
 
-/// Speaks for the site whenever this server has its address.
+/// Acts as site leader whenever this server holds the site's address.
 pub async fn run(federation: FederationHandle) {
     let node = federation.0.node.clone();
     let mut events = node.events();
@@ -49,25 +48,25 @@ pub async fn run(federation: FederationHandle) {
         if has_address {
             run_as_leader(&federation, &node).await;
         }
-        // Another event may be the reason for a change, so a look follows soon in any case.
+        // Any event may mean that the address has moved.
         let _ = tokio::time::timeout(LEADER_TICK_INTERVAL, events.recv()).await;
     }
 }
 
-/// Returns whether this server holds the address of the site; none if the node has ended.
+/// Returns whether this server holds the address of the site; `None` if the node has stopped.
 async fn holds_site_address(federation: &FederationHandle, node: &Handle) -> Option<bool> {
     let status = node.status().await?;
     let config = node.config();
     let address = federation.0.settings.address.ip();
     let items = config.systems.iter().flat_map(|system| system.items.iter().map(move |item| (system, item)));
-    let mut voices = items.filter(|(_, item)| item.ip.as_ref().is_some_and(|ip| ip.has(address)));
-    Some(voices.any(|(system, item)| is_active_on(&status, &system.name, &item.name, &config.my().id)))
+    let mut site_items = items.filter(|(_, item)| item.ip.as_ref().is_some_and(|ip| ip.has(address)));
+    Some(site_items.any(|(system, item)| is_active_on(&status, &system.name, &item.name, &config.my().id)))
 }
 
 /// Runs the node of the site until this server no longer has its address.
 async fn run_as_leader(federation: &FederationHandle, node: &Handle) {
-    tracing::info!("speaks for site {}", federation.0.settings.site);
-    let ends = async {
+    tracing::info!("this server is now the leader of site {}", federation.0.settings.site);
+    let address_lost = async {
         loop {
             tokio::time::sleep(LEADER_TICK_INTERVAL).await;
             if holds_site_address(federation, node).await != Some(true) {
@@ -76,61 +75,62 @@ async fn run_as_leader(federation: &FederationHandle, node: &Handle) {
         }
     };
     tokio::select! {
-        () = ends => {}
+        () = address_lost => {}
         () = run_generations(federation, node) => {}
     }
-    let voice = federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner).take();
-    if let Some(voice) = voice {
-        voice.node.abort();
-        voice.node.ended().await;
+    let leader = federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner).take();
+    if let Some(leader) = leader {
+        leader.node.abort();
+        leader.node.ended().await;
     }
-    tracing::info!("no longer speaks for site {}", federation.0.settings.site);
+    tracing::info!("this server is no longer the leader of site {}", federation.0.settings.site);
 }
 
-/// Runs one node after the other: a site gets another one when it joins or leaves a federation.
+/// Restarts the site's node whenever it stops, as it does when the site joins or leaves a
+/// federation.
 async fn run_generations(federation: &FederationHandle, node: &Handle) {
-    let mut said = String::new();
+    let mut last_error = String::new();
     loop {
         if let Err(why) = run_generation(federation, node).await {
-            if why != said {
-                tracing::warn!("cannot speak for site {} yet: {why}", federation.0.settings.site);
+            if why != last_error {
+                tracing::warn!("cannot act as leader of site {} yet: {why}", federation.0.settings.site);
             }
-            said = why;
+            last_error = why;
             tokio::time::sleep(LEADER_TICK_INTERVAL).await;
         }
     }
 }
 
 async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<(), String> {
-    let mut saved = StoredSiteState::load(node).await?;
+    let mut stored = StoredSiteState::load(node).await?;
     let now = clock::wall_millis();
-    saved.generation = Start::next_generation((saved.generation > 0).then_some(saved.generation), now);
-    let (catalog, local, config) = site_node_config(federation, &saved)?;
+    stored.generation = Start::next_generation((stored.generation > 0).then_some(stored.generation), now);
+    let (catalog, local, config) = site_node_config(federation, &stored)?;
     let mut registry = Registry::default();
     register(&mut registry, node);
-    let (questions, mut asked) = mpsc::unbounded_channel();
+    let (request_sender, mut requests) = mpsc::unbounded_channel();
     let state = Arc::new(SiteStore {
         node: node.clone(),
-        stored: Mutex::new(saved.clone()),
+        stored: Mutex::new(stored.clone()),
         write_lock: AsyncMutex::new(()),
         maybe_removed: AtomicBool::new(false),
     });
-    let longest = Duration::from_millis(saved.lease_ms);
+    let longest = Duration::from_millis(stored.lease_ms);
     let builder = Flip::builder(Arc::new(config))
         .registry(registry)
         .catalog(catalog, local)
-        .generation(saved.generation)
-        .keys(saved.keys.decode().and_then(|bytes| StoredKeys::from_bytes(&bytes).ok()))
-        .marks(saved.marks.decode().and_then(|bytes| StoredFlags::from_bytes(&bytes).ok()))
+        .generation(stored.generation)
+        .keys(stored.keys.decode().and_then(|bytes| StoredKeys::from_bytes(&bytes).ok()))
+        .marks(stored.marks.decode().and_then(|bytes| StoredFlags::from_bytes(&bytes).ok()))
         .longest_lease((!longest.is_zero()).then_some(longest))
-        .program(SiteNodeHooks { state: Arc::clone(&state), requests: questions });
+        .program(SiteNodeHooks { state: Arc::clone(&state), requests: request_sender });
     let flip = builder.start().await.map_err(|error| error.to_string())?;
-    if is_member(&saved.site) {
-        // The clock of the next server that speaks for the site may be behind.
+    if is_member(&stored.site) {
+        // Store the new generation: the next leader's clock may be behind.
         let state = Arc::clone(&state);
         tokio::spawn(async move { state.update(|_| ()).await });
     }
-    let voice = Arc::new(SiteLeader {
+    let leader = Arc::new(SiteLeader {
         federation: federation.clone(),
         state,
         node: flip.handle(),
@@ -138,30 +138,30 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
         published: AsyncMutex::default(),
         change_lock: AsyncMutex::new(()),
     });
-    *federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&voice));
+    *federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&leader));
     let mut running = tokio::spawn(flip.run());
-    let mut turns = pin!(async {
+    let mut ticks = pin!(async {
         loop {
-            voice.tick().await;
+            leader.tick().await;
             tokio::time::sleep(LEADER_TICK_INTERVAL).await;
         }
     });
     loop {
         tokio::select! {
-            () = &mut turns => {}
-            end = &mut running => return match end {
+            () = &mut ticks => {}
+            exit = &mut running => return match exit {
                 // The federation removed this site.
-                Ok(Ok(NodeExit::Left)) => voice.state.update(StoredSiteState::leave).await,
+                Ok(Ok(NodeExit::Left)) => leader.state.update(StoredSiteState::leave).await,
                 Ok(Ok(NodeExit::Aborted)) => Ok(()),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(error) => Err(error.to_string()),
             },
-            () = voice.restart.notified() => voice.node.abort(),
-            Some(question) = asked.recv() => {
-                let voice = Arc::clone(&voice);
+            () = leader.restart.notified() => leader.node.abort(),
+            Some(request) = requests.recv() => {
+                let leader = Arc::clone(&leader);
                 tokio::spawn(async move {
-                    let answer = serde_json::to_string(&voice.handle_message(&question.text).await);
-                    voice.node.answer(&question, answer.unwrap_or_default()).await;
+                    let response = serde_json::to_string(&leader.handle_message(&request.text).await);
+                    leader.node.answer(&request, response.unwrap_or_default()).await;
                 });
             }
         }
@@ -171,21 +171,21 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
 /// Returns the catalog, the local settings and the config of the site's node.
 fn site_node_config(
     federation: &FederationHandle,
-    saved: &StoredSiteState,
+    stored: &StoredSiteState,
 ) -> Result<(Catalog, LocalSettings, Config), String> {
-    let own = &federation.0.settings;
+    let settings = &federation.0.settings;
     let scripts = HANDLERS.map(|name| NamedScript { name, found: ScriptFileStatus::Body });
     let known = scripts.iter().map(ResolvedScript::of).collect();
-    let stored = if is_member(&saved.site) { saved.catalog() } else { None };
-    let file = if stored.is_some() {
+    let stored_catalog = if is_member(&stored.site) { stored.catalog() } else { None };
+    let file = if stored_catalog.is_some() {
         FileLayer::default()
     } else {
         let text = json!({
-            "id": own.site,
+            "id": settings.site,
             "key": String::from(HexKey(federation.0.key.clone())),
             "profile": "wan",
             "lease": LEASE_MS,
-            "servers": { &own.site: { "ip": own.address.ip(), "port": own.address.port() } },
+            "servers": { &settings.site: { "ip": settings.address.ip(), "port": settings.address.port() } },
         })
         .to_string();
         let source = ConfigSource { file: "federation", text: &text };
@@ -195,12 +195,13 @@ fn site_node_config(
         })?;
         catalog::open(&text, &loaded.config, &scripts).0
     };
-    let local = LocalSettings::alone(&own.site, federation.0.key.clone()).with_scripts(known);
-    let begun = catalog::load_at_start(&file, &local, stored).map_err(|invalid| invalid.to_string())?;
-    Ok((begun.catalog, local, begun.config))
+    let local = LocalSettings::alone(&settings.site, federation.0.key.clone()).with_scripts(known);
+    let startup =
+        catalog::load_at_start(&file, &local, stored_catalog).map_err(|invalid| invalid.to_string())?;
+    Ok((startup.catalog, local, startup.config))
 }
 
-/// Returns whether a site has a catalog that it shares with others, or will share.
+/// Returns whether a site is in a federation, and so has a shared catalog to store.
 const fn is_member(site: &SiteMembership) -> bool {
     matches!(site, SiteMembership::Member | SiteMembership::CandidateReview { .. } | SiteMembership::Leaving)
 }
@@ -209,7 +210,7 @@ const fn is_member(site: &SiteMembership) -> bool {
 struct SiteStore {
     node: Handle,
     stored: Mutex<StoredSiteState>,
-    /// One write at a time, so that the last one has everything.
+    /// Serializes writes, so that the last one includes all changes.
     write_lock: AsyncMutex<()>,
     /// True if a site with a quorum does not know this one.
     maybe_removed: AtomicBool,
@@ -222,13 +223,13 @@ impl SiteStore {
 
     async fn update(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
         change(&mut self.stored.lock().unwrap_or_else(PoisonError::into_inner));
-        let _turn = self.write_lock.lock().await;
-        let saved = self.get();
-        saved.store(&self.node).await
+        let _guard = self.write_lock.lock().await;
+        let stored = self.get();
+        stored.store(&self.node).await
     }
 }
 
-/// Stores what the site's node wants to keep.
+/// Persists the state of the site's node, and passes on requests to it.
 struct SiteNodeHooks {
     state: Arc<SiteStore>,
     requests: mpsc::UnboundedSender<ProgramRequest>,
@@ -257,49 +258,50 @@ impl Program for SiteNodeHooks {
     }
 
     fn store_generation(&mut self, generation: u64) {
-        self.persist(move |saved| saved.generation = saved.generation.max(generation), Box::new(drop));
+        self.persist(move |stored| stored.generation = stored.generation.max(generation), Box::new(drop));
     }
 
     fn store_lease(&mut self, lease: Duration) {
         let lease_ms = lease.as_millis() as u64;
-        self.persist(move |saved| saved.lease_ms = lease_ms, Box::new(drop));
+        self.persist(move |stored| stored.lease_ms = lease_ms, Box::new(drop));
     }
 
     fn store_keys(&mut self, keys: &StoredKeys) {
         let keys = Base64Bytes::encode(&keys.to_bytes());
-        self.persist(move |saved| saved.keys = keys, Box::new(drop));
+        self.persist(move |stored| stored.keys = keys, Box::new(drop));
     }
 
-    fn store_marks(&mut self, marks: &StoredFlags) {
-        let marks = Base64Bytes::encode(&marks.to_bytes());
-        self.persist(move |saved| saved.marks = marks, Box::new(drop));
+    fn store_marks(&mut self, flags: &StoredFlags) {
+        let flags = Base64Bytes::encode(&flags.to_bytes());
+        self.persist(move |stored| stored.marks = flags, Box::new(drop));
     }
 
     fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        self.persist(move |saved| saved.write_catalog(&bytes, whole), done);
+        self.persist(move |stored| stored.write_catalog(&bytes, whole), done);
     }
 
     fn is_global(&self) -> bool {
         true
     }
 
-    fn asked(&mut self, question: ProgramRequest) {
-        // Without a voice, nobody answers.
-        let _ = self.requests.send(question);
+    fn asked(&mut self, request: ProgramRequest) {
+        // If this server is no longer the leader, the request gets no response.
+        let _ = self.requests.send(request);
     }
 }
 
-/// This server, while it speaks for its site.
+/// This server's role while it is the site leader.
 pub struct SiteLeader {
     pub(super) federation: FederationHandle,
     state: Arc<SiteStore>,
     /// The site's node in the federation.
     pub(super) node: Handle,
-    /// Asks for another node, with the saved state.
+    /// Restarts the node from the stored state.
     restart: Notify,
-    /// Items that were given to the federation. If somebody removes one there, it stays removed.
+    /// The items that were published already, so that one that is removed in the federation stays
+    /// removed.
     published: AsyncMutex<BTreeSet<(String, String)>>,
-    /// Held by a change of the sites.
+    /// Held while a site is added or removed.
     pub(super) change_lock: AsyncMutex<()>,
 }
 
@@ -313,7 +315,7 @@ struct SiteToAdd {
 }
 
 impl SiteLeader {
-    /// Takes a step of the site to another state.
+    /// Applies a transition to the site's membership state, and stores it.
     pub(super) async fn apply_step(&self, step: &SiteTransition) -> Result<(), String> {
         let before = self.state.get().site;
         let site = before.clone().after(step, &self.federation.0.settings.site, clock::wall_millis())?;
@@ -323,16 +325,16 @@ impl SiteLeader {
         tracing::info!("site {} is {} now", self.federation.0.settings.site, site.name());
         let founds = before == SiteMembership::Standalone && site == SiteMembership::Member;
         let catalog = if founds { self.node.catalog().await.ok() } else { None };
-        let change = |saved: &mut StoredSiteState| {
-            saved.site = site;
+        let change = |stored: &mut StoredSiteState| {
+            stored.site = site;
             if let Some(catalog) = &catalog {
-                saved.set_catalog(catalog);
+                stored.set_catalog(catalog);
             }
         };
         self.state.update(change).await
     }
 
-    /// Does what the state of the site wants without being asked.
+    /// Does the periodic work of the current membership state.
     async fn tick(&self) {
         let site = self.state.get().site;
         let now = clock::wall_millis();
@@ -340,16 +342,16 @@ impl SiteLeader {
             SiteMembership::Invited { members, until_ms, .. } if now < *until_ms => {
                 let members = members.clone();
                 let config = self.node.config();
-                // An invited site is let in when the config of the federation names it.
+                // An invited site is admitted when the config of the federation names it.
                 let found = join::catalog(&members, &config, Duration::ZERO).await;
                 let own = CatalogKey::Server(self.federation.0.settings.site.clone());
                 if let Some(catalog) = found.ok().filter(|catalog| catalog.value(&own).is_some())
                     && let Ok(site) =
                         site.after(&SiteTransition::Admitted, &self.federation.0.settings.site, now)
                 {
-                    let change = |saved: &mut StoredSiteState| {
-                        saved.site = site;
-                        saved.set_catalog(&catalog);
+                    let change = |stored: &mut StoredSiteState| {
+                        stored.site = site;
+                        stored.set_catalog(&catalog);
                     };
                     if self.state.update(change).await.is_ok() {
                         tracing::info!("site {} has joined a federation", self.federation.0.settings.site);
@@ -369,10 +371,10 @@ impl SiteLeader {
                     // Another site may have done so.
                     let _ = submit_edits(&self.node, edits, STEP_TIMEOUT).await;
                 }
-                let _ = self.state.update(|saved| saved.site = SiteMembership::Member).await;
+                let _ = self.state.update(|stored| stored.site = SiteMembership::Member).await;
             }
             SiteMembership::Invited { .. } => {
-                let _ = self.state.update(|saved| saved.site = SiteMembership::Standalone).await;
+                let _ = self.state.update(|stored| stored.site = SiteMembership::Standalone).await;
             }
             SiteMembership::Member if self.state.maybe_removed.load(Ordering::Relaxed) => {
                 self.leave_if_removed().await
@@ -400,7 +402,7 @@ impl SiteLeader {
         }
     }
 
-    /// Gives the federation the global items in the config file of this site, each once.
+    /// Publishes the global items in this site's config file to the federation, each once.
     async fn publish_global_items(&self) {
         let Ok(catalog) = self.state.node.catalog().await else { return };
         let config = self.node.config();
@@ -417,16 +419,16 @@ impl SiteLeader {
             }
             let edits = complete_global_edits(vec![Edit::SetItem { system, value, new: true }], &config);
             if let Err(why) = submit_edits(&self.node, edits, STEP_TIMEOUT).await {
-                tracing::warn!("the federation does not take {}/{} yet: {why}", known.0, known.1);
+                tracing::warn!("cannot publish {}/{} to the federation yet: {why}", known.0, known.1);
                 tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
                 self.published.lock().await.remove(&known);
             }
-            // Another one may need the same system, and finds it in the next turn.
+            // One item per tick: the next may need the system that this edit creates.
             return;
         }
     }
 
-    /// Answers a question of another site, or of another server of this one.
+    /// Handles a message from another site, or from another server of this site.
     async fn handle_message(&self, text: &str) -> Result<Value, String> {
         match serde_json::from_str(text) {
             Ok(SiteMessage::Step(step)) => self.apply_step(&step).await.map(|()| Value::Null),
@@ -434,11 +436,11 @@ impl SiteLeader {
                 let reply = self.federation.serve_once(self, request).await;
                 serde_json::to_value(reply).map_err(|error| error.to_string())
             }
-            Err(error) => Err(format!("this release of flip does not understand the question: {error}")),
+            Err(error) => Err(format!("this release of flip does not understand the request: {error}")),
         }
     }
 
-    /// Answers a request of the API.
+    /// Serves an API request.
     pub async fn serve(&self, request: FederationRequest) -> FederationResponse {
         let FederationRequest { method, path, body, .. } = &request;
         match (method.as_str(), path.strip_prefix("/v1/sites")) {

@@ -1,16 +1,15 @@
 //! Sites: this cluster as a member of a federation.
 //!
 //! ```text
-//!  flip dc ─► any daemon ─► the server with the site's address: Voice ◄─► the voices of other sites
+//!  flip dc ─► any daemon ─► SiteLeader (holds the site's address) ◄─► the leaders of other sites
 //!                                │ a node of its own, whose servers are sites
 //!                                ▼
 //!                           GlobalItems ─► edits of this cluster's catalog
 //! ```
 //!
-//! The server that holds the site's address (`federation.ip`) speaks for the site. It runs a second
-//! node, with the federation's key, whose catalog lists sites and global items. The state of that
-//! node is a note in this cluster's own catalog, so the next server goes on where the last one
-//! ended.
+//! The server that holds the site's address (`federation.ip`) is the site leader. It runs a second
+//! node, with the federation's key, whose catalog lists sites and global items. That node's state
+//! is stored as notes in this cluster's catalog, so the next leader resumes from it.
 
 mod change;
 mod global_items;
@@ -39,24 +38,23 @@ use self::leader::SiteLeader;
 use self::stored_state::StoredSiteState;
 use crate::shared::keys;
 
-/// The id of every federation, which is the default of clusters: its key keeps it apart.
+/// Every federation uses the default cluster id; only its key separates it from other clusters.
 const CLUSTER_ID: &str = "flip";
-/// How long the voice of this site may take for a request.
+/// How long the site leader may take for a request.
 const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_millis(ADDITION_TIMEOUT_MS + 10_000);
 /// How long another site may take for a step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of answers that are kept.
 const MAX_CACHED_RESPONSES: usize = 64;
-/// The time between two looks at the answer to a request that was asked again.
+/// How often a duplicate request checks whether the original has its response.
 const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time between two looks at the sites, for `flip status`.
+/// How often the sites are polled for `flip status`.
 const SITES_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A question to the voice of a site.
+/// A message to a site leader.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum SiteMessage {
-    /// From another site: take this step.
+    /// From another site: apply this transition.
     Step(SiteTransition),
     /// From a server of the same site: a request of the API.
     Request(FederationRequest),
@@ -72,7 +70,7 @@ pub struct FederationRequest {
     pub method: String,
     pub path: String,
     pub body: String,
-    /// True if a reader asks, so that the answer is redacted.
+    /// True for a reader's request, whose response is redacted.
     #[serde(default)]
     pub read_only: bool,
 }
@@ -86,13 +84,13 @@ impl FederationRequest {
         Self { id: u64::from_be_bytes(id), read_only: false, ..Self::new_read_only(method, path, body) }
     }
 
-    /// Returns a request of a reader. It may be carried out again, so no answer is kept for it.
+    /// Returns a request of a reader. It may be carried out again, so its response is not cached.
     pub fn new_read_only(method: &str, path: &str, body: String) -> Self {
         Self { id: 0, method: method.to_owned(), path: path.to_owned(), body, read_only: true }
     }
 }
 
-/// The answer to a request.
+/// The response to a [`FederationRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FederationResponse {
     pub status: u16,
@@ -100,7 +98,7 @@ pub struct FederationResponse {
 }
 
 impl FederationResponse {
-    /// Returns an answer with a line about what was done, or the reason why not.
+    /// Builds a 200 response from a success message, or a 409 from an error.
     fn from_result(result: Result<String, String>) -> Self {
         let (status, body) = match result {
             Ok(done) => (200, serde_json::json!({ "done": done })),
@@ -109,7 +107,7 @@ impl FederationResponse {
         Self { status, body: body.to_string() }
     }
 
-    /// Returns what [`FederationResponse::from_result`] got.
+    /// The inverse of [`FederationResponse::from_result`].
     fn to_result(&self) -> Result<String, String> {
         let body: Value = serde_json::from_str(&self.body).unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or(&self.body).to_owned();
@@ -117,7 +115,7 @@ impl FederationResponse {
     }
 }
 
-/// This site, for the API of any of its servers.
+/// Access to the federation from any server of this site.
 #[derive(Clone)]
 pub struct FederationHandle(Arc<FederationInner>);
 
@@ -125,17 +123,16 @@ struct FederationInner {
     settings: FederationConfig,
     key: ClusterKey,
     node: Handle,
-    /// Some while this server speaks for the site.
+    /// Set while this server is the site leader.
     leader: Mutex<Option<Arc<SiteLeader>>>,
-    /// The sites at the last look.
+    /// The result of the last poll.
     last_sites: Mutex<Option<FederationStatus>>,
-    /// The last requests with their answers, for clients that ask again: the node that they asked
-    /// may have ended meanwhile, because its site left.
+    /// Recent request ids with their responses, for clients that retry: the node that they called
+    /// may have stopped meanwhile, because its site left.
     response_cache: Mutex<VecDeque<(u64, Option<FederationResponse>)>>,
 }
 
-/// Returns the sites that went up or down between two looks. A site that is new is not one of them
-/// until it is up.
+/// Returns the sites that went up or down between two polls. A new site counts only once it is up.
 fn changed_sites<'a>(
     before: Option<&FederationStatus>,
     now: Option<&'a FederationStatus>,
@@ -155,9 +152,11 @@ async fn submit_edits(node: &Handle, edits: Vec<Edit>, timeout: Duration) -> Res
 }
 
 /// Reads the key of the federation. The daemon may not be able to do so later.
-pub fn read_key(config: &Config, beside: &Path) -> anyhow::Result<Option<ClusterKey>> {
-    let Some(own) = &config.federation else { return Ok(None) };
-    keys::read(&beside.join(&own.key_file)).map(|key| Some(key.0)).context("the key of the federation")
+pub fn read_key(config: &Config, config_dir: &Path) -> anyhow::Result<Option<ClusterKey>> {
+    let Some(settings) = &config.federation else { return Ok(None) };
+    keys::read(&config_dir.join(&settings.key_file))
+        .map(|key| Some(key.0))
+        .context("the key of the federation")
 }
 
 impl FederationHandle {
@@ -172,7 +171,7 @@ impl FederationHandle {
         }))
     }
 
-    /// Speaks for the site whenever this server has its address, for as long as the node runs.
+    /// Polls the sites, and acts as site leader when it holds the address, until the node stops.
     pub async fn run(self) {
         tokio::select! {
             () = self.clone().poll_sites() => {}
@@ -180,23 +179,23 @@ impl FederationHandle {
         }
     }
 
-    /// Follows the sites, for `flip status`.
+    /// Polls the sites for `flip status`, and reports those that go up or down.
     async fn poll_sites(self) {
-        let mut looks = tokio::time::interval(SITES_POLL_INTERVAL);
+        let mut ticks = tokio::time::interval(SITES_POLL_INTERVAL);
         let mut known: Option<FederationStatus> = None;
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             let request = FederationRequest::new_read_only("GET", "/v1/sites", String::new());
             let reply = self.request_with_timeout(request, SITES_POLL_INTERVAL).await;
-            let seen: Option<FederationStatus> =
+            let current: Option<FederationStatus> =
                 reply.ok().and_then(|reply| serde_json::from_str(&reply.body).ok());
-            let before = std::mem::replace(&mut *self.lock_last_sites(), seen.clone());
-            // While nobody speaks for this site, nothing is known of the others.
+            let before = std::mem::replace(&mut *self.lock_last_sites(), current.clone());
+            // Without a leader the sites are unknown, so compare with the last known state.
             let before = before.or(known);
-            for site in changed_sites(before.as_ref(), seen.as_ref()) {
+            for site in changed_sites(before.as_ref(), current.as_ref()) {
                 self.0.node.report(Record::site(&site.name, site.is_up())).await;
             }
-            known = seen.or(before);
+            known = current.or(before);
         }
     }
 
@@ -204,15 +203,15 @@ impl FederationHandle {
         self.0.last_sites.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the sites at the last look, for `flip status`; none while nobody speaks for this one.
+    /// Returns the sites from the last poll; `None` while this site has no leader.
     pub fn sites(&self) -> Option<FederationStatus> {
         self.lock_last_sites().clone()
     }
 
     /// Returns the metrics of the sites, in the text format of Prometheus.
     pub fn metrics(&self) -> String {
-        let seen = self.lock_last_sites();
-        let sites = || seen.iter().flat_map(|sites| &sites.sites);
+        let current = self.lock_last_sites();
+        let sites = || current.iter().flat_map(|sites| &sites.sites);
         let mut text = String::from("# HELP flip_site_up 1 if the site is up\n# TYPE flip_site_up gauge\n");
         // Writing to a string does not fail.
         for site in sites() {
@@ -227,57 +226,56 @@ impl FederationHandle {
         text
     }
 
-    /// Returns what `flip status` says of the sites.
+    /// Returns the hints about sites for `flip status`.
     pub fn hints(&self) -> Vec<String> {
-        let seen = self.lock_last_sites();
-        let Some(sites) = &*seen else {
+        let current = self.lock_last_sites();
+        let Some(sites) = &*current else {
             return vec![format!(
-                "nobody speaks for site {}: no server has its address {}",
+                "site {} has no leader: no server has its address {}",
                 self.0.settings.site,
                 self.0.settings.address.ip()
             )];
         };
         let away = sites.sites.iter().filter(|site| site.state != "up");
-        let away =
-            away.map(|site| format!("site {} is {}; `flip dc status` says more", site.name, site.state));
+        let away = away.map(|site| format!("site {} is {}; see `flip dc status`", site.name, site.state));
         away.chain(sites.hints.iter().cloned()).collect()
     }
 
-    /// Carries out a request, or returns the answer to it if it was asked before.
-    async fn serve_once(&self, voice: &SiteLeader, request: FederationRequest) -> FederationResponse {
+    /// Serves a request, or returns the cached response if it is a duplicate.
+    async fn serve_once(&self, leader: &SiteLeader, request: FederationRequest) -> FederationResponse {
         let id = request.id;
         if id == 0 {
-            return voice.serve(request).await;
+            return leader.serve(request).await;
         }
-        while let Some(answer) = self.get_or_register_request(id) {
-            if let Some(reply) = answer {
+        while let Some(response) = self.get_or_register_request(id) {
+            if let Some(reply) = response {
                 return reply;
             }
             tokio::time::sleep(RESPONSE_POLL_INTERVAL).await;
         }
-        let reply = voice.serve(request).await;
-        let mut answers = self.0.response_cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, answer)) = answers.iter_mut().find(|(known, _)| *known == id) {
-            *answer = Some(reply.clone());
+        let reply = leader.serve(request).await;
+        let mut cache = self.0.response_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, response)) = cache.iter_mut().find(|(known, _)| *known == id) {
+            *response = Some(reply.clone());
         }
         reply
     }
 
-    /// Notes that a request is being carried out. If it was before, returns its answer, as far as
-    /// there is one.
+    /// Registers a new request and returns `None`. For a duplicate, returns its response, which is
+    /// itself `None` while the original is in progress.
     fn get_or_register_request(&self, id: u64) -> Option<Option<FederationResponse>> {
-        let mut answers = self.0.response_cache.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = answers.iter().find(|(known, _)| *known == id).map(|(_, answer)| answer.clone());
+        let mut cache = self.0.response_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = cache.iter().find(|(known, _)| *known == id).map(|(_, response)| response.clone());
         if known.is_none() {
-            answers.push_back((id, None));
-            if answers.len() > MAX_CACHED_RESPONSES {
-                answers.pop_front();
+            cache.push_back((id, None));
+            if cache.len() > MAX_CACHED_RESPONSES {
+                cache.pop_front();
             }
         }
         known
     }
 
-    /// Passes a request to the server that speaks for this site.
+    /// Forwards a request to this site's leader.
     pub async fn request(&self, request: FederationRequest) -> Result<FederationResponse, String> {
         self.request_with_timeout(request, LEADER_REQUEST_TIMEOUT).await
     }
@@ -285,37 +283,37 @@ impl FederationHandle {
     async fn request_with_timeout(
         &self,
         request: FederationRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<FederationResponse, String> {
-        let voice = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some(voice) = voice {
-            return Ok(voice.serve(request).await);
+        let leader = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some(leader) = leader {
+            return Ok(leader.serve(request).await);
         }
-        let answer =
-            self.send_to_leader(self.0.settings.address, &SiteMessage::Request(request), patience).await;
-        let answer = answer.map_err(|why| {
+        let response =
+            self.send_to_leader(self.0.settings.address, &SiteMessage::Request(request), timeout).await;
+        let response = response.map_err(|why| {
             let FederationConfig { site, address, .. } = &self.0.settings;
-            format!("nobody speaks for site {site} at {address}: {why}")
+            format!("cannot reach the leader of site {site} at {address}: {why}")
         })?;
-        serde_json::from_value(answer).map_err(|error| error.to_string())
+        serde_json::from_value(response).map_err(|error| error.to_string())
     }
 
-    /// Asks the voice of any site.
+    /// Sends a message to the leader of any site, and waits for the response.
     async fn send_to_leader(
         &self,
         to: SocketAddr,
-        question: &SiteMessage,
-        patience: Duration,
+        message: &SiteMessage,
+        timeout: Duration,
     ) -> Result<Value, String> {
-        let text = serde_json::to_string(question).map_err(|error| error.to_string())?;
-        let answer = join::ask_program(to, (&self.0.key, CLUSTER_ID), &text, patience).await?;
-        serde_json::from_str::<Result<Value, String>>(&answer).map_err(|error| error.to_string())?
+        let text = serde_json::to_string(message).map_err(|error| error.to_string())?;
+        let response = join::ask_program(to, (&self.0.key, CLUSTER_ID), &text, timeout).await?;
+        serde_json::from_str::<Result<Value, String>>(&response).map_err(|error| error.to_string())?
     }
 
-    /// Returns why this site may not make these edits at present; none if it may.
+    /// Returns why this site may not make these edits at present; `None` if it may.
     pub async fn refusal_reason(&self, edits: &[Edit]) -> Option<String> {
-        let saved = StoredSiteState::load(&self.0.node).await.ok()?;
-        let site = saved.site.at(clock::wall_millis());
+        let stored = StoredSiteState::load(&self.0.node).await.ok()?;
+        let site = stored.site.at(clock::wall_millis());
         if site == SiteMembership::Standalone || site == SiteMembership::Member {
             return None;
         }

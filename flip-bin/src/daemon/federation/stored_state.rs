@@ -12,21 +12,21 @@ use serde::{Deserialize, Serialize};
 
 use super::submit_edits;
 
-/// The name of the first note. Others have a number behind it.
+/// The name of the first note. Further notes get a number appended.
 const NOTE_NAME: &str = "federation";
-/// The length of a note. Its key needs some room too.
+/// Leaves room for the key in a catalog entry.
 const MAX_NOTE_BYTES: usize = MAX_CATALOG_ENTRY_LEN - 1024;
-/// How long the disks of a majority may take.
+/// How long a majority may take to store the state.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Everything that the next server needs to speak for the site.
+/// Everything that the next site leader needs to resume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoredSiteState {
     pub site: SiteMembership,
     /// The largest generation of the site's node.
     #[serde(default)]
     pub generation: u64,
-    /// The catalog of the federation, its keys and its flags, as for a disk.
+    /// The federation's catalog in its disk format, as Base64. The keys and flags below are alike.
     #[serde(default)]
     catalog: String,
     #[serde(default)]
@@ -53,7 +53,7 @@ impl Base64Bytes {
 }
 
 impl StoredSiteState {
-    /// Returns the state that the last voice left.
+    /// Loads the state that the previous leader stored.
     pub async fn load(node: &Handle) -> Result<Self, String> {
         let catalog = node.catalog().await.map_err(|refusal| refusal.to_string())?;
         let parts = (0..).map_while(|at| catalog.note(&note_name(at)));
@@ -67,7 +67,7 @@ impl StoredSiteState {
     /// Writes the state to the disks of a majority.
     pub async fn store(&self, node: &Handle) -> Result<(), String> {
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
-        // Base64 and JSON are ASCII, but for names of sites, which are as well.
+        // The text is ASCII, including the site names, so it can be split at any byte.
         let parts: Vec<_> = text.as_bytes().chunks(MAX_NOTE_BYTES).map(String::from_utf8_lossy).collect();
         let set = parts.iter().enumerate();
         let mut edits: Vec<_> = set
@@ -92,11 +92,12 @@ impl StoredSiteState {
         self.catalog = STANDARD.encode(disk::encode_file(catalog));
     }
 
-    /// Adds what the node wrote to its catalog.
+    /// Applies a catalog write of the node: it replaces the catalog if `whole`, and appends
+    /// otherwise.
     pub fn write_catalog(&mut self, bytes: &[u8], whole: bool) {
         let mut all = if whole { Vec::new() } else { STANDARD.decode(&self.catalog).unwrap_or_default() };
         all.extend(bytes);
-        // Without the changes that later ones replaced, it is shorter.
+        // Compact it: re-encoding drops superseded entries.
         match disk::read(&all) {
             Ok((catalog, _)) => self.set_catalog(&catalog),
             Err(_) => self.catalog = STANDARD.encode(all),

@@ -1,5 +1,5 @@
-//! The record on disk: one line for each change, so that it outlives the daemon. The oldest half
-//! goes when the file is full.
+//! The outage log: one line of JSON for each change, so that it survives a restart. The older half
+//! is dropped when the file is full.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,12 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::writer::{FILE_NAME, LogWriter};
 
-/// The largest file, in bytes.
 const MAX_FILE_BYTES: u64 = 4 << 20;
-/// How long the end of the daemon waits for the disk.
+/// How long shutdown waits for the disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A change: from this time on, something is so or not.
+/// A change: at time `at`, the span `what` of `item` opens (`is`) or closes.
 #[derive(Debug, Deserialize, Serialize)]
 struct OutageLogLine {
     at: u64,
@@ -26,7 +25,7 @@ struct OutageLogLine {
     is: bool,
 }
 
-/// The record, in memory and on disk. Without a disk, it lasts as long as the daemon.
+/// The outage log, in memory and on disk. It works in memory alone if the file cannot be written.
 pub(super) struct OutageLog {
     writer: LogWriter,
     size: u64,
@@ -35,16 +34,17 @@ pub(super) struct OutageLog {
 }
 
 impl OutageLog {
-    /// Reads what an earlier life recorded, and begins the record of this one.
+    /// Reads the log of earlier runs, and opens the span of this run.
     ///
-    /// The host has been up since `booted`. `clock` gives the signs of life their time.
+    /// The host has been up since `booted`. `clock` is for the heartbeat that sets the file's
+    /// modification time. All times are milliseconds since 1970.
     pub(super) fn open(dir: &Path, booted: u64, now: u64, clock: impl Fn() -> u64 + Send + 'static) -> Self {
         let path = dir.join(FILE_NAME);
         let text = fs::read_to_string(&path).unwrap_or_default();
         let last = fs::metadata(&path).and_then(|found| found.modified()).ok();
         let last =
             last.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(now, |at| at.as_millis() as u64);
-        let mut book = Self {
+        let mut log = Self {
             writer: LogWriter::open(dir, clock),
             size: text.len() as u64,
             closed: Vec::new(),
@@ -52,22 +52,22 @@ impl OutageLog {
         };
         // A line that was cut off by a full disk is skipped.
         for line in text.lines().filter_map(|line| serde_json::from_str::<OutageLogLine>(line).ok()) {
-            book.apply(line.what, &line.item, line.is, line.at);
+            log.apply(line.what, &line.item, line.is, line.at);
         }
         let last = last.min(now);
-        book.record(SpanKind::Watched, "", false, last);
+        log.record(SpanKind::Watched, "", false, last);
         if booted < last {
-            book.record(SpanKind::Watched, HOST_ONLY_SUBJECT, true, last);
-            book.record(SpanKind::Watched, HOST_ONLY_SUBJECT, false, now);
+            log.record(SpanKind::Watched, HOST_ONLY_SUBJECT, true, last);
+            log.record(SpanKind::Watched, HOST_ONLY_SUBJECT, false, now);
         }
-        book.record(SpanKind::Watched, "", true, now);
-        book
+        log.record(SpanKind::Watched, "", true, now);
+        log
     }
 
-    /// Takes in a change. Returns false if it was so before.
+    /// Opens or closes a span. Returns false if that changes nothing.
     fn apply(&mut self, what: SpanKind, item: &str, is: bool, at: u64) -> bool {
         if what == SpanKind::Watched && item.is_empty() && !is {
-            // The end of a life ends everything that it saw.
+            // The end of a run closes all its spans.
             for ((what, item), from) in std::mem::take(&mut self.open) {
                 self.closed.push(ObservedSpan { what, item, from, to: at.max(from) });
             }
@@ -84,19 +84,20 @@ impl OutageLog {
         true
     }
 
-    /// Records whether something is so.
+    /// Opens (`is`) or closes a span, and appends the change to the file.
     pub(super) fn record(&mut self, what: SpanKind, item: &str, is: bool, at: u64) {
         if self.apply(what, item, is, at) {
             self.write(&OutageLogLine { at, what, item: item.to_owned(), is });
         }
     }
 
-    /// Notes the end of this life as far as it is known. What ended earlier did not end with it.
+    /// Sets the time at which this run ends. Spans that were closed before keep their own end.
     pub(super) fn set_end_time(&self, at: u64) {
         self.writer.set_end_time(at);
     }
 
-    /// Records that an item came into the config just now: before, nobody could miss it.
+    /// Records that an item was just added to the config, so that its absence before is not an
+    /// outage.
     pub(super) fn record_item_added(&mut self, item: &str, at: u64) {
         let known = self.closed.iter().map(|span| span.from).chain(self.open.values().copied());
         let first = known.min().unwrap_or(at);
@@ -104,7 +105,7 @@ impl OutageLog {
         self.record(SpanKind::Blind, item, false, at);
     }
 
-    /// Records that the process did not run in between.
+    /// Records that the process was stalled, and observed nothing in this period.
     pub(super) fn record_stall(&mut self, from: u64, to: u64) {
         if !self.open.contains_key(&(SpanKind::Blind, String::new())) {
             self.record(SpanKind::Blind, "", true, from);
@@ -112,7 +113,7 @@ impl OutageLog {
         }
     }
 
-    /// Returns everything that lasted until after `from`.
+    /// Returns all spans that end after `from`. Open spans end at `now`.
     pub(super) fn spans_since(&self, from: u64, now: u64) -> Vec<ObservedSpan> {
         let open = self.open.iter().map(|((what, item), from)| ObservedSpan {
             what: *what,
@@ -123,7 +124,7 @@ impl OutageLog {
         self.closed.iter().filter(|span| span.to > from).cloned().chain(open).collect()
     }
 
-    /// Waits until everything is on disk, but not for a disk that stands still.
+    /// Waits up to [`FLUSH_TIMEOUT`] for pending writes.
     pub(super) fn flush(&self) {
         self.writer.flush(FLUSH_TIMEOUT);
     }
@@ -138,8 +139,8 @@ impl OutageLog {
         }
     }
 
-    /// Lets the record begin later. A life that went on from before would claim to have watched a
-    /// time of which the addresses are forgotten.
+    /// Drops the older half of the spans, and clips the others to the new start. Otherwise a long
+    /// run would claim to have observed a period whose addresses are forgotten.
     fn drop_older_half(&mut self) {
         let horizon = self.closed.drain(..self.closed.len() / 2).map(|span| span.to).max().unwrap_or(0);
         self.closed.retain(|span| span.to > horizon);
@@ -149,7 +150,7 @@ impl OutageLog {
         }
     }
 
-    /// Replaces the file by what is left.
+    /// Replaces the file with the remaining spans.
     fn rewrite(&mut self) {
         let mut lines: Vec<OutageLogLine> = Vec::new();
         for ObservedSpan { what, item, from, to } in &self.closed {
@@ -178,16 +179,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_released_before_an_orderly_end_does_not_end_with_the_daemon() {
+    fn an_item_released_before_a_clean_shutdown_keeps_its_own_end_time() {
         let dir = tempfile::tempdir().unwrap();
         let now = flip_systems::clock::wall_millis();
-        let mut book = OutageLog::open(dir.path(), now - 9_000, now - 5_000, move || now);
+        let mut log = OutageLog::open(dir.path(), now - 9_000, now - 5_000, move || now);
         for item in ["ip/released", "ip/kept"] {
-            book.record(SpanKind::Has, item, true, now - 5_000);
+            log.record(SpanKind::Has, item, true, now - 5_000);
         }
-        book.record(SpanKind::Has, "ip/released", false, now - 2_000);
-        book.set_end_time(now - 1_999);
-        book.flush();
+        log.record(SpanKind::Has, "ip/released", false, now - 2_000);
+        log.set_end_time(now - 1_999);
+        log.flush();
         let spans = OutageLog::open(dir.path(), now - 9_000, now, move || now).spans_since(0, now);
         let end = |what: SpanKind, item: &str| {
             let span = spans.iter().find(|span| span.what == what && span.item == item);
@@ -199,15 +200,15 @@ mod tests {
     }
 
     #[test]
-    fn a_full_record_claims_nothing_about_the_time_that_it_forgot() {
+    fn a_full_log_claims_nothing_about_the_dropped_period() {
         let dir = tempfile::tempdir().unwrap();
-        let mut book = OutageLog::open(dir.path(), 1_000, 1_000, || 0);
+        let mut log = OutageLog::open(dir.path(), 1_000, 1_000, || 0);
         for (from, to) in [(1_000, 5_000), (6_000, 9_000)] {
-            book.record(SpanKind::Has, "ip/x", true, from);
-            book.record(SpanKind::Has, "ip/x", false, to);
+            log.record(SpanKind::Has, "ip/x", true, from);
+            log.record(SpanKind::Has, "ip/x", false, to);
         }
-        book.drop_older_half();
-        let spans: Vec<_> = book.spans_since(0, 10_000).iter().map(|span| (span.what, span.from)).collect();
+        log.drop_older_half();
+        let spans: Vec<_> = log.spans_since(0, 10_000).iter().map(|span| (span.what, span.from)).collect();
         assert_eq!(spans, [(SpanKind::Has, 6_000), (SpanKind::Watched, 5_000)]);
     }
 }

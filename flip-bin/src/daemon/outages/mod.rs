@@ -1,11 +1,11 @@
-//! Records what this server sees of the addresses, for `flip outages`, and collects the records of
-//! the others.
+//! Records what this server observes about the addresses, and merges that with the logs of the
+//! other servers for `flip outages`.
 //!
 //! ```text
-//!  the kernel's notices of addresses ─────┐
-//!  questions to the addresses of a trial ─┼─► Book ─► file in the state dir
-//!  members that come and go, flip's items ┘    │
-//!                                              └─► answers: GET /v1/outages, other servers
+//!  netlink address notifications ─────────┐
+//!  pings to the addresses of a trial ─────┼─► OutageLog ─► file in the state dir
+//!  membership and item events ────────────┘    │
+//!                                              └─► responses: GET /v1/outages, other servers
 //! ```
 
 mod log;
@@ -38,11 +38,11 @@ use tokio::time::{sleep, timeout};
 
 use log::OutageLog;
 
-/// The shortest pause after the kernel's notices were lost, before its list is read again.
+/// The shortest delay before the addresses are listed again after netlink notifications were lost.
 const RELIST_DELAY: Duration = Duration::from_millis(200);
-/// The part of the time that reading the list may take.
+/// The delay is at least this multiple of the time that listing took.
 const RELIST_BACKOFF_FACTOR: u32 = 100;
-/// A shorter stall of the process is not recorded, in milliseconds.
+/// Shorter stalls of the process are not recorded.
 const MIN_STALL_MS: u64 = 1_000;
 /// How long the kernel of a server that was declared down may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -50,14 +50,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval after a ping got no reply.
 const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How many questions are asked a second, at most.
 const MAX_PROBES_PER_SECOND: u32 = 200;
-/// How many addresses are asked, at most.
 const MAX_PROBED_ADDRESSES: usize = 200;
-/// How long another server may take to send its record.
+/// How long another server may take to send its log.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The record of this server. Clones are the same record.
+/// Records outages on this server. Clones share one log.
 #[derive(Clone)]
 pub struct OutageRecorder {
     log: Arc<Mutex<OutageLog>>,
@@ -66,8 +64,8 @@ pub struct OutageRecorder {
     config_changed: Arc<Notify>,
 }
 
-/// The time since 1970, in milliseconds, as it was at the start of the daemon. Somebody may set the
-/// wall clock later, and an outage is not longer for that.
+/// Milliseconds since 1970: the wall clock at startup plus monotonic time, so that setting the
+/// clock does not change the length of an outage.
 #[derive(Clone, Copy, Debug)]
 struct SteadyClock {
     start_wall_ms: u64,
@@ -84,7 +82,7 @@ impl SteadyClock {
     }
 }
 
-/// The question to another server.
+/// A request for another server's log.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct OutageLogRequest {
@@ -92,7 +90,7 @@ struct OutageLogRequest {
     outages_since: u64,
 }
 
-/// The answer of a server.
+/// A server's spans, in the time of its own clock.
 #[derive(Debug, Deserialize, Serialize)]
 struct OutageLogResponse {
     /// The clock of that server.
@@ -101,29 +99,29 @@ struct OutageLogResponse {
 }
 
 impl OutageRecorder {
-    /// Continues the record in this folder.
+    /// Opens the log in this directory.
     pub fn open(dir: &Path, node: Handle) -> Self {
         let steady = SteadyClock::new();
         let now = steady.now();
         let booted = now.saturating_sub(clock::now().since(Time::ZERO).as_millis() as u64);
-        let mut book = OutageLog::open(dir, booted, now, move || steady.now());
-        // Until it has found the others.
-        book.record(SpanKind::Blind, "", true, now);
+        let mut log = OutageLog::open(dir, booted, now, move || steady.now());
+        // This server knows nothing until it sees a quorum.
+        log.record(SpanKind::Blind, "", true, now);
         for id in recorded_member_ids(&node.config()) {
-            book.record(SpanKind::Watched, &PeerObservation::Member.subject_for(&id), true, now);
+            log.record(SpanKind::Watched, &PeerObservation::Member.subject_for(&id), true, now);
         }
-        Self { log: Arc::new(Mutex::new(book)), clock: steady, node, config_changed: Arc::default() }
+        Self { log: Arc::new(Mutex::new(log)), clock: steady, node, config_changed: Arc::default() }
     }
 
     fn lock_log(&self) -> MutexGuard<'_, OutageLog> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn record(&self, what: SpanKind, item: &str, is_so: bool, at: u64) {
-        self.lock_log().record(what, item, is_so, at);
+    fn record(&self, what: SpanKind, item: &str, is_open: bool, at: u64) {
+        self.lock_log().record(what, item, is_open, at);
     }
 
-    /// Takes in an event of the node.
+    /// Records what an event of the node means for outages.
     pub fn handle_event(&self, record: &Record) {
         let at = self.clock.now();
         match (&*record.kind, &record.server) {
@@ -180,7 +178,7 @@ impl OutageRecorder {
         }
     }
 
-    /// Records until the daemon ends. `known` has the items of this server's last life.
+    /// Records until the daemon stops. `known` has the items of the previous run.
     pub async fn run(self, mut known: WatchedItemNames) {
         let mut recorded_members = recorded_member_ids(&self.node.config());
         loop {
@@ -199,7 +197,7 @@ impl OutageRecorder {
                 let subject = PeerObservation::Member.subject_for(id);
                 self.record(SpanKind::Watched, &subject, recorded_members.contains(id), at);
             }
-            let _questions = self.spawn_probes(&items);
+            let _probes = self.spawn_probes(&items);
             tokio::select! {
                 () = self.config_changed.notified() => {}
                 () = self.watch_kernel_addresses(&items), if !items.is_empty() => {}
@@ -211,7 +209,7 @@ impl OutageRecorder {
     async fn watch_kernel_addresses(&self, items: &[WatchedItem]) {
         let by_address: BTreeMap<_, _> =
             items.iter().flat_map(|item| item.addresses.iter().map(move |ip| (*ip, item))).collect();
-        let note = |item: &WatchedItem, watch: &AddressWatch| {
+        let record_presence = |item: &WatchedItem, watch: &AddressWatch| {
             let has = item.addresses.iter().any(|ip| watch.contains(*ip));
             self.record(SpanKind::Has, &item.name, has, self.clock.now());
         };
@@ -222,11 +220,11 @@ impl OutageRecorder {
             // A list that cannot be read now can be read in a moment.
             if let Ok(mut watch) = opened {
                 for item in items {
-                    note(item, &watch);
+                    record_presence(item, &watch);
                 }
                 while let Ok(changed) = watch.changed().await {
                     for item in changed.iter().filter_map(|ip| by_address.get(ip)) {
-                        note(item, &watch);
+                        record_presence(item, &watch);
                     }
                 }
             }
@@ -234,45 +232,45 @@ impl OutageRecorder {
         }
     }
 
-    /// Looks once more after an orderly end of the node: whatever it has released is not taken for
-    /// an address that the host kept.
+    /// Checks the addresses once more after a clean shutdown, so that released ones do not count as
+    /// kept by the host.
     pub fn record_shutdown(&self) {
         let Ok(here) = interfaces::addresses() else { return };
         let at = self.clock.now();
-        let mut book = self.lock_log();
+        let mut log = self.lock_log();
         for item in WatchedItem::all(&self.node.config()) {
             if !item.addresses.iter().any(|ip| here.contains(ip)) {
-                book.record(SpanKind::Has, &item.name, false, at);
+                log.record(SpanKind::Has, &item.name, false, at);
             }
         }
-        book.set_end_time(at + 1);
-        book.flush();
+        log.set_end_time(at + 1);
+        log.flush();
     }
 
-    /// Asks the addresses of a trial. Dropping the result ends that.
+    /// Starts to ping the addresses of a trial. Dropping the result stops that.
     fn spawn_probes(&self, items: &[WatchedItem]) -> JoinSet<()> {
-        let mut questions = JoinSet::new();
-        let asked: Vec<_> = items.iter().filter(|item| item.trial).take(MAX_PROBED_ADDRESSES).collect();
-        let least = Duration::from_secs(1) * asked.len() as u32 / MAX_PROBES_PER_SECOND;
-        for item in asked {
+        let mut probes = JoinSet::new();
+        let probed: Vec<_> = items.iter().filter(|item| item.trial).take(MAX_PROBED_ADDRESSES).collect();
+        let min_interval = Duration::from_secs(1) * probed.len() as u32 / MAX_PROBES_PER_SECOND;
+        for item in probed {
             let Some(address) = item.addresses.first() else { continue };
-            questions.spawn(self.clone().probe_address(item.name.clone(), *address, least));
+            probes.spawn(self.clone().probe_address(item.name.clone(), *address, min_interval));
         }
-        questions
+        probes
     }
 
-    /// Asks an address again and again whether it answers, as clients do.
-    async fn probe_address(self, item: String, address: IpAddr, least: Duration) {
+    /// Pings an address forever, to see it as clients do.
+    async fn probe_address(self, item: String, address: IpAddr, min_interval: Duration) {
         let Ok(witness) = Witness::open(address) else { return };
-        let mut questions = ReachabilityTracker::default();
+        let mut tracker = ReachabilityTracker::default();
         for nonce in (0..=u16::MAX).cycle() {
             let at = self.clock.now();
             witness.ping(nonce);
             let pause =
-                least.max(if questions.is_in_doubt() { PROBE_RETRY_INTERVAL } else { PROBE_INTERVAL });
+                min_interval.max(if tracker.is_in_doubt() { PROBE_RETRY_INTERVAL } else { PROBE_INTERVAL });
             let wait = sleep(pause);
-            let answered = timeout(pause, witness.answered()).await.is_ok_and(|answer| answer.is_ok());
-            match questions.take(answered, at) {
+            let answered = timeout(pause, witness.answered()).await.is_ok_and(|response| response.is_ok());
+            match tracker.take(answered, at) {
                 Some(ReachabilityChange::First(at)) => self.record(SpanKind::Asks, &item, true, at),
                 Some(ReachabilityChange::Silent(at)) => self.record(SpanKind::Silent, &item, true, at),
                 Some(ReachabilityChange::Again(at)) => self.record(SpanKind::Silent, &item, false, at),
@@ -297,21 +295,21 @@ impl OutageRecorder {
         OutageLogResponse { wall_ms, spans }
     }
 
-    /// Answers another server, if it asks for the record.
-    pub fn handle_request(&self, question: ProgramRequest) {
-        let Ok(OutageLogRequest { outages_since }) = serde_json::from_str(&question.text) else { return };
+    /// Responds to a request for the log, and ignores other requests.
+    pub fn handle_request(&self, request: ProgramRequest) {
+        let Ok(OutageLogRequest { outages_since }) = serde_json::from_str(&request.text) else { return };
         let recorder = self.clone();
         tokio::spawn(async move {
-            let answer = serde_json::to_string(&recorder.spans_since(outages_since));
-            recorder.node.answer(&question, answer.unwrap_or_default()).await;
+            let response = serde_json::to_string(&recorder.spans_since(outages_since));
+            recorder.node.answer(&request, response.unwrap_or_default()).await;
         });
     }
 
-    /// Returns the outages since a time, from the records of all servers that answer.
+    /// Returns the outages since a time, from the logs of all reachable servers.
     pub async fn report(&self, since: u64) -> FullOutageReport {
         let config = self.node.config();
-        let early = since.saturating_sub(outages::ORPHAN_TTL_MS);
-        let mut asked = JoinSet::new();
+        let fetch_since = since.saturating_sub(outages::ORPHAN_TTL_MS);
+        let mut fetches = JoinSet::new();
         let mut missing = Vec::new();
         for server in config.servers.iter().filter(|server| server.id != config.my().id) {
             if !server.is_resolved() {
@@ -320,17 +318,17 @@ impl OutageRecorder {
             }
             let Server { id, addr, .. } = server.clone();
             let config = Arc::clone(&config);
-            asked.spawn(async move { (id, fetch_spans(addr, &config, early).await) });
+            fetches.spawn(async move { (id, fetch_spans(addr, &config, fetch_since).await) });
         }
         let own = self.spans_since(0);
-        // The report ends here, as the records do, however long a dead server is waited for.
+        // Fix the end of the report now, so that waiting for a dead server does not extend it.
         let to_ms = clock::wall_millis();
         let spans = shift_to_clock(own.spans, own.wall_ms, to_ms);
-        let spans = spans.into_iter().filter(|span| span.to > early).collect();
+        let spans = spans.into_iter().filter(|span| span.to > fetch_since).collect();
         let own = ServerSpans { server: config.my().id.clone(), spans };
         let mut records = vec![own];
-        while let Some(answer) = asked.join_next().await {
-            match answer {
+        while let Some(response) = fetches.join_next().await {
+            match response {
                 Ok((server, Ok(spans))) => records.push(ServerSpans { server, spans }),
                 Ok((server, Err(why))) => missing.push(format!("{server}: {why}")),
                 Err(_) => {}
@@ -365,20 +363,20 @@ fn recorded_member_ids(config: &Config) -> BTreeSet<String> {
     (0..config.servers.len()).filter(counts).map(|server| config.servers[server].id.clone()).collect()
 }
 
-/// Returns the record of another server, by the clock of this one.
+/// Fetches another server's spans, converted to this server's clock.
 async fn fetch_spans(addr: SocketAddr, config: &Config, since: u64) -> Result<Vec<ObservedSpan>, String> {
     let text = serde_json::to_string(&OutageLogRequest { outages_since: since })
         .map_err(|error| error.to_string())?;
     let before = clock::wall_millis();
-    let answer = join::ask_program(addr, (&config.key, &config.cluster_id), &text, FETCH_TIMEOUT).await?;
-    // It was answered in the middle of the round trip.
+    let response = join::ask_program(addr, (&config.key, &config.cluster_id), &text, FETCH_TIMEOUT).await?;
+    // Assume that the response was made halfway through the round trip.
     let here = before.midpoint(clock::wall_millis());
     let OutageLogResponse { wall_ms, spans } =
-        serde_json::from_str(&answer).map_err(|_| "it is of another release".to_owned())?;
+        serde_json::from_str(&response).map_err(|_| "it runs an incompatible release".to_owned())?;
     Ok(shift_to_clock(spans, wall_ms, here))
 }
 
-/// Returns the times of a clock that is at `there` by one that is at `here`.
+/// Converts spans from a clock that reads `there` to one that reads `here` at the same moment.
 fn shift_to_clock(spans: Vec<ObservedSpan>, there: u64, here: u64) -> Vec<ObservedSpan> {
     let here = |at: u64| (at + here).saturating_sub(there);
     spans.into_iter().map(|span| ObservedSpan { from: here(span.from), to: here(span.to), ..span }).collect()

@@ -1,5 +1,4 @@
-//! The file of the record. A thread of its own writes it: a disk may stand still for minutes, while
-//! a backup takes a snapshot, and the node must not.
+//! Writes the outage log on a background thread.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -12,25 +11,24 @@ use crate::daemon::disk::{replace_file, spawn_writer};
 
 pub(super) const FILE_NAME: &str = "outages";
 
-/// The time between two signs of life, which set the time of the file. After a power cut, the
-/// record ends with the last one.
+/// How often the file's modification time is updated. After a power failure, it marks the end of
+/// the run.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The work of the thread.
 enum LogWriterJob {
     Append(Vec<u8>),
     Replace(Vec<u8>),
-    /// Sets the time of the file for the last time.
+    /// Fixes the file's modification time, which stops the heartbeat.
     SetEndTime(u64),
-    /// Tells that everything before it is written.
+    /// Acknowledges that all earlier jobs are done.
     Flush(mpsc::SyncSender<()>),
 }
 
-/// The way to the thread. Without a disk, nothing is written.
+/// The handle of the writer thread. It discards all writes if the file could not be opened.
 pub(super) struct LogWriter(Option<mpsc::Sender<LogWriterJob>>);
 
 impl LogWriter {
-    /// Opens the file, and starts the thread. It ends when this is dropped. `now` returns
+    /// Opens the file, and starts the thread. It exits when this is dropped. `now` returns
     /// milliseconds since 1970.
     pub(super) fn open(dir: &Path, now: impl Fn() -> u64 + Send + 'static) -> Self {
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(dir.join(FILE_NAME));
@@ -81,12 +79,12 @@ impl LogWriter {
         self.submit(LogWriterJob::SetEndTime(at));
     }
 
-    /// Waits until everything is written, for as long as the disk may take.
-    pub(super) fn flush(&self, patience: Duration) {
-        let (done, told) = mpsc::sync_channel(1);
+    /// Waits up to `timeout` for all earlier writes.
+    pub(super) fn flush(&self, timeout: Duration) {
+        let (done, acknowledged) = mpsc::sync_channel(1);
         self.submit(LogWriterJob::Flush(done));
-        if told.recv_timeout(patience) == Err(mpsc::RecvTimeoutError::Timeout) {
-            tracing::warn!("the disk stands still: the last outages are not recorded there");
+        if acknowledged.recv_timeout(timeout) == Err(mpsc::RecvTimeoutError::Timeout) {
+            tracing::warn!("the disk is not responding: the latest outages were not saved");
         }
     }
 }
@@ -98,14 +96,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_stands_still_holds_up_nobody() {
+    fn a_stalled_disk_does_not_block_the_caller() {
         // Nobody reads this pipe, so it takes 64 KiB at most.
         let (_reader, writer) = io::pipe().unwrap();
-        let paper =
+        let log_writer =
             LogWriter(Some(LogWriter::spawn(OwnedFd::from(writer).into(), PathBuf::new(), || 0).unwrap()));
         for _ in 0..1_000 {
-            paper.append(vec![b'x'; 1_000]);
+            log_writer.append(vec![b'x'; 1_000]);
         }
-        paper.flush(Duration::from_millis(10));
+        log_writer.flush(Duration::from_millis(10));
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 /// The difference between a pool and the items of its system.
 pub struct PoolDiff {
-    /// Addresses without an item, or with another prefix, each with its holder outside of flip.
+    /// Addresses that have no item or a different prefix, each with the holder that etcd lists.
     added: Vec<(IpAddr, Option<String>)>,
     /// Names of items whose entries are gone.
     pub removed: Vec<String>,
@@ -20,16 +20,18 @@ pub struct PoolDiff {
 }
 
 impl PoolDiff {
-    pub fn of(config: &Config, pool: &EtcdPool, listed: &PoolListing) -> Self {
+    pub fn of(config: &Config, pool: &EtcdPool, listing: &PoolListing) -> Self {
         let own = pool_items(config, &pool.system);
-        let (kept, gone): (Vec<_>, Vec<_>) =
-            own.partition(|(_, address)| listed.addresses.contains_key(address));
+        let (kept, removed): (Vec<_>, Vec<_>) =
+            own.partition(|(_, address)| listing.addresses.contains_key(address));
         let items = config.systems.iter().flat_map(|system| {
             system.items.iter().filter(|item| !item.retired).map(|item| (item, system.name == pool.system))
         });
-        let parts = items.flat_map(|(item, here)| {
+        let parts = items.flat_map(|(item, is_this_system)| {
             let parts = item.ip.iter().flat_map(|ip| &ip.parts);
-            parts.map(move |part| (part.net.addr(), (here && item.of_pool).then(|| part.net.prefix_len())))
+            parts.map(move |part| {
+                (part.net.addr(), (is_this_system && item.of_pool).then(|| part.net.prefix_len()))
+            })
         });
         let known: BTreeMap<IpAddr, Option<u8>> = parts.collect();
         let is_new = |address: &IpAddr| match known.get(address) {
@@ -37,10 +39,10 @@ impl PoolDiff {
             // An item of the config, or of another system, stays as it is.
             Some(prefix) => prefix.is_some_and(|prefix| prefix != pool.prefix_of(*address)),
         };
-        let new = listed.addresses.iter().filter(|(address, _)| is_new(address));
+        let new = listing.addresses.iter().filter(|(address, _)| is_new(address));
         Self {
             added: new.map(|(address, holder)| (*address, holder.clone())).collect(),
-            removed: gone.into_iter().map(|(item, _)| item.name.clone()).collect(),
+            removed: removed.into_iter().map(|(item, _)| item.name.clone()).collect(),
             kept: kept.len(),
         }
     }
@@ -49,24 +51,26 @@ impl PoolDiff {
         self.added.is_empty() && self.removed.is_empty()
     }
 
-    /// Returns the edits that make the items those of the pool. An address with another holder than
-    /// a server that runs flip is left to it.
+    /// Returns the edits that bring the items in line with the pool. An address whose holder is not
+    /// a live flip server is skipped.
     pub fn into_edits(self, pool: &EtcdPool, status: &Status) -> Vec<Edit> {
-        let is_ours =
-            |holder: &String| status.members.iter().any(|one| one.id == *holder && one.state.is_up());
+        let is_ours = |holder: &String| {
+            status.members.iter().any(|member| member.id == *holder && member.state.is_up())
+        };
         let new = self.added.into_iter().filter(|(_, holder)| holder.as_ref().is_none_or(is_ours));
         let item = |address: IpAddr| -> Value {
             let net = format!("{address}/{}", pool.prefix_of(address));
             json!({ "name": address.to_string(), "ip": net, "pool": true })
         };
-        let gone =
+        let removed =
             self.removed.into_iter().map(|item| Edit::RemoveItem { system: pool.system.clone(), item });
-        gone.chain(new.map(|(address, _)| Edit::SetItem {
-            system: pool.system.clone(),
-            value: item(address),
-            new: false,
-        }))
-        .collect()
+        removed
+            .chain(new.map(|(address, _)| Edit::SetItem {
+                system: pool.system.clone(),
+                value: item(address),
+                new: false,
+            }))
+            .collect()
     }
 }
 
@@ -107,8 +111,8 @@ mod tests {
         let entry = |(end, holder): (&str, Option<&str>)| {
             (format!("10.0.0.{end}").parse().unwrap(), holder.map(str::to_owned))
         };
-        let listed = PoolListing { addresses: entries.map(entry).into(), ..PoolListing::default() };
-        let change = PoolDiff::of(&config, pool, &listed);
+        let listing = PoolListing { addresses: entries.map(entry).into(), ..PoolListing::default() };
+        let change = PoolDiff::of(&config, pool, &listing);
         assert_eq!((change.kept, change.removed.clone()), (2, vec!["10.0.0.9/24".to_owned()]));
         let edits: Vec<_> = change.into_edits(pool, &status).iter().map(|edit| format!("{edit:?}")).collect();
         assert_eq!(edits.len(), 3, "{edits:?}");

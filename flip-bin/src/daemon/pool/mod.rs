@@ -32,21 +32,19 @@ use super::etcd_discovery;
 use crate::shared::durations::format_minutes;
 use crate::shared::remaining::is_active_on;
 
-/// The beginning of the hint about a pool in trouble.
+/// The prefix of the hint about a failing pool.
 pub const HINT_PREFIX: &str = "the pool of system";
 
-/// The time from one look at a pool to the next.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The same after an entry was refused. Only its owner can mend it.
+/// The delay after the cluster refused an entry. Only an operator can fix it.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
 /// How long a majority of the disks may take to store an edit.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a server renews its marks, in looks.
+/// A server renews its registration in etcd once in this many polls.
 const POLLS_PER_RENEWAL: u32 = 4;
-/// How many seconds a mark lasts.
 const REGISTRATION_TTL_SECS: u64 = 7;
 
-/// The present troubles of the pools, by their systems, each with its beginning.
+/// The current error of each failing pool and since when it fails, by system.
 #[derive(Clone, Default)]
 pub struct PoolProblems(Arc<Mutex<BTreeMap<String, (String, Time)>>>);
 
@@ -55,17 +53,17 @@ impl PoolProblems {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns one line for each pool in trouble.
+    /// Returns a hint for each failing pool.
     pub fn hints(&self) -> Vec<String> {
         let now = clock::now();
         let line = |(system, (why, since)): (&String, &(String, Time))| {
             let time = format_minutes(now.since(*since).as_millis() as u64);
-            format!("{HINT_PREFIX} {system} has been in trouble for {time}: {why}")
+            format!("{HINT_PREFIX} {system} has been failing for {time}: {why}")
         };
         self.lock().iter().map(line).collect()
     }
 
-    /// Notes the outcome of a look. The log has each trouble once.
+    /// Records the result of a poll. Each error is logged once.
     fn record(&self, system: &str, outcome: Result<(), String>) {
         let mut all = self.lock();
         match outcome {
@@ -79,7 +77,7 @@ impl PoolProblems {
             }
             Ok(()) => {
                 if all.remove(system).is_some() {
-                    tracing::info!("the pool of system {system} is read again");
+                    tracing::info!("the pool of system {system} has recovered");
                 }
             }
         }
@@ -88,15 +86,15 @@ impl PoolProblems {
 
 /// Follows the pools of this server's systems for as long as the node runs. `dir` is this server's
 /// folder of the state dir.
-pub async fn watch(node: Handle, troubles: PoolProblems, dir: PathBuf) {
+pub async fn watch(node: Handle, problems: PoolProblems, dir: PathBuf) {
     let mut events = node.events();
     loop {
         let pools: Vec<Arc<EtcdPool>> = node.config().my_pools().cloned().collect();
-        troubles.lock().retain(|system, _| pools.iter().any(|pool| pool.system == *system));
-        let mut followed = JoinSet::new();
+        problems.lock().retain(|system, _| pools.iter().any(|pool| pool.system == *system));
+        let mut reconcilers = JoinSet::new();
         for pool in &pools {
             let own = etcd_discovery::with_own_password(pool, &dir);
-            followed.spawn(PoolReconciler::new(node.clone(), own).run(troubles.clone()));
+            reconcilers.spawn(PoolReconciler::new(node.clone(), own).run(problems.clone()));
         }
         while node.config().my_pools().eq(&pools) {
             match events.recv().await {
@@ -107,22 +105,22 @@ pub async fn watch(node: Handle, troubles: PoolProblems, dir: PathBuf) {
     }
 }
 
-/// Compares one pool with the config.
+/// Keeps the items of a system in line with its pool.
 struct PoolReconciler {
     node: Handle,
     pool: Arc<EtcdPool>,
     etcd: Etcd,
-    /// The state of the database when it last had everything that it should have.
+    /// etcd's revision at the last poll that showed no sign of data loss.
     last_complete_revision: Option<Revision>,
-    /// What both versions of the API listed at the last look.
+    /// What both versions of etcd's API listed at the last poll.
     last_listing: Option<PoolListing>,
 }
 
-/// The reason why the items are not those of the pool.
+/// Why the items could not be synchronized with the pool.
 enum PoolSyncError {
-    /// etcd does not answer as it should, so all items stay.
+    /// etcd is unreachable or has lost data, so all items stay.
     Etcd(String),
-    /// An entry is no address.
+    /// An entry is not an IP address.
     InvalidEntry(String),
     /// The cluster refused an entry.
     Refused(String),
@@ -156,73 +154,73 @@ impl PoolReconciler {
         }
     }
 
-    async fn run(mut self, troubles: PoolProblems) {
-        let mut looks = interval(POLL_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for look in 0.. {
-            looks.tick().await;
-            let outcome = self.poll(look % POLLS_PER_RENEWAL == 0).await;
+    async fn run(mut self, problems: PoolProblems) {
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        for count in 0.. {
+            ticks.tick().await;
+            let outcome = self.poll(count % POLLS_PER_RENEWAL == 0).await;
             let is_refused = matches!(outcome, Err(PoolSyncError::Refused(_)));
-            troubles.record(&self.pool.system, outcome.map_err(PoolSyncError::into_message));
+            problems.record(&self.pool.system, outcome.map_err(PoolSyncError::into_message));
             if is_refused {
                 tokio::time::sleep(REFUSAL_BACKOFF).await;
             }
         }
     }
 
-    /// Reads the pool, and makes the items those that it lists.
+    /// Reads the pool, and updates the items to match it.
     async fn poll(&mut self, renews: bool) -> Result<(), PoolSyncError> {
-        let mut listed = self.etcd.list().await.map_err(PoolSyncError::Etcd)?;
+        let mut listing = self.etcd.list().await.map_err(PoolSyncError::Etcd)?;
         let config = self.node.config();
-        let change = PoolDiff::of(&config, &self.pool, &listed);
-        if change.removed.is_empty() || has_lost_nothing(self.last_complete_revision, &listed) {
-            self.last_complete_revision = Some(listed.at);
+        let diff = PoolDiff::of(&config, &self.pool, &listing);
+        if diff.removed.is_empty() || has_lost_nothing(self.last_complete_revision, &listing) {
+            self.last_complete_revision = Some(listing.at);
         } else {
             return Err(PoolSyncError::Etcd(format!(
                 "etcd has a new database, which lists only {} of the {} addresses; remove the others with \
                  `flip item remove` if that is right",
-                change.kept,
-                change.kept + change.removed.len(),
+                diff.kept,
+                diff.kept + diff.removed.len(),
             )));
         }
-        let followed = self.reconcile(&config, change, &listed, renews).await;
+        let reconciled = self.reconcile(&config, diff, &listing, renews).await;
         self.etcd
-            .align(&mut listed, self.last_listing.as_ref())
+            .align(&mut listing, self.last_listing.as_ref())
             .await
             .map_err(PoolSyncError::ApiVersionMismatch)?;
-        self.last_listing = Some(listed);
-        followed
+        self.last_listing = Some(listing);
+        reconciled
     }
 
-    /// Makes the items those of the pool, and marks those that are here.
+    /// Applies the difference, and renews this server's entries in etcd if `renews`.
     async fn reconcile(
         &self,
         config: &Config,
-        change: PoolDiff,
-        listed: &PoolListing,
+        diff: PoolDiff,
+        listing: &PoolListing,
         renews: bool,
     ) -> Result<(), PoolSyncError> {
-        if change.is_empty() && !(renews && listed.has_marks) {
-            return check_entries_valid(listed);
+        if diff.is_empty() && !(renews && listing.has_marks) {
+            return check_entries_valid(listing);
         }
         let Some(status) = self.node.status().await else { return Ok(()) };
-        if !change.is_empty() && is_first_live_server(config, &self.pool.system, &status) {
-            self.apply(change.into_edits(&self.pool, &status)).await?;
+        if !diff.is_empty() && is_first_live_server(config, &self.pool.system, &status) {
+            self.apply(diff.into_edits(&self.pool, &status)).await?;
         }
-        if renews && listed.has_marks {
+        if renews && listing.has_marks {
             let held = held_addresses(config, &self.pool.system, &status);
             let me = &config.my().id;
             let marked = if is_healthy(config, &self.pool.system, &status) {
-                self.etcd.mark(me, &held, listed, REGISTRATION_TTL_SECS).await
+                self.etcd.mark(me, &held, listing, REGISTRATION_TTL_SECS).await
             } else {
-                self.etcd.mark_held(me, &held, listed, REGISTRATION_TTL_SECS).await
+                self.etcd.mark_held(me, &held, listing, REGISTRATION_TTL_SECS).await
             };
             marked.map_err(PoolSyncError::Etcd)?;
         }
-        check_entries_valid(listed)
+        check_entries_valid(listing)
     }
 
-    /// Makes these edits: all at once, or else each that the cluster accepts.
+    /// Submits the edits together, or one by one if that is refused.
     async fn apply(&self, edits: Vec<Edit>) -> Result<(), PoolSyncError> {
         if edits.is_empty() || self.submit_edits(edits.clone()).await.is_none() {
             return Ok(());
@@ -237,7 +235,7 @@ impl PoolReconciler {
         first.map_or(Ok(()), |why| Err(PoolSyncError::Refused(why)))
     }
 
-    /// Makes these edits. Returns the reason if the cluster refuses them.
+    /// Submits edits. Returns the reason if the cluster refuses them.
     async fn submit_edits(&self, edits: Vec<Edit>) -> Option<String> {
         let edit = Command::Edit { edits, local: false, force: false, timeout: EDIT_TIMEOUT };
         match self.node.command(edit).await {
@@ -247,17 +245,16 @@ impl PoolReconciler {
     }
 }
 
-/// Returns whether entries that are missing were removed on purpose. `whole` is the last state of
-/// the database in which none was.
-fn has_lost_nothing(whole: Option<Revision>, listed: &PoolListing) -> bool {
-    match whole {
-        Some(before) => listed.at.follows(before),
-        None => !listed.addresses.is_empty(),
+/// Returns whether missing entries were removed on purpose, rather than lost with the database.
+fn has_lost_nothing(last_complete: Option<Revision>, listing: &PoolListing) -> bool {
+    match last_complete {
+        Some(before) => listing.at.follows(before),
+        None => !listing.addresses.is_empty(),
     }
 }
 
-fn check_entries_valid(listed: &PoolListing) -> Result<(), PoolSyncError> {
-    match listed.strange.first() {
+fn check_entries_valid(listing: &PoolListing) -> Result<(), PoolSyncError> {
+    match listing.strange.first() {
         Some(first) => {
             Err(PoolSyncError::InvalidEntry(format!("etcd lists \"{first}\", which is not an address")))
         }
@@ -272,7 +269,7 @@ fn held_addresses(config: &Config, system: &str, status: &Status) -> Vec<IpAddr>
     held.map(|(_, address)| address).collect()
 }
 
-/// Returns whether this server is fit for an item of the system, or the system has none.
+/// Returns whether this server is healthy for an item of the system, or the system has none.
 fn is_healthy(config: &Config, system: &str, status: &Status) -> bool {
     let me = &config.my().id;
     let mut items = status.items.iter().filter(|item| item.system == system).peekable();
@@ -297,16 +294,16 @@ mod tests {
     #[test]
     fn what_a_database_has_lost_is_not_removed() {
         let at = |cluster, revision| Revision { cluster, revision };
-        let listed = |addresses: &[&str], at| PoolListing {
+        let listing = |addresses: &[&str], at| PoolListing {
             addresses: addresses.iter().map(|address| (address.parse().unwrap(), None)).collect(),
             at,
             ..PoolListing::default()
         };
         let before = Some(at(7, 20));
-        assert!(has_lost_nothing(before, &listed(&[], at(7, 21))), "the last one was removed");
-        assert!(!has_lost_nothing(before, &listed(&["10.0.0.9"], at(7, 19))), "an old backup");
-        assert!(!has_lost_nothing(before, &listed(&["10.0.0.9"], at(8, 21))), "another database");
-        assert!(has_lost_nothing(None, &listed(&["10.0.0.9"], at(7, 1))));
-        assert!(!has_lost_nothing(None, &listed(&[], at(7, 1))), "an empty one at the start");
+        assert!(has_lost_nothing(before, &listing(&[], at(7, 21))), "the last one was removed");
+        assert!(!has_lost_nothing(before, &listing(&["10.0.0.9"], at(7, 19))), "an old backup");
+        assert!(!has_lost_nothing(before, &listing(&["10.0.0.9"], at(8, 21))), "another database");
+        assert!(has_lost_nothing(None, &listing(&["10.0.0.9"], at(7, 1))));
+        assert!(!has_lost_nothing(None, &listing(&[], at(7, 1))), "an empty one at the start");
     }
 }

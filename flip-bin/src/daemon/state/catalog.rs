@@ -1,5 +1,5 @@
-//! The catalog on disk: one file, which is replaced as a whole or appended to. A thread of its own
-//! writes it, so that a slow disk does not hold up the loop. The same thread writes marks.
+//! The catalog on disk: one file, which is replaced as a whole or appended to. A background thread
+//! writes it, and also the flags.
 //!
 //! A write is reported as done once it is on the disk: the file is synced, and so is the folder if
 //! the file was replaced. A damaged file, or one of a later release, is renamed; the other servers
@@ -25,14 +25,14 @@ const FILE_NAME: &str = "catalog";
 enum WriteJob {
     /// A write of the catalog, and the callback for its result.
     Catalog { bytes: Vec<u8>, whole: bool, done: StoreCallback },
-    /// A write of the newest marks.
+    /// A write of the newest flags.
     Flags,
 }
 
 /// Passes writes to the thread that does them.
 pub struct StateWriter {
     jobs: mpsc::Sender<WriteJob>,
-    /// The marks that are still to be written. Newer ones replace them.
+    /// The flags that are still to be written. Newer ones replace them.
     pending_flags: Arc<Mutex<Option<StoredFlags>>>,
 }
 
@@ -46,19 +46,19 @@ impl StateWriter {
         }
     }
 
-    /// Writes marks, soon.
-    pub fn store_flags(&self, marks: &StoredFlags) {
-        let mut waiting = self.pending_flags.lock().unwrap_or_else(PoisonError::into_inner);
-        if waiting.replace(marks.clone()).is_none() {
-            // The thread ends only when this writer is dropped.
+    /// Queues a write of the flags.
+    pub fn store_flags(&self, flags: &StoredFlags) {
+        let mut pending = self.pending_flags.lock().unwrap_or_else(PoisonError::into_inner);
+        if pending.replace(flags.clone()).is_none() {
+            // The thread exits only when this writer is dropped.
             let _ = self.jobs.send(WriteJob::Flags);
         }
     }
 }
 
 impl StateDir {
-    /// Reads the catalog that an earlier life stored. There is no log yet, so messages for the
-    /// operator go into `notes`.
+    /// Reads the catalog of the previous run. There is no log yet, so messages for the operator go
+    /// into `notes`.
     pub fn load_catalog(&self, notes: &mut Vec<String>) -> anyhow::Result<Option<Catalog>> {
         let path = self.dir.join(FILE_NAME);
         let Some(bytes) = self.read(FILE_NAME, MAX_CATALOG_BYTES + 1)? else { return Ok(None) };
@@ -78,7 +78,7 @@ impl StateDir {
             Err(error) => {
                 let aside = self.quarantine(FILE_NAME);
                 notes.push(format!(
-                    "the stored catalog {} is {error}, and was set aside as {}; going on with the config file, and with \
+                    "the stored catalog {} is {error}, and was set aside as {}; continuing with the config file, and with \
                      what the others know",
                     path.display(),
                     aside.display()
@@ -94,7 +94,7 @@ impl StateDir {
         stored.with_context(|| format!("cannot write {}", self.dir.join(FILE_NAME).display()))
     }
 
-    /// Starts the thread that writes the catalog. It ends when the writer is dropped.
+    /// Starts the thread that writes the catalog. It exits when the writer is dropped.
     pub fn spawn_writer(&self) -> anyhow::Result<StateWriter> {
         let dir = self.dir.clone();
         let pending_flags = Arc::<Mutex<Option<StoredFlags>>>::default();
@@ -147,9 +147,9 @@ mod tests {
     }
 
     fn store(writer: &StateWriter, bytes: Vec<u8>, whole: bool) -> Result<(), String> {
-        let (told, answer) = mpsc::channel();
-        writer.store_catalog(bytes, whole, Box::new(move |result| told.send(result).unwrap()));
-        answer.recv().unwrap()
+        let (sender, receiver) = mpsc::channel();
+        writer.store_catalog(bytes, whole, Box::new(move |result| sender.send(result).unwrap()));
+        receiver.recv().unwrap()
     }
 
     #[test]

@@ -1,13 +1,12 @@
-//! Whether commands of `flip run` have run since the machine was started. If the daemon crashes,
-//! some of them may outlive it for the rest of a lease.
+//! Records whether commands of `flip run` have run since the machine booted. If the daemon crashes,
+//! they may outlive it for the rest of a lease.
 
 use anyhow::Context;
 
 use super::StateDir;
 
-/// The file, which has the id of that start.
+/// Holds the id of the boot in which commands ran.
 const FILE_NAME: &str = "commands";
-/// Where the kernel tells that id.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 impl StateDir {
@@ -20,11 +19,11 @@ impl StateDir {
             .with_context(|| format!("cannot note in {} that commands run", path.display()))
     }
 
-    /// Returns whether commands of an earlier life may still run.
+    /// Returns whether commands from before the restart may still run.
     pub fn commands_may_be_running(&self) -> bool {
         let read = |path| std::fs::read(path).ok();
         read(self.dir.join(FILE_NAME))
-            .is_some_and(|noted| read(BOOT_ID_PATH.into()).is_none_or(|boot| boot == noted))
+            .is_some_and(|stored| read(BOOT_ID_PATH.into()).is_none_or(|boot| boot == stored))
     }
 }
 

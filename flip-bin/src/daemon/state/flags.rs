@@ -10,9 +10,9 @@ use crate::daemon::disk::replace_file;
 
 const FILE_NAME: &str = "marks";
 
-/// Replaces the stored marks durably. If that fails, the other servers still know them.
-pub(super) fn write(dir: &Path, marks: &StoredFlags) {
-    if let Err(error) = replace_file(dir, FILE_NAME, &marks.to_bytes()) {
+/// Replaces the stored flags durably. If that fails, the other servers still know them.
+pub(super) fn write(dir: &Path, flags: &StoredFlags) {
+    if let Err(error) = replace_file(dir, FILE_NAME, &flags.to_bytes()) {
         tracing::error!(
             file = %dir.join(FILE_NAME).display(), %error,
             "cannot store which servers are drained and which items are unclean: make room, or a restart \
@@ -22,17 +22,16 @@ pub(super) fn write(dir: &Path, marks: &StoredFlags) {
 }
 
 impl StateDir {
-    /// Reads the marks that an earlier life stored. A damaged file is renamed: the others know its
-    /// content.
+    /// Reads the flags of the previous run. A damaged file is renamed: the others know its content.
     pub fn load_flags(&self) -> anyhow::Result<Option<StoredFlags>> {
         let Some(bytes) = self.read(FILE_NAME, MAX_FLAGS_FILE_LEN)? else { return Ok(None) };
         match StoredFlags::from_bytes(&bytes) {
-            Ok(marks) => Ok(Some(marks)),
+            Ok(flags) => Ok(Some(flags)),
             Err(error) => {
                 let aside = self.quarantine(FILE_NAME);
                 tracing::warn!(
                     file = %self.dir.join(FILE_NAME).display(), set_aside = %aside.display(),
-                    "the stored marks are {error}: the other servers know which servers are drained and \
+                    "the stored flags are {error}: the other servers know which servers are drained and \
                      which items are unclean"
                 );
                 Ok(None)
@@ -46,13 +45,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_kept_and_damage_is_set_aside() {
+    fn flags_are_kept_and_damage_is_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::open(dir.path()).unwrap();
         assert_eq!(state.load_flags().unwrap(), None);
-        let marks = StoredFlags::default();
-        write(dir.path(), &marks);
-        assert_eq!(state.load_flags().unwrap(), Some(marks));
+        let flags = StoredFlags::default();
+        write(dir.path(), &flags);
+        assert_eq!(state.load_flags().unwrap(), Some(flags));
         std::fs::write(dir.path().join(FILE_NAME), "flip marks 1\nx").unwrap();
         assert_eq!(state.load_flags().unwrap(), None);
         assert_eq!(std::fs::read_to_string(dir.path().join("marks.damaged.1")).unwrap(), "flip marks 1\nx");

@@ -14,8 +14,8 @@ impl StateDir {
         written.with_context(|| format!("cannot store the keys in {}", self.keys_file().display()))
     }
 
-    /// Reads the keys that an earlier life stored. A damaged file is renamed: the key of the config
-    /// is left, and the others know the rest.
+    /// Reads the keys of the previous run. A damaged file is renamed: the key of the config is
+    /// left, and the others know the rest.
     pub fn load_keys(&self) -> anyhow::Result<Option<StoredKeys>> {
         let Some(bytes) = self.read("keys", MAX_FILE_LEN + 1)? else { return Ok(None) };
         match StoredKeys::from_bytes(&bytes) {
@@ -24,7 +24,7 @@ impl StateDir {
                 let aside = self.quarantine("keys");
                 tracing::warn!(
                     file = %self.keys_file().display(), set_aside = %aside.display(),
-                    "the stored keys are {error}; going on with the key of the config"
+                    "the stored keys are {error}; continuing with the key of the config"
                 );
                 Ok(None)
             }

@@ -1,4 +1,4 @@
-//! The longest lease that this server may have promised, as a number of milliseconds.
+//! Stores the longest lease duration that this server may have granted, in milliseconds.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use flip_core::limits;
 use super::StateDir;
 
 impl StateDir {
-    /// Replaces the stored length durably.
+    /// Replaces the stored duration durably.
     pub fn store_lease(&self, lease: Duration) -> anyhow::Result<()> {
         let written = self.write("lease", format!("{}\n", lease.as_millis()).as_bytes());
         written.with_context(|| format!("cannot store the length of leases in {}", self.dir.display()))
     }
 
-    /// Returns the length that an earlier life stored; none if it promised nothing. An unreadable
-    /// file counts as the longest lease that is possible.
+    /// Returns the duration that the previous run stored; `None` if it granted no leases. A damaged
+    /// file counts as the longest possible lease.
     pub fn longest_lease(&self) -> anyhow::Result<Option<Duration>> {
         let Some(bytes) = self.read("lease", 64)? else { return Ok(None) };
         let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse().ok());
@@ -23,7 +23,7 @@ impl StateDir {
         if stored.is_none() {
             tracing::warn!(
                 file = %self.dir.join("lease").display(), wait = ?limits::MAX_LEASE_TTL,
-                "the stored length of leases is damaged: this server grants no leases until the longest possible one has ended"
+                "the stored length of leases is damaged: this server grants no leases until the longest possible one has expired"
             );
         }
         Ok(Some(stored.unwrap_or(limits::MAX_LEASE_TTL)))

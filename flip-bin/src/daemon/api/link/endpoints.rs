@@ -106,7 +106,7 @@ pub struct ArpPluginConfig {
 }
 
 impl NewLinkEndpoint {
-    /// Returns it as an IP of version 2.
+    /// Parses a version 3 body into an IP of version 2.
     fn parse(body: &[u8]) -> Result<NewLinkIp, LinkApiError> {
         let new: Self = ip::parse_body(body)?;
         let invalid = |msg: String| LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg);
@@ -117,7 +117,7 @@ impl NewLinkEndpoint {
             )));
         }
         let ip = new.plugin_config.map(|config| config.ip).unwrap_or_default();
-        NewLinkIp::new(&ip, new.checks, Some(new.healthcheck_interval)).map_err(|refused| match refused {
+        NewLinkIp::new(&ip, new.checks, Some(new.healthcheck_interval)).map_err(|error| match error {
             LinkApiError::Msg(_, msg) => invalid(msg),
             other => other,
         })
@@ -133,9 +133,9 @@ impl NewLinkEndpoint {
 )]
 pub async fn list(
     State(api): State<ApiState>,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
+    QueryParams(query): QueryParams<IpSystemQuery>,
 ) -> Result<Response, LinkApiError> {
-    list_as::<LinkEndpointList>(&api, &asked).await
+    list_as::<LinkEndpointList>(&api, &query).await
 }
 
 /// Adds an endpoint to this server, as `POST /ips` does.
@@ -148,11 +148,11 @@ pub async fn list(
 )]
 pub async fn add(
     State(api): State<ApiState>,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
+    QueryParams(query): QueryParams<IpSystemQuery>,
     request: Request,
 ) -> Result<Response, LinkApiError> {
     let mut new = NewLinkEndpoint::parse(&json::read_body(request).await?)?;
-    let (id, done) = add_to_this_server(&api, &asked, &mut new).await.map_err(|refused| match refused {
+    let (id, done) = add_to_this_server(&api, &query, &mut new).await.map_err(|error| match error {
         LinkApiError::Msg(StatusCode::BAD_REQUEST, msg) => LinkApiError::Msg(StatusCode::CONFLICT, msg),
         other => other,
     })?;
@@ -170,7 +170,7 @@ pub async fn add(
 #[utoipa::path(
     get, path = "/endpoints/{id}", tag = "link",
     operation_id = "endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     responses((status = 200, body = LinkEndpointEnvelope, description = "the endpoint"), ErrorResponses),
 )]
 pub async fn get(target: ItemRequest) -> Result<Response, LinkApiError> {
@@ -181,7 +181,7 @@ pub async fn get(target: ItemRequest) -> Result<Response, LinkApiError> {
 #[utoipa::path(
     delete, path = "/endpoints/{id}", tag = "link",
     operation_id = "remove_endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
 pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
@@ -192,7 +192,7 @@ pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
 #[utoipa::path(
     patch, path = "/endpoints/{id}", tag = "link",
     operation_id = "patch_endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkEndpoint, description = "the endpoint with its new checks"), ErrorResponses),
 )]
@@ -204,7 +204,7 @@ pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, Li
 #[utoipa::path(
     put, path = "/endpoints/{id}", tag = "link",
     operation_id = "put_endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkEndpoint, description = "the endpoint with its new checks"), ErrorResponses),
 )]
@@ -216,7 +216,7 @@ pub async fn put(target: ItemRequest, request: Request) -> Result<Response, Link
 #[utoipa::path(
     post, path = "/endpoints/{id}/failover", tag = "link",
     operation_id = "fail_over_endpoint",
-    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
 pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
@@ -227,7 +227,7 @@ pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
 #[utoipa::path(
     get, path = "/endpoints/{id}/hosts", tag = "link",
     operation_id = "endpoint_hosts",
-    params(("id" = String, Path, description = "as GET /endpoints says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     responses((status = 200, body = LinkHostList, description = "the servers"), ErrorResponses),
 )]
 pub async fn hosts(target: ItemRequest) -> Result<Response, LinkApiError> {

@@ -1,4 +1,4 @@
-//! Reads and writes IPs in the form of LINK.
+//! LINK's JSON types for IPs, and their conversion to and from items.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::LinkApiError;
 
-/// The start of LINK's ids; a UUID follows.
+/// LINK's ids are this prefix and a UUID.
 const ID_PREFIX: &str = "vip-";
 
 /// All IPs.
@@ -42,13 +42,13 @@ pub struct LinkIp {
     pub healthcheck_interval: Option<u64>,
 }
 
-/// An IP in the form in which LINK sends a single one.
+/// LINK's wrapper around a single IP.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct LinkIpEnvelope {
     pub ip: LinkIp,
 }
 
-/// A check in the form of LINK.
+/// A health check in LINK's format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Check)]
 pub struct LinkHealthCheck {
@@ -96,7 +96,7 @@ pub struct UpdateChecksRequest {
     pub interval: LinkCheckInterval,
 }
 
-/// The time between two runs of the checks of an IP; none is the default.
+/// The check interval of an IP; `None` for the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkCheckInterval(Option<Duration>);
 
@@ -107,7 +107,7 @@ impl LinkCheckInterval {
     fn parse(seconds: Option<i64>, checks: &[LinkHealthCheck]) -> Result<Self, LinkApiError> {
         match seconds {
             None | Some(0) => Ok(Self(None)),
-            // LINK takes it, and there is nothing that it could be for.
+            // LINK accepts an interval without checks, where it has no effect.
             Some(1..=Self::MAX_SECS) if checks.is_empty() => Ok(Self(None)),
             Some(seconds @ 1..=Self::MAX_SECS) => Ok(Self(Some(Duration::from_secs(seconds.unsigned_abs())))),
             Some(_) => {
@@ -132,7 +132,6 @@ impl LinkCheckInterval {
     }
 }
 
-/// Returns a new id.
 pub fn new_id() -> String {
     format!("{ID_PREFIX}{}", Uuid::new_v4())
 }
@@ -158,13 +157,13 @@ pub fn find(config: &Config, system: usize, id: &str) -> Option<usize> {
     system.items.iter().position(|item| id_of(&system.name, &item.name) == id)
 }
 
-/// Returns the IP of this API that has an address.
+/// Returns the item with this address, if it was added through this API.
 pub fn find_api_item(config: &Config, system: usize, address: IpAddr) -> Option<&Item> {
     let mut items = config.systems[system].items.iter();
     items.find(|item| is_id(&item.name) && item.ip.as_ref().is_some_and(|ip| ip.has(address)))
 }
 
-/// Returns the servers that an item names; none if it may be on all of its system.
+/// Returns the servers to which an item is restricted; `None` if it is not.
 pub fn servers(config: &Config, item: &Item) -> Option<Vec<String>> {
     let servers = item.placing.as_ref()?.servers.as_ref()?;
     Some(servers.iter().map(|server| config.servers[*server].id.clone()).collect())
@@ -198,12 +197,12 @@ impl LinkIp {
     pub fn of(config: &Config, system: usize, item: usize, status: &Status) -> Self {
         let system = &config.systems[system];
         let item = &system.items[item];
-        let shown = status.items.iter().find(|shown| shown.system == system.name && shown.item == item.name);
+        let found = status.items.iter().find(|found| found.system == system.name && found.item == item.name);
         Self {
             id: id_of(&system.name, &item.name),
             ip: first_address(item),
             // Without a state from any server, the item is still to be placed.
-            status: shown.and_then(|shown| shown.link).unwrap_or(LinkCompatState::Booting),
+            status: found.and_then(|found| found.link).unwrap_or(LinkCompatState::Booting),
             checks: checks(item),
             healthcheck_interval: LinkCheckInterval::of(item).seconds(),
         }
@@ -223,14 +222,14 @@ pub fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, Link
 
 /// Returns the checks in the form of flip's config.
 fn as_config(checks: &[LinkHealthCheck], interval: LinkCheckInterval) -> Value {
-    let written = checks.iter().map(|check| {
-        let mut written = json!({ "type": "tcp", "host": check.host, "port": check.port });
+    let config = checks.iter().map(|check| {
+        let mut config = json!({ "type": "tcp", "host": check.host, "port": check.port });
         if let Some(interval) = interval.0 {
-            written["interval"] = json!(interval.as_millis());
+            config["interval"] = json!(interval.as_millis());
         }
-        written
+        config
     });
-    written.collect()
+    config.collect()
 }
 
 fn validate_checks(checks: Option<Vec<LinkHealthCheck>>) -> Result<Vec<LinkHealthCheck>, LinkApiError> {
@@ -244,17 +243,17 @@ fn validate_checks(checks: Option<Vec<LinkHealthCheck>>) -> Result<Vec<LinkHealt
 impl NewLinkIp {
     pub fn parse(body: &[u8]) -> Result<Self, LinkApiError> {
         #[derive(Deserialize)]
-        struct Written {
+        struct RawBody {
             #[serde(default)]
             ip: String,
             checks: Option<Vec<LinkHealthCheck>>,
             healthcheck_interval: Option<i64>,
         }
-        let Written { ip, checks, healthcheck_interval } = parse_body(body)?;
+        let RawBody { ip, checks, healthcheck_interval } = parse_body(body)?;
         Self::new(&ip, checks, healthcheck_interval)
     }
 
-    /// Returns the IP that a request describes.
+    /// Validates the fields of a request.
     pub fn new(
         ip: &str,
         checks: Option<Vec<LinkHealthCheck>>,
@@ -288,26 +287,26 @@ impl NewLinkIp {
 impl UpdateChecksRequest {
     pub fn parse(body: &[u8]) -> Result<Self, LinkApiError> {
         #[derive(Deserialize)]
-        struct Written {
+        struct RawBody {
             // LINK's client of version 2 sends `null` for no checks. Without the key it is an error.
             #[serde(alias = "checks", deserialize_with = "Option::deserialize")]
             healthchecks: Option<Vec<LinkHealthCheck>>,
             healthcheck_interval: Option<i64>,
         }
-        let Written { healthchecks, healthcheck_interval } = parse_body(body)?;
+        let RawBody { healthchecks, healthcheck_interval } = parse_body(body)?;
         let checks = validate_checks(healthchecks)?;
         let interval = LinkCheckInterval::parse(healthcheck_interval, &checks)?;
         Ok(Self { checks, interval })
     }
 
-    /// Returns the change that gives an item these checks instead of its own; none if it was not
+    /// Returns the change that gives an item these checks instead of its own; `None` if it was not
     /// added by this API, or has several addresses.
     pub fn to_item_change(&self, item: &Item) -> Option<Map<String, Value>> {
         let parts = &item.ip.as_ref()?.parts;
-        let ours = is_id(&item.name) && parts.len() == 1;
+        let is_editable = is_id(&item.name) && parts.len() == 1;
         let interval = LinkCheckInterval(self.interval.0.or(LinkCheckInterval::of(item).0));
         let checks = as_config(&self.checks, interval);
-        ours.then(|| Map::from_iter([("checks".to_owned(), checks)]))
+        is_editable.then(|| Map::from_iter([("checks".to_owned(), checks)]))
     }
 }
 
@@ -355,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_posted_becomes_an_item_or_is_refused_in_the_words_of_link() {
+    fn a_posted_ip_becomes_an_item_or_gets_links_error() {
         let body = br#"{"ip":"10.0.0.1/32","checks":[{"type":"TCP","host":"h","port":80}],"more":1}"#;
         let new = NewLinkIp::parse(body).unwrap();
         let item =
@@ -377,8 +376,8 @@ mod tests {
             (r#"{"ip":"nonsense"}"#, "invalid IP"),
         ] {
             let refused = NewLinkIp::parse(body.as_bytes()).unwrap_err();
-            let LinkApiError::Msg(code, said) = refused else { panic!("{body}: {refused:?}") };
-            assert_eq!((code.as_u16(), said.as_str()), (400, msg), "{body}");
+            let LinkApiError::Msg(code, message) = refused else { panic!("{body}: {refused:?}") };
+            assert_eq!((code.as_u16(), message.as_str()), (400, msg), "{body}");
         }
         let wrong = br#"{"ip":"10.0.0.1/32","checks":[{"type":"HTTP","host":"h","port":80}]}"#;
         assert!(matches!(NewLinkIp::parse(wrong), Err(LinkApiError::Msg(code, _)) if code == 400));
@@ -393,19 +392,22 @@ mod tests {
         };
         let check = r#"{"type":"TCP","host":"h","port":80}"#;
         // LINK's client sends 0 if no interval is given.
-        for (seconds, written, shown) in
+        for (seconds, config, found) in
             [(0, Value::Null, None), (7, json!(7000), Some(7)), (3600, json!(3_600_000), Some(3600))]
         {
             let new = read(seconds, check).unwrap();
-            assert_eq!(new.to_item(ID)["checks"][0]["interval"], written, "{seconds}");
-            assert_eq!(new.to_response(ID).healthcheck_interval, shown, "{seconds}");
+            assert_eq!(new.to_item(ID)["checks"][0]["interval"], config, "{seconds}");
+            assert_eq!(new.to_response(ID).healthcheck_interval, found, "{seconds}");
         }
         assert!(read(0, "").is_ok());
         assert!(read(7, "").is_ok(), "without checks, as LINK has it");
         for (seconds, checks) in [(-1, check), (3601, check)] {
             let refused = read(seconds, checks).unwrap_err();
-            let LinkApiError::Msg(code, said) = refused else { panic!("{seconds}: {refused:?}") };
-            assert!(code == 400 && said.starts_with("invalid healthcheck_interval"), "{seconds}: {said}");
+            let LinkApiError::Msg(code, message) = refused else { panic!("{seconds}: {refused:?}") };
+            assert!(
+                code == 400 && message.starts_with("invalid healthcheck_interval"),
+                "{seconds}: {message}"
+            );
         }
         // New checks run as often as the old ones.
         let text = r#"{"healthchecks":[{"type":"TCP","host":"x","port":1}]}"#;

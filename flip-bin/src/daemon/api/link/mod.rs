@@ -1,8 +1,8 @@
 //! The endpoints of LINK, for tools that were written for it: <https://github.com/Scalingo/link>.
 //! An IP is an item of the cluster's ip system.
 //!
-//! Bodies and codes are those of LINK's version 2, even if flip's own API has others. `endpoints`
-//! has those of version 3.
+//! Bodies and status codes follow LINK's version 2, even where flip's own API differs.
+//! [`endpoints`] implements version 3.
 
 pub mod endpoints;
 mod ip;
@@ -39,7 +39,7 @@ use ip::{LinkIp, LinkIpEnvelope, LinkIpList, NewLinkIp, UpdateChecksRequest};
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the status is checked if no change is reported.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long an edit waits for servers that may be down.
+/// How long to wait for an edit to reach all servers, some of which may be down.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Selects the ip system.
@@ -51,14 +51,14 @@ pub struct IpSystemQuery {
     pub system: Option<String>,
 }
 
-/// A refusal, in the form of LINK if it has one.
+/// An error response, in LINK's format where LINK has one.
 #[derive(Debug)]
 pub enum LinkApiError {
     /// `{"msg": …}`.
     Msg(StatusCode, String),
     /// Plain text.
     Text(String),
-    /// An error that LINK does not know, in the form of flip.
+    /// An error that LINK does not have, in flip's format.
     Flip(ApiError),
 }
 
@@ -173,13 +173,13 @@ fn no_content(done: String) -> Response {
     AuditResult(Ok(done)).attach(StatusCode::NO_CONTENT)
 }
 
-/// Returns the position of the ip system that the request means.
-fn find_ip_system(config: &Config, asked: &IpSystemQuery) -> Result<usize, ApiError> {
+/// Returns the index of the requested ip system.
+fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiError> {
     let ip = |at: &usize| config.systems[*at].alive == flip_core::config::HANDLERS[0].0;
-    let named = |at: &usize| asked.system.as_ref().is_none_or(|name| config.systems[*at].name == *name);
+    let named = |at: &usize| query.system.as_ref().is_none_or(|name| config.systems[*at].name == *name);
     let found: Vec<_> = (0..config.systems.len()).filter(ip).filter(named).collect();
     match found.as_slice() {
-        [one] => Ok(*one),
+        [only] => Ok(*only),
         [] => {
             Err(ApiError::not_found("there is no such ip system").hint("GET /v1/systems lists all systems"))
         }
@@ -199,28 +199,28 @@ fn find_ip_system(config: &Config, asked: &IpSystemQuery) -> Result<usize, ApiEr
 )]
 pub async fn list(
     State(api): State<ApiState>,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
+    QueryParams(query): QueryParams<IpSystemQuery>,
 ) -> Result<Response, LinkApiError> {
-    list_as::<LinkIpList>(&api, &asked).await
+    list_as::<LinkIpList>(&api, &query).await
 }
 
-/// Returns whether the config says what the items of a system do without a quorum.
+/// Returns whether a system sets `isolated` explicitly.
 fn sets_isolated_policy(catalog: &Catalog, system: &str) -> bool {
-    let said = catalog.value(&CatalogKey::System(system.to_owned()));
-    said.is_some_and(|said| {
-        serde_json::from_str::<Value>(&said).is_ok_and(|said| said.get("isolated").is_some())
+    let entry = catalog.value(&CatalogKey::System(system.to_owned()));
+    entry.is_some_and(|entry| {
+        serde_json::from_str::<Value>(&entry).is_ok_and(|entry| entry.get("isolated").is_some())
     })
 }
 
-/// Returns the servers that were told to hold an IP of this API; none if nobody was, because an
-/// earlier release added it.
+/// Returns the servers to which an IP was added through this API; `None` if an older release added
+/// it without recording that.
 fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Item) -> Option<Vec<String>> {
     let first = || Some(vec![catalog.value(&CatalogKey::chosen(system, &item.name))?.to_string()]);
     ip::servers(config, item).or_else(first)
 }
 
-/// Adds an IP to this server; others take it if this one fails. If another server was told to hold
-/// it before, it may be on those that were told from then on, and on no other one.
+/// Adds an IP to this server; others take it over if this one fails. Once the same IP is added to
+/// several servers, only those may hold it.
 #[utoipa::path(
     post, path = "/ips", tag = "link",
     params(IpSystemQuery),
@@ -229,23 +229,23 @@ fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Ite
 )]
 pub async fn add(
     State(api): State<ApiState>,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
+    QueryParams(query): QueryParams<IpSystemQuery>,
     request: Request,
 ) -> Result<Response, LinkApiError> {
     let mut new = NewLinkIp::parse(&json::read_body(request).await?)?;
-    let (id, done) = add_to_this_server(&api, &asked, &mut new).await?;
+    let (id, done) = add_to_this_server(&api, &query, &mut new).await?;
     Ok(created(&new.to_response(&id), done))
 }
 
-/// Lets this server hold an IP. Returns its id, and the result for the log. If the IP is there
-/// already, `new` gets the checks that it has.
+/// Adds an IP to this server. Returns its id and a message for the audit event. If the IP exists
+/// already, `new` gets its checks.
 async fn add_to_this_server(
     api: &ApiState,
-    asked: &IpSystemQuery,
+    query: &IpSystemQuery,
     new: &mut NewLinkIp,
 ) -> Result<(String, String), LinkApiError> {
     let config = api.node.config();
-    let system = find_ip_system(&config, asked)?;
+    let system = find_ip_system(&config, query)?;
     let address = new.net.addr();
     let me = config.my().id.clone();
     let takes_part = config.takes_part(config.me, system);
@@ -283,15 +283,15 @@ async fn add_to_this_server(
             submit_edits(api, vec![Edit::ChangeItem { system: name, item: item.clone(), change }]).await?;
         return Ok((item, done));
     }
-    let here = tokio::task::spawn_blocking(move || {
+    let is_on_host = tokio::task::spawn_blocking(move || {
         let interfaces = flip_systems::interfaces().unwrap_or_default();
         interfaces.iter().flat_map(|interface| &interface.addresses).any(|net| net.addr() == address)
     });
-    if ip::is_item_address(&config, address) || here.await.unwrap_or(false) {
+    if ip::is_item_address(&config, address) || is_on_host.await.unwrap_or(false) {
         return Err(LinkApiError::already_assigned());
     }
     let id = ip::new_id();
-    // Nothing else, so that servers of every release can read it.
+    // Use no newer keys, so that servers of every release can read the item.
     let mut edits = vec![Edit::SetItem { system: name.clone(), value: new.to_item(&id), new: true }];
     if takes_part && config.systems[system].kind == SystemKind::Shard {
         edits.push(Edit::MoveItem { system: name, item: id.clone(), to: me });
@@ -300,11 +300,11 @@ async fn add_to_this_server(
     Ok((id, done))
 }
 
-/// Removes an IP from this server, and altogether with the last one. When this answers 204, this
-/// server does not hold it.
+/// Removes an IP from this server, and from the cluster if no other server has it. After a 204,
+/// this server no longer holds it.
 #[utoipa::path(
     delete, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
 pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
@@ -330,14 +330,14 @@ pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
     };
     let done = submit_edits(&api, vec![edit]).await?;
     let mut changes = api.status_updates.clone();
-    let end = Instant::now() + RELEASE_TIMEOUT;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         let mut holders = holders(&*current_status(&api).await?, &system, &item);
         holders.retain(|holder| !stays || *holder == me);
         if holders.is_empty() {
             return Ok(no_content(done));
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return Err(LinkApiError::Text(format!(
                 "removed, but after {RELEASE_TIMEOUT:?} still on {}",
                 holders.join(", ")
@@ -365,7 +365,7 @@ fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
 /// One IP.
 #[utoipa::path(
     get, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses(
         (
             status = 200,
@@ -388,10 +388,9 @@ pub async fn get(
     })
 }
 
-/// Returns whether LINK's own client asks. It needs the envelope, and accepts nothing beside it:
-/// every value of the answer has to be an IP. Other clients read the IP itself, so one answer
-/// cannot serve both. The client has the user agent of Go's library, and never sends a bearer
-/// token.
+/// Returns whether the client is LINK's own. That one needs the envelope and accepts no other key,
+/// while other clients expect the bare IP, so one response cannot serve both. It sends Go's default
+/// user agent, and never a bearer token.
 fn is_links_client(headers: &HeaderMap) -> bool {
     let begins = |name, prefix: &[u8]| {
         let value = headers.get(name).map(|value| value.as_bytes());
@@ -420,7 +419,7 @@ pub async fn version() -> Response {
 /// Moves an IP from this server to another one, where it stays.
 #[utoipa::path(
     post, path = "/ips/{id}/failover", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
 pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
@@ -434,25 +433,25 @@ pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
     }
     // The rules choose the server: the one that would get the item if this server were drained.
     let plan = api.node.plan(vec![WhatIf::Drain(me)]).await.map_err(ApiError::from)?;
-    let moved = plan.moves.iter().find(|one| one.item.system == system && one.item.item == item);
-    let Some(to) = moved.and_then(|one| one.to.first()).cloned() else {
+    let moved = plan.moves.iter().find(|planned| planned.item.system == system && planned.item.item == item);
+    let Some(to) = moved.and_then(|planned| planned.to.first()).cloned() else {
         return Err(LinkApiError::bad_request("no other nodes are listening for this endpoint"));
     };
     let done = submit_edits(&api, vec![Edit::MoveItem { system, item, to }]).await?;
     Ok(no_content(done))
 }
 
-/// Lets this server try at once to get an IP that it could not get before. It takes one that nobody
-/// has without being asked.
+/// Retries at once to acquire an IP that failed on this server. An IP without a holder is acquired
+/// without this call.
 #[utoipa::path(
     post, path = "/ips/{id}/lock", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses((status = 204, description = "it tries, if the IP is free"), ErrorResponses),
 )]
 pub async fn lock(target: ItemRequest) -> Result<Response, LinkApiError> {
     let (config, system, item) = target.find()?;
     let item = config.systems[system].items[item].name.clone();
-    // A refusal says that nothing has failed here.
+    // The retry is refused if nothing has failed here, which is not an error.
     let retried = target.api.node.command(Command::Retry { item }).await;
     let done = retried.unwrap_or_else(|refusal| refusal.to_string());
     Ok(no_content(done))
@@ -461,7 +460,7 @@ pub async fn lock(target: ItemRequest) -> Result<Response, LinkApiError> {
 /// Replaces the checks of an IP that was added by this API.
 #[utoipa::path(
     patch, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
@@ -472,7 +471,7 @@ pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, Li
 /// Replaces the checks of an IP that was added by this API, as PATCH does.
 #[utoipa::path(
     put, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
@@ -480,8 +479,8 @@ pub async fn put(target: ItemRequest, request: Request) -> Result<Response, Link
     patch(target, request).await
 }
 
-/// Waits until all servers have the edits of this one. Tools of LINK ask one host after another,
-/// and each has to know what the last one was told.
+/// Waits until all servers have this server's edits. LINK's tools call one host after another, and
+/// each host must know the previous edits.
 async fn wait_for_replication(api: &ApiState) {
     let mut changes = api.status_updates.clone();
     while current_status(api)

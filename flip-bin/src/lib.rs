@@ -18,8 +18,8 @@ use clap::{CommandFactory, FromArgMatches};
 
 use cli::{Cli, CliCommand, HookCommand, help, man};
 use commands::{
-    check, dc, demo, edit, export, freeze, hook, inspect, key, operate, release, run, simulate, status, top,
-    trial,
+    check, dc, demo, edit, evict, export, freeze, hook, inspect, key, operate, release, run, simulate,
+    status, top, trial,
 };
 use shared::outcome::{Failure, Outcome};
 
@@ -43,7 +43,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Plan(args)) => inspect::plan(&args),
         Some(CliCommand::Metrics(args)) => inspect::metrics(&args),
         Some(CliCommand::Top(args)) => top::run(args),
-        Some(CliCommand::Evict(args)) => inspect::evict(&args),
+        Some(CliCommand::Evict(args)) => evict::run(&args),
         Some(CliCommand::Item { command }) => edit::item(command),
         Some(CliCommand::Server { command }) => edit::server(command),
         Some(CliCommand::System { command }) => edit::system(command),

@@ -4,6 +4,7 @@ pub(crate) mod check;
 pub(crate) mod dc;
 pub(crate) mod demo;
 pub(crate) mod edit;
+pub(crate) mod evict;
 pub(crate) mod export;
 pub(crate) mod freeze;
 pub(crate) mod hook;

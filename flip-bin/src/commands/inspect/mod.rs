@@ -1,8 +1,7 @@
-//! Commands that look into a cluster: `flip members`, `items`, `events`, `why`, `plan`, `metrics`,
-//! and `flip evict`, which looks before it reports.
+//! Read-only commands: `flip members`, `items`, `events`, `outages`, `why`, `holds`, `plan` and
+//! `metrics`.
 
 mod events;
-mod evict;
 mod lists;
 mod outages;
 mod plan;
@@ -24,8 +23,6 @@ use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, per
 use crate::commands::status::use_colour;
 use crate::shared::explain;
 use crate::shared::outcome::Outcome;
-
-pub use evict::evict;
 
 /// The exit code if this server does not hold the item.
 const EXIT_NOT_HELD: u8 = 1;

@@ -15,7 +15,7 @@ use crate::client::{ApiClient, EXIT_PENDING, REQUEST_TIMEOUT, percent_encode};
 use crate::shared::api::CommandResponse;
 use crate::shared::outcome::{Failure, Outcome};
 
-pub fn evict(args: &EvictArgs) -> Outcome {
+pub fn run(args: &EvictArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     // The daemon refuses this if there is no such server.
     let path = format!("/v1/drain/{}", percent_encode(&args.server));

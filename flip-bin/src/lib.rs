@@ -1,4 +1,5 @@
-//! The flip daemon and its command line. This crate parses, drives and shows; flip-core decides.
+//! The flip daemon and its command line. This crate parses arguments, runs the event loop and
+//! prints results; the decisions are made in flip-core.
 
 #![deny(unsafe_code)]
 

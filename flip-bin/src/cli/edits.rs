@@ -82,9 +82,10 @@ pub enum ServerCommand {
     Add(ServerAddArgs),
     /// Changes settings of a server.
     Set(SetArgs),
-    /// Removes servers. They release their items, lose their votes, and their daemons end.
+    /// Removes servers. They release their items and lose their votes, and their daemons exit.
     ///
-    /// If so many voters are gone for good that the others are no quorum, name all of them and add
+    /// If so many voters are permanently lost that the rest have no quorum, name all of them and
+    /// add
     /// --force.
     Remove(ServerRemoveArgs),
 }
@@ -95,7 +96,7 @@ pub struct ServerAddArgs {
     #[arg(value_name = "ID")]
     pub server: String,
     /// HOST or HOST:PORT, such as 10.0.0.4, web4.example.net or 10.0.0.4:2201. An IPv6 address with
-    /// a port stands in brackets.
+    /// a port is written in brackets.
     #[arg(value_name = "ADDRESS")]
     pub address: HostPortArg,
     /// The systems whose items it may hold. Without any, it only votes.
@@ -172,12 +173,13 @@ pub struct ServerRemoveArgs {
 /// Options of all changes.
 #[derive(Debug, Args)]
 pub struct EditArgs {
-    /// Returns when the asked server has saved the change; the others get it from there.
+    /// Returns as soon as the contacted server has saved the change; it replicates it to the
+    /// others.
     #[arg(long)]
     pub local: bool,
-    /// Answers for servers that are silent: changes voters without their agreement, and several at
-    /// once. Use it only if they are down; otherwise both sides of a split may have a majority.
-    /// Also makes a change that needs privileges which flip has only after a restart.
+    /// Overrides unreachable servers: changes voters without their agreement, and several at once.
+    /// Use it only if they are down; otherwise both sides of a split may have a majority. Also
+    /// makes a change that needs privileges which flip has only after a restart.
     #[arg(long)]
     pub force: bool,
     /// Time to wait until a majority of the voters has saved the change: 1 to 60.
@@ -190,16 +192,16 @@ pub struct EditArgs {
     pub daemon: ClientArgs,
 }
 
-/// The word of an operator for servers that are silent.
+/// Lets the operator override unreachable servers.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct ForceArgs {
-    /// Does it although servers are silent that would have to agree. Use it only if they are down.
+    /// Proceeds even if servers that have to agree are unreachable. Use it only if they are down.
     #[arg(long)]
     pub force: bool,
 }
 
 impl ForceArgs {
-    /// Returns the path of a request with the query that says it.
+    /// Appends `?force=true` to a request path if the flag is set.
     pub fn append_query(self, path: &str) -> String {
         if self.force { format!("{path}?force=true") } else { path.to_owned() }
     }
@@ -207,7 +209,7 @@ impl ForceArgs {
 
 #[derive(Debug, Args)]
 pub struct ReloadArgs {
-    /// Only says what would change, and which changes of commands the file would take back.
+    /// Only shows what would change, and which changes made by commands the file would revert.
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]

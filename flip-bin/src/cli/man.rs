@@ -48,9 +48,9 @@ fn render_command(parent: &str, command: &Command) -> String {
     let text = escape_roff(&about.unwrap_or_default());
     let usage = escape_roff(&command.clone().bin_name(format!("flip {name}")).render_usage().to_string());
     let options: String = command.get_opts().map(render_option).collect();
-    let under: String =
-        command.get_subcommands().map(|under| render_command(&format!("{name} "), under)).collect();
-    format!(".SS {name}\n{text}\n.PP\n{usage}\n{options}{under}")
+    let subcommand: String =
+        command.get_subcommands().map(|subcommand| render_command(&format!("{name} "), subcommand)).collect();
+    format!(".SS {name}\n{text}\n.PP\n{usage}\n{options}{subcommand}")
 }
 
 fn render_option(arg: &Arg) -> String {
@@ -62,12 +62,15 @@ fn render_option(arg: &Arg) -> String {
     format!(".TP\n\\fB{short}\\-\\-{}\\fR{value}\n{help}\n", arg.get_long().unwrap_or_default())
 }
 
-/// The section about the keys at one place of the config.
-fn render_config_section(place: &ConfigSection) -> String {
-    let keys: String = place.keys.iter().map(render_key).collect();
-    let text =
-        if place.text.is_empty() { String::new() } else { format!("{}\n", markdown_to_roff(&place.text)) };
-    format!(".SS {}\n{text}{keys}", escape_roff(place.title))
+/// The section about the keys in one section of the config.
+fn render_config_section(section: &ConfigSection) -> String {
+    let keys: String = section.keys.iter().map(render_key).collect();
+    let text = if section.text.is_empty() {
+        String::new()
+    } else {
+        format!("{}\n", markdown_to_roff(&section.text))
+    };
+    format!(".SS {}\n{text}{keys}", escape_roff(section.title))
 }
 
 fn render_key(key: &Key) -> String {
@@ -82,8 +85,8 @@ fn render_key(key: &Key) -> String {
     } else {
         markdown_to_roff(&format!("{values}; {default}")) + "\n.br\n"
     };
-    let has_form = key.example.contains(['[', '{']);
-    let example = if has_form { format!(".br\n{}\n", escape_roff(key.example)) } else { String::new() };
+    let is_structured = key.example.contains(['[', '{']);
+    let example = if is_structured { format!(".br\n{}\n", escape_roff(key.example)) } else { String::new() };
     format!(".TP\n\\fB{}\\fR\n{values}{}\n{example}", key.name, markdown_to_roff(&key.text))
 }
 

@@ -1,4 +1,4 @@
-//! The command line as written.
+//! The command line. Its doc comments are the help text and the manual page.
 
 mod edits;
 pub(crate) mod help;
@@ -61,8 +61,8 @@ pub struct DaemonArgs {
     /// `join` instead. A server that has joined before just starts.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub join: Vec<SeedAddress>,
-    /// Gives up joining after this many seconds, and ends with code 1. Otherwise the daemon goes on
-    /// asking.
+    /// Gives up joining after this many seconds, and exits with code 1. By default the daemon keeps
+    /// trying.
     #[arg(long, value_name = "SECONDS")]
     pub join_timeout: Option<u64>,
     /// Joins without items, even if the config has `systems`. To give it items later: `flip server
@@ -84,8 +84,8 @@ pub struct ConfigArgs {
 #[derive(Clone, Debug, Args)]
 pub struct StateArgs {
     /// The folder for the state of daemons; each server id has its own folder in it. Default:
-    /// /var/lib/flip, or for ordinary users flip in $XDG_STATE_HOME or ~/.local/state.
-    /// Commands that only look find a daemon in /var/lib/flip too.
+    /// /var/lib/flip, or for ordinary users flip in $XDG_STATE_HOME or ~/.local/state. Read-only
+    /// commands find a daemon in /var/lib/flip too.
     #[arg(long, value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
     /// The daemon's Unix socket. Default: flip.sock in the server's folder of the state dir.
@@ -97,7 +97,7 @@ pub struct StateArgs {
 pub enum CliCommand {
     /// Checks a config for errors and likely mistakes.
     ///
-    /// If the daemon of this server runs, it also says what `flip reload` would change with this
+    /// If the daemon of this server runs, it also shows what `flip reload` would change with this
     /// file. Exit code: 0 fine, 1 warnings with --strict, 2 errors.
     Check(CheckArgs),
     /// Simulates faults in the cluster of a config and measures the outages.
@@ -106,7 +106,7 @@ pub enum CliCommand {
     /// item and kind of fault it prints the worst and the median time without a holder and with two
     /// holders, and the number of moves.
     ///
-    /// Exit code: 0 done, 1 a promise of the config was broken, 2 errors in the config.
+    /// Exit code: 0 done, 1 a guarantee of the config was violated, 2 errors in the config.
     Simulate(SimulateArgs),
     /// Shows members and items as the daemon on this host sees them.
     ///
@@ -122,14 +122,15 @@ pub enum CliCommand {
     Items(InspectArgs),
     /// Lists the latest events; --follow also shows new ones.
     ///
-    /// Events are numbered from the start of the daemon, which keeps the last 4096. It says how
-    /// many older ones are lost. With --json, each line is one event as in the manual, or {"lost":
-    /// N}. Exit code: 0 done, 1 refused, 2 no daemon, or it ended.
+    /// Events are numbered from the start of the daemon, which keeps the last 4096. The output
+    /// shows how many older ones were discarded. With --json, each line is one event as in the
+    /// manual, or {"lost": N}. Exit code: 0 done, 1 refused, 2 no daemon, or it exited.
     Events(EventsArgs),
-    /// Says for how long nobody reached an address, and for how long two servers had one.
+    /// Shows for how long addresses were unreachable or on two servers.
     ///
-    /// This comes from what the kernels of all servers had, and not from flip's own item states. In
-    /// a trial it also says what flip would have had. Exit code: 0 done, 1 refused, 2 no daemon.
+    /// The times are based on the addresses in the kernels of all servers, not on flip's own item
+    /// states. In a trial it also shows the outages that flip would have had. Exit code: 0 done, 1
+    /// refused, 2 no daemon.
     Outages(OutagesArgs),
     /// Checks whether this server holds an item, for scripts: `flip holds reports && run-reports`.
     ///
@@ -138,11 +139,11 @@ pub enum CliCommand {
     Holds(HoldsArgs),
     /// Runs a command only while this server holds an item: `flip run reports -- make-reports`.
     ///
-    /// It waits until this server holds the item, runs the command, and ends it when the item
-    /// leaves. If the item is "drop", the command and all that it started never run on two servers,
-    /// even if flip is killed or stopped (docs/run.md). Exit code: that of the command, or 128 and
-    /// the number of the signal that ended it; 124 the item left, 125 flip run cannot work, 126 the
-    /// command cannot be run, 127 there is no such command.
+    /// It waits until this server holds the item, runs the command, and stops it when the item
+    /// moves away. If the item is "drop", the command and all that it started never run on two
+    /// servers, even if flip is killed or stopped (docs/run.md). Exit code: that of the command, or
+    /// 128 plus the number of the signal that killed it; 124 the item left, 125 flip run itself
+    /// failed, 126 the command cannot be run, 127 there is no such command.
     Run(RunArgs),
     /// Explains why an item is where it is.
     ///
@@ -162,9 +163,9 @@ pub enum CliCommand {
     Metrics(ClientArgs),
     /// Shows the cluster live on the terminal, with keys to move items and to drain servers.
     ///
-    /// `?` lists the keys. Exit code: 0 ended by q, 1 no terminal, 2 no daemon.
+    /// `?` lists the keys. Exit code: 0 quit with q, 1 no terminal, 2 no daemon.
     Top(TopArgs),
-    /// Drains a server that is ill or gone for good, and reports where its items go.
+    /// Drains a server that is faulty or permanently lost, and reports where its items go.
     ///
     /// This works while the server is down, too. It cannot declare a server down: only a quorum
     /// that gets no answer from it can. Exit code: 0 done, 1 refused, 2 no daemon, 3 done, but it
@@ -175,15 +176,15 @@ pub enum CliCommand {
     ///
     /// The server stays a member and keeps its vote, and gets no items until `flip undrain`. Exit
     /// code: 0 the server is empty and may stop (with --no-wait: the items are moving), 1 refused,
-    /// or some item would be on no server then, 2 no daemon. After a 1, the command has said what
-    /// to wait for, and the server is not drained. So `flip drain && reboot` interrupts no item,
-    /// and `flip drain --wait 10m && reboot` no connection that ends within ten minutes, if the
-    /// addresses have the setting `finish`.
+    /// or some item would be on no server then, 2 no daemon. After a 1, the command has printed
+    /// what to wait for, and the server is not drained. So `flip drain && reboot` interrupts no
+    /// item, and `flip drain --wait 10m && reboot` no connection that ends within ten minutes, if
+    /// the addresses have the setting `finish`.
     Drain(DrainArgs),
     /// Adds, changes and removes items of the running cluster.
     ///
-    /// All servers take over the change and keep it when they restart. Exit code: 0 a majority of
-    /// the voters has saved the change (with --local: the server that was asked), 1 refused, 2 no
+    /// All servers apply the change and keep it when they restart. Exit code: 0 a majority of the
+    /// voters has saved the change (with --local: the server that was asked), 1 refused, 2 no
     /// daemon, 3 changed, but not saved by a majority within --timeout: the others get it later, so
     /// do not repeat it.
     Item {
@@ -217,16 +218,16 @@ pub enum CliCommand {
     Undrain(ServerArgs),
     /// Keeps items where they are while somebody works on the cluster.
     ///
-    /// No item goes home or to a new server until `flip unfreeze`. If a server fails, others take
-    /// its items all the same, and commands such as `flip move` and `flip drain` work. With
-    /// `--checks`, an item also stays while its service is restarted. `flip status` shows everybody
-    /// who froze the cluster. Exit code: as of `flip item`.
+    /// No item goes home or to a new server until `flip unfreeze`. If a server fails, others still
+    /// take over its items, and commands such as `flip move` and `flip drain` work. With
+    /// `--checks`, an item also stays while its service is restarted. `flip status` shows all users
+    /// who froze the cluster. Exit code: as for `flip item`.
     Freeze(FreezeArgs),
     /// Ends `flip freeze`: items go home again.
     ///
-    /// Exit code: as of `flip item`.
+    /// Exit code: as for `flip item`.
     Unfreeze(EditArgs),
-    /// Changes from another tool to flip, or back, without an outage.
+    /// Switches from another tool to flip, or back, without an outage.
     ///
     /// In a trial, another tool has the addresses, and flip only watches (docs/coming-from.md).
     Trial {
@@ -242,8 +243,8 @@ pub enum CliCommand {
     },
     /// Confirms that an unclean item is released, so that another server may take it.
     ///
-    /// An item is unclean if its down hook did not end in time: it may still be on its server. Make
-    /// sure that it is not, because flip does not check it. Exit code: 0 done, 1 refused, 2 no
+    /// An item is unclean if its down hook did not finish in time: it may still be on its server.
+    /// Make sure that it is not, because flip does not check it. Exit code: 0 done, 1 refused, 2 no
     /// daemon.
     ConfirmReleased(ItemArgs),
     /// Runs the failed hooks of an item on this server again, at once.
@@ -252,10 +253,10 @@ pub enum CliCommand {
     Retry(ItemArgs),
     /// Removes the addresses that a killed daemon left on this host.
     ///
-    /// `ExecStopPost=` of the service runs it whenever the daemon has ended. It finds the addresses
-    /// by a mark that flip gives them, and needs no daemon. It refuses to work while a daemon runs,
-    /// even one that is suspended. Exit code: 0 nothing of flip is left, 1 something could not be
-    /// removed, 3 a daemon runs.
+    /// `ExecStopPost=` of the service runs it whenever the daemon has exited. It finds the
+    /// addresses by a mark that flip gives them, and needs no daemon. It refuses to run while a
+    /// daemon runs, even one that is suspended. Exit code: 0 nothing of flip is left, 1 something
+    /// could not be removed, 3 a daemon runs.
     Release(ReleaseArgs),
     /// Reads the config and the scripts again, and restarts plugins that changed.
     ///
@@ -264,7 +265,7 @@ pub enum CliCommand {
     /// applies to the whole cluster if its `version` is higher, else to this server only. SIGHUP
     /// does the same. Exit code: 0 done, 1 refused, 2 no daemon.
     Reload(ReloadArgs),
-    /// Prints the running config as a config file, with all changes of commands.
+    /// Prints the running config as a config file, including changes made by commands.
     ///
     /// `flip export > new.json` makes a file that can be loaded: its `version` is the next one.
     /// Homes that `flip move` has set are `prefer` there. Comments are lost. Exit code: 0 done, 1
@@ -299,9 +300,9 @@ pub enum CliCommand {
     Keygen(KeygenArgs),
     /// Prints a config made from the files of keepalived, vippy, yaim, wackamole or LINK.
     ///
-    /// Comments in it mark what means something else in flip. Standard error names what you have to
-    /// fill in. Exit code: 0 done, 1 an address is missing in the result and named, 2 nothing can
-    /// be read.
+    /// Comments in it mark the settings that behave differently in flip. Standard error names what
+    /// you have to fill in. Exit code: 0 done, 1 an address is missing in the result and named, 2
+    /// nothing can be read.
     Import(ImportArgs),
     /// Prints the manual page: `flip man | man -l -`.
     Man,
@@ -325,11 +326,11 @@ pub struct ImportArgs {
     /// The files of the other tool: of one server, or of all servers together.
     #[arg(value_name = "FILE", required = true)]
     pub files: Vec<PathBuf>,
-    /// The tool that the files belong to. Default: flip finds out.
+    /// The tool that the files belong to. Default: detected from their content.
     #[arg(long, value_name = "TOOL")]
     pub from: Option<ImportSource>,
-    /// Lets the other tool keep the addresses until `flip trial end`. flip only says what it would
-    /// do.
+    /// Lets the other tool keep the addresses until `flip trial end`. flip only reports what it
+    /// would do.
     #[arg(long)]
     pub trial: bool,
     /// Writes the config to this new file. An existing file is not replaced.
@@ -352,8 +353,8 @@ pub struct ReleaseArgs {
     #[arg(long)]
     pub force: bool,
     /// For `ExecStopPost=`: keeps the addresses if the daemon crashed after it had run for ten
-    /// seconds, because systemd starts it again. Always keeps connections that may end by
-    /// themselves after a planned move (`finish`).
+    /// seconds, because systemd starts it again. Always keeps connections that are draining after a
+    /// planned move (`finish`).
     #[arg(long)]
     pub unless_restarted: bool,
 }
@@ -378,8 +379,8 @@ pub struct SimulateArgs {
 pub struct CheckArgs {
     #[command(flatten)]
     pub config: ConfigArgs,
-    /// Where the file will lie, for a copy that is elsewhere until it is checked. Relative paths in
-    /// it begin there.
+    /// The path at which the file will be installed, when checking a copy. Relative paths in it are
+    /// resolved from there.
     #[arg(long = "as", value_name = "FILE")]
     pub place: Option<PathBuf>,
     /// Exits with 1 if there are warnings.
@@ -540,7 +541,7 @@ pub struct DcListArgs {
     pub daemon: ClientArgs,
 }
 
-/// The daemon that is asked.
+/// Selects the daemon to connect to.
 #[derive(Debug, Args)]
 pub struct ClientArgs {
     /// Asks the federation instead of this cluster: its servers are sites, and its items are global.
@@ -624,13 +625,13 @@ pub struct RunArgs {
     /// The item's name, one of its addresses, or SYSTEM/NAME.
     #[arg(value_name = "ITEM")]
     pub item: String,
-    /// Ends after two seconds with code 0 if another server holds the item. For cron and timers.
+    /// Exits after two seconds with code 0 if another server holds the item. For cron and timers.
     #[arg(long)]
     pub no_wait: bool,
     /// Runs the command as this user.
     #[arg(long, value_name = "NAME", requires = "command")]
     pub user: Option<String>,
-    /// How long the command may take to end after SIGTERM when the item moves to another server.
+    /// How long the command may take to exit after SIGTERM when the item moves to another server.
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(..=3600))]
     pub grace: u32,
     /// Asks the daemon of this server, if several run with one state dir.
@@ -638,8 +639,8 @@ pub struct RunArgs {
     pub id: Option<String>,
     #[command(flatten)]
     pub state: StateArgs,
-    /// The command and its arguments. Without one, `flip run` carries out what the config has under
-    /// `first` of the item, before its address comes.
+    /// The command and its arguments. Without one, `flip run` runs the commands under the item's
+    /// `first` key before its address is added.
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
 }
@@ -648,15 +649,15 @@ pub struct RunArgs {
 pub enum TrialCommand {
     /// Ends the trial: flip takes over the addresses.
     ///
-    /// It adds a silent copy of each address beside that of the other tool, says how to stop that
+    /// It adds a silent copy of each address beside that of the other tool, shows how to stop that
     /// tool, and waits for it. Each address stays on its server. Exit code: 0 done, 1 refused, and
     /// nothing has changed, 2 no daemon.
     End(TrialArgs),
     /// Begins a trial: the other tool takes over the addresses.
     ///
-    /// It says how to start that tool, and waits until it has each address on one server. If it
-    /// does not take them, flip goes on. Exit code: 0 done, 1 refused, and flip has the addresses,
-    /// 2 no daemon.
+    /// It shows how to start that tool, and waits until it has each address on one server. If it
+    /// does not take them, flip keeps them. Exit code: 0 done, 1 refused, and flip has the
+    /// addresses, 2 no daemon.
     Begin(TrialArgs),
 }
 
@@ -751,8 +752,8 @@ pub struct DrainArgs {
     /// Does not wait for the items to move.
     #[arg(long)]
     pub no_wait: bool,
-    /// Also waits until open connections have ended that stay with the server (`finish`), but no
-    /// longer than this: `90s`, `10m`, `2h`. Then it resets the rest.
+    /// Also waits for the server's open connections to drain (`finish`), but no longer than this:
+    /// `90s`, `10m`, `2h`. Then it resets the rest.
     #[arg(long, value_name = "LENGTH", conflicts_with = "no_wait")]
     pub wait: Option<DurationArg>,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use flip_core::config::is_host_name;
 use serde_json::Value;
 
-/// A length of time on the command line: `90s`, `30m`, `1h`, `2d`.
+/// A duration on the command line: `90s`, `30m`, `1h`, `2d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DurationArg(pub Duration);
 

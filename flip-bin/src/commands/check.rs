@@ -27,8 +27,8 @@ use crate::shared::outcome::Outcome;
 use crate::shared::programs::{check_executable, programs};
 
 pub fn run(args: &CheckArgs) -> Outcome {
-    let place = args.place.as_ref().unwrap_or(&args.config.config);
-    match config::read_as_if_at(&args.config, place) {
+    let install_path = args.place.as_ref().unwrap_or(&args.config.config);
+    match config::read_as_if_at(&args.config, install_path) {
         Err(ConfigLoadError(text)) => {
             writeln!(std::io::stderr(), "{text}")?;
             Ok(ExitCode::from(2))
@@ -44,15 +44,15 @@ pub fn run(args: &CheckArgs) -> Outcome {
             file: written,
             ..
         }) => {
-            let beside = place.parent().unwrap_or(Path::new(""));
+            let config_dir = install_path.parent().unwrap_or(Path::new(""));
             let file = files.file();
-            let (places, troubles) = names::resolve_hosts(&mut config, &members, elsewhere)?;
-            let lacks = if elsewhere { Vec::new() } else { host_problems(&config, &scripts, beside) };
-            for HostProblem { severity, key_path: path, message, help } in lacks {
+            let (resolved_lines, name_problems) = names::resolve_hosts(&mut config, &members, elsewhere)?;
+            let problems = if elsewhere { Vec::new() } else { host_problems(&config, &scripts, config_dir) };
+            for HostProblem { severity, key_path: path, message, help } in problems {
                 let path: Vec<_> = path.iter().map(String::as_str).collect();
                 warnings.push(ConfigProblem::at(&files.source(&file), severity, &path, &message, Some(help)));
             }
-            warnings.extend(troubles.into_iter().map(
+            warnings.extend(name_problems.into_iter().map(
                 |names::HostNameProblem { key_path: path, message, help }| {
                     let path: Vec<_> = path.iter().map(String::as_str).collect();
                     ConfigProblem::at(&files.source(&file), Severity::Warning, &path, &message, Some(&help))
@@ -73,7 +73,7 @@ pub fn run(args: &CheckArgs) -> Outcome {
                 )?;
                 return Ok(ExitCode::from(u8::from(args.strict && !warnings.is_empty())));
             }
-            let named = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
+            let script_count = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
             let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
             let file = args.config.config.display();
             writeln!(
@@ -86,10 +86,14 @@ pub fn run(args: &CheckArgs) -> Outcome {
                 config.quorum,
                 pluralize(config.systems.len(), "system"),
                 pluralize(items, "item"),
-                if named == 0 { String::new() } else { format!(", {}", pluralize(named, "script")) },
+                if script_count == 0 {
+                    String::new()
+                } else {
+                    format!(", {}", pluralize(script_count, "script"))
+                },
             )?;
-            for place in places {
-                writeln!(std::io::stdout(), "{place}")?;
+            for install_path in resolved_lines {
+                writeln!(std::io::stdout(), "{install_path}")?;
             }
             if config.servers.len() > 1 {
                 writeln!(std::io::stdout(), "{}", config.trade())?;
@@ -113,7 +117,8 @@ pub fn run(args: &CheckArgs) -> Outcome {
     }
 }
 
-/// Something that the config names and this host does not have, or does not show to this user.
+/// Something that the config refers to and that is missing on this host, or inaccessible to this
+/// user.
 struct HostProblem {
     severity: Severity,
     /// The key that names it.
@@ -128,10 +133,10 @@ impl HostProblem {
     }
 }
 
-fn host_problems(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<HostProblem> {
-    let mut lacks = Vec::new();
+fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<HostProblem> {
+    let mut problems = Vec::new();
     let own = (config.my().id.as_str(), config.my().addr.ip());
-    if let Some(Err(error)) = config.admin.as_ref().map(|admin| AccessControl::read(admin, beside)) {
+    if let Some(Err(error)) = config.admin.as_ref().map(|admin| AccessControl::read(admin, config_dir)) {
         let (severity, help) = match error.chain().any(|cause| cause.is::<io::Error>()) {
             true => {
                 let help =
@@ -140,40 +145,41 @@ fn host_problems(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<HostP
             }
             false => (Severity::Error, "the daemon does not start until that is corrected"),
         };
-        lacks.push(HostProblem {
+        problems.push(HostProblem {
             severity,
             key_path: vec!["admin".into()],
             message: format!("{error:#}"),
             help,
         });
     }
-    if let Some(why) = config.admin.as_ref().and_then(|admin| certificate_problem(admin, beside, own)) {
+    if let Some(why) = config.admin.as_ref().and_then(|admin| certificate_problem(admin, config_dir, own)) {
         let help = "clients fail with this error: make a certificate with the right subjectAltName, for \
                     instance with the commands in docs/checks.md";
-        lacks.push(HostProblem::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
+        problems.push(HostProblem::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
     }
     if let Some(Err(error)) = config.privileges.user.as_deref().map(privileges::find_user) {
         let help = "the daemon does not start without it";
-        lacks.push(HostProblem::warning(vec!["user".into()], error.to_string(), help));
+        problems.push(HostProblem::warning(vec!["user".into()], error.to_string(), help));
     }
-    check_host_items(config, &mut lacks);
-    check_prefixes_on_lo(config, &mut lacks);
+    check_host_items(config, &mut problems);
+    check_prefixes_on_lo(config, &mut problems);
     for system in &config.systems {
         for (key, name) in [("alive", &system.alive), ("down", &system.down)] {
             if let Some(message) = scripts.get(name).and_then(|script| script.problem()) {
                 let path = ["cluster", "system", &system.name, key].map(str::to_owned).to_vec();
-                lacks.push(HostProblem::warning(path, message, "until then the item fails here"));
+                problems.push(HostProblem::warning(path, message, "until then the item fails here"));
             }
         }
-        for (key, program, then) in programs(system) {
+        for (key, program, consequence) in programs(system) {
             let path = || ["cluster", "system", &system.name, key].map(str::to_owned).to_vec();
             if let Err(why) = check_executable(Path::new(&program.path)) {
                 let message = format!("{} {why}", program.path);
-                lacks.push(HostProblem::warning(path(), message, then));
+                problems.push(HostProblem::warning(path(), message, consequence));
                 continue;
             }
-            let vain = lint::check_program(program, false).into_iter();
-            lacks.extend(vain.map(|vain| HostProblem::warning(path(), vain.message, vain.help)));
+            let warning = lint::check_program(program, false).into_iter();
+            problems
+                .extend(warning.map(|warning| HostProblem::warning(path(), warning.message, warning.help)));
         }
         let own = system.checks.iter().enumerate();
         let own = own.map(|(n, check)| (vec!["checks".into(), n.to_string()], check));
@@ -190,14 +196,20 @@ fn host_problems(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<HostP
             let program = Executable { path: command.clone(), args: args.clone() };
             if let Err(why) = check_executable(Path::new(command)) {
                 let message = format!("{command}, which a check runs, {why}");
-                lacks.push(HostProblem::warning(path, message, "until it can be run here, the check fails"));
+                problems.push(HostProblem::warning(
+                    path,
+                    message,
+                    "until it can be run here, the check fails",
+                ));
                 continue;
             }
-            let vain = lint::check_program(&program, true).into_iter();
-            lacks.extend(vain.map(|vain| HostProblem::warning(path.clone(), vain.message, vain.help)));
+            let warning = lint::check_program(&program, true).into_iter();
+            problems.extend(
+                warning.map(|warning| HostProblem::warning(path.clone(), warning.message, warning.help)),
+            );
         }
     }
-    lacks
+    problems
 }
 
 /// Returns why a client would refuse the certificate of the API, even if it trusts that certificate
@@ -205,10 +217,10 @@ fn host_problems(config: &Config, scripts: &Scripts, beside: &Path) -> Vec<HostP
 /// clients may use. Files that cannot be read are reported elsewhere.
 fn certificate_problem(
     admin: &AdminConfig,
-    beside: &Path,
+    config_dir: &Path,
     (id, own_address): (&str, IpAddr),
 ) -> Option<String> {
-    let certificates = read_certificates(&beside.join(&admin.tls.as_ref()?.cert)).ok()?;
+    let certificates = read_certificates(&config_dir.join(&admin.tls.as_ref()?.cert)).ok()?;
     let own = certificates.first()?;
     let verifier = tls::verifier(vec![own.clone()]).ok()?;
     let address = if admin.listen.ip().is_unspecified() { own_address } else { admin.listen.ip() };
@@ -226,7 +238,7 @@ fn certificate_problem(
 
 /// Finds items whose addresses are set up on this host outside of flip, and a kernel that cannot
 /// remove the addresses of expired leases in time.
-fn check_host_items(config: &Config, lacks: &mut Vec<HostProblem>) {
+fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
     // Without the kernel's list there is nothing to compare.
     for HostItem { system, item, found } in ip::host_items(config).unwrap_or_default() {
         let spec = &config.systems[system];
@@ -241,7 +253,7 @@ fn check_host_items(config: &Config, lacks: &mut Vec<HostProblem>) {
         let help = "flip leaves it alone, and no server takes the item while it is there. If another tool \
                     manages it, see docs/coming-from.md; if not, take it out of the host's network \
                     configuration, or the item out of this file";
-        lacks.push(HostProblem::warning(path, message, help));
+        problems.push(HostProblem::warning(path, message, help));
     }
     let mut systems = config.my().systems.iter().map(|system| &config.systems[*system]);
     let leased = systems.find(|system| {
@@ -255,12 +267,13 @@ fn check_host_items(config: &Config, lacks: &mut Vec<HostProblem>) {
         let message = format!("no fence for its addresses that are \"drop\": {why}");
         let help = "correct that. Until then this server uses leases of 4 s or more, and if its daemon is \
                     killed, the kernel may remove the addresses seconds to minutes late: during that time, two servers may have the same address";
-        lacks.push(HostProblem::warning(path, message, help));
+        problems.push(HostProblem::warning(path, message, help));
     }
 }
 
-/// Finds addresses on `lo` that have a network: it would lead this server to itself.
-fn check_prefixes_on_lo(config: &Config, lacks: &mut Vec<HostProblem>) {
+/// Finds addresses on `lo` that have a network prefix: the kernel would treat that whole network as
+/// local.
+fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
     for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
         for (at, item) in system.items.iter().enumerate().filter(|(_, item)| !item.has_neighbours()) {
             let has_route = |part: &&IpItemAddress| {
@@ -274,7 +287,7 @@ fn check_prefixes_on_lo(config: &Config, lacks: &mut Vec<HostProblem>) {
                 part.net,
                 part.net.trunc()
             );
-            lacks.push(HostProblem::warning(path, message, "remove the prefix"));
+            problems.push(HostProblem::warning(path, message, "remove the prefix"));
         }
     }
 }

@@ -40,7 +40,7 @@ fn send_change(client: &ApiClient, method: Method, path: &str, body: Option<&Val
     Ok(ExitCode::SUCCESS)
 }
 
-fn show(args: &DcListArgs, whole: bool) -> Outcome {
+fn show(args: &DcListArgs, with_items: bool) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     let text = client.get_text("/v1/sites")?;
     if args.json {
@@ -49,21 +49,21 @@ fn show(args: &DcListArgs, whole: bool) -> Outcome {
     }
     let sites: FederationStatus = serde_json::from_str(&text)?;
     let colour = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    write!(io::stdout(), "{}", render(&sites, whole, colour))?;
+    write!(io::stdout(), "{}", render(&sites, with_items, colour))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Formats the sites as a table; with `whole` also what each of them holds.
-fn render(sites: &FederationStatus, whole: bool, colour: bool) -> String {
+/// Formats the sites as a table; with `with_items` also what each of them holds.
+fn render(sites: &FederationStatus, with_items: bool, colour: bool) -> String {
     let mut out = String::new();
-    if whole {
-        out.push_str(&format!("site {} is {}; {} speaks for it\n\n", sites.site, sites.state, sites.voice));
+    if with_items {
+        out.push_str(&format!("site {} is {}; its leader is {}\n\n", sites.site, sites.state, sites.voice));
     }
-    crate::commands::status::write_sites(&mut out, sites, whole, colour);
-    for hint in sites.hints.iter().filter(|_| whole) {
+    crate::commands::status::write_sites(&mut out, sites, with_items, colour);
+    for hint in sites.hints.iter().filter(|_| with_items) {
         out.push_str(&format!("\n{}", colourize(hint, Some(YELLOW), colour)));
     }
-    if whole && !sites.hints.is_empty() {
+    if with_items && !sites.hints.is_empty() {
         out.push('\n');
     }
     out
@@ -93,7 +93,7 @@ mod tests {
         };
         assert_eq!(
             render(&sites, true, false),
-            "site a is member; web1 speaks for it\n\n\
+            "site a is member; its leader is web1\n\n\
              SITE  ADDRESS        STATE  GLOBAL ITEMS\n\
              a     10.0.0.1:9610  up     ip/10.0.0.9\n\
              b     10.0.0.1:9610  down\n\n\

@@ -25,10 +25,10 @@ use crate::shared::api::{CommandResponse, ErrorBody, UNACKNOWLEDGED};
 use crate::shared::outcome::Outcome;
 use crate::shared::remaining::holds;
 
-/// How much longer than its own timeout an edit may take. The daemon waits for less time for its
-/// loop.
+/// Added to an edit's timeout for the HTTP request. It exceeds the time that the daemon waits for
+/// its event loop.
 const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
-/// How long the item may be placed elsewhere before the command says so.
+/// How long the item may be placed elsewhere before the command reports that.
 const PLACEMENT_SETTLE_DELAY: Duration = Duration::from_secs(3);
 
 pub fn item(command: ItemCommand) -> Outcome {
@@ -135,19 +135,19 @@ pub fn move_item(args: &MoveArgs) -> Outcome {
         return Ok(code);
     }
     let to = if args.server == HOME { home_of(&client, &system, &item)? } else { args.server.clone() };
-    // The stream of statuses uses up the first client.
-    let asks = ApiClient::from_args(&args.edit.daemon)?;
-    match wait_for_move(client, &asks, &system, &item, &to)? {
+    // The status stream consumes the first client.
+    let query_client = ApiClient::from_args(&args.edit.daemon)?;
+    match wait_for_move(client, &query_client, &system, &item, &to)? {
         true => Ok(code),
         false => Ok(ExitCode::from(EXIT_PENDING)),
     }
 }
 
 /// Returns both handlers for one word: `ip`, `memory`, or a script that has both functions.
-fn handlers(word: &str) -> Map<String, Value> {
+fn handlers(name: &str) -> Map<String, Value> {
     let native =
-        flip_core::config::HANDLERS.iter().find(|(alive, _)| alive.strip_suffix("_up") == Some(word));
-    let (alive, down) = native.copied().unwrap_or((word, word));
+        flip_core::config::HANDLERS.iter().find(|(alive, _)| alive.strip_suffix("_up") == Some(name));
+    let (alive, down) = native.copied().unwrap_or((name, name));
     Map::from_iter([("alive".to_owned(), alive.into()), ("down".to_owned(), down.into())])
 }
 
@@ -171,7 +171,8 @@ fn settings_to_change(settings: Vec<KeyValueArg>) -> Map<String, Value> {
     change
 }
 
-/// Says where an item is at home, and how it gets to another server; none if it is elsewhere.
+/// Returns a hint on how to move an item that is already on its home server; none if it is
+/// elsewhere.
 fn already_home_message(why: &ItemExplanation) -> Option<String> {
     let home = &why.home.as_ref()?.server;
     if !why.holders.iter().all(|holder| holder.server == *home) || why.holders.is_empty() {
@@ -253,22 +254,22 @@ fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outcome 
     }
 }
 
-/// Sends edits, which take effect together or not at all, and prints which disks have them.
+/// Sends edits, which take effect together or not at all, and prints which servers have saved them.
 fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(), ClientError> {
     let timeout = Duration::from_secs(args.timeout);
     let body = json!({
         "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout * 1000,
     });
-    let said: CommandResponse =
+    let response: CommandResponse =
         client.send(Method::POST, "/v1/edit", Some(&body), timeout + EDIT_TIMEOUT_MARGIN)?;
-    let line = if args.json { json!(said).to_string() } else { said.done };
+    let line = if args.json { json!(response).to_string() } else { response.done };
     // A closed standard output is no reason to fail.
     let _ = writeln!(io::stdout(), "{line}");
     Ok(())
 }
 
-/// Makes edits, which take effect together or not at all, without a word to the operator. Returns
-/// when a majority of the voters has saved them.
+/// Makes edits, which take effect together or not at all, without printing anything. Returns when a
+/// majority of the voters has saved them.
 pub fn send_edits_quietly(client: &ApiClient, edits: &[Edit], timeout: Duration) -> Result<(), ClientError> {
     let body = json!({ "edits": edits, "timeout_ms": timeout.as_millis() as u64 });
     client
@@ -296,11 +297,11 @@ fn report_refusal(args: &EditArgs, error: ClientError) -> Outcome {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum MoveProgress {
     Arrived,
-    /// It will come. Until then these servers hold it.
+    /// It is placed on the target. These servers still hold it.
     InProgress(Vec<String>),
     /// It is placed on these servers instead.
     PlacedElsewhere(Vec<String>),
-    /// A server does not answer, and placement waits for the verdict.
+    /// A server is suspect, and placement waits until it is declared down or refutes that.
     AwaitingVerdict,
     Removed,
 }
@@ -332,36 +333,36 @@ impl MoveProgress {
 /// have it now.
 fn wait_for_move(
     client: ApiClient,
-    asks: &ApiClient,
+    query_client: &ApiClient,
     system: &str,
     item: &str,
     to: &str,
 ) -> Result<bool, crate::shared::outcome::Failure> {
-    let began = Instant::now();
+    let started = Instant::now();
     let inbox = client.watch_status()?;
-    let (mut way, mut since, mut told) = (None, began, None);
+    let (mut progress, mut since, mut reported) = (None, started, None);
     let mut pending = WaitProgress::new();
     loop {
         match inbox.recv_timeout(PROGRESS_DELAY) {
             // This event has the reason why the stream ends. It is the last one.
             Ok(event) if !event.kind.is_empty() => {}
             Ok(event) => {
-                let now = MoveProgress::of(&parse_response(&event.data)?, system, item, to);
-                if way.as_ref() != Some(&now) {
-                    (way, since) = (Some(now), Instant::now());
+                let current = MoveProgress::of(&parse_response(&event.data)?, system, item, to);
+                if progress.as_ref() != Some(&current) {
+                    (progress, since) = (Some(current), Instant::now());
                 }
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                let why = anyhow!("the daemon ended before {item} was on {to}");
+                let why = anyhow!("the daemon exited before {item} was on {to}");
                 return Err(ClientError::NoDaemon(why).into());
             }
         }
-        let late = began.elapsed() >= PROGRESS_DELAY;
-        match &way {
+        let is_slow = started.elapsed() >= PROGRESS_DELAY;
+        match &progress {
             Some(MoveProgress::Arrived) => {
-                if told.is_some() {
-                    writeln!(io::stderr(), "{item} is on {to} after {:.1?}", began.elapsed())?;
+                if reported.is_some() {
+                    writeln!(io::stderr(), "{item} is on {to} after {:.1?}", started.elapsed())?;
                 }
                 return Ok(true);
             }
@@ -378,8 +379,8 @@ fn wait_for_move(
                 )?;
                 return Ok(false);
             }
-            Some(now) if late && told.as_ref() != Some(now) => {
-                match now {
+            Some(current) if is_slow && reported.as_ref() != Some(current) => {
+                match current {
                     MoveProgress::InProgress(holders) if holders.is_empty() => {
                         writeln!(io::stderr(), "{item} is on no server, and moves to {to}")?;
                     }
@@ -393,10 +394,10 @@ fn wait_for_move(
                         continue;
                     }
                 }
-                told = Some(now.clone());
+                reported = Some(current.clone());
             }
             Some(MoveProgress::InProgress(_) | MoveProgress::AwaitingVerdict) => {
-                pending.report(asks, &[format!("{system}/{item}")])?
+                pending.report(query_client, &[format!("{system}/{item}")])?
             }
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! `flip evict`: keeps items away from a server, whatever its state, and says what it cannot do.
+//! `flip evict`: keeps items away from a server, whatever its state, and reports the effect.
 //!
 //! No command can declare a server down: only a quorum that gets no answer from it can, and no flag
 //! changes that. The safe thing to do is to give the server no items, now and when it returns.
@@ -31,7 +31,7 @@ pub fn run(args: &EvictArgs) -> Outcome {
     }
 }
 
-/// Says what happens to the items of a drained server; an error if that is unknown.
+/// Describes what happens to the items of a drained server; an error if that is unknown.
 fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
     let unclean: Vec<_> = status
         .items
@@ -50,7 +50,7 @@ fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
     let Some(member) = status.members.iter().find(|member| member.id == server) else {
         return Err(format!("there is no server {server}"));
     };
-    let remove = format!("stop its daemon and take {server} out of the config to remove it for good");
+    let remove = format!("stop its daemon and take {server} out of the config to remove it permanently");
     match member.state {
         MemberState::Up => {
             Ok(format!("{server} is up: its items move to others, and it gets none; then {remove}{confirm}"))

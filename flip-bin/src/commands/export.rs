@@ -1,4 +1,4 @@
-//! `flip export`: prints the running config as a file, and says what a changed file would do.
+//! `flip export`: prints the running config as a file, and previews the effect of a changed file.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -15,9 +15,9 @@ const CATALOG_PATH: &str = "/v1/catalog";
 pub fn run(args: &ExportArgs) -> Outcome {
     let list: Listing = ApiClient::from_args(&args.daemon)?.get(CATALOG_PATH)?;
     let text = std::fs::read_to_string(&args.config);
-    let mut own = text.as_deref().ok().and_then(config::to_json).unwrap_or_default();
-    let own = own.as_object_mut().map(std::mem::take).unwrap_or_default();
-    let own = own.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect();
+    let mut local_keys = text.as_deref().ok().and_then(config::to_json).unwrap_or_default();
+    let local_keys = local_keys.as_object_mut().map(std::mem::take).unwrap_or_default();
+    let local_keys = local_keys.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect();
     if let Err(error) = text {
         writeln!(
             io::stderr(),
@@ -26,7 +26,7 @@ pub fn run(args: &ExportArgs) -> Outcome {
         )?;
     }
     // JSON can always be written.
-    let text = format!("{:#}", list.to_file(own));
+    let text = format!("{:#}", list.to_file(local_keys));
     let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });
     if let Some(first) = secrets.first() {
         writeln!(
@@ -40,8 +40,8 @@ pub fn run(args: &ExportArgs) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns what `flip reload` would do with a file, if the daemon of this server runs and tells
-/// this user.
+/// Returns what `flip reload` would do with a file, if the daemon of this server runs and this user
+/// may query it.
 pub fn reload_effect(file: &FileLayer, state: &StateArgs, server: &str) -> Option<String> {
     let list: Listing = ApiClient::from_state_dir(state, Some(server)).ok()?.get(CATALOG_PATH).ok()?;
     Some(list.compare(file).to_string())

@@ -1,4 +1,4 @@
-//! `flip freeze` and `flip unfreeze`: no item moves by itself while somebody works.
+//! `flip freeze` and `flip unfreeze`: no item moves by itself during maintenance.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::client::ApiClient;
 use crate::commands::edit::submit_edit;
 use crate::shared::outcome::Outcome;
 
-/// How long the health checks pause if nobody says it. Somebody may forget them, and then a service
-/// that dies is not replaced.
+/// How long the health checks pause by default. If the pause were unlimited and forgotten, a failed
+/// service would never fail over.
 const DEFAULT_CHECK_PAUSE_PERIOD: Duration = Duration::from_secs(4 * 3600);
 
 pub fn freeze(args: &FreezeArgs) -> Outcome {
@@ -29,7 +29,7 @@ pub fn unfreeze(args: &EditArgs) -> Outcome {
     submit_edit(&ApiClient::from_args(&args.daemon)?, args, &Edit::Unfreeze { since_ms: None })
 }
 
-/// Returns the name of the person at the keyboard, and of the host.
+/// Returns the user name and the host name.
 fn operator_name() -> String {
     let name = ["SUDO_USER", "USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
     let host = rustix::system::uname();

@@ -1,5 +1,5 @@
-//! `flip hook run`: runs one hook by hand, outside any cluster. It is either native, or of a
-//! script, which runs in the same sandbox as in the daemon.
+//! `flip hook run`: runs one hook by hand, outside any cluster. It is either native or a script,
+//! which runs in the same sandbox as in the daemon.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -73,8 +73,8 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     print_report(args, hook, &report)
 }
 
-/// Runs `work` on a runtime of its own. Returns none if the user interrupts it, which also ends the
-/// programs that it has started.
+/// Runs `work` on a runtime of its own. Returns none if the user interrupts it, which also kills
+/// the programs that it has started.
 fn unless_interrupted<T>(work: impl Future<Output = T>) -> std::io::Result<Option<T>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(async {
@@ -93,18 +93,18 @@ fn run_native_hook(
     hook: ScriptHook,
     timeout: Duration,
 ) -> Outcome {
-    let mut alone = config.clone();
-    let me = alone.me;
-    alone.servers[me].systems = vec![at.system];
-    // This command does not touch other things that an earlier life or a running daemon has here.
-    alone.systems[at.system].hooks.remove_on_start = false;
-    alone.systems[at.system].hooks.post = None;
+    let mut standalone = config.clone();
+    let me = standalone.me;
+    standalone.servers[me].systems = vec![at.system];
+    // Do not touch what a previous or running daemon has set up on this host.
+    standalone.systems[at.system].hooks.remove_on_start = false;
+    standalone.systems[at.system].hooks.post = None;
     let action =
         if hook == ScriptHook::Alive { flip_core::HookAction::Alive } else { flip_core::HookAction::Down };
     let lifetime = Lifetime::ENDLESS;
     let call = HookCall { id: 0, item: at, action, reason: Reason::Home, timeout, lifetime };
     let run = unless_interrupted(async {
-        let systems = Systems::open(&alone)?;
+        let systems = Systems::open(&standalone)?;
         let start = Instant::now();
         let result = systems.run(call).await;
         Ok::<_, OpenError>((result, start.elapsed()))
@@ -156,9 +156,9 @@ fn run_checks(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc
     Ok(code)
 }
 
-/// Says what a program that works by hand may lack in the daemon.
+/// Warns that a program that works here may lack privileges in the daemon.
 fn print_privileges_note() -> std::io::Result<()> {
-    let note = "note: programs had the rights of this shell. In the daemon they have those of its systemd unit, which \
+    let note = "note: programs ran with the privileges of this shell. In the daemon they have those of its systemd unit, which \
                 allows less: see \"The unit\" in docs/install.md";
     writeln!(std::io::stderr(), "{note}")
 }
@@ -212,7 +212,7 @@ impl Log for StdoutLog {
     }
 }
 
-/// A node that no other server answers: of the servers in the config, it knows only itself.
+/// The script's host without a cluster: a node that has no contact with any other server.
 struct StandaloneHost {
     config: Arc<Config>,
     facts: Mutex<BTreeMap<String, String>>,

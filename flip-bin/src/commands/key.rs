@@ -41,32 +41,32 @@ pub fn generate(args: &KeygenArgs) -> Outcome {
         writeln!(io::stdout(), "{}", *digits)?;
         return Ok(ExitCode::SUCCESS);
     };
-    let shown = file.display();
+    let name = file.display();
     if let Some(folder) = file.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     }
-    let open = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
-    let mut open = open.map_err(|error| match error.kind() {
+    let output = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
+    let mut output = output.map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
-            anyhow!("{shown} exists already and may be in use: choose another name, or remove it first")
+            anyhow!("{name} exists already and may be in use: choose another name, or remove it first")
         }
-        _ => anyhow!(error).context(format!("cannot write {shown}")),
+        _ => anyhow!(error).context(format!("cannot write {name}")),
     })?;
-    writeln!(open, "{}", *digits)
-        .and_then(|()| open.sync_all())
-        .with_context(|| format!("cannot write {shown}"))?;
+    writeln!(output, "{}", *digits)
+        .and_then(|()| output.sync_all())
+        .with_context(|| format!("cannot write {name}"))?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn add(args: KeyAddArgs) -> Outcome {
     let path = args.force.append_query("/v1/keys");
-    let known = match (&args.file, args.generate) {
+    let existing_key = match (&args.file, args.generate) {
         (Some(file), _) => Some(String::from(read(file)?)),
         (None, Some(KeySource::Config)) => Some(KEY_FROM_CONFIG.to_owned()),
         (None, Some(KeySource::Generate) | None) => None,
     };
     let client = ApiClient::from_args(&args.daemon)?;
-    if let Some(key) = known {
+    if let Some(key) = existing_key {
         return send_command(&client, Method::POST, &path, Some(&json!({ "key": key })));
     }
     let key = random()?;
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_tells_who_lacks_a_key() {
+    fn the_table_shows_who_lacks_a_key() {
         let key = |id: &str, in_use, servers: &[&str]| KeyStatus {
             id: id.into(),
             in_use,

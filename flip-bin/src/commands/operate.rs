@@ -27,7 +27,7 @@ pub const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 /// How long the daemon may take to send its first status.
 const FIRST_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Moves all items off a server, and answers whether it may stop then.
+/// Moves all items off a server, and reports by the exit code whether it may stop.
 pub fn drain(args: DrainArgs) -> Outcome {
     let client = ApiClient::from_args(&args.server.daemon)?;
     let status: Status = client.get("/v1/status")?;
@@ -43,19 +43,24 @@ pub fn drain(args: DrainArgs) -> Outcome {
         return Ok(ExitCode::FAILURE);
     }
     send_command(&client, Method::POST, &drain, None)?;
-    // The stream of statuses uses up the first client.
-    let asks = ApiClient::from_args(&args.server.daemon)?;
-    let why = match wait_empty(client, &asks, &server)? {
+    // The status stream consumes the first client.
+    let query_client = ApiClient::from_args(&args.server.daemon)?;
+    let why = match wait_empty(client, &query_client, &server)? {
         DrainOutcome::Empty => {
             let limit = args.wait.map(|length| Duration::from_millis(length.millis()));
-            wait_connections_drained(ApiClient::from_args(&args.server.daemon)?, &asks, &server, limit)?;
+            wait_connections_drained(
+                ApiClient::from_args(&args.server.daemon)?,
+                &query_client,
+                &server,
+                limit,
+            )?;
             return Ok(ExitCode::SUCCESS);
         }
-        // The operator has to look there first, and another server can take the items then.
+        // The operator has to check that server first; another server can take the items then.
         DrainOutcome::Unclean(why) => why,
         DrainOutcome::Blocked(why) if was_drained => why,
         DrainOutcome::Blocked(why) => {
-            let _: CommandResponse = asks.send(
+            let _: CommandResponse = query_client.send(
                 Method::POST,
                 &format!("/v1/undrain/{}", percent_encode(&server)),
                 None,
@@ -70,60 +75,62 @@ pub fn drain(args: DrainArgs) -> Outcome {
 
 /// Returns why a server should not stop now; none if no item would be missing then.
 fn stop_blocker(client: &ApiClient, server: &str) -> Result<Option<String>, ClientError> {
-    let question = json!({ "what_if": [WhatIf::Stop(server.to_owned())] });
-    match client.send::<Plan>(Method::POST, "/v1/plan", Some(&question), REQUEST_TIMEOUT) {
+    let request = json!({ "what_if": [WhatIf::Stop(server.to_owned())] });
+    match client.send::<Plan>(Method::POST, "/v1/plan", Some(&request), REQUEST_TIMEOUT) {
         Ok(plan) => Ok(plan.against.into_iter().next()),
-        // The daemon is of an older release, which does not know the question.
+        // The daemon is of an older release, which does not support this query.
         Err(ClientError::Refused(detail)) if detail.code == "invalid" => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Waits until open connections have ended that a server still serves, and resets those that are
-/// left after `limit`. Without a limit, only says how many they are.
+/// Waits for a server's connections to drain, and resets those that remain after `limit`. Without a
+/// limit, only prints their number.
 fn wait_connections_drained(
-    statuses: ApiClient,
-    asks: &ApiClient,
+    watch_client: ApiClient,
+    query_client: &ApiClient,
     server: &str,
     limit: Option<Duration>,
 ) -> Result<(), Failure> {
     /// How long a reset may take.
     const RESET_TIMEOUT: Duration = Duration::from_secs(10);
-    let began = Instant::now();
-    let mut end = began + limit.unwrap_or_default();
-    let mut reset = false;
-    let inbox = statuses.watch_status()?;
-    let mut left: Option<String> = None;
-    let mut known = false;
+    let started = Instant::now();
+    let mut deadline = started + limit.unwrap_or_default();
+    let mut reset_sent = false;
+    let inbox = watch_client.watch_status()?;
+    let mut remaining: Option<String> = None;
+    let mut has_status = false;
     loop {
-        match inbox.recv_timeout(end.saturating_duration_since(Instant::now()).max(FIRST_STATUS_TIMEOUT)) {
+        match inbox.recv_timeout(deadline.saturating_duration_since(Instant::now()).max(FIRST_STATUS_TIMEOUT))
+        {
             Ok(event) => {
                 let now = describe_draining(&parse_response(&event.data)?, server, Duration::ZERO);
-                if let Some(text) = now.as_ref().filter(|text| Some(*text) != left.as_ref()) {
+                if let Some(text) = now.as_ref().filter(|text| Some(*text) != remaining.as_ref()) {
                     writeln!(io::stderr(), "{text}")?;
                 }
-                (left, known) = (now, true);
+                (remaining, has_status) = (now, true);
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                return Err(
-                    ClientError::NoDaemon(anyhow!("the daemon ended before all connections had")).into()
-                );
+                return Err(ClientError::NoDaemon(anyhow!(
+                    "the daemon exited while connections were still draining"
+                ))
+                .into());
             }
         }
-        if known && (left.is_none() || limit.is_none()) {
+        if has_status && (remaining.is_none() || limit.is_none()) {
             return Ok(());
         }
-        if Instant::now() < end {
+        if Instant::now() < deadline {
             continue;
         }
-        if reset {
+        if reset_sent {
             writeln!(io::stderr(), "{server} did not reset its open connections in {RESET_TIMEOUT:?}")?;
             return Ok(());
         }
         let path = format!("/v1/drain/{}?reset=true", percent_encode(server));
-        let _: CommandResponse = asks.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
-        (reset, end) = (true, Instant::now() + RESET_TIMEOUT);
+        let _: CommandResponse = query_client.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
+        (reset_sent, deadline) = (true, Instant::now() + RESET_TIMEOUT);
     }
 }
 
@@ -136,48 +143,48 @@ enum DrainOutcome {
 }
 
 /// Waits until a server holds nothing that another server may hold.
-fn wait_empty(client: ApiClient, asks: &ApiClient, server: &str) -> Result<DrainOutcome, Failure> {
-    let began = Instant::now();
+fn wait_empty(client: ApiClient, query_client: &ApiClient, server: &str) -> Result<DrainOutcome, Failure> {
+    let started = Instant::now();
     let inbox = client.watch_status()?;
-    let mut left = None;
-    let mut told = None;
+    let mut remaining = None;
+    let mut reported_count = None;
     let mut pending = WaitProgress::new();
     loop {
         match inbox.recv_timeout(PROGRESS_DELAY) {
-            Ok(event) => left = Some(RemainingItems::of(&parse_response(&event.data)?, server)),
+            Ok(event) => remaining = Some(RemainingItems::of(&parse_response(&event.data)?, server)),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                let why = anyhow!("the daemon ended before {server} was empty");
+                let why = anyhow!("the daemon exited before {server} was empty");
                 return Err(ClientError::NoDaemon(why).into());
             }
         }
-        match &left {
+        match &remaining {
             Some(RemainingItems { moving, unclean, .. }) if moving.is_empty() && !unclean.is_empty() => {
                 return Ok(DrainOutcome::Unclean(format!(
-                    "{server} may still have these items, because their down hooks did not end: {}. Make sure \
+                    "{server} may still have these items, because their down hooks did not finish: {}. Make sure \
                      that it does not, then run `flip confirm-released` for each",
                     unclean.join(", ")
                 )));
             }
             Some(RemainingItems { moving, staying, .. }) if moving.is_empty() => {
                 // Other servers may have been drained or stopped at the same time.
-                if let Some(why) = stop_blocker(asks, server)? {
+                if let Some(why) = stop_blocker(query_client, server)? {
                     return Ok(DrainOutcome::Blocked(why));
                 }
                 if !staying.is_empty() {
                     return Ok(DrainOutcome::Blocked(format!("{server} still has {}", staying.join(", "))));
                 }
-                if told.is_some() {
-                    writeln!(io::stderr(), "{server} is empty after {:.1?}", began.elapsed())?;
+                if reported_count.is_some() {
+                    writeln!(io::stderr(), "{server} is empty after {:.1?}", started.elapsed())?;
                 }
                 return Ok(DrainOutcome::Empty);
             }
             Some(RemainingItems { moving, .. }) => {
-                if began.elapsed() >= PROGRESS_DELAY && told != Some(moving.len()) {
-                    told = Some(moving.len());
+                if started.elapsed() >= PROGRESS_DELAY && reported_count != Some(moving.len()) {
+                    reported_count = Some(moving.len());
                     writeln!(io::stderr(), "items that still have to move off {server}: {}", moving.len())?;
                 }
-                pending.report(asks, moving)?;
+                pending.report(query_client, moving)?;
             }
             None => {}
         }
@@ -198,9 +205,9 @@ pub fn retry(args: ItemArgs) -> Outcome {
     send_item_command(args, "retry")
 }
 
-fn send_item_command(args: ItemArgs, what: &str) -> Outcome {
+fn send_item_command(args: ItemArgs, action: &str) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
-    send_command(&client, Method::POST, &format!("/v1/{what}/{}", percent_encode(&args.item)), None)
+    send_command(&client, Method::POST, &format!("/v1/{action}/{}", percent_encode(&args.item)), None)
 }
 
 pub fn reload(args: &ReloadArgs) -> Outcome {

@@ -1,4 +1,4 @@
-//! Says what items wait for, while a command waits for them.
+//! Reports what items are waiting for, while a command waits for them.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -13,37 +13,38 @@ use crate::shared::outcome::Failure;
 
 /// Most moves take less time than this.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
-/// The pause between two questions.
+
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of items that are explained. The others usually wait for the same.
 const MAX_EXPLAINED_ITEMS: usize = 3;
 
-/// The reasons that the operator was told.
+/// Remembers the wait reasons that were printed, so that only changes are printed.
 pub struct WaitProgress {
     next_poll_at: Instant,
     reported: BTreeMap<String, Vec<Discriminant<WaitReason>>>,
 }
 
 impl WaitProgress {
-    /// Begins when the command begins to wait.
+    /// Call this when the command starts waiting.
     pub fn new() -> Self {
         Self { next_poll_at: Instant::now() + REPORT_DELAY, reported: BTreeMap::new() }
     }
 
-    /// Prints what `flip why` calls pending about these items, if it is time and something new.
-    pub fn report(&mut self, asks: &ApiClient, items: &[String]) -> Result<(), Failure> {
+    /// Prints the wait reasons of these items, as `flip why` does, if a poll is due and they have
+    /// changed.
+    pub fn report(&mut self, client: &ApiClient, items: &[String]) -> Result<(), Failure> {
         if Instant::now() < self.next_poll_at {
             return Ok(());
         }
         self.next_poll_at = Instant::now() + POLL_INTERVAL;
         for item in items.iter().take(MAX_EXPLAINED_ITEMS) {
-            let why: ItemExplanation = match asks.get(&format!("/v1/why/{}", percent_encode(item))) {
+            let why: ItemExplanation = match client.get(&format!("/v1/why/{}", percent_encode(item))) {
                 Ok(why) => why,
                 // It has just been removed.
                 Err(ClientError::Refused(_)) => continue,
                 Err(error) => return Err(error.into()),
             };
-            // Their times and numbers change all the while.
+            // Compare only the kinds: their times and counts change constantly.
             let kinds: Vec<_> = why.waits.iter().map(discriminant).collect();
             if !kinds.is_empty() && self.reported.get(item) != Some(&kinds) {
                 writeln!(io::stderr(), "{} waits: {}", why.item, explain::describe_waits(&why).join("; "))?;

@@ -34,13 +34,13 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
     let mut dirs = None;
     if let Some(file) = &args.config {
         match config::read_any(&ConfigArgs { config: file.clone(), id: args.id.clone() }) {
-            Ok(read) => {
-                let dir = paths::server_dir(&state_dir, &read.config.my().id);
-                if args.unless_restarted && keeps_addresses_on_exit(&read, &dir) {
+            Ok(bundle) => {
+                let dir = paths::server_dir(&state_dir, &bundle.config.my().id);
+                if args.unless_restarted && keeps_addresses_on_exit(&bundle, &dir) {
                     writeln!(io::stdout(), "the addresses stay, as `on_exit` says")?;
                     return Ok(ExitCode::SUCCESS);
                 }
-                siblings = Some(read.config.siblings());
+                siblings = Some(bundle.config.siblings());
                 dirs = Some(vec![dir]);
             }
             // The daemon is dead, and its addresses may be on another host as well. So removing
@@ -61,7 +61,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
         writeln!(io::stdout(), "systemd starts the daemon again, so its addresses stay")?;
         return Ok(ExitCode::SUCCESS);
     }
-    // These locks keep daemons from starting until this command ends.
+    // These locks keep daemons from starting until this command exits.
     let mut locks = Vec::new();
     if !args.force {
         for dir in &dirs {
@@ -71,17 +71,16 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             return Err(daemon_running_error(&format!("a daemon answers at {}", socket.display())));
         }
     }
-    // After a stop in order, open connections may go on here until they end, or until the next
-    // start.
+    // After a graceful stop, open connections may keep draining here until the next start.
     let release = if args.unless_restarted { ip::release_items } else { ip::release };
     let found = release(siblings).context("cannot list the addresses of this host")?;
     let mut out = io::stdout().lock();
-    let mut left = 0;
+    let mut failures = 0;
     for removed in &found {
         match &removed.error {
             None => writeln!(out, "removed {}", removed.what)?,
             Some(error) => {
-                left += 1;
+                failures += 1;
                 writeln!(io::stderr(), "error: cannot remove {}: {}", removed.what, describe_error(error))?;
             }
         }
@@ -90,16 +89,16 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
         writeln!(out, "this host has no addresses of flip")?;
     }
     drop(locks);
-    Ok(ExitCode::from(if left > 0 { EXIT_INCOMPLETE } else { 0 }))
+    Ok(ExitCode::from(if failures > 0 { EXIT_INCOMPLETE } else { 0 }))
 }
 
-/// Returns whether a daemon leaves all addresses up at its end. Changes by commands are not in the
-/// config file, but in the catalog beside its state.
+/// Returns whether a daemon leaves all addresses up when it exits. Changes by commands are not in
+/// the config file, but in the catalog beside its state.
 fn keeps_addresses_on_exit(read: &ConfigBundle, dir: &Path) -> bool {
     let stored = std::fs::read(dir.join("catalog")).ok().and_then(|bytes| disk::read(&bytes).ok());
-    let begun =
+    let startup =
         stored.and_then(|(stored, _)| catalog::load_at_start(&read.file, &read.local, Some(stored)).ok());
-    let config = begun.as_ref().map_or(&read.config, |begun| &begun.config);
+    let config = startup.as_ref().map_or(&read.config, |startup| &startup.config);
     let mut systems = config.my().systems.iter().filter_map(|at| config.systems.get(*at));
     let keeps =
         |system: &System| system.release != ReleaseMechanism::Kernel || system.hooks.on_exit == OnExit::Keep;
@@ -107,8 +106,8 @@ fn keeps_addresses_on_exit(read: &ConfigBundle, dir: &Path) -> bool {
 }
 
 /// Returns whether the daemon crashed in a way after which systemd starts it again
-/// (`Restart=on-failure`, systemd.exec(5)). A daemon that ended with an error may well do so again,
-/// and one that was stopped is not started again.
+/// (`Restart=on-failure`, systemd.exec(5)). A daemon that exited with an error may well do so
+/// again, and one that was stopped is not started again.
 fn has_crashed() -> bool {
     std::env::var("SERVICE_RESULT")
         .is_ok_and(|result| ["signal", "core-dump", "watchdog", "oom-kill"].contains(&result.as_str()))
@@ -142,7 +141,7 @@ fn all_server_dirs(state_dir: &Path) -> Vec<PathBuf> {
     dirs
 }
 
-/// Takes the lock of a server's folder. A daemon holds it for as long as it lives, even if it is
+/// Takes the lock of a server's folder. A daemon holds it for as long as it runs, even if it is
 /// suspended and does not answer.
 fn lock(dir: &Path) -> Result<Option<File>, Failure> {
     let path = dir.join("lock");

@@ -1,5 +1,5 @@
-//! `flip trial end` and `flip trial begin`: another tool and flip take over from each other, and
-//! clients notice nothing.
+//! `flip trial end` and `flip trial begin`: hand the addresses over between another tool and flip
+//! without an outage.
 
 use std::env;
 use std::io::{self, IsTerminal, Write};
@@ -36,28 +36,28 @@ pub fn run(command: TrialCommand) -> Outcome {
 fn end(args: &TrialArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     let status: Status = client.get("/v1/status")?;
-    let tried = TrialSwitchover::new(&status, |item| item.trial && is_selected(args, item));
-    if !tried.is_empty() {
-        ensure_no_objections([tried.against_servers(), tried.against_other()].concat())?;
-        let edits = [tried.edits(&json!("both")), tried.stays()].concat();
+    let in_trial = TrialSwitchover::new(&status, |item| item.trial && is_selected(args, item));
+    if !in_trial.is_empty() {
+        ensure_no_objections([in_trial.against_servers(), in_trial.against_other()].concat())?;
+        let edits = [in_trial.edits(&json!("both")), in_trial.stays()].concat();
         send_edits_quietly(&client, &edits, EDIT_TIMEOUT)?;
     } else if TrialSwitchover::new(&status, |item| item.both && is_selected(args, item)).is_empty() {
         return Err(anyhow!("there is no trial: flip has the addresses itself").into());
     }
     let both = |item: &ItemStatus| item.both && is_selected(args, item);
     let has_copies = |status: &Status| {
-        let changing = TrialSwitchover::new(status, both);
-        !changing.is_empty() && changing.without_copy().is_empty()
+        let switchover = TrialSwitchover::new(status, both);
+        !switchover.is_empty() && switchover.without_copy().is_empty()
     };
     let status = wait_for_status(&args.daemon, Some(TAKEOVER_TIMEOUT), has_copies, |_| None)?;
-    let changing = TrialSwitchover::new(&status, both);
+    let switchover = TrialSwitchover::new(&status, both);
     let tool = installed_tool();
-    if !changing.others().is_empty() {
-        let without = changing.without_copy();
+    if !switchover.others().is_empty() {
+        let without = switchover.without_copy();
         if !without.is_empty() {
             let names = without.join(", ");
             print_line(&format!(
-                "flip has no copy of {names}: clients miss them for 0.1 s when the other tool ends"
+                "flip has no copy of {names}: clients miss them for 0.1 s when the other tool stops"
             ));
         }
         let stop =
@@ -70,8 +70,8 @@ fn end(args: &TrialArgs) -> Outcome {
         ));
     }
     let is_alone = |status: &Status| {
-        let changing = TrialSwitchover::new(status, both);
-        changing.others().is_empty() && changing.against_flip().is_empty()
+        let switchover = TrialSwitchover::new(status, both);
+        switchover.others().is_empty() && switchover.against_flip().is_empty()
     };
     let left = |status: &Status| {
         let others = TrialSwitchover::new(status, both).others().join(" and ");
@@ -99,14 +99,15 @@ fn begin(args: &TrialArgs) -> Outcome {
     send_edits_quietly(&client, &held.edits(&json!("both")), EDIT_TIMEOUT)?;
     // The kernel has an IPv6 address only once on an interface, so the other tool's is not seen
     // yet.
-    let seen = |item: &ItemStatus| ours(item) && item.addresses.iter().any(|ip| !ip.contains(':'));
-    let is_there = |status: &Status| TrialSwitchover::new(status, seen).against_other().is_empty();
+    let has_ipv4 = |item: &ItemStatus| ours(item) && item.addresses.iter().any(|ip| !ip.contains(':'));
+    let other_tool_has_all =
+        |status: &Status| TrialSwitchover::new(status, has_ipv4).against_other().is_empty();
     let tool = installed_tool();
     let start = tool.map_or_else(String::new, |tool| format!("\n\n  sudo systemctl enable --now {tool}\n"));
     let name = tool.unwrap_or("the other tool");
-    let mut asked = false;
-    let ask = |status: &Status| {
-        let first = !std::mem::replace(&mut asked, true);
+    let mut prompted = false;
+    let prompt = |status: &Status| {
+        let first = !std::mem::replace(&mut prompted, true);
         first.then(|| {
             format!(
                 "Start {name} on {}, if it does not run:{start}\nWaiting until it has each address. You can \
@@ -117,8 +118,8 @@ fn begin(args: &TrialArgs) -> Outcome {
     };
     // Hosts that start together may take an address from each other. If flip removed its copy then,
     // clients could be left with a host that has just lost the address.
-    let status = wait_until_stable(&args.daemon, is_there, ask)?;
-    if TrialSwitchover::new(&status, seen).is_empty() && io::stdin().is_terminal() {
+    let status = wait_until_stable(&args.daemon, other_tool_has_all, prompt)?;
+    if TrialSwitchover::new(&status, has_ipv4).is_empty() && io::stdin().is_terminal() {
         print_line(&format!(
             "Start {name} on {}:{start}\nNothing shows when it has an IPv6 address. Press Enter when it runs \
              everywhere",
@@ -147,11 +148,11 @@ fn is_selected(args: &TrialArgs, item: &ItemStatus) -> bool {
     args.system.as_ref().is_none_or(|system| *system == item.system)
 }
 
-/// Fails if something is against the change.
-fn ensure_no_objections(against: Vec<String>) -> anyhow::Result<()> {
-    match against.is_empty() {
+/// Fails if there are objections to the change.
+fn ensure_no_objections(objections: Vec<String>) -> anyhow::Result<()> {
+    match objections.is_empty() {
         true => Ok(()),
-        false => Err(anyhow!("nothing has changed, because {}", against.join("; "))),
+        false => Err(anyhow!("nothing has changed, because {}", objections.join("; "))),
     }
 }
 
@@ -174,15 +175,15 @@ fn wait_until_stable(
 /// returns what the operator should know meanwhile.
 fn wait_for_status(
     daemon: &ClientArgs,
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
     is_done: impl Fn(&Status) -> bool,
     mut progress: impl FnMut(&Status) -> Option<String>,
 ) -> Result<Status, Failure> {
-    let end = limit.map(|limit| std::time::Instant::now() + limit);
+    let deadline = timeout.map(|timeout| std::time::Instant::now() + timeout);
     let inbox = ApiClient::from_args(daemon)?.watch_status()?;
-    let (mut last, mut said) = (None, None);
+    let (mut last, mut printed) = (None, None);
     loop {
-        let left = end.map(|end| end.saturating_duration_since(std::time::Instant::now()));
+        let left = deadline.map(|deadline| deadline.saturating_duration_since(std::time::Instant::now()));
         let event = match left {
             Some(left) => match inbox.recv_timeout(left) {
                 Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {
@@ -192,14 +193,14 @@ fn wait_for_status(
             },
             None => inbox.recv().ok(),
         };
-        let status: Status = parse_response(&event.context("the daemon ended")?.data)?;
+        let status: Status = parse_response(&event.context("the daemon exited")?.data)?;
         if is_done(&status) {
             return Ok(status);
         }
-        let text = progress(&status).filter(|text| said.as_ref() != Some(text));
+        let text = progress(&status).filter(|text| printed.as_ref() != Some(text));
         if let Some(text) = text {
             print_line(&text);
-            said = Some(text);
+            printed = Some(text);
         }
         last = Some(status);
     }

@@ -25,14 +25,14 @@ pub fn format_address((ip, prefix): (IpAddr, Option<u8>)) -> String {
 }
 
 /// Returns a time in seconds, such as `0.5`, as milliseconds within bounds.
-pub fn seconds_to_millis(seconds: &str, least: u64, most: u64) -> Option<u64> {
+pub fn seconds_to_millis(seconds: &str, min: u64, max: u64) -> Option<u64> {
     let seconds: f64 = seconds.trim().parse().ok()?;
     // A conversion from a float saturates.
-    seconds.is_finite().then(|| ((seconds * 1000.0).round() as u64).clamp(least, most))
+    seconds.is_finite().then(|| ((seconds * 1000.0).round() as u64).clamp(min, max))
 }
 
 /// Returns a time with its unit, such as `5s`, `1m30s` or `250ms`, as milliseconds within bounds.
-pub fn duration_to_millis(text: &str, least: u64, most: u64) -> Option<u64> {
+pub fn duration_to_millis(text: &str, min: u64, max: u64) -> Option<u64> {
     let mut rest = text.trim();
     let mut sum = 0.0;
     while !rest.is_empty() {
@@ -50,10 +50,10 @@ pub fn duration_to_millis(text: &str, least: u64, most: u64) -> Option<u64> {
             };
         rest = &rest[unit..];
     }
-    (sum.is_finite() && !text.trim().is_empty()).then(|| (sum.round() as u64).clamp(least, most))
+    (sum.is_finite() && !text.trim().is_empty()).then(|| (sum.round() as u64).clamp(min, max))
 }
 
-/// Returns the network of an address that stands for all hosts in it, if flip can notify so many.
+/// Parses a host or a network to notify. None if it has more than 4096 addresses.
 pub fn parse_notify_target(word: &str) -> Option<String> {
     let (ip, prefix) = parse(word)?;
     let net = IpNet::new(ip, prefix.unwrap_or(if ip.is_ipv4() { 32 } else { 128 })).ok()?;

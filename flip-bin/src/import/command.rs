@@ -27,10 +27,10 @@ pub fn run(args: &ImportArgs) -> Outcome {
         None => io::stdout().write_all(text.as_bytes())?,
         Some(path) => write(path, &text).map_err(|error| Failure { code: 2, error })?,
     }
-    for vain in
+    for warning in
         programs.iter().flat_map(|(program, is_check)| lint::replaced_tool_warnings(program, *is_check))
     {
-        push_unique(&mut notes, format!("{}; {}", vain.message, vain.help));
+        push_unique(&mut notes, format!("{}; {}", warning.message, warning.help));
     }
     let mut errors = io::stderr().lock();
     for line in &lost {
@@ -45,6 +45,6 @@ pub fn run(args: &ImportArgs) -> Outcome {
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let name = path.display();
     let file = File::options().write(true).create_new(true).open(path);
-    let mut file = file.with_context(|| format!("cannot make {name}, which must be a new file"))?;
+    let mut file = file.with_context(|| format!("cannot create {name}, which must be a new file"))?;
     file.write_all(text.as_bytes()).with_context(|| format!("cannot write {name}"))
 }

@@ -1,7 +1,7 @@
-//! Starts a daemon from vippy.conf or yaim.yml as it stands.
+//! Starts a daemon from vippy.conf or yaim.yml without converting it first.
 //!
 //! Neither file says where the other servers are. flip finds those of vippy by their names, and
-//! those of yaim in etcd (`daemon/meeting.rs`).
+//! those of yaim in etcd (`daemon/etcd_discovery.rs`).
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
@@ -45,7 +45,7 @@ impl YaimServer {
             {
                 Self::from_source(source, id).map(Some)
             }
-            // The reader of flip's own files says what is wrong.
+            // The parser of flip's own config reports the error.
             _ => Ok(None),
         }
     }
@@ -76,8 +76,8 @@ impl YaimServer {
         Ok(Self { id, ip, interface, password: own.password, cluster, source })
     }
 
-    /// Returns the config of a cluster that this server begins. The password of etcd is in that
-    /// file.
+    /// Returns the config of a cluster that this server bootstraps. `password_file` holds the
+    /// password of etcd.
     pub fn config(&self, key: String, password_file: Option<&Path>) -> String {
         let mut cluster = self.cluster.clone();
         cluster.key = ImportedKey::Existing(Some(key));
@@ -106,7 +106,7 @@ fn is_flip_config(text: &str) -> bool {
     ["servers", "bind"].iter().any(|key| config::has_key(&config, &[key]))
 }
 
-/// Returns the text of a config: of flip's own, or of vippy's or yaim's in the words of flip.
+/// Returns the text of a config: flip's own, or vippy's or yaim's converted to flip's format.
 ///
 /// # Errors
 /// When the file cannot be used: one line for the operator.
@@ -143,11 +143,11 @@ fn convert_vippy(source: &SourceFile) -> anyhow::Result<String> {
 fn resolve_servers(
     cluster: &mut ImportedCluster,
     source: &SourceFile,
-    look_up: impl Fn(&str) -> Vec<SocketAddr>,
+    resolve: impl Fn(&str) -> Vec<SocketAddr>,
 ) -> anyhow::Result<()> {
     let mut missing = Vec::new();
     for server in cluster.servers.iter_mut().filter(|server| server.ip.is_none()) {
-        let found = look_up(&server.id);
+        let found = resolve(&server.id);
         let found = found.iter().map(SocketAddr::ip);
         server.ip = found.min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
         if server.ip.is_none() {
@@ -162,7 +162,7 @@ fn resolve_servers(
             missing.join(", "),
         );
     }
-    // Many hosts know themselves by an address that only they can reach.
+    // Many hosts resolve their own name to a loopback address.
     let other = cluster.servers.iter().filter_map(|server| server.ip).find(|ip| !ip.is_loopback());
     if let Some(own) = other.and_then(source_address) {
         let servers = cluster.servers.iter_mut();
@@ -201,7 +201,7 @@ pub fn sole_local_address(interface: &str) -> Option<IpAddr> {
         networks.map(|net| net.addr()).min_by_key(IpAddr::is_ipv6)
     };
     let mut found = nics.filter(|nic| nic.has_neighbours).filter_map(own);
-    // Of several networks, only the operator knows that of the servers.
+    // With several networks, only the operator knows which one the servers use.
     found.next().filter(|_| found.next().is_none())
 }
 

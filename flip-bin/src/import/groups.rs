@@ -7,13 +7,13 @@ use serde_json::{Map, Value, json};
 use super::model::{ConfigSetting, ImportedItem, ImportedSystem};
 use super::{ImportMessages, push_unique};
 
-/// Addresses in one item.
+/// The maximum number of addresses in one item.
 pub const MAX_GROUP_ADDRESSES: usize = 64;
 
-/// An address with its interface, and where it stands.
+/// An address with its interface, and its file and line.
 #[derive(Clone, Debug)]
 pub struct GroupAddress {
-    /// As flip writes it; what is no address stays as it was, and `flip check` refuses it.
+    /// In flip's notation. An invalid address is kept as written, and `flip check` rejects it.
     pub ip: String,
     pub interface: Option<String>,
     pub location: String,
@@ -40,21 +40,21 @@ pub fn most_frequent<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str
     counts.into_iter().min_by_key(|(_, count)| Reverse(*count)).map(|(name, _)| name)
 }
 
-/// Returns the system of these groups. The interface that is named most counts for all.
+/// Returns the system of these groups. The most frequent interface becomes the default.
 pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> ImportedSystem {
     let mut system = ImportedSystem { name: "ip".to_owned(), ..ImportedSystem::default() };
     let addresses = groups.iter().flat_map(|group| &group.addresses);
-    let usual = most_frequent(addresses.filter_map(|address| address.interface.as_deref()));
-    let usual = usual.unwrap_or("auto").to_owned();
-    system.config.push(ConfigSetting::new("interface", usual.clone()));
+    let default_interface = most_frequent(addresses.filter_map(|address| address.interface.as_deref()));
+    let default_interface = default_interface.unwrap_or("auto").to_owned();
+    system.config.push(ConfigSetting::new("interface", default_interface.clone()));
     let mut seen: Vec<(String, Option<String>)> = Vec::new();
     for AddressGroup { mut comments, prefer, addresses } in groups {
         let mut values = Vec::new();
-        for GroupAddress { ip, interface, location: place } in addresses {
-            let interface = interface.filter(|interface| *interface != usual);
+        for GroupAddress { ip, interface, location } in addresses {
+            let interface = interface.filter(|interface| *interface != default_interface);
             let bare = ip.split('/').next().unwrap_or_default().to_owned();
             if seen.contains(&(bare.clone(), interface.clone())) {
-                report.note(format!("{place}: {ip} is listed twice; only the first one counts"));
+                report.note(format!("{location}: {ip} is listed twice; only the first one counts"));
                 push_unique(&mut comments, format!("{ip} is in an item above, and can be in one only."));
                 continue;
             }

@@ -1,11 +1,14 @@
 //! Values as JavaScript writes them: JSON with comments, single quotes, keys without quotes and
-//! commas at the end.
+//! trailing commas.
+//!
+//! `jsonc-parser` would reject some files that this accepts: those with `#` comments, with words as
+//! values, or with `;` after the value.
 
 use anyhow::bail;
 
 use super::source::SourceFile;
 
-/// Deeper values are not meant.
+/// Limits the recursion on malformed input.
 const MAX_NESTING_DEPTH: usize = 64;
 
 /// A value and its line.
@@ -99,7 +102,7 @@ impl<'a> JsParser<'a> {
         self.skip_trivia()?;
         let line = self.line;
         if depth > MAX_NESTING_DEPTH {
-            return self.expected("values that are not as deep");
+            return self.expected("less deeply nested values");
         }
         let value = match self.rest.chars().next() {
             Some('{') => self.object(depth)?,

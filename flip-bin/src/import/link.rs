@@ -54,7 +54,7 @@ fn parse(text: &str) -> Vec<(&str, &str)> {
 }
 
 fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, system: &mut ImportedSystem) {
-    let mut unneeded = Vec::new();
+    let mut ignored = Vec::new();
     let mut announce = Map::new();
     let mut check = json!({ "type": "tcp", "port": 80, "interval": 5000, "fall": 3 });
     for (key, value) in settings {
@@ -89,7 +89,7 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
             key if key.starts_with("WEBHOOK_") => "`notify` starts a program, which can call a web address",
             _ => "not known to `flip import`; see whether you need it",
         };
-        unneeded.push(((*key).to_owned(), reason));
+        ignored.push(((*key).to_owned(), reason));
     }
     if !announce.is_empty() {
         system.config.push(ConfigSetting::new("announce", announce));
@@ -98,5 +98,5 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
         "An address that LINK checked gets such a key, with its own port:".to_owned(),
         format!("\t\"checks\": [{check}]"),
     ]);
-    comment_ignored_settings(&mut cluster.server_comments, &unneeded);
+    comment_ignored_settings(&mut cluster.server_comments, &ignored);
 }

@@ -1,8 +1,8 @@
 //! `flip import`: turns the configuration of an older tool into a config of flip.
 //!
 //! ```text
-//! files -> Source -> one reader for each tool -> Cluster -> text
-//!                                         \-> Report: what is lost, what to fill in
+//! SourceFile -> one reader for each tool -> ImportedCluster -> text
+//!                                         \-> ImportMessages: what is lost, what to fill in
 //! ```
 //!
 //! [`convert`] reads no file but those that its sources include, and prints nothing.
@@ -32,7 +32,7 @@ pub use source::SourceFile;
 
 use crate::cli::ImportSource;
 
-/// A config of flip, and what its reader has to know.
+/// A config of flip, and the messages for the operator.
 #[derive(Debug)]
 pub struct ImportedConfig {
     /// The config: JSON with comments.

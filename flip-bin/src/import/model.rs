@@ -12,7 +12,7 @@ pub struct ImportedCluster {
     /// Keys of the top level, such as `version`.
     pub settings: Vec<ConfigSetting>,
     pub servers: Vec<ImportedServer>,
-    /// Said above the servers.
+    /// Written above the servers.
     pub server_comments: Vec<String>,
     pub systems: Vec<ImportedSystem>,
 }
@@ -67,7 +67,7 @@ pub enum ImportedKey {
     Existing(Option<String>),
 }
 
-/// A key with its value and what is to be said about it.
+/// A key with its value and its comments.
 #[derive(Clone, Debug)]
 pub struct ConfigSetting {
     pub comments: Vec<String>,
@@ -85,7 +85,7 @@ impl ConfigSetting {
 pub struct ImportedServer {
     pub comments: Vec<String>,
     pub id: String,
-    /// None if the files do not tell it.
+    /// None if the files do not name it.
     pub ip: Option<IpAddr>,
     /// Its own interface, where it differs from that of the system.
     pub interface: Option<String>,
@@ -109,7 +109,7 @@ pub struct ImportedItem {
     pub value: Value,
 }
 
-/// Moves what all items say alike to their system, where it counts for all of them.
+/// Moves the settings that all items have in common to their system.
 pub fn hoist_common_settings(system: &mut ImportedSystem) {
     let mut items: Vec<_> = system.items.iter_mut().filter_map(|item| item.value.as_object_mut()).collect();
     if items.len() < 2 {

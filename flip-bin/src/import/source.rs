@@ -107,9 +107,7 @@ pub fn detect_common_tool(files: &[SourceFile]) -> anyhow::Result<ImportSource> 
         match found {
             Some((first, other)) if first != tool => {
                 let other = other.path.display();
-                bail!(
-                    "{other} is of {first} and {name} of {tool}: import the files of each tool by themselves"
-                );
+                bail!("{other} is of {first} and {name} of {tool}: import the files of each tool separately");
             }
             _ => found = found.or(Some((tool, file))),
         }
@@ -117,7 +115,7 @@ pub fn detect_common_tool(files: &[SourceFile]) -> anyhow::Result<ImportSource> 
     found.map(|(tool, _)| tool).context("expected at least one file")
 }
 
-/// Returns the tool whose words begin the lines of a file.
+/// Returns the tool whose keywords start the lines of a file.
 pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
     let comments = |c: char| c == '#' || c == '!';
     let lines =

@@ -61,7 +61,7 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
     let name = file.path.display();
     let mut cluster = ImportedCluster::default();
     let nodes: &[JsNode] = node.get("nodes").map_or(&[], JsNode::list);
-    let mut unneeded = Vec::new();
+    let mut ignored = Vec::new();
     for node in nodes {
         match node.text() {
             Some(text) => {
@@ -97,7 +97,7 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
                 continue;
             }
             "chat" | "chat_interface" => "flip's servers reach each other at the `ip` of each, by port 2200",
-            "secret" => "flip seals its packets with the key in `key_file` instead",
+            "secret" => "flip encrypts its packets with the key in `key_file` instead",
             "interval" | "stale" => "how soon a dead server is replaced is set by `profile`",
             "management" => "`flip status` finds flip's socket by itself",
             "logging" => "flip logs to standard error, and `log_level` says how much",
@@ -105,11 +105,11 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
             _ => "not known to `flip import`; see whether you need it",
         };
         // A secret is not repeated.
-        let said =
+        let setting =
             if matches!(key.as_str(), "interval" | "stale") { format!("{key} {text}") } else { key.clone() };
-        unneeded.push((said, reason));
+        ignored.push((setting, reason));
     }
-    comment_ignored_settings(&mut cluster.server_comments, &unneeded);
+    comment_ignored_settings(&mut cluster.server_comments, &ignored);
     cluster.systems.push(system);
     cluster
 }
@@ -124,13 +124,13 @@ fn read_group(
     let mut group = AddressGroup::default();
     let one = std::slice::from_ref(node);
     for part in if let JsValue::List(list) = &node.value { list } else { one } {
-        let place = format!("{}:{}", file.path.display(), part.line);
+        let location = format!("{}:{}", file.path.display(), part.line);
         let written_as = part.get("ip").or(Some(part)).and_then(JsNode::text);
         let known = written_as.and_then(parse);
         match (written_as, known) {
             (Some(_), Some(ip)) => {
                 let interface = part.get("interface").and_then(JsNode::text).map(str::to_owned);
-                group.addresses.push(GroupAddress { ip: format_address(ip), interface, location: place });
+                group.addresses.push(GroupAddress { ip: format_address(ip), interface, location });
             }
             (Some(home), None) if part.get("ip").is_none() => {
                 let home = sanitize_id(home);
@@ -138,7 +138,7 @@ fn read_group(
                     group.prefer.push(home);
                 } else {
                     report.note(format!(
-                        "{place}: `{home}` should have an address, but is not one of the nodes"
+                        "{location}: `{home}` should have an address, but is not one of the nodes"
                     ));
                     push_unique(
                         &mut group.comments,
@@ -149,13 +149,13 @@ fn read_group(
             (text, _) => {
                 let text = text.unwrap_or("{...}").to_owned();
                 report.lost_address(format!(
-                    "{place}: `{text}` is not an address; expected one such as 10.0.0.9/24"
+                    "{location}: `{text}` is not an address; expected one such as 10.0.0.9/24"
                 ));
                 push_unique(
                     &mut group.comments,
-                    format!("{text} ({place}) is not an address: write the right one, or remove it."),
+                    format!("{text} ({location}) is not an address: write the right one, or remove it."),
                 );
-                group.addresses.push(GroupAddress { ip: text, interface: None, location: place });
+                group.addresses.push(GroupAddress { ip: text, interface: None, location });
             }
         }
         if let Some(state) = part.get("state").and_then(JsNode::text) {

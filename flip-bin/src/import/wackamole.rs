@@ -44,7 +44,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         if !first.groups.iter().flat_map(group_ips).eq(host.groups.iter().flat_map(group_ips)) {
             let (one, two) = (files[0].path.display(), file.path.display());
             report.note(format!(
-                "{one} and {two} differ in `VirtualInterfaces`; all servers get what stands in both"
+                "{one} and {two} differ in `VirtualInterfaces`; all servers get the addresses of both"
             ));
             for group in host.groups {
                 let mut missing = group.clone();
@@ -126,7 +126,7 @@ fn tokenize(file: &SourceFile) -> anyhow::Result<Vec<WackamoleToken<'_>>> {
     Ok(words)
 }
 
-/// Reads the setting at a place, and returns the place after it.
+/// Reads the setting at token `at`, and returns the index after it.
 fn read_setting(
     words: &[WackamoleToken],
     at: usize,
@@ -179,7 +179,7 @@ fn read_setting(
                 }
                 "control" => "`flip status` finds flip's socket by itself",
                 "balance" => {
-                    "flip deals items evenly, and moves them at once when a server returns (`failback`)"
+                    "flip distributes items evenly, and moves them at once when a server returns (`failback`)"
                 }
                 "moduledir" | "perluse" | "perluselib" => {
                     "flip loads no code; `notify` starts a program when an item comes or goes"
@@ -191,7 +191,7 @@ fn read_setting(
             let next = if open { end + 1 } else { value + 1 };
             for (line, word) in &words[at..next.min(words.len())] {
                 if parse(split_interface(word).1).is_some() {
-                    let why = "it stands outside of `VirtualInterfaces`";
+                    let why = "it is outside of `VirtualInterfaces`";
                     report.lost_address(format!(
                         "{}:{line}: {word} is not imported: {why}",
                         file.path.display()
@@ -203,7 +203,7 @@ fn read_setting(
     if open { end + 1 } else { value + 1 }
 }
 
-/// Returns the place of the brace that closes the one at a place, or the end.
+/// Returns the index of the brace that closes the one at `open`, or the end.
 fn closing_brace(words: &[WackamoleToken], open: usize) -> usize {
     let mut depth = 0;
     for (at, (_, word)) in words.iter().enumerate().skip(open) {
@@ -239,20 +239,20 @@ fn read_groups(
             "{" => group = Some(AddressGroup::default()),
             "}" => host.groups.extend(group.take()),
             word => {
-                let place = format!("{}:{line}", file.path.display());
+                let location = format!("{}:{line}", file.path.display());
                 let (interface, ip) = split_interface(word);
                 let interface = interface.map(str::to_owned);
                 let mut comments = Vec::new();
                 let ip = parse(ip).map(format_address).unwrap_or_else(|| {
                     report.lost_address(format!(
-                        "{place}: `{word}` is not an address; expected one such as eth0:10.0.0.9/24"
+                        "{location}: `{word}` is not an address; expected one such as eth0:10.0.0.9/24"
                     ));
                     comments.push(format!(
-                        "{word} ({place}) is not an address: write the right one, or remove it."
+                        "{word} ({location}) is not an address: write the right one, or remove it."
                     ));
                     word.to_owned()
                 });
-                let address = GroupAddress { ip, interface, location: place };
+                let address = GroupAddress { ip, interface, location };
                 match &mut group {
                     Some(group) => {
                         group.addresses.push(address);

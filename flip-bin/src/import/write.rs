@@ -1,4 +1,4 @@
-//! Writes a [`ImportedCluster`] as JSON with comments, and says what is missing in it.
+//! Writes an [`ImportedCluster`] as JSON with comments, and reports what is missing in it.
 
 use serde_json::{Value, json};
 
@@ -45,7 +45,7 @@ pub fn render_config(
     files: &[SourceFile],
     report: &mut ImportMessages,
 ) -> String {
-    let few = handle_small_cluster(&mut cluster, tool, report);
+    let small_cluster_advice = handle_small_cluster(&mut cluster, tool, report);
     let mut parts = match cluster.key {
         ImportedKey::New => {
             let mut key = CommentedEntry::new("key_file", CommentedJson::Plain(json!("/etc/flip/key")));
@@ -63,7 +63,7 @@ pub fn render_config(
     let servers = cluster.servers.into_iter().map(|found| server_entry(found, &names, report)).collect();
     let mut servers = CommentedEntry::new("servers", CommentedJson::Object(servers));
     servers.comments = cluster.server_comments;
-    servers.comments.extend(few);
+    servers.comments.extend(small_cluster_advice);
     parts.push(servers);
     let systems = CommentedJson::Object(cluster.systems.into_iter().map(system_entry).collect());
     parts.push(CommentedEntry::new(
@@ -215,14 +215,14 @@ fn write_value(text: &mut String, depth: usize, tree: &CommentedJson) {
 
 /// Writes a value without comments: on one line if it fits there.
 fn write_plain(text: &mut String, depth: usize, plain: &Value) {
-    let begun = text.len() - text.rfind('\n').map_or(0, |end| end + 1);
+    let column = text.len() - text.rfind('\n').map_or(0, |end| end + 1);
     let short = format_inline(plain);
     let parts: Vec<(Option<&String>, &Value)> = match plain {
-        Value::Object(object) if begun + short.len() >= MAX_LINE_WIDTH && !object.is_empty() => {
+        Value::Object(object) if column + short.len() >= MAX_LINE_WIDTH && !object.is_empty() => {
             object.iter().map(|(key, value)| (Some(key), value)).collect()
         }
         Value::Array(array)
-            if begun + short.len() >= MAX_LINE_WIDTH
+            if column + short.len() >= MAX_LINE_WIDTH
                 && array.iter().any(|part| array.len() > 1 || part.is_object()) =>
         {
             array.iter().map(|value| (None, value)).collect()
@@ -287,7 +287,7 @@ fn write_comment(text: &mut String, depth: usize, words: &str) {
     text.push('\n');
 }
 
-/// Says in a comment which settings the tool had for a reason that flip does not share.
+/// Adds one comment for each reason, which lists the settings that flip ignores for it.
 pub fn comment_ignored_settings(comments: &mut Vec<String>, settings: &[(String, &'static str)]) {
     let mut reasons: Vec<&str> = Vec::new();
     for (_, reason) in settings {

@@ -97,31 +97,31 @@ fn get<'a>(settings: &'a YaimSettings, keys: &[&str]) -> Option<&'a str> {
 fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
     let mut settings: YaimSettings = Vec::new();
     for (line, number) in file.text.lines().zip(1..) {
-        let place = format!("{}:{number}", file.path.display());
+        let location = format!("{}:{number}", file.path.display());
         let text = strip_comment(line).trim_end();
         if text.trim().is_empty() || text == "---" || text == "..." {
             continue;
         }
         if let Some(entry) = text.trim_start().strip_prefix("- ") {
             let Some((_, values)) = settings.last_mut() else {
-                bail!("{place}: found a list, expected `key: value`")
+                bail!("{location}: found a list, expected `key: value`")
             };
-            values.push(scalar(entry, &place)?);
+            values.push(scalar(entry, &location)?);
             continue;
         }
         let Some((key, value)) =
             text.split_once(':').filter(|(key, _)| !key.starts_with(char::is_whitespace))
         else {
-            bail!("{place}: found `{}`, expected `key: value` or `- value`", text.trim());
+            bail!("{location}: found `{}`, expected `key: value` or `- value`", text.trim());
         };
         let value = value.trim();
         let values = match value.strip_prefix('[').map(|list| list.strip_suffix(']')) {
             Some(Some(list)) => {
-                list.split(',').map(|entry| scalar(entry, &place)).collect::<Result<_, _>>()?
+                list.split(',').map(|entry| scalar(entry, &location)).collect::<Result<_, _>>()?
             }
-            Some(None) => bail!("{place}: found a list of several lines, expected `]` on the same line"),
+            Some(None) => bail!("{location}: found a list of several lines, expected `]` on the same line"),
             None if value.is_empty() => Vec::new(),
-            None => vec![scalar(value, &place)?],
+            None => vec![scalar(value, &location)?],
         };
         // The shipped file writes `retry_num` where the program reads `retry-num`.
         settings.push((key.trim_matches(['"', '\'']).trim().replace('_', "-"), values));
@@ -129,18 +129,18 @@ fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
     Ok(settings)
 }
 
-fn scalar(text: &str, place: &str) -> anyhow::Result<String> {
+fn scalar(text: &str, location: &str) -> anyhow::Result<String> {
     let text = text.trim();
     for quote in ['"', '\''] {
         if let Some(inner) = text.strip_prefix(quote) {
             return match inner.strip_suffix(quote) {
                 Some(inner) => Ok(inner.replace("\\\"", "\"").replace("''", "'")),
-                None => bail!("{place}: found {text}, expected a closing quote"),
+                None => bail!("{location}: found {text}, expected a closing quote"),
             };
         }
     }
     if text.starts_with(['{', '&', '*', '|', '>', '!', '%', '@', '`']) || text.contains(": ") {
-        bail!("{place}: found `{text}`, expected a plain text or a number");
+        bail!("{location}: found `{text}`, expected a plain text or a number");
     }
     Ok(text.to_owned())
 }
@@ -219,7 +219,7 @@ fn convert_settings(
         system.settings.push(ConfigSetting::new("checks", Value::Array(vec![check.take()])));
     }
     add_etcd_pool(settings, system, report);
-    let mut unneeded = Vec::new();
+    let mut ignored = Vec::new();
     for (key, values) in settings {
         let reason = match key.as_str() {
             "dcs-endpoints" | "endpoints" | "etcd-endpoints" | "dcs-namespace" | "dcs-clustername"
@@ -253,9 +253,9 @@ fn convert_settings(
         // Passwords are not repeated.
         let shown = !key.contains("password") && !key.contains("token") && !key.contains("user");
         let value = if shown && values.len() == 1 { format!(" {}", values[0]) } else { String::new() };
-        unneeded.push((format!("{key}{value}"), reason));
+        ignored.push((format!("{key}{value}"), reason));
     }
-    comment_ignored_settings(&mut cluster.server_comments, &unneeded);
+    comment_ignored_settings(&mut cluster.server_comments, &ignored);
 }
 
 /// Returns the members of etcd as the file names them: in a list, or with commas.

@@ -1,4 +1,4 @@
-//! Looks up the host names of a config, as the daemon will do, and says where they lead.
+//! Resolves the host names of a config, as the daemon will, and reports the results.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flip_core::config::{Config, ResolvedHosts, SeedAddress, is_routable};
 use flip_core::hint::join_names;
-use flip_systems::lookup::resolve_host as find;
+use flip_systems::lookup::resolve_host;
 use flip_systems::udp::is_local_address;
 use tokio::time::{Instant, timeout_at};
 
@@ -21,9 +21,9 @@ pub struct HostNameProblem {
     pub help: String,
 }
 
-/// Sets the addresses of servers with host names. Returns a line for each name that leads
-/// somewhere, and what is wrong with the others and with the `members` of a server that joins.
-/// `elsewhere` is true if this host is not one of the servers.
+/// Sets the addresses of servers with host names. Returns a line for each name that resolves, and
+/// the problems of the other names and of the seed `members` of a joining server. `elsewhere` is
+/// true if this host is not one of the servers.
 pub fn resolve_hosts(
     config: &mut Config,
     members: &[SeedAddress],
@@ -36,79 +36,83 @@ pub fn resolve_hosts(
         return Ok(Default::default());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let (mut answers, mut faults) = (ResolvedHosts::default(), BTreeMap::new());
+    let (mut answers, mut errors) = (ResolvedHosts::default(), BTreeMap::new());
     runtime.block_on(async {
-        let end = Instant::now() + RESOLVE_TIMEOUT;
+        let deadline = Instant::now() + RESOLVE_TIMEOUT;
         for name in names.iter().chain(&members) {
-            match timeout_at(end, find(name)).await {
+            match timeout_at(deadline, resolve_host(name)).await {
                 Ok(Ok(found)) => drop(answers.set(name, found)),
-                Ok(Err(why)) => drop(faults.insert(name.clone(), why)),
-                Err(_) => drop(faults.insert(name.clone(), "the resolver does not answer".to_owned())),
+                Ok(Err(why)) => drop(errors.insert(name.clone(), why)),
+                Err(_) => drop(errors.insert(name.clone(), "the resolver does not answer".to_owned())),
             }
         }
     });
     let own = (!elsewhere).then(|| config.my().host.clone()).flatten();
-    let mut troubles = Vec::new();
+    let mut problems = Vec::new();
     if let Some(own) = own {
         let found = answers.of(&own.name);
         let here: Vec<_> =
             found.iter().copied().filter(|ip| is_routable(ip) && is_local_address(*ip)).collect();
-        let leads_away = found.iter().any(is_routable);
+        let has_routable = found.iter().any(is_routable);
         if let Some(here) = here.iter().min_by_key(|ip| ip.is_ipv6()) {
             answers = answers.at(*here);
-        } else if leads_away {
+        } else if has_routable {
             let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-            troubles.push(HostNameProblem {
+            problems.push(HostNameProblem {
                 key_path: server_ip_key_path(config, config.me),
-                message: format!("{} leads to {}, which is not this host", own.name, join_names(&found)),
+                message: format!("{} resolves to {}, which is not this host", own.name, join_names(&found)),
                 help: format!("correct {} in DNS or in /etc/hosts, or give this host the address", own.name),
             });
         }
     }
     answers.apply(config);
-    let mut places = Vec::new();
+    let mut resolved_lines = Vec::new();
     for (server, host) in config.hosts() {
         let (spec, name) = (&config.servers[server], &host.name);
-        let mut trouble = |message, help| {
-            troubles.push(HostNameProblem { key_path: server_ip_key_path(config, server), message, help })
+        let mut report = |message, help| {
+            problems.push(HostNameProblem { key_path: server_ip_key_path(config, server), message, help })
         };
-        if let Some(why) = faults.get(&**name) {
-            trouble(format!("cannot find {name}: {why}"), unresolved_help(name));
+        if let Some(why) = errors.get(&**name) {
+            report(format!("cannot find {name}: {why}"), unresolved_help(name));
         } else if spec.is_resolved() {
             let others: Vec<_> = host.leads_to.iter().filter(|ip| **ip != spec.addr.ip()).collect();
             let others: Vec<_> = others.into_iter().map(ToString::to_string).collect();
-            let then =
+            let fallbacks =
                 if others.is_empty() { String::new() } else { format!(", then {}", join_names(&others)) };
-            places.push(format!("{name} leads to server {} at {}{then}", spec.id, spec.addr.ip()));
+            resolved_lines.push(format!(
+                "{name} resolves to server {} at {}{fallbacks}",
+                spec.id,
+                spec.addr.ip()
+            ));
             let first = config.servers.iter().find(|first| first.is_resolved());
             if let Some(first) = first.filter(|first| first.addr.is_ipv4() != spec.addr.is_ipv4()) {
                 let (id, ip) = (&first.id, first.addr.ip());
-                trouble(
+                report(
                     format!(
-                        "{name} leads to {}, and server {id} has {ip}: these do not reach each other",
+                        "{name} resolves to {}, and server {id} has {ip}: they cannot reach each other",
                         spec.addr.ip()
                     ),
                     "give all servers an address of one family, IPv4 or IPv6".to_owned(),
                 );
             }
         } else if elsewhere || server != config.me {
-            // Many hosts know themselves by an address that only they can reach, and that is fine.
+            // Many hosts resolve their own name to a loopback address, which is fine.
             if let Some((message, help)) = answers.problem(config, server) {
-                trouble(message, help);
+                report(message, help);
             }
         }
     }
     for name in members {
-        if let Some(why) = faults.get(&name) {
+        if let Some(why) = errors.get(&name) {
             let message = format!("cannot find {name}: {why}");
-            troubles.push(HostNameProblem {
+            problems.push(HostNameProblem {
                 key_path: vec!["join".to_owned()],
                 message,
                 help: unresolved_help(&name),
             });
         }
     }
-    Ok((places, troubles))
+    Ok((resolved_lines, problems))
 }
 
 fn server_ip_key_path(config: &Config, server: usize) -> Vec<String> {

@@ -1,5 +1,5 @@
-//! The demo with real addresses: servers in network namespaces, and a client that asks one of the
-//! addresses all the time.
+//! The demo with real addresses: servers in network namespaces, and a client that probes one of the
+//! addresses continuously.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -15,14 +15,14 @@ use super::{STEP_TIMEOUT, format_duration, print_status, print_step};
 
 /// How often the client sends a datagram.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
-/// How long the client goes on after an address has arrived.
+/// How long the client keeps probing after an address has arrived.
 const SETTLE_DELAY: Duration = Duration::from_millis(300);
 /// The server that fails, which is the home of the first address.
 const HOME: usize = 0;
 /// The server whose status is shown.
 const OBSERVER: usize = 2;
 
-/// Builds the namespaces and their network, or says in a few words why this machine cannot.
+/// Builds the namespaces and their network, or returns a short reason why that is impossible here.
 pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
     ensure!(rustix::process::geteuid().is_root(), "network namespaces need root");
     let held = capabilities(None)?.effective;
@@ -36,7 +36,7 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
     ensure!(available().is_ok(), "nftables is not installed");
     Cluster::prepare(ClusterSpec::new(3, 2, profile), binary).map_err(|error| {
         let causes: Vec<_> = error.chain().map(ToString::to_string).collect();
-        // The last two say what was tried, and what the kernel answered.
+        // The last two are the operation and the kernel's error.
         anyhow!(causes[causes.len().saturating_sub(2)..].join(": "))
     })
 }
@@ -51,9 +51,9 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     probe.wait_answered(STEP_TIMEOUT)?;
 
     print_step(&format!("h{HOME} loses power. The others agree that it is down, and take over."))?;
-    let dead = probe.mark();
-    // The daemon is suspended first: if it lived a moment longer than its link, it would release
-    // the addresses.
+    let power_lost_at = probe.mark();
+    // The daemon is suspended first: if it outlived its link even briefly, it would release the
+    // addresses.
     cluster.stop(HOME)?;
     cluster.lab().unplug(HOME)?;
     cluster.kill(HOME)?;
@@ -61,7 +61,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     std::thread::sleep(SETTLE_DELAY);
 
     print_step(&format!("h{HOME} has power again, and takes its address back."))?;
-    let back = probe.mark();
+    let power_back_at = probe.mark();
     // A host that loses its power also loses its addresses.
     cluster.lab().delete_address(Who::Host(HOME), ip)?;
     cluster.lab().plug(HOME)?;
@@ -70,7 +70,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     std::thread::sleep(SETTLE_DELAY);
 
     print_step(&format!("h{HOME} is stopped (SIGTERM), and hands its address over first."))?;
-    let term = probe.mark();
+    let sigterm_at = probe.mark();
     cluster.term(HOME)?;
     let exit = cluster.wait_exit(HOME, STEP_TIMEOUT)?;
     ensure!(exit.success(), "h{HOME} ended with {exit}\n{}", cluster.log(HOME));
@@ -78,10 +78,15 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     std::thread::sleep(SETTLE_DELAY);
     let end = probe.mark();
 
-    let seen = probe.stop()?;
-    print_step(&format!("The client got {} answers to {} requests:", seen.answered(), seen.sent()))?;
-    for (what, from, to) in [("power lost", dead, back), ("power back", back, term), ("SIGTERM", term, end)] {
-        let (outage, served) = (format_duration(seen.outage(from, to)), describe_responders(&seen, from, to));
+    let report = probe.stop()?;
+    print_step(&format!("The client got {} answers to {} requests:", report.answered(), report.sent()))?;
+    for (what, from, to) in [
+        ("power lost", power_lost_at, power_back_at),
+        ("power back", power_back_at, sigterm_at),
+        ("SIGTERM", sigterm_at, end),
+    ] {
+        let (outage, served) =
+            (format_duration(report.outage(from, to)), describe_responders(&report, from, to));
         writeln!(io::stdout(), "    {what:10}  no answer for {outage:>7}  ({served})")?;
     }
     Ok(())
@@ -95,8 +100,8 @@ fn show_at_home(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(print_status(&cluster.wait_settled(STEP_TIMEOUT)?[&OBSERVER])?)
 }
 
-fn describe_responders(seen: &Report, from: Instant, to: Instant) -> String {
+fn describe_responders(report: &Report, from: Instant, to: Instant) -> String {
     let hosts: Vec<_> =
-        seen.answered_by(from, to).iter().map(|service| format!("h{}", service.host)).collect();
+        report.answered_by(from, to).iter().map(|service| format!("h{}", service.host)).collect();
     format!("answered by {}", hosts.join(", then "))
 }

@@ -14,7 +14,7 @@ use flip_core::status::{ItemStatus, MemberState, Status};
 use crate::cli::DemoArgs;
 use crate::shared::outcome::Outcome;
 
-/// The limit of every wait: far longer than any of them takes.
+/// Far longer than any step takes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub fn run(args: &DemoArgs) -> Outcome {
@@ -61,7 +61,7 @@ fn holder(item: &ItemStatus) -> Option<&str> {
     }
 }
 
-/// Formats a time: in milliseconds below one second.
+/// Formats a measured time, more precisely than the status does.
 fn format_duration(time: Duration) -> String {
     if time < Duration::from_secs(1) {
         format!("{} ms", time.as_millis())

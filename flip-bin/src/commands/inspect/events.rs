@@ -9,9 +9,9 @@ use crate::shared::api::LostEvents;
 pub fn render(line: &str) -> anyhow::Result<String> {
     if let Ok(lost) = serde_json::from_str::<LostEvents>(line) {
         return Ok(match lost.lost {
-            Some(1) => "(1 event is not kept any more)".to_owned(),
-            Some(many) => format!("({many} events are not kept any more)"),
-            None => "(the daemon was restarted since that number: these are the events of its present life)"
+            Some(1) => "(1 event was discarded)".to_owned(),
+            Some(many) => format!("({many} events were discarded)"),
+            None => "(the daemon has restarted since that event: showing the events of its current run)"
                 .to_owned(),
         });
     }
@@ -82,7 +82,7 @@ mod tests {
             "     7  1970-01-01T00:00:00.000Z   WARN  member is down server=b generation=3 voters=a,c \
              error=\"with a space\""
         );
-        assert_eq!(render(r#"{"lost":12}"#).unwrap(), "(12 events are not kept any more)");
+        assert_eq!(render(r#"{"lost":12}"#).unwrap(), "(12 events were discarded)");
         assert!(render(r#"{"lost":null}"#).unwrap().contains("restarted"));
         assert!(render(r#"{"nonsense":1}"#).is_err());
     }

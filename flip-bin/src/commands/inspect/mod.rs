@@ -60,8 +60,9 @@ pub fn why(args: &WhyArgs) -> Outcome {
 pub fn holds(args: &HoldsArgs) -> Outcome {
     let why: ItemExplanation =
         ApiClient::from_args(&args.daemon)?.get(&format!("/v1/why/{}", percent_encode(&args.item)))?;
-    let here = |holder: &HolderStatus| holder.server == why.node && holder.state == ItemState::Active;
-    Ok(if !why.trial && why.holders.iter().any(here) {
+    let is_active_here =
+        |holder: &HolderStatus| holder.server == why.node && holder.state == ItemState::Active;
+    Ok(if !why.trial && why.holders.iter().any(is_active_here) {
         ExitCode::SUCCESS
     } else {
         ExitCode::from(EXIT_NOT_HELD)
@@ -75,11 +76,11 @@ pub fn plan(args: &PlanArgs) -> Outcome {
     what_if.extend(args.drain.iter().cloned().map(WhatIf::Drain));
     what_if.extend(args.undrain.iter().cloned().map(WhatIf::Undrain));
     what_if.extend(args.add.iter().map(|add| WhatIf::AddItem { system: add.0.clone(), name: add.1.clone() }));
-    let question = json!({ "what_if": what_if });
+    let request = json!({ "what_if": what_if });
     let plan: Plan = ApiClient::from_args(&args.daemon)?.send(
         Method::POST,
         "/v1/plan",
-        Some(&question),
+        Some(&request),
         REQUEST_TIMEOUT,
     )?;
     if args.json {
@@ -104,7 +105,7 @@ pub fn events(args: &EventsArgs) -> Outcome {
     let mut out = io::stdout().lock();
     for event in ApiClient::from_args(&args.daemon)?.stream(&path)? {
         if event.kind == "error" {
-            // This event has the reason why the stream ends, in the words of the API.
+            // This event has the API error that ends the stream.
             let why: Value = parse_response(&event.data)?;
             let message = why["error"]["message"].as_str().unwrap_or("the stream ended").to_owned();
             return Err(ClientError::NoDaemon(anyhow!(message)).into());
@@ -117,7 +118,9 @@ pub fn events(args: &EventsArgs) -> Outcome {
         out.flush()?;
     }
     if args.follow {
-        return Err(ClientError::NoDaemon(anyhow!("the daemon has ended, or its answer was cut off")).into());
+        return Err(
+            ClientError::NoDaemon(anyhow!("the daemon has exited, or the connection was lost")).into()
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -12,13 +12,13 @@ use crate::commands::status::{TableCell, header_row, write_table};
 pub fn render(full: &FullOutageReport, colour: bool) -> String {
     let report = &full.report;
     let mut out = String::new();
-    let second = |ms: u64| format_utc(ms)[..19].replace('T', " ");
+    let format_time = |ms: u64| format_utc(ms)[..19].replace('T', " ");
     // Writing to a string does not fail.
     let _ = writeln!(
         out,
         "{} to {} UTC, as {} recorded it",
-        second(report.from_ms),
-        second(report.to_ms),
+        format_time(report.from_ms),
+        format_time(report.to_ms),
         report.servers.join(", ")
     );
     for missing in &report.missing {
@@ -64,26 +64,26 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
     }];
     for outage in &report.outages {
         let mut row = vec![
-            TableCell::plain(second(outage.from_ms)),
+            TableCell::plain(format_time(outage.from_ms)),
             TableCell::plain(&outage.item),
             TableCell::plain(describe_times(outage.had)),
         ];
         if trial {
             row.push(TableCell::plain(outage.flip.map_or_else(|| "-".to_owned(), describe_times)));
         }
-        let saw = match (outage.saw.is_empty(), report.missing.is_empty()) {
+        let observations = match (outage.saw.is_empty(), report.missing.is_empty()) {
             (false, _) => outage.saw.join(", "),
             (true, true) => "all servers were well".to_owned(),
             (true, false) => "nothing, in the records that are there".to_owned(),
         };
-        row.push(TableCell::plain(saw));
+        row.push(TableCell::plain(observations));
         rows.push(row);
     }
     write_table(&mut out, &rows, colour);
     out
 }
 
-/// Returns a line about the time without evidence, with the items that have the most of it.
+/// Returns a line about the periods without records, which names the most affected items.
 fn describe_unknown_time(times: &[EvidenceGap]) -> Option<String> {
     const MAX_NAMED_ITEMS: usize = 3;
     let mut by_item: BTreeMap<&str, u64> = BTreeMap::new();

@@ -15,12 +15,12 @@ pub fn render(plan: &Plan, colour: bool) -> String {
         let _ = writeln!(out, "nothing moves");
     } else {
         let mut rows = vec![header_row(&["SYSTEM", "ITEM", "FROM", "TO"])];
-        rows.extend(plan.moves.iter().map(|one| {
-            let to = TableCell(list(&one.to), one.to.is_empty().then_some(RED));
+        rows.extend(plan.moves.iter().map(|item_move| {
+            let to = TableCell(list(&item_move.to), item_move.to.is_empty().then_some(RED));
             vec![
-                TableCell::plain(&one.item.system),
-                TableCell::plain(&one.item.item),
-                TableCell::plain(list(&one.from)),
+                TableCell::plain(&item_move.item.system),
+                TableCell::plain(&item_move.item.item),
+                TableCell::plain(list(&item_move.from)),
                 to,
             ]
         }));
@@ -34,11 +34,11 @@ pub fn render(plan: &Plan, colour: bool) -> String {
     out.push('\n');
     let mut rows = vec![header_row(&["SERVER", "ITEMS NOW", "AFTER"])];
     rows.extend(plan.loads.iter().map(|load| {
-        let paint = (load.before != load.after).then_some(BOLD);
+        let style = (load.before != load.after).then_some(BOLD);
         vec![
             TableCell::plain(&load.server),
             TableCell::plain(load.before.to_string()),
-            TableCell(load.after.to_string(), paint),
+            TableCell(load.after.to_string(), style),
         ]
     }));
     write_table(&mut out, &rows, colour);

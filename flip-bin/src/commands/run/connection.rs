@@ -1,6 +1,6 @@
-//! The connection to the daemon, which says when the command may run (`daemon/api/run.rs`).
+//! The connection to the daemon, which reports when the command may run (`daemon/api/run.rs`).
 //!
-//! Nothing here waits: a daemon may be stopped, and a command must end in time all the same.
+//! Nothing here blocks: the command must be stopped in time even if the daemon is suspended.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::client::percent_encode;
 use crate::shared::api::{ErrorBody, MAX_RUN_BODY_BYTES, RUN_EXITED_BODY, RunDeadline, RunQuery};
 
-/// More than any answer of a daemon.
+/// Larger than any valid response.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// An open request.
@@ -22,20 +22,20 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 pub struct RunConnection {
     socket: UnixStream,
     buffer: Vec<u8>,
-    /// The status of the answer, once its head has arrived.
+    /// The HTTP status, once the response header has arrived.
     status: Option<u16>,
 }
 
-/// A word of the daemon.
+/// A message from the daemon.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RunEvent {
     /// Whether the command may run.
     LeaseStatus(LeaseStatus),
-    /// What has to run before the address comes.
+    /// The commands to run before the address is added.
     First(Vec<StartStopCommands>),
     /// The daemon refuses the request.
     Refused {
-        /// The status of HTTP.
+        /// The HTTP status code.
         status: u16,
         /// The reason and the remedy.
         why: String,
@@ -43,18 +43,18 @@ pub enum RunEvent {
 }
 
 impl RunConnection {
-    /// Asks the daemon at a socket about an item.
-    pub fn open(socket: &Path, item: &str, running: &RunQuery) -> io::Result<Self> {
+    /// Connects to the daemon and subscribes to the lease of an item.
+    pub fn open(socket: &Path, item: &str, query: &RunQuery) -> io::Result<Self> {
         let mut socket = connect(socket)?;
-        let RunQuery { grace_ms, runs, until_ns, first, ready } = running;
-        let mut more = until_ns.map(|until| format!("&until_ns={until}")).unwrap_or_default();
+        let RunQuery { grace_ms, runs, until_ns, first, ready } = query;
+        let mut extra_query = until_ns.map(|until| format!("&until_ns={until}")).unwrap_or_default();
         if *first {
             // Older daemons refuse these two.
-            more += &format!("&first=true&ready={ready}");
+            extra_query += &format!("&first=true&ready={ready}");
         }
-        // HTTP/1.0, so that the answer comes as it is.
+        // HTTP/1.0, so that the response is not chunked.
         let request = format!(
-            "POST /v1/run/{}?grace_ms={grace_ms}&runs={runs}{more} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n",
+            "POST /v1/run/{}?grace_ms={grace_ms}&runs={runs}{extra_query} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n",
             percent_encode(item),
             if *first { MAX_RUN_BODY_BYTES } else { RUN_EXITED_BODY.len() },
         );
@@ -62,17 +62,16 @@ impl RunConnection {
         Ok(Self { socket, buffer: Vec::new(), status: None })
     }
 
-    /// Returns what the daemon has said since the last call.
+    /// Returns the events received since the last call.
     ///
-    /// # Errors
-    /// When the connection has ended.
+    /// # Errors When the connection is closed.
     pub fn receive(&mut self) -> io::Result<Vec<RunEvent>> {
-        let mut ended = false;
+        let mut closed = false;
         let mut chunk = [0; 4096];
         loop {
             match self.socket.read(&mut chunk) {
                 Ok(0) => {
-                    ended = true;
+                    closed = true;
                     break;
                 }
                 Ok(read) => self.buffer.extend_from_slice(&chunk[..read]),
@@ -81,36 +80,38 @@ impl RunConnection {
                 Err(error) => return Err(error),
             }
             if self.buffer.len() > MAX_RESPONSE_BYTES {
-                return Err(io::Error::new(ErrorKind::InvalidData, "the answer has no end"));
+                return Err(io::Error::new(ErrorKind::InvalidData, "the response is too long"));
             }
         }
-        let said = self.parse(ended)?;
-        if ended && said.is_empty() { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(said) }
+        let events = self.parse(closed)?;
+        if closed && events.is_empty() { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(events) }
     }
 
-    fn parse(&mut self, ended: bool) -> io::Result<Vec<RunEvent>> {
-        let strange = || io::Error::new(ErrorKind::InvalidData, "the daemon runs another version of flip");
+    fn parse(&mut self, closed: bool) -> io::Result<Vec<RunEvent>> {
+        let protocol_error =
+            || io::Error::new(ErrorKind::InvalidData, "the daemon runs another version of flip");
         if self.status.is_none() {
             let Some(head) = self.take_until(b"\r\n\r\n") else { return Ok(Vec::new()) };
             let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-            self.status = Some(status.ok_or_else(strange)?);
+            self.status = Some(status.ok_or_else(protocol_error)?);
         }
-        let mut said = Vec::new();
+        let mut events = Vec::new();
         match self.status {
             Some(200) => {
                 while let Some(event) = self.take_until(b"\n\n") {
-                    said.extend(parse_event(&event).ok_or_else(strange)?);
+                    events.extend(parse_event(&event).ok_or_else(protocol_error)?);
                 }
             }
-            Some(status) if ended => {
-                let body = serde_json::from_slice::<ErrorBody>(&self.buffer).map_err(|_| strange())?.error;
+            Some(status) if closed => {
+                let body =
+                    serde_json::from_slice::<ErrorBody>(&self.buffer).map_err(|_| protocol_error())?.error;
                 let hint = if body.hint.is_empty() { String::new() } else { format!("; {}", body.hint) };
-                said.push(RunEvent::Refused { status, why: body.message + &hint });
+                events.push(RunEvent::Refused { status, why: body.message + &hint });
                 self.buffer.clear();
             }
             _ => {}
         }
-        Ok(said)
+        Ok(events)
     }
 
     /// Takes the text before the next `end`.
@@ -121,15 +122,15 @@ impl RunConnection {
         Some(text)
     }
 
-    /// Says how far the commands of `first` are.
+    /// Reports the progress of the `first` commands.
     pub fn report(&mut self, line: &str) {
-        // A daemon that is gone hears it from the next request, or needs it no more.
+        // If the daemon is gone, the next request carries the state.
         let _ = self.socket.write_all(format!("{line}\n").as_bytes());
     }
 
-    /// Says that nothing of the command is left.
+    /// Reports that all processes of the command have exited.
     pub fn report_exit(mut self) {
-        // Without a daemon, nobody has to know.
+        // If the daemon is gone, the report is not needed.
         let _ = self.socket.write_all(RUN_EXITED_BODY.as_bytes());
     }
 }
@@ -140,7 +141,7 @@ impl AsFd for RunConnection {
     }
 }
 
-/// Connects without waiting, even if the daemon is stopped and accepts nobody.
+/// Connects without blocking, even if the daemon is suspended and accepts no connections.
 fn connect(path: &Path) -> io::Result<UnixStream> {
     use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -149,11 +150,12 @@ fn connect(path: &Path) -> io::Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// Returns what an event says; none for one that only shows that the daemon lives.
-#[expect(clippy::option_option, reason = "the outer one is a mistake of the daemon")]
+/// Parses a server-sent event. Returns `None` if it is malformed, and `Some(None)` if it can be
+/// ignored, such as a keepalive.
+#[expect(clippy::option_option, reason = "the outer None is a malformed event")]
 fn parse_event(event: &str) -> Option<Option<RunEvent>> {
     let field = |name: &str| event.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    let term = || {
+    let deadline = || {
         let until: RunDeadline = serde_json::from_str(field("data")?).ok()?;
         Some(Deadline::from(until))
     };
@@ -162,8 +164,8 @@ fn parse_event(event: &str) -> Option<Option<RunEvent>> {
         Some("first") => return Some(Some(RunEvent::First(serde_json::from_str(field("data")?).ok()?))),
         Some("unknown") => LeaseStatus::Unknown,
         Some("away") => LeaseStatus::Away,
-        Some("here") => LeaseStatus::Here(term()?),
-        Some("leaving") => LeaseStatus::Leaving(term()?),
+        Some("here") => LeaseStatus::Here(deadline()?),
+        Some("leaving") => LeaseStatus::Leaving(deadline()?),
         // The reason why the stream ends; the connection is opened again.
         Some("error") => {
             serde_json::from_str::<Value>(field("data")?).ok()?;
@@ -190,18 +192,18 @@ mod tests {
     #[test]
     fn events_may_come_in_pieces() {
         let (mut line, mut daemon) = line();
-        let term =
+        let deadline =
             Deadline { until: Some(Time::from_nanos(12_345_678_901)), lease: Duration::from_millis(4_000) };
         let whole = "HTTP/1.0 200 OK\r\ncontent-type: text/event-stream\r\n\r\nevent: away\ndata: null\n\n: alive\n\n\
                      event: here\ndata: {\"until_ns\":12345678901,\"lease_ms\":4000}\n\n";
-        let mut said = Vec::new();
+        let mut events = Vec::new();
         for byte in whole.as_bytes() {
             daemon.write_all(&[*byte]).unwrap();
-            said.extend(line.receive().unwrap());
+            events.extend(line.receive().unwrap());
         }
         assert_eq!(
-            said,
-            [RunEvent::LeaseStatus(LeaseStatus::Away), RunEvent::LeaseStatus(LeaseStatus::Here(term))]
+            events,
+            [RunEvent::LeaseStatus(LeaseStatus::Away), RunEvent::LeaseStatus(LeaseStatus::Here(deadline))]
         );
         drop(daemon);
         assert_eq!(line.receive().unwrap_err().kind(), ErrorKind::UnexpectedEof);

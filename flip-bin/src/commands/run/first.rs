@@ -1,5 +1,5 @@
-//! The commands of `first`, as `flip run ITEM` sees them: what they say, and what an earlier one
-//! has left.
+//! Runs the `first` commands for `flip run ITEM`: reads their progress, and undoes what a previous
+//! run has left.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -17,22 +17,22 @@ use flip_systems::run::supervisor::{Containment, ProcessTree};
 
 use crate::client::percent_encode;
 
-/// What has to run before the address of an item.
+/// The commands that run before an item's address is added.
 #[derive(Debug, Default)]
 pub struct Prerequisites {
-    /// The commands, once the daemon has named them.
+    /// The commands, once the daemon has sent them.
     commands: Vec<StartStopCommands>,
-    /// Beside the socket of the daemon, which is another one for each server.
+    /// Stored beside the daemon's socket, so that each server has its own.
     undo_log: PathBuf,
-    /// The remains of an earlier `flip run` of this item; none before somebody has looked.
+    /// The result of cleaning up after a previous `flip run` of this item; none before the first
+    /// attempt.
     undo_outcome: Option<UndoOutcome>,
-    /// When it was tried last to undo that.
     last_undo_attempt: Option<Time>,
-    /// True if a `stop` has failed, and the daemon knows why.
+    /// True if a `stop` has failed, and the reason was reported to the daemon.
     pub is_stuck: bool,
     progress_pipe: Option<File>,
     buffer: Vec<u8>,
-    /// True if the address may come.
+    /// True if the address may be added.
     pub ready: bool,
 }
 
@@ -41,21 +41,21 @@ impl Prerequisites {
         self.commands = commands;
     }
 
-    /// Names the daemon by its socket.
+    /// Derives the path of the undo log from the daemon's socket.
     pub fn set_undo_log_path(&mut self, socket: &Path, item: &str) {
         self.undo_log = socket.with_file_name(format!("first-{}", percent_encode(item)));
     }
 
     /// Undoes what an earlier `flip run` of this item has left. Returns false if it is not due.
-    pub fn undo_leftovers(&mut self, limit: Duration) -> anyhow::Result<bool> {
+    pub fn undo_leftovers(&mut self, timeout: Duration) -> anyhow::Result<bool> {
         let is_due = self.last_undo_attempt.is_none_or(|last| clock::now().since(last) >= STOP_RETRY_DELAY);
         if self.undo_outcome == Some(UndoOutcome::All) || !is_due {
             return Ok(false);
         }
-        let mut book = UndoLog::read(&self.undo_log)
+        let mut undo_log = UndoLog::read(&self.undo_log)
             .with_context(|| format!("cannot read {}", self.undo_log.display()))?;
         self.undo_outcome =
-            Some(book.undo(limit).context("cannot undo what an earlier `flip run` has started")?);
+            Some(undo_log.undo(timeout).context("cannot undo what an earlier `flip run` has started")?);
         self.last_undo_attempt = Some(clock::now());
         Ok(true)
     }
@@ -65,12 +65,12 @@ impl Prerequisites {
         self.undo_outcome != Some(UndoOutcome::All)
     }
 
-    /// Returns whether SIGTERM came meanwhile.
+    /// Returns whether SIGTERM was received during the cleanup.
     pub fn got_sigterm(&self) -> bool {
         self.undo_outcome == Some(UndoOutcome::Told)
     }
 
-    /// Returns the word for the daemon on what is left.
+    /// Returns the line that reports the result of the cleanup to the daemon.
     pub fn cleanup_report(&self) -> String {
         match &self.undo_outcome {
             Some(UndoOutcome::Fails(why)) => format!("stuck {why}"),
@@ -79,22 +79,22 @@ impl Prerequisites {
     }
 
     /// Starts the commands.
-    pub fn start(&mut self, shelter: Containment) -> anyhow::Result<ProcessTree> {
+    pub fn start(&mut self, containment: Containment) -> anyhow::Result<ProcessTree> {
         (self.undo_outcome, self.is_stuck) = (Some(UndoOutcome::All), false);
-        let (words, report) = io::pipe().context("cannot make a pipe")?;
-        rustix::fs::fcntl_setfl(&words, rustix::fs::OFlags::NONBLOCK).context("cannot set up a pipe")?;
-        self.progress_pipe = Some(File::from(std::os::fd::OwnedFd::from(words)));
-        let report = File::from(std::os::fd::OwnedFd::from(report));
-        let running = ProcessTree::start_first(&self.commands, &report, &self.undo_log, shelter);
+        let (reader, writer) = io::pipe().context("cannot make a pipe")?;
+        rustix::fs::fcntl_setfl(&reader, rustix::fs::OFlags::NONBLOCK).context("cannot set up a pipe")?;
+        self.progress_pipe = Some(File::from(std::os::fd::OwnedFd::from(reader)));
+        let writer = File::from(std::os::fd::OwnedFd::from(writer));
+        let running = ProcessTree::start_first(&self.commands, &writer, &self.undo_log, containment);
         running.context("cannot start the commands")
     }
 
-    /// Returns what the commands have said since the last call, one line each.
+    /// Returns the complete lines that the commands have reported since the last call.
     pub fn read_progress(&mut self) -> Vec<String> {
-        let Some(words) = &mut self.progress_pipe else { return Vec::new() };
+        let Some(reader) = &mut self.progress_pipe else { return Vec::new() };
         let mut chunk = [0; 4096];
         loop {
-            match words.read(&mut chunk) {
+            match reader.read(&mut chunk) {
                 Ok(0) => {
                     self.progress_pipe = None;
                     break;
@@ -105,8 +105,8 @@ impl Prerequisites {
             }
         }
         let end = self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        let whole: Vec<u8> = self.buffer.drain(..end).collect();
-        let lines: Vec<_> = String::from_utf8_lossy(&whole).lines().map(str::to_owned).collect();
+        let complete: Vec<u8> = self.buffer.drain(..end).collect();
+        let lines: Vec<_> = String::from_utf8_lossy(&complete).lines().map(str::to_owned).collect();
         self.ready |= lines.iter().any(|line| line == "ready");
         self.is_stuck |= lines.iter().any(|line| line.starts_with("stuck "));
         lines

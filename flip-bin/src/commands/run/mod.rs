@@ -4,11 +4,11 @@
 //! | --- | --- |
 //! | waits for the item | `here`, or the item is gone |
 //! | runs the command | the command, `leaving`, or no renewal for two thirds of the lease |
-//! | ends the command: SIGTERM, later SIGKILL | nothing of it is left |
+//! | stops the command: SIGTERM, later SIGKILL | all its processes have exited |
 //!
-//! Without a command, it carries out what has to come before the item's address (`first`).
+//! Without a command, it runs the item's `first` commands, which precede its address.
 //!
-//! Whatever keeps this process from acting, [`kill_timer`] ends it and the command together.
+//! If this process hangs or is suspended, a [`KillTimer`] kills it together with the command.
 
 mod connection;
 mod first;
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use flip_core::Time;
-use flip_core::lease::{Deadline, KillSchedule as Moments, LeaseStatus};
+use flip_core::lease::{Deadline, KillSchedule, LeaseStatus};
 use flip_systems::run::egress_fence::EgressFence;
 use flip_systems::run::supervisor::{
     self, CommandExit, CommandSpec, Containment, KillTimer, ProcessTree, ReceivedSignal, SignalFd,
@@ -31,7 +31,7 @@ use flip_systems::{clock, privileges};
 use crate::cli::{RunArgs, StateArgs};
 use crate::client::ApiClient;
 use crate::paths;
-use crate::shared::api::RunQuery as Said;
+use crate::shared::api::RunQuery;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::service::ServiceNotifier;
 use connection::RunConnection;
@@ -46,8 +46,8 @@ const EXIT_INTERNAL_ERROR: u8 = 125;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for an answer if the caller does not want to wait for the item.
 const DAEMON_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a command without a lease goes on after a daemon that has just started does not have
-/// its item yet.
+/// How long a command without a lease keeps running while a restarted daemon does not hold its item
+/// yet.
 const DAEMON_RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 pub fn run(args: &RunArgs) -> Outcome {
@@ -56,22 +56,22 @@ pub fn run(args: &RunArgs) -> Outcome {
 
 fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let user = args.user.as_deref().map(privileges::find_user).transpose()?;
-    let order = CommandSpec { command: args.command.clone(), user };
+    let spec = CommandSpec { command: args.command.clone(), user };
     let is_first = args.command.is_empty();
-    let shelter =
+    let containment =
         if is_first { supervisor::detect_containment_for_first() } else { supervisor::detect_containment() };
-    let shelter = shelter.map_err(|error| {
+    let containment = containment.map_err(|error| {
         anyhow!(
             "cannot make a PID namespace for the command: {error}; run this as root with CAP_SYS_ADMIN, in a unit \
              without RestrictNamespaces= and with --user in place of User=, or as the first process of a container"
         )
     })?;
     let signals = SignalFd::open().context("cannot wait for signals")?;
-    let fuse = KillTimer::new().context("cannot make a timer")?;
+    let kill_timer = KillTimer::new().context("cannot make a timer")?;
     let since = clock::now();
-    let mut watch = CommandSupervisor {
+    let mut runner = CommandSupervisor {
         args,
-        kill_timer: fuse,
+        kill_timer,
         egress_fence: None,
         socket: None,
         connection: None,
@@ -82,10 +82,10 @@ fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
         remote_holder: None,
         first: is_first.then(Prerequisites::default),
     };
-    let outcome = watch.run(&order, shelter, &signals);
-    // While something may still run, silence is the right word.
-    if let Some(line) = watch.connection.filter(|_| watch.job.is_none()) {
-        line.report_exit();
+    let outcome = runner.run(&spec, containment, &signals);
+    // Do not report an exit while a process may still be running.
+    if let Some(connection) = runner.connection.filter(|_| runner.job.is_none()) {
+        connection.report_exit();
     }
     outcome
 }
@@ -95,14 +95,14 @@ struct RunningJob {
     processes: ProcessTree,
     /// How long it may run.
     deadline: Deadline,
-    /// Since when it is to end.
+    /// When it was told to stop.
     stopping_since: Option<Time>,
     killed: bool,
     /// Since when the daemon does not have the item of a command without a lease.
     away_since: Option<Time>,
 }
 
-/// The consequence of a word of the daemon.
+/// What to do after a lease status from the daemon.
 enum RunAction {
     Continue,
     Start(Deadline),
@@ -113,15 +113,15 @@ struct CommandSupervisor<'a> {
     args: &'a RunArgs,
     kill_timer: KillTimer,
     egress_fence: Option<EgressFence>,
-    /// The socket of the daemon that was asked last.
+    /// The socket of the daemon that was contacted last.
     socket: Option<PathBuf>,
     connection: Option<RunConnection>,
     last_connect_attempt: Option<Time>,
     started_at: Time,
-    /// True if the caller knows that this waits.
+    /// True once the wait has been logged.
     wait_logged: bool,
     job: Option<RunningJob>,
-    /// Whether the command is another server's business, if the caller does not want to wait.
+    /// With `--no-wait`: checks whether another server holds the item.
     remote_holder: Option<RemoteHolderCheck>,
     /// The commands that it runs if it has none of its own.
     first: Option<Prerequisites>,
@@ -131,8 +131,8 @@ impl CommandSupervisor<'_> {
     /// Runs the command while this server holds the item, and returns the exit code.
     fn run(
         &mut self,
-        order: &CommandSpec,
-        shelter: Containment,
+        spec: &CommandSpec,
+        containment: Containment,
         signals: &SignalFd,
     ) -> anyhow::Result<ExitCode> {
         loop {
@@ -140,20 +140,19 @@ impl CommandSupervisor<'_> {
             while let Some(signal) = signals.next() {
                 match (signal, &mut self.job) {
                     (ReceivedSignal::Child, Some(job)) => {
-                        let Some(ended) = job.processes.ended().context("cannot wait for the command")?
-                        else {
+                        let Some(exit) = job.processes.ended().context("cannot wait for the command")? else {
                             continue;
                         };
-                        let told = job.stopping_since.is_some();
+                        let was_stopped = job.stopping_since.is_some();
                         self.job = None;
                         self.forward_progress();
-                        if told {
+                        if was_stopped {
                             return Ok(ExitCode::from(EXIT_ITEM_LOST));
                         }
-                        if let Some(silence) = self.egress_fence.take() {
-                            silence.end();
+                        if let Some(fence) = self.egress_fence.take() {
+                            fence.end();
                         }
-                        return Ok(exit_code(ended));
+                        return Ok(exit_code(exit));
                     }
                     (ReceivedSignal::ForCommand(signal), Some(job)) => job.processes.signal(signal),
                     (ReceivedSignal::ForCommand(signal) | ReceivedSignal::ToAll(signal), None)
@@ -164,29 +163,31 @@ impl CommandSupervisor<'_> {
                     _ => {}
                 }
             }
-            for tenure in self.receive_statuses(now)? {
-                match self.handle_status(tenure, now) {
+            for lease in self.receive_statuses(now)? {
+                match self.handle_status(lease, now) {
                     RunAction::Continue => {}
                     RunAction::Exit(code) => return Ok(code),
-                    RunAction::Start(term) => {
+                    RunAction::Start(deadline) => {
                         self.egress_fence = EgressFence::new().unwrap_or_else(|error| {
                             self.log(&format!("data in its sockets may leave after its lease: {error}"));
                             None
                         });
-                        // The fuse comes first: this process may be stopped at any moment.
-                        self.arm_kill_timer(term)?;
-                        let running = match &mut self.first {
-                            Some(first) => first.start(shelter)?,
+                        // Arm the timer first: this process may be suspended at any moment.
+                        self.arm_kill_timer(deadline)?;
+                        let processes = match &mut self.first {
+                            Some(first) => first.start(containment)?,
                             None => {
-                                // Such a job often has to tell a service of its host something.
-                                let is_free = self.args.no_wait && term.until.is_none();
-                                let shelter = if is_free { Containment::Group } else { shelter };
-                                ProcessTree::start(order, shelter).context("cannot start the command")?
+                                // Such a job often signals a service on its host, which a PID
+                                // namespace would prevent.
+                                let needs_host_pids = self.args.no_wait && deadline.until.is_none();
+                                let containment =
+                                    if needs_host_pids { Containment::Group } else { containment };
+                                ProcessTree::start(spec, containment).context("cannot start the command")?
                             }
                         };
                         self.job = Some(RunningJob {
-                            processes: running,
-                            deadline: term,
+                            processes,
+                            deadline,
                             stopping_since: None,
                             killed: false,
                             away_since: None,
@@ -210,33 +211,33 @@ impl CommandSupervisor<'_> {
         }
     }
 
-    /// Returns what the daemon has said, and connects to it if necessary.
+    /// Returns the statuses received from the daemon, and connects to it if necessary.
     fn receive_statuses(&mut self, now: Time) -> anyhow::Result<Vec<LeaseStatus>> {
         if self.connection.is_none()
             && self.last_connect_attempt.is_none_or(|last| now.since(last) >= RECONNECT_INTERVAL)
         {
             self.last_connect_attempt = Some(now);
             match self.connect() {
-                Ok(line) => self.connection = Some(line),
+                Ok(connection) => self.connection = Some(connection),
                 Err(error) => self.handle_no_daemon(now, error)?,
             }
         }
-        let Some(line) = &mut self.connection else { return Ok(Vec::new()) };
-        let said = match line.receive() {
-            Ok(said) => said,
+        let Some(connection) = &mut self.connection else { return Ok(Vec::new()) };
+        let events = match connection.receive() {
+            Ok(events) => events,
             Err(error) => {
                 self.connection = None;
-                // One that ends closes its connections, which is not worth a word.
+                // A daemon that exits closes its connections, which is not worth logging.
                 if error.kind() != io::ErrorKind::UnexpectedEof {
                     self.handle_no_daemon(now, error.into())?;
                 }
                 return Ok(Vec::new());
             }
         };
-        let mut tenures = Vec::new();
-        for said in said {
-            match said {
-                connection::RunEvent::LeaseStatus(tenure) => tenures.push(tenure),
+        let mut statuses = Vec::new();
+        for event in events {
+            match event {
+                connection::RunEvent::LeaseStatus(lease) => statuses.push(lease),
                 connection::RunEvent::First(commands) => {
                     if let Some(first) = &mut self.first {
                         first.set_commands(commands);
@@ -252,51 +253,51 @@ impl CommandSupervisor<'_> {
                 }
             }
         }
-        if tenures.is_empty()
+        if statuses.is_empty()
             && self.args.no_wait
             && self.job.is_none()
             && now.since(self.started_at) > DAEMON_RESPONSE_TIMEOUT
         {
             return Err(anyhow!("the daemon does not answer"));
         }
-        Ok(tenures)
+        Ok(statuses)
     }
 
     fn connect(&mut self) -> anyhow::Result<RunConnection> {
-        // While a command runs, nothing may wait for daemons that could be meant.
+        // While a command runs, reuse the socket: searching for the daemon could block.
         let socket = match self.socket.take().filter(|_| self.job.is_some()) {
             Some(socket) => socket,
             None => self.find_socket()?,
         };
         let socket = &*self.socket.insert(socket);
-        let term = self.job.as_ref().map(|job| job.deadline);
-        if let Some(first) = self.first.as_mut().filter(|_| term.is_none()) {
+        let deadline = self.job.as_ref().map(|job| job.deadline);
+        if let Some(first) = self.first.as_mut().filter(|_| deadline.is_none()) {
             first.set_undo_log_path(socket, &self.args.item);
             first.undo_leftovers(Duration::from_secs(self.args.grace.into()))?;
         }
-        let running = Said {
+        let query = RunQuery {
             grace_ms: u64::from(self.args.grace) * 1000,
-            runs: term.is_some(),
-            until_ns: term.and_then(|term| term.until).map(Time::as_nanos),
+            runs: deadline.is_some(),
+            until_ns: deadline.and_then(|deadline| deadline.until).map(Time::as_nanos),
             first: self.first.is_some(),
             ready: self.first.as_ref().is_some_and(|first| first.ready),
         };
-        let open = RunConnection::open(socket, &self.args.item, &running);
-        let mut line = open.with_context(|| format!("no daemon at {}", socket.display()))?;
-        if let Some(first) = self.first.as_ref().filter(|_| term.is_none()) {
-            line.report(&first.cleanup_report());
+        let open = RunConnection::open(socket, &self.args.item, &query);
+        let mut connection = open.with_context(|| format!("no daemon at {}", socket.display()))?;
+        if let Some(first) = self.first.as_ref().filter(|_| deadline.is_none()) {
+            connection.report(&first.cleanup_report());
         }
-        Ok(line)
+        Ok(connection)
     }
 
     /// Undoes what an earlier `flip run` has left, as far as that is due. Returns the exit code if
-    /// this one is to end.
+    /// this process must exit.
     fn clean_up(&mut self) -> anyhow::Result<Option<ExitCode>> {
-        let (Some(first), Some(line), None) = (&mut self.first, &mut self.connection, &self.job) else {
+        let (Some(first), Some(connection), None) = (&mut self.first, &mut self.connection, &self.job) else {
             return Ok(None);
         };
         if first.undo_leftovers(Duration::from_secs(self.args.grace.into()))? {
-            line.report(&first.cleanup_report());
+            connection.report(&first.cleanup_report());
         }
         Ok(first.got_sigterm().then(|| signal_exit_code(supervisor::SIGTERM)))
     }
@@ -311,7 +312,7 @@ impl CommandSupervisor<'_> {
         paths::find_socket(&state, self.args.id.as_deref())
     }
 
-    /// Handles that no daemon answers: it may come later.
+    /// Handles an unreachable daemon, which may start later.
     fn handle_no_daemon(&mut self, now: Time, error: anyhow::Error) -> anyhow::Result<()> {
         if self.job.is_some() {
             return Ok(());
@@ -326,11 +327,11 @@ impl CommandSupervisor<'_> {
         Ok(())
     }
 
-    /// Decides what follows from a word of the daemon.
-    fn handle_status(&mut self, tenure: LeaseStatus, now: Time) -> RunAction {
+    /// Decides what to do after a lease status.
+    fn handle_status(&mut self, lease: LeaseStatus, now: Time) -> RunAction {
         let Some(job) = &mut self.job else {
-            return match tenure {
-                LeaseStatus::Here(term) if may_start(term, now) => RunAction::Start(term),
+            return match lease {
+                LeaseStatus::Here(deadline) if may_start(deadline, now) => RunAction::Start(deadline),
                 // Its next renewal comes soon.
                 LeaseStatus::Here(_) => RunAction::Continue,
                 LeaseStatus::Unknown => {
@@ -350,17 +351,18 @@ impl CommandSupervisor<'_> {
                 }
             };
         };
-        match tenure {
-            LeaseStatus::Here(term) | LeaseStatus::Leaving(term) => {
-                (job.deadline, job.away_since) = (term, None);
-                // An old fuse only acts too early.
-                let _ = self.arm_kill_timer(term);
+        match lease {
+            LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline) => {
+                (job.deadline, job.away_since) = (deadline, None);
+                // A failure is safe: the old timer only fires earlier.
+                let _ = self.arm_kill_timer(deadline);
             }
-            // A daemon that has just started has no items yet. The lease goes on until its end.
+            // A daemon that has just started has no items yet. The lease stays valid until it
+            // expires.
             LeaseStatus::Away | LeaseStatus::Coming(_) => drop(job.away_since.get_or_insert(now)),
             LeaseStatus::Unknown => {}
         }
-        match tenure {
+        match lease {
             LeaseStatus::Leaving(_) => self.terminate(now, "the item leaves this server"),
             LeaseStatus::Unknown => self.terminate(now, "the item is not in the config any more"),
             LeaseStatus::Here(_) | LeaseStatus::Away | LeaseStatus::Coming(_) => {}
@@ -370,10 +372,10 @@ impl CommandSupervisor<'_> {
 
     /// Returns the exit code if no command has to run here.
     fn check_remote_holder(&mut self, now: Time) -> Option<ExitCode> {
-        let elsewhere = self.remote_holder.as_mut().filter(|_| self.job.is_none())?;
+        let check = self.remote_holder.as_mut().filter(|_| self.job.is_none())?;
         let state = StateArgs { socket: self.socket.clone(), ..self.args.state.clone() };
         let client = || ApiClient::from_state_dir(&state, self.args.id.as_deref()).ok();
-        match elsewhere.poll(client, &self.args.item, now) {
+        match check.poll(client, &self.args.item, now) {
             RemoteHolderStatus::Undecided => None,
             RemoteHolderStatus::HeldElsewhere => Some(ExitCode::SUCCESS),
             RemoteHolderStatus::Unheld => {
@@ -383,34 +385,34 @@ impl CommandSupervisor<'_> {
         }
     }
 
-    /// Moves the ends of the command and of its network.
-    fn arm_kill_timer(&self, term: Deadline) -> anyhow::Result<()> {
-        let burns = term.until.map(|until| Moments::new(until, term.lease).burn);
-        self.kill_timer.set(burns).context("cannot set a timer")?;
-        let silence = self.egress_fence.as_ref().map_or(Ok(()), |silence| silence.set(term.until));
-        silence.context("cannot set the end of the command's network")
+    /// Sets the kill timer and the egress fence to a new lease deadline.
+    fn arm_kill_timer(&self, deadline: Deadline) -> anyhow::Result<()> {
+        let fires_at = deadline.until.map(|until| KillSchedule::new(until, deadline.lease).burn);
+        self.kill_timer.set(fires_at).context("cannot set a timer")?;
+        let fence = self.egress_fence.as_ref().map_or(Ok(()), |fence| fence.set(deadline.until));
+        fence.context("cannot set the deadline for the command's network traffic")
     }
 
-    /// Passes on how far the commands of `first` are.
+    /// Forwards the progress of the `first` commands to the daemon.
     fn forward_progress(&mut self) {
-        for said in self.first.as_mut().map(Prerequisites::read_progress).unwrap_or_default() {
-            if let Some(line) = &mut self.connection {
-                line.report(&said);
+        for line in self.first.as_mut().map(Prerequisites::read_progress).unwrap_or_default() {
+            if let Some(connection) = &mut self.connection {
+                connection.report(&line);
             }
         }
     }
 
-    /// Asks the command to end, if that was not done before.
+    /// Sends SIGTERM to the command, once.
     fn terminate(&mut self, now: Time, why: &str) {
         let Some(job) = self.job.as_mut().filter(|job| job.stopping_since.is_none()) else { return };
         job.stopping_since = Some(now);
         job.processes.signal(supervisor::SIGTERM);
-        self.log(&format!("{why}: ending the command"));
+        self.log(&format!("{why}: stopping the command"));
     }
 
-    /// Does what is due, and returns when it has to look again.
+    /// Handles expired deadlines, and returns the next time to wake up.
     fn handle_timeouts(&mut self, now: Time) -> Time {
-        let again = now
+        let next_poll = now
             + match (&self.connection, &self.remote_holder) {
                 (Some(_), Some(_)) => remote_holder::POLL_INTERVAL,
                 (Some(_), None) if self.first.as_ref().is_some_and(Prerequisites::has_leftovers) => {
@@ -419,17 +421,17 @@ impl CommandSupervisor<'_> {
                 (Some(_), None) => DAEMON_RESPONSE_TIMEOUT,
                 (None, _) => RECONNECT_INTERVAL,
             };
-        let Some(job) = self.job.as_ref().filter(|job| !job.killed) else { return again };
-        let moments = job.deadline.until.map(|until| Moments::new(until, job.deadline.lease));
-        let ask = match moments {
-            Some(moments) => Some(moments.ask),
+        let Some(job) = self.job.as_ref().filter(|job| !job.killed) else { return next_poll };
+        let schedule = job.deadline.until.map(|until| KillSchedule::new(until, job.deadline.lease));
+        let terminate_at = match schedule {
+            Some(schedule) => Some(schedule.ask),
             None => job.away_since.map(|since| since + DAEMON_RESTART_GRACE_PERIOD),
         };
-        if ask.is_some_and(|ask| ask <= now) {
+        if terminate_at.is_some_and(|terminate_at| terminate_at <= now) {
             self.terminate(now, "this server may not hold the item any more");
         }
-        let Some(job) = &mut self.job else { return again };
-        let lease_ends = moments.map(|moments| moments.kill);
+        let Some(job) = &mut self.job else { return next_poll };
+        let lease_ends = schedule.map(|schedule| schedule.kill);
         let grace_ends = job.stopping_since.map(|since| since + Duration::from_secs(self.args.grace.into()));
         let kill = lease_ends.into_iter().chain(grace_ends).min();
         if kill.is_some_and(|kill| kill <= now) {
@@ -437,33 +439,33 @@ impl CommandSupervisor<'_> {
             job.stopping_since.get_or_insert(now);
             job.processes.kill();
             self.forward_progress();
-            if let (Some(first), Some(line)) = (&self.first, &mut self.connection)
+            if let (Some(first), Some(connection)) = (&self.first, &mut self.connection)
                 && !first.is_stuck
             {
-                line.report("stuck the `stop` commands have not ended in time; `flip run --grace SECONDS` gives them more");
+                connection.report("stuck the `stop` commands did not finish in time; `flip run --grace SECONDS` gives them more");
             }
-            self.log("the command has not ended in time: killing it");
-            return again;
+            self.log("the command did not exit in time: killing it");
+            return next_poll;
         }
-        let ask = ask.filter(|_| job.stopping_since.is_none());
-        [ask, kill, Some(again)].into_iter().flatten().min().unwrap_or(again)
+        let terminate_at = terminate_at.filter(|_| job.stopping_since.is_none());
+        [terminate_at, kill, Some(next_poll)].into_iter().flatten().min().unwrap_or(next_poll)
     }
 
     fn log(&self, what: &str) {
-        // In one piece, because the command writes there too. A closed standard error is no reason
-        // to fail.
+        // A single write, because the command writes there too. A closed standard error is no
+        // reason to fail.
         let _ = io::stderr().write_all(format!("flip run: {}: {what}\n", self.args.item).as_bytes());
     }
 }
 
 /// Returns whether enough of a lease is left to begin.
-fn may_start(term: Deadline, now: Time) -> bool {
-    term.until.is_none_or(|until| now <= Moments::new(until, term.lease).begin)
+fn may_start(deadline: Deadline, now: Time) -> bool {
+    deadline.until.is_none_or(|until| now <= KillSchedule::new(until, deadline.lease).begin)
 }
 
-/// Returns the exit code for the end of a command, as shells have it.
-fn exit_code(ended: CommandExit) -> ExitCode {
-    match ended {
+/// Returns the exit code of a command, by the convention of shells.
+fn exit_code(exit: CommandExit) -> ExitCode {
+    match exit {
         CommandExit::Code(code) => ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)),
         CommandExit::Signal(signal) => signal_exit_code(signal),
     }

@@ -1,8 +1,8 @@
-//! `--no-wait`: is the command another server's business?
+//! `--no-wait`: decides whether another server runs the command.
 //!
 //! A server that died a moment ago still seems to have the item, and then nobody has it until its
-//! lease is over. If all others ended in these seconds, no server would do the job. So another
-//! server has to hold the item for a while, and to live.
+//! lease is over. If `flip run` exited on all other servers in these seconds, no server would do
+//! the job. So another server has to hold the item for a while, and stay up.
 
 use std::time::Duration;
 
@@ -13,25 +13,25 @@ use flip_core::why::ItemExplanation;
 
 use crate::client::{ApiClient, percent_encode};
 
-/// For how long another server has to be heard with the item.
+/// How long another server must be up and hold the item.
 const HOLDER_CONFIRMATION_PERIOD: Duration = Duration::from_secs(2);
-/// For how long nobody may have the item.
+/// How long to wait for any server to hold the item.
 const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between two looks.
+
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The answer so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RemoteHolderStatus {
-    /// It may still become this server's.
+    /// This server may still get the item.
     Undecided,
-    /// Another server does it, or did.
+    /// Another server runs the command, or has run it.
     HeldElsewhere,
-    /// No server does it.
+    /// No server holds the item.
     Unheld,
 }
 
-/// The knowledge of the daemon.
+/// The daemon's view of the item and the members.
 #[derive(Debug)]
 struct HolderSnapshot {
     /// The other server that holds the item.
@@ -43,7 +43,7 @@ pub(super) struct RemoteHolderCheck {
     client: Option<ApiClient>,
     started_at: Time,
     last_poll: Option<Time>,
-    /// The server that had the item, and since when it has been heard with it.
+    /// The server that had the item, and since when it has been up with it.
     holder: Option<(String, Time)>,
 }
 
@@ -52,14 +52,14 @@ impl RemoteHolderCheck {
         Self { client: None, started_at: now, last_poll: None, holder: None }
     }
 
-    /// Looks again, if it is time.
+    /// Queries the daemon if a poll is due.
     pub(super) fn poll(
         &mut self,
         client: impl FnOnce() -> Option<ApiClient>,
         item: &str,
         now: Time,
     ) -> RemoteHolderStatus {
-        if self.last_poll.is_some_and(|looked| now.since(looked) < POLL_INTERVAL) {
+        if self.last_poll.is_some_and(|last| now.since(last) < POLL_INTERVAL) {
             return RemoteHolderStatus::Undecided;
         }
         self.last_poll = Some(now);
@@ -67,11 +67,11 @@ impl RemoteHolderCheck {
         self.evaluate(self.client.as_ref().and_then(|client| fetch_snapshot(client, item)), now)
     }
 
-    fn evaluate(&mut self, sight: Option<HolderSnapshot>, now: Time) -> RemoteHolderStatus {
-        let Some(HolderSnapshot { holder, members }) = sight else { return RemoteHolderStatus::Undecided };
+    fn evaluate(&mut self, snapshot: Option<HolderSnapshot>, now: Time) -> RemoteHolderStatus {
+        let Some(HolderSnapshot { holder, members }) = snapshot else { return RemoteHolderStatus::Undecided };
         if let Some((known, since)) = &mut self.holder {
             match members.iter().find(|(id, _)| id == known).map(|(_, state)| *state) {
-                // It moves in order, so its server had the time to begin.
+                // A planned move, so the former holder had time to start the command.
                 Some(MemberState::Up) if holder.as_ref() != Some(known) => {
                     return RemoteHolderStatus::HeldElsewhere;
                 }
@@ -86,17 +86,17 @@ impl RemoteHolderCheck {
         if self.holder.is_none() {
             self.holder = holder.map(|holder| (holder, now));
         }
-        let is_over = self.holder.is_none() && now.since(self.started_at) >= NO_HOLDER_TIMEOUT;
-        if is_over { RemoteHolderStatus::Unheld } else { RemoteHolderStatus::Undecided }
+        let timed_out = self.holder.is_none() && now.since(self.started_at) >= NO_HOLDER_TIMEOUT;
+        if timed_out { RemoteHolderStatus::Unheld } else { RemoteHolderStatus::Undecided }
     }
 }
 
 fn fetch_snapshot(client: &ApiClient, item: &str) -> Option<HolderSnapshot> {
     let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(item))).ok()?;
     let status: Status = client.get("/v1/status").ok()?;
-    let holds = why.holders.into_iter().find(|holder| holder.state == ItemState::Active);
+    let active = why.holders.into_iter().find(|holder| holder.state == ItemState::Active);
     Some(HolderSnapshot {
-        holder: holds.map(|holder| holder.server).filter(|server| *server != why.node),
+        holder: active.map(|holder| holder.server).filter(|server| *server != why.node),
         members: status.members.into_iter().map(|member| (member.id, member.state)).collect(),
     })
 }
@@ -106,11 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_theirs_only_if_they_live() {
+    fn another_holder_counts_only_while_it_is_up() {
         use MemberState::{Down, Suspect, Up};
         use RemoteHolderStatus::{HeldElsewhere, Undecided, Unheld};
         // The holder, the state of `a`, and the second at which they are seen.
-        let sight = |holder: &str, a| {
+        let snapshot = |holder: &str, a| {
             let members = vec![("a".to_owned(), a), ("b".to_owned(), Up)];
             Some(HolderSnapshot {
                 holder: Some(holder.to_owned()).filter(|holder| !holder.is_empty()),
@@ -133,7 +133,7 @@ mod tests {
             let mut last = Undecided;
             for (holder, state, second) in &seen {
                 assert_eq!(last, Undecided, "{seen:?}");
-                last = elsewhere.evaluate(sight(holder, *state), Time::from_millis(second * 1_000));
+                last = elsewhere.evaluate(snapshot(holder, *state), Time::from_millis(second * 1_000));
             }
             assert_eq!(last, expected, "{seen:?}");
         }

@@ -27,8 +27,8 @@ pub fn run(args: &SimulateArgs) -> Outcome {
         Ok(ConfigBundle { config, .. }) => config,
     };
     if config.servers.len() > sim::MAX_LINK_FAULT_SERVERS {
-        let (servers, most) = (config.servers.len(), sim::MAX_LINK_FAULT_SERVERS);
-        let error = anyhow::anyhow!("the config has {servers} servers; up to {most} can be simulated");
+        let (servers, max) = (config.servers.len(), sim::MAX_LINK_FAULT_SERVERS);
+        let error = anyhow::anyhow!("the config has {servers} servers; up to {max} can be simulated");
         return Err(Failure { code: 2, error });
     }
     if config.systems.iter().all(|system| system.items.is_empty()) {
@@ -36,18 +36,18 @@ pub fn run(args: &SimulateArgs) -> Outcome {
             anyhow::anyhow!("the config has no items: there is nothing to measure; add `data` to a system");
         return Err(Failure { code: 2, error });
     }
-    let mut figures = SimulationResults::new(&config);
+    let mut results = SimulationResults::new(&config);
     let mut progress = ProgressBar::new(args.faults.len() as u64 * args.seeds);
     for kind in &args.faults {
         for seed in 1..=args.seeds {
             if let Some(outcome) = sim::simulate(&config, kind, seed) {
-                figures.add(kind, &outcome);
+                results.add(kind, &outcome);
             }
             progress.step(kind);
         }
     }
     progress.clear();
-    let text = if args.json { figures.json()? } else { figures.table(args.seeds) };
+    let text = if args.json { results.json()? } else { results.table(args.seeds) };
     writeln!(io::stdout(), "{text}")?;
-    Ok(ExitCode::from(u8::from(figures.has_violations())))
+    Ok(ExitCode::from(u8::from(results.has_violations())))
 }

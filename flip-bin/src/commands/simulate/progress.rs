@@ -11,16 +11,16 @@ pub struct ProgressBar {
 }
 
 impl ProgressBar {
-    pub fn new(of: u64) -> Self {
-        Self { total: of.max(1), done: 0, visible: stderr().is_terminal() }
+    pub fn new(total: u64) -> Self {
+        Self { total: total.max(1), done: 0, visible: stderr().is_terminal() }
     }
 
     /// Counts one more run, of this kind of fault.
     pub fn step(&mut self, kind: &str) {
         self.done += 1;
         if self.visible {
-            let full = usize::try_from(self.done * BAR_WIDTH / self.total).unwrap_or(0);
-            let bar = "#".repeat(full) + &" ".repeat(BAR_WIDTH as usize - full);
+            let filled = usize::try_from(self.done * BAR_WIDTH / self.total).unwrap_or(0);
+            let bar = "#".repeat(filled) + &" ".repeat(BAR_WIDTH as usize - filled);
             // A missing progress bar is no error.
             let _ = write!(stderr(), "\r\x1b[K[{bar}] {}/{} {kind}", self.done, self.total);
         }

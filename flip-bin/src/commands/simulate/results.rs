@@ -99,7 +99,7 @@ impl SimulationResults {
         }
     }
 
-    /// Returns whether a promise of the config was broken.
+    /// Returns whether a guarantee of the config was violated.
     pub fn has_violations(&self) -> bool {
         !self.violations.is_empty()
     }
@@ -185,8 +185,8 @@ impl SimulationResults {
     }
 }
 
-fn worst_and_median(figures: impl Iterator<Item = u64>) -> WorstAndMedian<u64> {
-    let mut sorted: Vec<_> = figures.collect();
+fn worst_and_median(values: impl Iterator<Item = u64>) -> WorstAndMedian<u64> {
+    let mut sorted: Vec<_> = values.collect();
     sorted.sort_unstable();
     WorstAndMedian {
         worst: sorted.last().copied().unwrap_or(0),

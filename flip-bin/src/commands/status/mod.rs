@@ -65,7 +65,7 @@ fn watch(client: ApiClient, args: &StatusArgs) -> Outcome {
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
                 return Err(ClientError::NoDaemon(anyhow!(
-                    "the daemon has ended, or its answer was cut off"
+                    "the daemon has exited, or the connection was lost"
                 ))
                 .into());
             }

@@ -26,15 +26,15 @@ impl TableCell {
     }
 }
 
-/// Formats the whole status, which is `older` by now. Ends with a line feed.
-pub fn render(status: &Status, older: Duration, colour: bool) -> String {
+/// Formats the whole status, which was fetched `age` ago. Ends with a line feed.
+pub fn render(status: &Status, age: Duration, colour: bool) -> String {
     let mut out = String::new();
-    let (word, paint) = if status.healthy() { ("healthy", GREEN) } else { ("degraded", YELLOW) };
+    let (word, style) = if status.healthy() { ("healthy", GREEN) } else { ("degraded", YELLOW) };
     let quorum = match status.has_quorum {
         true => format!("quorum {}", status.quorum),
         false => format!("NO QUORUM (needs {})", status.quorum),
     };
-    let verdict = colourize(word, Some(if status.has_quorum { paint } else { RED }), colour);
+    let verdict = colourize(word, Some(if status.has_quorum { style } else { RED }), colour);
     let (live, all) = (status.live, status.members.len());
     // Writing to a string does not fail.
     let _ = writeln!(
@@ -42,26 +42,26 @@ pub fn render(status: &Status, older: Duration, colour: bool) -> String {
         "{verdict}: {live} of {all} members live, {quorum}, view {}, seen by {}",
         status.view, status.node
     );
-    if let Some(troubles) = status.problem_summary() {
-        let _ = writeln!(out, "because {troubles}");
+    if let Some(problems) = status.problem_summary() {
+        let _ = writeln!(out, "because {problems}");
     }
-    if let Some(then) = status.if_one_more_dies() {
-        let _ = writeln!(out, "if one more server dies: {then}");
+    if let Some(consequence) = status.if_one_more_dies() {
+        let _ = writeln!(out, "if one more server dies: {consequence}");
     }
     out.push('\n');
 
     let mut rows =
         vec![header_row(&["MEMBER", "STATE", "SINCE", "ADDRESS", "PRIORITY", "GENERATION", "LOSS", "NOTES"])];
-    rows.extend(status.members.iter().map(|member| member_row(member, older)));
+    rows.extend(status.members.iter().map(|member| member_row(member, age)));
     write_table(&mut out, &rows, colour);
     for member in &status.members {
-        if let Some(text) = describe_draining(status, &member.id, older) {
+        if let Some(text) = describe_draining(status, &member.id, age) {
             let _ = writeln!(out, "\n{text}");
         }
     }
     if !status.items.is_empty() {
         out.push('\n');
-        write_table(&mut out, &items_table(status, older), colour);
+        write_table(&mut out, &items_table(status, age), colour);
     }
     if let Some(federation) = status.federation.as_ref().filter(|federation| federation.sites.len() > 1) {
         out.push('\n');
@@ -90,7 +90,7 @@ pub fn write_sites(out: &mut String, sites: &FederationStatus, items: bool, colo
     let titles: &[&str] = &["SITE", "ADDRESS", "STATE", "GLOBAL ITEMS"];
     let mut rows = vec![header_row(&titles[..if items { 4 } else { 3 }])];
     for site in &sites.sites {
-        let paint = match site.state.as_str() {
+        let style = match site.state.as_str() {
             "up" => GREEN,
             "down" => RED,
             _ => YELLOW,
@@ -98,7 +98,7 @@ pub fn write_sites(out: &mut String, sites: &FederationStatus, items: bool, colo
         let mut row = vec![
             TableCell::plain(&site.name),
             TableCell::plain(&site.address),
-            TableCell(site.state.clone(), Some(paint)),
+            TableCell(site.state.clone(), Some(style)),
         ];
         if items {
             row.push(TableCell::plain(site.items.join(", ")));
@@ -117,11 +117,11 @@ fn describe_catalog(catalog: &CatalogStatus) -> String {
     let edits = match catalog.edits {
         0 => "no edits".to_owned(),
         1 => "1 edit".to_owned(),
-        many => format!("{many} edits"),
+        count => format!("{count} edits"),
     };
     let pushes = match catalog.pushes {
         0 => String::new(),
-        many => format!(", {many} not saved everywhere yet"),
+        count => format!(", {count} not saved everywhere yet"),
     };
     let complete =
         if catalog.complete { "" } else { ", waiting for the config of the others: refuses edits" };
@@ -142,8 +142,8 @@ pub fn header_row(names: &[&str]) -> Vec<TableCell> {
     names.iter().map(|name| TableCell((*name).to_owned(), Some(BOLD))).collect()
 }
 
-pub fn member_row(member: &MemberStatus, older: Duration) -> Vec<TableCell> {
-    let (state, paint) = match member.state {
+pub fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
+    let (state, style) = match member.state {
         MemberState::Unknown => ("unknown", YELLOW),
         MemberState::Up => ("up", GREEN),
         MemberState::Suspect => ("suspect", YELLOW),
@@ -166,11 +166,11 @@ pub fn member_row(member: &MemberStatus, older: Duration) -> Vec<TableCell> {
         notes.push(format!("inactive: {}", member.inactive.join(", ")));
     }
     if let Some(immature) = member.immature_ms {
-        notes.push(format!("not up for long enough: no items for {}", format_remaining(immature, older)));
+        notes.push(format!("not up for long enough: no items for {}", format_remaining(immature, age)));
     }
-    // A trouble of all systems is the same text several times.
-    let troubles: BTreeSet<_> = member.troubles.values().cloned().collect();
-    notes.extend(troubles);
+    // A problem that affects all systems has the same text for each.
+    let problems: BTreeSet<_> = member.troubles.values().cloned().collect();
+    notes.extend(problems);
     if member.older_release {
         notes.push("older release".to_owned());
     }
@@ -182,7 +182,7 @@ pub fn member_row(member: &MemberStatus, older: Duration) -> Vec<TableCell> {
             if case.down_ballots.is_empty() { "none".to_owned() } else { case.down_ballots.join(", ") };
         notes.push(format!(
             "case {} old: {} of {} ballots down ({voters})",
-            format_age(case.since_ms, older),
+            format_age(case.since_ms, age),
             case.down_ballots.len(),
             case.quorum
         ));
@@ -190,8 +190,8 @@ pub fn member_row(member: &MemberStatus, older: Duration) -> Vec<TableCell> {
     let loss = format!("{:.0} %", member.loss * 100.0);
     vec![
         TableCell::plain(&member.id),
-        TableCell(state.to_owned(), Some(paint)),
-        TableCell::plain(format_age(member.since_ms, older)),
+        TableCell(state.to_owned(), Some(style)),
+        TableCell::plain(format_age(member.since_ms, age)),
         TableCell::plain(&member.address),
         TableCell::plain(member.priority.map_or_else(|| "-".to_owned(), |priority| priority.to_string())),
         TableCell::plain(if member.generation == 0 { "-".to_owned() } else { member.generation.to_string() }),
@@ -209,18 +209,18 @@ pub fn is_loss_measured(member: &MemberStatus) -> bool {
     !member.is_self && !matches!(member.state, MemberState::Unknown | MemberState::Down | MemberState::Left)
 }
 
-/// Says how many connections a server still serves for items that have moved, and for how long at
-/// most. None if it serves none.
+/// Describes how many connections a server is still draining for items that have moved, and for how
+/// long at most. None if it serves none.
 pub fn describe_draining(status: &Status, server: &str, age: Duration) -> Option<String> {
-    let all = status.items.iter().flat_map(|item| &item.older).filter(|older| older.server == server);
-    let connections: u32 = all.clone().map(|older| older.connections).sum();
-    let longest = all.map(|older| older.left_ms).max()?;
-    let (many, verb) = (count_connections(connections, "open"), if connections == 1 { "is" } else { "are" });
-    Some(format!("{many} {verb} still served by {server}, for {} at most", format_remaining(longest, age)))
+    let all = status.items.iter().flat_map(|item| &item.older).filter(|drain| drain.server == server);
+    let connections: u32 = all.clone().map(|drain| drain.connections).sum();
+    let longest = all.map(|drain| drain.left_ms).max()?;
+    let (count, verb) = (count_connections(connections, "open"), if connections == 1 { "is" } else { "are" });
+    Some(format!("{count} {verb} still served by {server}, for {} at most", format_remaining(longest, age)))
 }
 
-fn count_connections(many: u32, kind: &str) -> String {
-    if many == 1 { format!("1 {kind} connection") } else { format!("{many} {kind} connections") }
+fn count_connections(count: u32, kind: &str) -> String {
+    if count == 1 { format!("1 {kind} connection") } else { format!("{count} {kind} connections") }
 }
 
 /// Returns who has an item of a trial, and where flip would have it.
@@ -240,35 +240,36 @@ pub fn describe_trial(item: &ItemStatus) -> String {
 
 /// Returns the table of all items. A server that cannot hold several items of a system for one
 /// reason has one row for all of them.
-pub fn items_table(status: &Status, older: Duration) -> Vec<Vec<TableCell>> {
+pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
     let mut rows = Vec::new();
-    let mut kept_away: BTreeMap<[String; 3], usize> = BTreeMap::new();
+    let mut failing_counts: BTreeMap<[String; 3], usize> = BTreeMap::new();
     for item in &status.items {
         let is_held = item.holders.iter().any(|holder| holder.state == ItemState::Active);
-        for mut row in item_rows(item, &status.node, older) {
+        for mut row in item_rows(item, &status.node, age) {
             // The answering server has a row of its own for what failed.
             if row[6].0 == "unhealthy" || row[6].0 == HOOKS_FAIL_NOTE && row[3].0 != status.node {
                 let server = status.members.iter().find(|member| member.id == row[3].0);
                 let own = format!("{}/{}", item.system, item.item);
-                let told = server.map(|member| &member.troubles);
-                let told = told.and_then(|told| told.get(&own).or_else(|| told.get(&item.system)));
-                row[6].0.extend(told.map(|why| format!(": {why}")));
+                let problems = server.map(|member| &member.troubles);
+                let problems =
+                    problems.and_then(|problems| problems.get(&own).or_else(|| problems.get(&item.system)));
+                row[6].0.extend(problems.map(|why| format!(": {why}")));
             }
             let group =
                 (is_held && row[4].0 == "failing").then(|| [0, 3, 6].map(|column| row[column].0.clone()));
             if let Some(group) = &group {
-                *kept_away.entry(group.clone()).or_default() += 1;
+                *failing_counts.entry(group.clone()).or_default() += 1;
             }
             rows.push((group, row));
         }
     }
     let mut table = vec![header_row(&["SYSTEM", "ITEM", "ISOLATED", "HOLDER", "STATE", "SINCE", "NOTES"])];
     for (group, mut row) in rows {
-        match group.and_then(|group| kept_away.get_mut(&group)).map(std::mem::take) {
-            // Another row stands for this one.
+        match group.and_then(|group| failing_counts.get_mut(&group)).map(std::mem::take) {
+            // The first row of the group covers this one.
             Some(0) => continue,
-            Some(many @ 2..) => {
-                (row[1], row[2]) = (TableCell::plain(format!("{many} items")), TableCell::plain("-"))
+            Some(count @ 2..) => {
+                (row[1], row[2]) = (TableCell::plain(format!("{count} items")), TableCell::plain("-"))
             }
             Some(1) | None => {}
         }
@@ -277,12 +278,12 @@ pub fn items_table(status: &Status, older: Duration) -> Vec<Vec<TableCell>> {
     table
 }
 
-/// The note on a server that gave an item up although its checks and its link are well.
+/// The note on a server that gave an item up although its checks and its link are healthy.
 const HOOKS_FAIL_NOTE: &str = "its hooks fail there";
 
 /// Returns one row for each server that reports a state of the item, or a row that says that no
 /// server does.
-fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>> {
+fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> {
     let start = || {
         vec![
             TableCell::plain(&item.system),
@@ -303,7 +304,7 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>
         .holders
         .iter()
         .map(|holder| {
-            let (state, paint) = match holder.state {
+            let (state, style) = match holder.state {
                 ItemState::Standby => ("standby", DIM),
                 ItemState::Acquiring => ("acquiring", YELLOW),
                 ItemState::Active => ("active", GREEN),
@@ -313,14 +314,14 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>
             };
             let mut row = start();
             row.push(TableCell::plain(&holder.server));
-            row.push(TableCell(state.to_owned(), Some(paint)));
-            row.push(TableCell::plain(format_age(holder.since_ms, older)));
+            row.push(TableCell(state.to_owned(), Some(style)));
+            row.push(TableCell::plain(format_age(holder.since_ms, age)));
             let mut notes = Vec::new();
             let gave_up = holder.state == ItemState::Failing;
             if item.outside.as_ref() == Some(&holder.server) {
                 notes.push("also set up outside of flip, so flip is silent".to_owned());
             } else if !wanted(&holder.server) && !gave_up {
-                notes.push("not its place".to_owned());
+                notes.push("not placed here".to_owned());
             }
             if item.unhealthy_on.contains(&holder.server) {
                 let why = item.local_problem().filter(|_| holder.server == me);
@@ -335,15 +336,15 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>
                 notes.push(self::describe_announcement(announced));
             }
             if holder.state == ItemState::Active {
-                notes.extend(item.older.iter().map(|older| {
-                    format!("{} at {}", count_connections(older.connections, "older"), older.server)
+                notes.extend(item.older.iter().map(|drain| {
+                    format!("{} at {}", count_connections(drain.connections, "older"), drain.server)
                 }));
             }
             if item.commands > 0 && holder.server == me {
                 notes.push(describe_commands(item.commands, holder.state));
             }
             if let Some(lease) = item.lease_ms.filter(|_| holder.server == me) {
-                notes.push(format!("lease for {}", format_remaining(lease, older)));
+                notes.push(format!("lease for {}", format_remaining(lease, age)));
             }
             row.push(TableCell::plain(notes.join(", ")));
             row
@@ -372,7 +373,7 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>
         row.push(TableCell::plain("-"));
         row.push(TableCell::plain(match item.wanted.as_slice() {
             [] if item.checks.iter().any(|check| check.health == CheckHealth::Unproven) => {
-                "its health checks have not ended yet".to_owned()
+                "its health checks have not finished yet".to_owned()
             }
             [] if !item.unhealthy_on.is_empty() => "no live server is fit for it".to_owned(),
             [] => "no live server may hold it".to_owned(),
@@ -388,10 +389,10 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>
         let mut row = start();
         row.push(TableCell::plain(me));
         row.push(TableCell("returning".to_owned(), Some(YELLOW)));
-        row.push(TableCell::plain(format_age(unusable.since_ms, older)));
+        row.push(TableCell::plain(format_age(unusable.since_ms, age)));
         row.push(TableCell::plain(format!(
             "may be here again in {} ({})",
-            format_remaining(wait, older),
+            format_remaining(wait, age),
             unusable.why
         )));
         rows.push(row);
@@ -407,7 +408,7 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>
             times => format!("{times} times: "),
         };
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
-            format!("; again in {}, or now by flip retry {}", format_remaining(retry, older), item.item)
+            format!("; again in {}, or now by flip retry {}", format_remaining(retry, age), item.item)
         });
         row.push(TableCell(format!("{times}{}{again}", failure.error), Some(RED)));
         rows.push(row);
@@ -424,23 +425,23 @@ fn item_rows(item: &ItemStatus, me: &str, older: Duration) -> Vec<Vec<TableCell>
             ),
             Some(RED),
         ));
-        // The server's own report says less.
+        // This row replaces the server's own, less detailed one.
         rows.retain(|row| row[3].0 != *server);
         rows.push(row);
     }
     rows
 }
 
-/// Describes how other hosts see an item of the answering node.
 /// Describes the commands of an item that run here.
 fn describe_commands(count: usize, state: ItemState) -> String {
     let commands = if count == 1 { "1 command".to_owned() } else { format!("{count} commands") };
     match state {
-        ItemState::Releasing => format!("waits for the end of {commands}"),
+        ItemState::Releasing => format!("waiting for {commands} to exit"),
         _ => format!("{commands} running"),
     }
 }
 
+/// Describes how other hosts see an item of the answering node.
 fn describe_announcement(status: &AnnouncementStatus) -> String {
     match status {
         AnnouncementStatus { no_arp_on: Some(link), .. } => {
@@ -456,7 +457,7 @@ fn describe_announcement(status: &AnnouncementStatus) -> String {
     }
 }
 
-/// Describes the checks of an item on the answering node that could not ask.
+/// Describes the checks of an item on the answering node that got no answer.
 fn describe_unanswered_checks(item: &ItemStatus) -> impl Iterator<Item = String> {
     let checks = item.checks.iter().filter(|check| check.unanswered);
     checks.map(|check| {
@@ -485,20 +486,20 @@ pub fn write_table(out: &mut String, rows: &[Vec<TableCell>], colour: bool) {
 }
 
 /// Colours a text, but only on a terminal.
-pub fn colourize(text: &str, paint: Option<&str>, colour: bool) -> String {
-    match paint {
-        Some(paint) if colour => format!("\x1b[{paint}m{text}\x1b[0m"),
+pub fn colourize(text: &str, style: Option<&str>, colour: bool) -> String {
+    match style {
+        Some(style) if colour => format!("\x1b[{style}m{text}\x1b[0m"),
         _ => text.to_owned(),
     }
 }
 
-/// Formats the rest of a time, in its two largest units.
-fn format_remaining(ms: u64, older: Duration) -> String {
-    format_age(ms.saturating_sub(u64::try_from(older.as_millis()).unwrap_or(u64::MAX)), Duration::ZERO)
+/// Formats what remains of `ms` after `age`, in its two largest units.
+fn format_remaining(ms: u64, age: Duration) -> String {
+    format_age(ms.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)), Duration::ZERO)
 }
 
-/// Returns the name of an item; of one that LINK's API made, its address, because that name is a
-/// random number.
+/// Returns the name of an item; for one created through LINK's API, its address, because that name
+/// is a random number.
 fn display_name(item: &ItemStatus) -> String {
     match &item.addresses[..] {
         [address] if item.item.starts_with("vip-") => address.clone(),
@@ -699,7 +700,7 @@ c       unknown  1 min 1 s  192.0.2.1:2200  -         -           -     arbiter
 
 SYSTEM  ITEM       ISOLATED  HOLDER  STATE      SINCE    NOTES
 ip      192.0.2.7  drop      a       active     1 d 1 h  unhealthy: tcp 127.0.0.1:80: cannot connect to 127.0.0.1:80: Connection refused, announced, confirmed by bee, 23 older connections at c, 1 command running, lease for 3 s
-ip      192.0.2.7  drop      bee     releasing  5 ms     not its place
+ip      192.0.2.7  drop      bee     releasing  5 ms     not placed here
 ip      192.0.2.7  drop      c       failing    7 ms     unhealthy
 ip      fd00::8    keep      bee     silent     -        probably lost: bee had it and does not answer
 ip      fd00::8    keep      a       failed     -        2 times: no such device; again in 9 s, or now by flip retry fd00::8
@@ -717,7 +718,7 @@ catalog: config file of version 3 (00c0ffee00c0ffee), 1 edit, 2 not saved everyw
         };
         assert_eq!(describe_announcement(&other), "announced, but bee sees 02:00:00:00:00:07 answer");
         assert_eq!(describe_announcement(&AnnouncementStatus::default()), "announced");
-        assert_eq!(describe_commands(2, ItemState::Releasing), "waits for the end of 2 commands");
+        assert_eq!(describe_commands(2, ItemState::Releasing), "waiting for 2 commands to exit");
         let coloured = render(&status, Duration::ZERO, true);
         assert!(coloured.contains("\x1b[33msuspect\x1b[0m"), "{coloured}");
     }

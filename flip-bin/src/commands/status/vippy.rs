@@ -28,10 +28,10 @@ pub fn render(status: &Status) -> String {
     }
     for item in &status.items {
         let owner = owner(item, &status.node);
-        let mark = if owner == status.node { "(*) " } else { "    " };
+        let marker = if owner == status.node { "(*) " } else { "    " };
         let names = if item.addresses.is_empty() { item.item.clone() } else { item.addresses.join(" ") };
         let prefer = item.prefer.as_ref().map_or_else(String::new, |home| format!(" P({home})"));
-        let _ = writeln!(out, "{mark}{owner}: {names}{prefer}");
+        let _ = writeln!(out, "{marker}{owner}: {names}{prefer}");
     }
     out
 }
@@ -54,7 +54,7 @@ fn inactive_reason(status: &Status) -> Option<String> {
 }
 
 fn owner<'a>(item: &'a ItemStatus, me: &str) -> &'a str {
-    let active = |h: &&flip_core::status::HolderStatus| h.state == ItemState::Active;
+    let active = |holder: &&flip_core::status::HolderStatus| holder.state == ItemState::Active;
     let mut holders = item.holders.iter().filter(active).map(|holder| holder.server.as_str());
     // If several servers hold the item, this one counts first.
     match holders.clone().find(|holder| *holder == me).or_else(|| holders.next()) {

@@ -18,14 +18,14 @@ use crate::shared::durations::format_millis;
 const MAX_MEMBER_LINES: u16 = 9;
 /// The maximum number of lines for the sites of a federation, with their heading.
 const MAX_SITE_LINES: u16 = 5;
-/// Events that say the same are joined if at most this many others are in between.
+/// Events with the same text are grouped if at most this many others are in between.
 const MAX_GROUPING_DISTANCE: usize = 3;
 /// The number of lines for events, with their heading, on a small terminal.
 const MIN_EVENT_LINES: u16 = 6;
 
 pub fn draw(frame: &mut Frame, model: &TopModel) {
     let Some(status) = &model.status else {
-        let text = model.connection_error.clone().unwrap_or_else(|| "asking the daemon".to_owned());
+        let text = model.connection_error.clone().unwrap_or_else(|| "connecting to the daemon".to_owned());
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: false }), frame.area());
         return;
     };
@@ -33,12 +33,12 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
         .unwrap_or(MAX_MEMBER_LINES)
         .saturating_add(1)
         .min(MAX_MEMBER_LINES);
-    let open = status.members.iter().filter(|m| m.case.is_some()).count();
-    let cases = u16::try_from(open).unwrap_or(3).min(3);
+    let suspects = status.members.iter().filter(|m| m.case.is_some()).count();
+    let cases = u16::try_from(suspects).unwrap_or(3).min(3);
     let events = if frame.area().height > 40 { frame.area().height / 4 } else { MIN_EVENT_LINES };
-    let others = status.federation.iter().flat_map(|federation| &federation.sites).count();
-    let sites = if others > 1 {
-        u16::try_from(others).unwrap_or(MAX_SITE_LINES).saturating_add(1).min(MAX_SITE_LINES)
+    let site_count = status.federation.iter().flat_map(|federation| &federation.sites).count();
+    let sites = if site_count > 1 {
+        u16::try_from(site_count).unwrap_or(MAX_SITE_LINES).saturating_add(1).min(MAX_SITE_LINES)
     } else {
         0
     };
@@ -53,20 +53,20 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
         Constraint::Length(events),
         Constraint::Length(1),
     ];
-    let [head, answer, hint, top, far, middle, items, bottom, foot] =
+    let [head, problem_area, hint, members_area, sites_area, cases_area, items, events_area, footer_area] =
         Layout::vertical(rows).areas(frame.area());
     frame.render_widget(title_line(status, model), head);
-    frame.render_widget(problem_line(status), answer);
+    frame.render_widget(problem_line(status), problem_area);
     frame.render_widget(status.hints.first().map(|hint| Line::from(format!(" hint: {hint}")).yellow()), hint);
-    draw_members(frame, model, top);
-    draw_sites(frame, status, far);
+    draw_members(frame, model, members_area);
+    draw_sites(frame, status, sites_area);
     frame.render_widget(
         Paragraph::new(status.members.iter().filter_map(case_line).collect::<Vec<_>>()),
-        middle,
+        cases_area,
     );
     draw_items(frame, model, items);
-    draw_events(frame, model, bottom);
-    frame.render_widget(footer_line(model), foot);
+    draw_events(frame, model, events_area);
+    frame.render_widget(footer_line(model), footer_area);
     if let Some(popup) = &model.popup {
         draw_popup(frame, popup, model);
     }
@@ -96,19 +96,21 @@ fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
     ])
 }
 
-/// Returns what is wrong or, if all is well, what becomes of the items if one more server dies.
+/// Returns what is wrong or, if the cluster is healthy, what becomes of the items if one more
+/// server dies.
 fn problem_line(status: &Status) -> Line<'static> {
     match (status.problem_summary(), status.if_one_more_dies()) {
-        (Some(troubles), _) => Line::from(format!(" because {troubles}")).yellow(),
-        (None, then) => {
-            Line::from(then.map_or_else(String::new, |then| format!(" if one more server dies: {then}")))
-        }
+        (Some(problems), _) => Line::from(format!(" because {problems}")).yellow(),
+        (None, consequence) => Line::from(
+            consequence
+                .map_or_else(String::new, |consequence| format!(" if one more server dies: {consequence}")),
+        ),
     }
 }
 
-fn header_row(part: TopPane, model: &TopModel, names: &[&'static str]) -> Row<'static> {
+fn header_row(pane: TopPane, model: &TopModel, names: &[&'static str]) -> Row<'static> {
     let style = Style::new().add_modifier(Modifier::BOLD);
-    let style = if model.focus == part { style.fg(Color::Cyan) } else { style };
+    let style = if model.focus == pane { style.fg(Color::Cyan) } else { style };
     Row::new(names.iter().copied().map(Cell::from)).style(style)
 }
 
@@ -149,8 +151,8 @@ fn draw_sites(frame: &mut Frame, status: &Status, area: Rect) {
     frame.render_widget(Table::new(rows, widths).header(names), area);
 }
 
-fn highlight(model: &TopModel, part: TopPane) -> Style {
-    if model.focus == part { Style::new().add_modifier(Modifier::REVERSED) } else { Style::new() }
+fn highlight(model: &TopModel, pane: TopPane) -> Style {
+    if model.focus == pane { Style::new().add_modifier(Modifier::REVERSED) } else { Style::new() }
 }
 
 fn member_row(member: &MemberStatus) -> Row<'static> {
@@ -298,26 +300,27 @@ fn draw_events(frame: &mut Frame, model: &TopModel, area: Rect) {
     frame.render_widget(Paragraph::new(lines), rest);
 }
 
-/// Joins events that say the same of several items, so that the death of a server is not pushed out
-/// by what becomes of its items. Returns the newest of each with the number of the others.
+/// Groups events that differ only in their fields, so that a server failure is not pushed off the
+/// screen by the events of its items. Returns the newest of each group with the number of the
+/// others.
 fn group_similar_events<'e>(
     events: impl Iterator<Item = &'e (String, String)>,
-    most: usize,
+    max_groups: usize,
 ) -> Vec<(&'e str, &'e str, usize)> {
     // The fields begin at the first word with an equals sign.
     let text =
         |what: &'e str| what.split('=').next().and_then(|text| text.rsplit_once(' ')).map(|(text, _)| text);
-    let mut joined: Vec<(&str, &str, usize)> = Vec::new();
+    let mut groups: Vec<(&str, &str, usize)> = Vec::new();
     for (when, what) in events {
-        let is_full = joined.len() == most;
-        let near = joined.iter_mut().rev().take(MAX_GROUPING_DISTANCE);
+        let is_full = groups.len() == max_groups;
+        let near = groups.iter_mut().rev().take(MAX_GROUPING_DISTANCE);
         match near.into_iter().find(|(_, other, _)| what.contains('=') && text(other) == text(what)) {
             Some((.., more)) => *more += 1,
             None if is_full => break,
-            None => joined.push((when, what, 0)),
+            None => groups.push((when, what, 0)),
         }
     }
-    joined
+    groups
 }
 
 fn footer_line(model: &TopModel) -> Line<'static> {
@@ -328,10 +331,10 @@ fn footer_line(model: &TopModel) -> Line<'static> {
         Some((text, true)) => Line::from(format!(" {text}")).red(),
         Some((text, false)) => Line::from(format!(" {text}")).green(),
         None if !model.filter.is_empty() => {
-            Line::from(format!(" filter: {}   esc ends it", model.filter)).cyan()
+            Line::from(format!(" filter: {}   esc clears it", model.filter)).cyan()
         }
         None => {
-            Line::from(" tab part  w why  m move  d drain  a announce  r retry  / filter  ? keys  q quit")
+            Line::from(" tab pane  w why  m move  d drain  a announce  r retry  / filter  ? keys  q quit")
                 .dark_gray()
         }
     }

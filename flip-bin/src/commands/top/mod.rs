@@ -32,7 +32,7 @@ use crate::shared::explain;
 use crate::shared::outcome::{Failure, Outcome};
 use model::{KeyEffect, TopKey, TopModel, TopPopup, TopRequest};
 
-/// The pause before a daemon that has ended is asked again.
+/// The pause before reconnecting to the daemon.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long the answer of the daemon stays in the last line.
 const RESPONSE_DISPLAY_PERIOD: Duration = Duration::from_secs(8);
@@ -48,7 +48,7 @@ enum TopMessage {
     /// The answer to a command, and whether it is a refusal.
     Response(String, bool),
     Key(KeyEvent),
-    /// The terminal has another size, or is gone.
+    /// The terminal was resized.
     Resize,
     TerminalClosed,
 }
@@ -94,7 +94,7 @@ fn run_event_loop(
     inbox: &Receiver<TopMessage>,
 ) -> Outcome {
     let mut model = TopModel::default();
-    let mut said = None;
+    let mut response_at = None;
     loop {
         terminal.draw(|frame| draw::draw(frame, &model))?;
         // The screen is drawn at least once a second, because ages grow and answers expire.
@@ -114,7 +114,7 @@ fn run_event_loop(
                 TopMessage::Why(title, text) => model.popup = Some(TopPopup::Text { title, text, scroll: 0 }),
                 TopMessage::Response(text, refused) => {
                     model.last_response = Some((text, refused));
-                    said = Some(std::time::Instant::now());
+                    response_at = Some(std::time::Instant::now());
                 }
                 TopMessage::Resize => {}
                 TopMessage::TerminalClosed => return Ok(ExitCode::SUCCESS),
@@ -122,12 +122,14 @@ fn run_event_loop(
                     match translate_key(key).map_or(KeyEffect::Nothing, |key| model.handle_key(key)) {
                         KeyEffect::Nothing => {}
                         KeyEffect::Quit => return Ok(ExitCode::SUCCESS),
-                        KeyEffect::Send(wish) => spawn_request(Arc::clone(args), wish, messages.clone()),
+                        KeyEffect::Send(request) => {
+                            spawn_request(Arc::clone(args), request, messages.clone())
+                        }
                     }
                 }
             }
         }
-        if said.is_some_and(|at| at.elapsed() > RESPONSE_DISPLAY_PERIOD) {
+        if response_at.is_some_and(|at| at.elapsed() > RESPONSE_DISPLAY_PERIOD) {
             model.last_response = None;
         }
     }
@@ -164,10 +166,10 @@ fn watch_events(args: &Arc<TopArgs>, to: &Sender<TopMessage>) {
     spawn_stream_reader(
         args,
         to,
-        |seen| format!("/v1/events?from={}", seen + 1),
-        |seen, data| {
+        |last_seq| format!("/v1/events?from={}", last_seq + 1),
+        |last_seq, data| {
             let record: Record = parse_response(data)?;
-            *seen = record.seq;
+            *last_seq = record.seq;
             Ok(TopMessage::Event(Box::new(record)))
         },
     );
@@ -182,12 +184,14 @@ fn spawn_stream_reader(
 ) {
     let (args, to) = (Arc::clone(args), to.clone());
     std::thread::spawn(move || {
-        let mut seen = 0;
+        let mut last_seq = 0;
         loop {
-            let why = match ApiClient::from_args(&args.daemon).and_then(|client| client.stream(&path(seen))) {
+            let why = match ApiClient::from_args(&args.daemon)
+                .and_then(|client| client.stream(&path(last_seq)))
+            {
                 Ok(events) => {
                     for event in events.filter(|event| event.kind.is_empty()) {
-                        let message = read(&mut seen, &event.data);
+                        let message = read(&mut last_seq, &event.data);
                         if to
                             .send(
                                 message.unwrap_or_else(|error| TopMessage::Disconnected(format_error(error))),
@@ -198,8 +202,8 @@ fn spawn_stream_reader(
                         }
                     }
                     // The next daemon numbers its events from the start.
-                    seen = 0;
-                    "the daemon has ended".to_owned()
+                    last_seq = 0;
+                    "the daemon has exited".to_owned()
                 }
                 Err(error) => format_error(error),
             };
@@ -211,12 +215,12 @@ fn spawn_stream_reader(
     });
 }
 
-/// Sends a command to the daemon in a thread of its own, so that the screen goes on.
-fn spawn_request(args: Arc<TopArgs>, wish: TopRequest, to: Sender<TopMessage>) {
+/// Sends a command to the daemon in a thread of its own, so that the screen keeps updating.
+fn spawn_request(args: Arc<TopArgs>, request: TopRequest, to: Sender<TopMessage>) {
     std::thread::spawn(move || {
-        let asked = ApiClient::from_args(&args.daemon).and_then(|client| send_request(&client, &wish));
-        // The program may be ending by now.
-        let _ = to.send(asked.unwrap_or_else(|error| TopMessage::Response(format_error(error), true)));
+        let result = ApiClient::from_args(&args.daemon).and_then(|client| send_request(&client, &request));
+        // The program may be exiting by now.
+        let _ = to.send(result.unwrap_or_else(|error| TopMessage::Response(format_error(error), true)));
     });
 }
 
@@ -225,8 +229,8 @@ fn format_error(error: ClientError) -> String {
     format!("{:#}", Failure::from(error).error)
 }
 
-fn send_request(client: &ApiClient, wish: &TopRequest) -> Result<TopMessage, ClientError> {
-    let path = match wish {
+fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, ClientError> {
+    let path = match request {
         TopRequest::Why(item) => {
             let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(item)))?;
             return Ok(TopMessage::Why(format!("why {item}"), explain::render(&why)));
@@ -237,15 +241,15 @@ fn send_request(client: &ApiClient, wish: &TopRequest) -> Result<TopMessage, Cli
         TopRequest::Retry(item) => format!("/v1/retry/{}", percent_encode(item)),
         TopRequest::Move { .. } => "/v1/edit".to_owned(),
     };
-    let body = match wish {
+    let body = match request {
         TopRequest::Move { system, item, to } => {
             Some(json!({ "edits": [{ "move_item": { "system": system, "item": item, "to": to } }] }))
         }
         _ => None,
     };
     // An edit has to wait for the disks of other servers.
-    let limit = if body.is_some() { REQUEST_TIMEOUT * 2 } else { REQUEST_TIMEOUT };
-    let answer: Value = client.send(Method::POST, &path, body.as_ref(), limit)?;
+    let timeout = if body.is_some() { REQUEST_TIMEOUT * 2 } else { REQUEST_TIMEOUT };
+    let answer: Value = client.send(Method::POST, &path, body.as_ref(), timeout)?;
     let text = answer.get("done").and_then(Value::as_str).unwrap_or("done");
     Ok(TopMessage::Response(text.to_owned(), false))
 }

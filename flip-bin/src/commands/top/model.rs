@@ -1,4 +1,4 @@
-//! The content of `flip top`, and the effects of keys. It reads no terminal and asks no daemon.
+//! The state of `flip top`, and the effects of keys. It does no I/O.
 
 use std::collections::VecDeque;
 
@@ -23,7 +23,7 @@ pub enum TopPopup {
     /// A text to read, scrolled down by so many lines.
     Text { title: String, text: String, scroll: u16 },
     /// A command that has to be confirmed.
-    Confirm { question: String, wish: TopRequest },
+    Confirm { question: String, request: TopRequest },
     /// The choice of the server to which an item moves.
     Choose { item: String, servers: Vec<String>, at: usize },
     /// The text that items are filtered by.
@@ -51,7 +51,7 @@ pub enum TopKey {
     Enter,
     Escape,
     Backspace,
-    /// Ends the program, even if a window is open.
+    /// Quits the program, even if a window is open.
     Quit,
     Char(char),
 }
@@ -152,8 +152,8 @@ impl TopModel {
 
     fn handle_popup_key(&mut self, popup: TopPopup, key: TopKey) -> KeyEffect {
         match (popup, key) {
-            (TopPopup::Confirm { wish, .. }, TopKey::Enter | TopKey::Char('y')) => {
-                return KeyEffect::Send(wish);
+            (TopPopup::Confirm { request, .. }, TopKey::Enter | TopKey::Char('y')) => {
+                return KeyEffect::Send(request);
             }
             (TopPopup::Confirm { .. }, _) | (_, TopKey::Escape) => {}
             (TopPopup::Text { title, text, scroll }, TopKey::Up | TopKey::Down | TopKey::Page(_)) => {
@@ -212,7 +212,7 @@ impl TopModel {
             |item: &&ItemStatus| item.holders.iter().any(|h| h.server == id && h.state == ItemState::Active);
         let held = self.status.iter().flat_map(|s| &s.items).filter(held).count();
         let question = format!("Move the {held} items of {id} to other servers, until it is undrained?");
-        self.popup = Some(TopPopup::Confirm { question, wish: TopRequest::Drain(id) });
+        self.popup = Some(TopPopup::Confirm { question, request: TopRequest::Drain(id) });
         KeyEffect::Nothing
     }
 
@@ -226,8 +226,8 @@ impl TopModel {
         self.popup = Some(TopPopup::Choose { item, servers, at: 0 });
     }
 
-    fn request_for_selected_item(&self, wish: fn(String) -> TopRequest) -> KeyEffect {
-        self.selected_item().map_or(KeyEffect::Nothing, |item| KeyEffect::Send(wish(item.item.clone())))
+    fn request_for_selected_item(&self, request: fn(String) -> TopRequest) -> KeyEffect {
+        self.selected_item().map_or(KeyEffect::Nothing, |item| KeyEffect::Send(request(item.item.clone())))
     }
 
     fn selected_item(&self) -> Option<&ItemStatus> {
@@ -259,7 +259,7 @@ up, down    select; in events: back and forth
 /           filter items by a part of the name, a system or a holder
 w, enter    why is this item where it is
 m           move this item to another server
-d           drain this server, or end that
+d           drain this server, or undrain it
 a           announce this item again (where it is on this host)
 r           try failed hooks of this item again
 q           quit";

@@ -58,7 +58,7 @@ fn all_parts_fit_into_80_by_24() {
 }
 
 #[test]
-fn a_death_is_not_pushed_out_by_what_follows() {
+fn a_server_failure_is_not_pushed_out_by_item_events() {
     let mut model = model();
     model.push_event("12:00:02.000Z".to_owned(), "member is down server=c".to_owned());
     for item in 0..9 {
@@ -71,7 +71,7 @@ fn a_death_is_not_pushed_out_by_what_follows() {
 }
 
 #[test]
-fn sites_stand_below_the_servers() {
+fn sites_are_below_the_servers() {
     let site = |name: &str, state: &str, items: &[&str]| SiteStatus {
         name: name.into(),
         state: state.into(),
@@ -94,20 +94,20 @@ fn sites_stand_below_the_servers() {
 }
 
 #[test]
-fn what_is_wrong_stands_first() {
+fn problems_come_first() {
     let mut model = model();
     let status = model.status.as_mut().unwrap();
     status.items[0].holders.clear();
     assert!(picture(&model).starts_with(" 1 NOWHERE "), "{}", picture(&model));
     model.status.as_mut().unwrap().has_quorum = false;
     assert!(picture(&model).starts_with(" ISOLATED "));
-    model.connection_error = Some("the daemon has ended".to_owned());
+    model.connection_error = Some("the daemon has exited".to_owned());
     assert!(picture(&model).starts_with(" NO ANSWER "));
-    assert!(picture(&model).contains("the daemon has ended"));
+    assert!(picture(&model).contains("the daemon has exited"));
 }
 
 #[test]
-fn a_drain_is_confirmed_and_its_end_is_not() {
+fn drain_needs_confirmation_and_undrain_does_not() {
     let mut model = model();
     assert_eq!(model.handle_key(TopKey::Char('d')), KeyEffect::Nothing);
     assert!(picture(&model).contains("Move the 3 items of a to other servers"), "{}", picture(&model));
@@ -163,7 +163,7 @@ fn long_answers_scroll_and_selections_stay_inside() {
 }
 
 #[test]
-fn the_picture_that_is_tested_has_all_that_is_drawn() {
+fn the_test_status_has_all_that_is_drawn() {
     let status = status();
     assert!(
         matches!(&status.members[2].case, Some(CaseStatus { down_ballots, .. }) if down_ballots == &["b"])

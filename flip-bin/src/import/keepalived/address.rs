@@ -12,8 +12,8 @@ use super::blocks::ConfigBlock;
 /// A virtual address of one host.
 #[derive(Clone, Debug)]
 pub struct VirtualAddress {
-    /// As flip writes it, such as `10.0.0.9/24`. If it is none, the words of the file, which `flip
-    /// check` refuses.
+    /// In flip's notation, such as `10.0.0.9/24`. An invalid address is kept as written, and `flip
+    /// check` rejects it.
     pub text: String,
     pub ip: Option<IpAddr>,
     pub interface: Option<String>,
@@ -96,13 +96,13 @@ fn parse_virtual_address(
     let (text, ip) = match parse(word) {
         Some(found) => (format_address(found), Some(found.0)),
         None => {
-            let place = &line.location;
+            let location = &line.location;
             report.lost_address(format!(
-                "{place}: `{word}` of {item} is not an address; expected one such as 10.0.0.9/24"
+                "{location}: `{word}` of {item} is not an address; expected one such as 10.0.0.9/24"
             ));
             push_unique(
                 comments,
-                format!("{word} ({place}) is not an address: write the right one, or remove it."),
+                format!("{word} ({location}) is not an address: write the right one, or remove it."),
             );
             (word.to_owned(), None)
         }
@@ -143,8 +143,8 @@ pub fn parse_route(line: &ConfigBlock) -> (RouteOrRule, Option<String>) {
         }
     }
     keys.retain(|_, value| !value.is_null());
-    let whole = keys.contains_key("to") && is_same_family(&keys, &["to", "via", "src"]);
-    (if whole { Ok(keys) } else { Err("flip cannot set such a route".into()) }, interface)
+    let is_valid = keys.contains_key("to") && is_same_family(&keys, &["to", "via", "src"]);
+    (if is_valid { Ok(keys) } else { Err("flip cannot set such a route".into()) }, interface)
 }
 
 /// Reads a line of `virtual_rules`.
@@ -172,19 +172,19 @@ pub fn parse_rule(line: &ConfigBlock) -> RouteOrRule {
     }
 }
 
-/// Returns whether the networks and addresses under these keys are of one kind.
+/// Returns whether the networks and addresses under these keys are of one address family.
 fn is_same_family(keys: &Map<String, Value>, named: &[&str]) -> bool {
-    let mut kinds = Vec::new();
+    let mut families = Vec::new();
     for key in named {
         match keys.get(*key).and_then(Value::as_str) {
             None | Some("default") => {}
             Some(text) => match parse_ip_or_net(text) {
-                Some(ip) => kinds.push(ip.is_ipv4()),
+                Some(ip) => families.push(ip.is_ipv4()),
                 None => return false,
             },
         }
     }
-    kinds.windows(2).all(|pair| pair[0] == pair[1])
+    families.windows(2).all(|pair| pair[0] == pair[1])
 }
 
 fn parse_ip_or_net(text: &str) -> Option<IpAddr> {

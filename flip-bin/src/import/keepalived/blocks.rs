@@ -1,4 +1,4 @@
-//! The blocks of a keepalived.conf: words, and what stands between the braces after them.
+//! The blocks of a keepalived.conf: a line of words, and the lines between the braces after it.
 
 use super::lines::{ConfigLine, LineLocation};
 
@@ -34,7 +34,7 @@ impl ConfigBlock {
     }
 }
 
-/// Blocks that stand alone. One inside another block means that a brace is missing before it.
+/// Blocks that are never nested. One inside another block means that a brace is missing before it.
 const TOP_LEVEL_BLOCKS: [&str; 12] = [
     "global_defs",
     "vrrp_instance",
@@ -49,7 +49,7 @@ const TOP_LEVEL_BLOCKS: [&str; 12] = [
     "static_rules",
     "garp_group",
 ];
-/// Blocks without blocks in them. Another block of the same instance inside one means the same.
+/// Blocks without blocks in them. One of them inside another also means a missing brace.
 const LEAF_BLOCKS: [&str; 12] = [
     "authentication",
     "virtual_ipaddress",
@@ -74,50 +74,51 @@ enum BlockToken {
     Close,
 }
 
-/// Puts lines into blocks. Braces that are missing or too many are named and made up for.
+/// Puts lines into blocks. Missing and surplus braces are reported and repaired.
 pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBlock> {
     let mut done = Vec::new();
     let mut open: Vec<ConfigBlock> = Vec::new();
-    for ConfigLine { location: place, text } in lines {
+    for ConfigLine { location, text } in lines {
         let mut words = Vec::new();
         for token in tokenize(text) {
             match token {
                 BlockToken::Word(word) => words.push(word),
                 BlockToken::Open if open.len() >= MAX_BLOCK_DEPTH => {
-                    problems
-                        .push(format!("{place}: found more than {MAX_BLOCK_DEPTH} blocks inside each other"));
+                    problems.push(format!(
+                        "{location}: found more than {MAX_BLOCK_DEPTH} blocks inside each other"
+                    ));
                 }
                 BlockToken::Open => {
                     let before = open.last_mut().map_or(&mut done, |block| &mut block.children);
-                    // The brace may stand on the line after its words.
+                    // The brace may be on the line after its words.
                     let mut block = match before.pop_if(|last| words.is_empty() && !last.has_braces) {
                         Some(last) => last,
-                        None => new_block(place, std::mem::take(&mut words)),
+                        None => new_block(location, std::mem::take(&mut words)),
                     };
                     block.has_braces = true;
-                    let missing = |outer: &ConfigBlock| {
+                    let is_unclosed = |outer: &ConfigBlock| {
                         TOP_LEVEL_BLOCKS.contains(&block.keyword())
                             || LEAF_BLOCKS.contains(&block.keyword())
                                 && LEAF_BLOCKS.contains(&outer.keyword())
                     };
-                    while open.last().is_some_and(missing) {
-                        let never = open.last().map(|outer| {
+                    while open.last().is_some_and(is_unclosed) {
+                        let problem = open.last().map(|outer| {
                             format!("{}: `{}` has no closing brace", outer.location, outer.text())
                         });
-                        problems.extend(never);
+                        problems.extend(problem);
                         close_block(&mut open, &mut done);
                     }
                     open.push(block);
                 }
                 BlockToken::Close => {
-                    add_line(&mut open, &mut done, place, &mut words);
+                    add_line(&mut open, &mut done, location, &mut words);
                     if !close_block(&mut open, &mut done) {
-                        problems.push(format!("{place}: found `}}`, but no block is open there"));
+                        problems.push(format!("{location}: found `}}`, but no block is open there"));
                     }
                 }
             }
         }
-        add_line(&mut open, &mut done, place, &mut words);
+        add_line(&mut open, &mut done, location, &mut words);
     }
     while let Some(block) = open.last() {
         problems.push(format!("{}: `{}` has no closing brace", block.location, block.text()));
@@ -126,19 +127,19 @@ pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBloc
     done
 }
 
-fn new_block(place: &LineLocation, words: Vec<String>) -> ConfigBlock {
-    ConfigBlock { location: place.clone(), words, children: Vec::new(), has_braces: false }
+fn new_block(location: &LineLocation, words: Vec<String>) -> ConfigBlock {
+    ConfigBlock { location: location.clone(), words, children: Vec::new(), has_braces: false }
 }
 
 /// Adds a line to the innermost open block.
 fn add_line(
     open: &mut [ConfigBlock],
     done: &mut Vec<ConfigBlock>,
-    place: &LineLocation,
+    location: &LineLocation,
     words: &mut Vec<String>,
 ) {
     if !words.is_empty() {
-        let block = new_block(place, std::mem::take(words));
+        let block = new_block(location, std::mem::take(words));
         open.last_mut().map_or(done, |outer| &mut outer.children).push(block);
     }
 }

@@ -1,7 +1,7 @@
 //! Tracked scripts, processes and interfaces, as checks of flip.
 //!
-//! All servers have the same checks. Where hosts check in different ways, one program looks on
-//! which of them it runs.
+//! All servers have the same checks. Where hosts check in different ways, one shell command selects
+//! the check by `$FLIP_NODE`.
 
 use serde_json::{Value, json};
 
@@ -12,16 +12,16 @@ use super::instance::VrrpUnit;
 use super::merge::ItemDraft;
 use super::scripts::{self, SHELL};
 
-/// Checks of one item.
+/// The maximum number of checks of one item.
 const MAX_CHECKS: usize = 16;
 
 /// A check of an instance.
 #[derive(Clone, Debug, PartialEq)]
 pub struct InstanceCheck {
-    /// The script or interface that it looks at.
+    /// The script or interface that it tracks.
     pub name: String,
     pub value: Value,
-    /// A number that it adds to the priority. 0: its failure is that of the server.
+    /// Added to the VRRP priority. With 0, a failure puts the instance into the FAULT state.
     pub weight: i32,
 }
 
@@ -41,7 +41,7 @@ pub fn read_track_block(
         let inverted = weight.map(|at| line.word(at + 2) == Some("reverse"));
         let weight = weight.and_then(|at| line.word(at + 1)?.parse::<i32>().ok());
         for name in names.iter().filter(|name| *name != own) {
-            let (value, usual, is_inverted) = if block.keyword() == "track_interface" {
+            let (value, default_weight, is_inverted) = if block.keyword() == "track_interface" {
                 (scripts::carrier_check(name), 0, false)
             } else if let Some(script) = host.scripts.iter().find(|script| script.name == *name) {
                 script.comments.iter().for_each(|comment| push_unique(&mut unit.comments, comment.clone()));
@@ -49,8 +49,8 @@ pub fn read_track_block(
             } else {
                 (Value::Null, 0, false)
             };
-            let turns = inverted.is_some_and(|inverted| inverted != is_inverted) && !value.is_null();
-            let value = if turns { scripts::invert_check(&value) } else { value };
+            let must_invert = inverted.is_some_and(|inverted| inverted != is_inverted) && !value.is_null();
+            let value = if must_invert { scripts::invert_check(&value) } else { value };
             if value.is_null() {
                 report.note(format!(
                     "{}: `{name}` is tracked, but no file says how to check it",
@@ -62,7 +62,7 @@ pub fn read_track_block(
                 );
                 continue;
             }
-            let check = InstanceCheck { name: name.clone(), value, weight: weight.unwrap_or(usual) };
+            let check = InstanceCheck { name: name.clone(), value, weight: weight.unwrap_or(default_weight) };
             if !unit.checks.contains(&check) {
                 unit.checks.push(check);
             }

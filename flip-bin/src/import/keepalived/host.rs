@@ -21,7 +21,7 @@ pub struct KeepalivedHost {
     pub id: String,
     /// None without a `router_id`.
     pub router_id: Option<String>,
-    /// Where addresses are put that name no interface.
+    /// The interface of addresses that name none.
     pub interface: String,
     pub scripts: Vec<TrackScript>,
     pub units: Vec<VrrpUnit>,
@@ -41,7 +41,7 @@ pub struct KeepalivedHost {
 pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -> KeepalivedHost {
     let mut host = KeepalivedHost { file, interface: "eth0".to_owned(), ..KeepalivedHost::default() };
     let named = |words: &'static [&str]| blocks.iter().filter(move |block| words.contains(&block.keyword()));
-    let mut unneeded = Vec::new();
+    let mut ignored = Vec::new();
     for line in named(&["global_defs"]).flat_map(|block| &block.children) {
         let value = line.word(1).unwrap_or_default();
         match line.keyword() {
@@ -52,12 +52,12 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
             }
             word if instance::read_garp_setting(word, value, &mut host.announce_keys) => {}
             word => match unsupported::reason(word) {
-                reason if unsupported::is_common(reason) => unneeded.push((word.to_owned(), reason)),
-                reason => unneeded.push((line.text(), reason)),
+                reason if unsupported::is_common(reason) => ignored.push((word.to_owned(), reason)),
+                reason => ignored.push((line.text(), reason)),
             },
         }
     }
-    // Scripts and instances may stand in any order.
+    // Scripts and instances may appear in any order.
     host.scripts = named(&["vrrp_script"]).map(scripts::read_vrrp_script).collect();
     host.scripts.extend(named(&["vrrp_track_process"]).map(scripts::read_track_process));
     for block in named(&["vrrp_instance"]) {
@@ -73,35 +73,39 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
     host.collect_addresses();
     let known = ["global_defs", "vrrp_script", "vrrp_track_process", "vrrp_instance", "vrrp_sync_group"];
     for block in blocks.iter().filter(|block| !known.contains(&block.keyword())) {
-        report_unsupported_block(block, &mut host, &mut unneeded, report);
+        report_unsupported_block(block, &mut host, &mut ignored, report);
     }
-    comment_ignored_settings(&mut host.comments, &unneeded);
+    comment_ignored_settings(&mut host.comments, &ignored);
     host
 }
 
-/// Names a block that flip cannot take over, with the addresses in it.
+/// Reports a block that flip cannot import, with the addresses in it.
 fn report_unsupported_block(
     block: &ConfigBlock,
     host: &mut KeepalivedHost,
-    unneeded: &mut Vec<(String, &'static str)>,
+    ignored: &mut Vec<(String, &'static str)>,
     report: &mut ImportMessages,
 ) {
-    let place = &block.location;
+    let location = &block.location;
     let text = block.text();
     match block.keyword() {
         "virtual_server" => {
             let own = block.word(1).and_then(parse).map(|(ip, _)| ip);
             let held = own.is_none_or(|ip| host.virtual_ips.contains(&ip));
-            let place_of = if held { "" } else { ", whose address is in no vrrp_instance" };
+            let remark = if held { "" } else { ", whose address is in no vrrp_instance" };
             report.note(format!(
-                "{place}: `{text}`{place_of} is not imported: flip balances no load. Keep keepalived for it, without \
+                "{location}: `{text}`{remark} is not imported: flip is not a load balancer. Keep keepalived for it, without \
                  its vrrp_instance blocks"
             ));
-            push_unique(&mut host.comments, format!("{text} ({place}) is not here: flip balances no load."));
+            push_unique(
+                &mut host.comments,
+                format!("{text} ({location}) is not here: flip is not a load balancer."),
+            );
         }
-        "virtual_server_group" => {
-            push_unique(&mut host.comments, format!("{text} ({place}) is not here: flip balances no load."))
-        }
+        "virtual_server_group" => push_unique(
+            &mut host.comments,
+            format!("{text} ({location}) is not here: flip is not a load balancer."),
+        ),
         "static_ipaddress" => {
             let why =
                 "keepalived sets it on this host for good; put it into the host's network configuration";
@@ -123,21 +127,21 @@ fn report_unsupported_block(
                 ));
             }
             let lines: Vec<_> = block.children.iter().map(ConfigBlock::text).collect();
-            unneeded
+            ignored
                 .push((format!("{text} {{ {} }}", lines.join("; ")), unsupported::reason(block.keyword())));
         }
-        word => unneeded.push((text.clone(), unsupported::reason(word))),
+        word => ignored.push((text.clone(), unsupported::reason(word))),
     }
 }
 
 impl KeepalivedHost {
-    /// Returns what messages call it: its file, and its id if the file speaks of several hosts.
+    /// Returns its name in messages: its file, and its id if the file describes several hosts.
     pub fn display_name(&self, hosts: &[Self]) -> String {
         let alone = hosts.iter().filter(|host| host.file == self.file).count() < 2;
         if alone { self.file.clone() } else { format!("{} in {}", self.id, self.file) }
     }
 
-    /// Collects what its instances say about itself and its peers.
+    /// Collects the virtual, own and peer addresses of its instances.
     fn collect_addresses(&mut self) {
         for unit in &self.units {
             self.virtual_ips.extend(unit.addresses.iter().filter_map(|address| address.ip));

@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 
 use super::super::source::SourceFile;
 
-/// More files than this are not meant.
+/// A pattern that matches more files is taken for a mistake.
 const MAX_INCLUDED_FILES: usize = 1000;
 
 /// The folder of keepalived.conf. A copy of that file mostly has the included ones beside it.
@@ -15,19 +15,19 @@ const KEEPALIVED_DIR: &str = "/etc/keepalived/";
 /// Reads the files that a pattern names, in the order of their names. `folder` is that of the file
 /// with the `include` line.
 pub fn find(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
-    let is_home = std::path::absolute(folder).is_ok_and(|folder| folder.starts_with(KEEPALIVED_DIR));
+    let is_original = std::path::absolute(folder).is_ok_and(|folder| folder.starts_with(KEEPALIVED_DIR));
     let patterns = expand_braces(pattern);
     let mut files = Vec::new();
     for pattern in &patterns {
-        let beside = pattern.strip_prefix(KEEPALIVED_DIR).filter(|_| !is_home);
+        let beside = pattern.strip_prefix(KEEPALIVED_DIR).filter(|_| !is_original);
         let mut found = beside.map_or_else(|| Ok(Vec::new()), |pattern| read_glob(folder, pattern))?;
         if found.is_empty() {
             found = read_glob(folder, pattern)?;
         }
         files.append(&mut found);
     }
-    // An empty folder of the host itself is as keepalived found it.
-    if files.is_empty() && !(is_home && patterns.iter().any(|pattern| has_folder(folder, pattern))) {
+    // On the original host, an empty folder is no error: keepalived found no files there either.
+    if files.is_empty() && !(is_original && patterns.iter().any(|pattern| has_folder(folder, pattern))) {
         bail!("`include {pattern}` names no file here: copy the files of that host beside this one");
     }
     Ok(files)
@@ -93,13 +93,13 @@ fn glob_matches(pattern: &[u8], name: &[u8]) -> bool {
             let (Some(end), Some(&first)) = (rest.iter().position(|&b| b == b']'), name.first()) else {
                 return false;
             };
-            let (set, not) = match &rest[..end] {
+            let (set, negated) = match &rest[..end] {
                 [b'!' | b'^', set @ ..] => (set, true),
                 set => (set, false),
             };
             let listed = set.contains(&first)
                 || set.windows(3).any(|range| range[1] == b'-' && (range[0]..=range[2]).contains(&first));
-            listed != not && glob_matches(&rest[end + 1..], &name[1..])
+            listed != negated && glob_matches(&rest[end + 1..], &name[1..])
         }
         [byte, rest @ ..] => name.first() == Some(byte) && glob_matches(rest, &name[1..]),
     }

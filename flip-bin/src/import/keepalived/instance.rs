@@ -32,7 +32,7 @@ pub struct VrrpUnit {
     pub rules: Vec<ConfigBlock>,
     pub notify: NotifyScripts,
     pub comments: Vec<String>,
-    /// Settings that flip does without, each with the reason. They are named once for all items.
+    /// Settings that flip ignores, each with the reason. They are reported once for all items.
     pub ignored_settings: Vec<(String, &'static str)>,
     pub checks: Vec<InstanceCheck>,
     /// Addresses of this host itself.
@@ -56,7 +56,7 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
     let interface = find("interface").unwrap_or(&host.interface).to_owned();
     let interface = interface_name(&interface, block, &mut unit.comments, report);
     let mut vmac = None;
-    let mut unneeded = Vec::new();
+    let mut ignored = Vec::new();
     for line in &block.children {
         let value = line.word(1).unwrap_or_default();
         match line.keyword() {
@@ -96,13 +96,13 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
             _ if unit.notify.read_line(line, "INSTANCE", &name, unit.priority, &mut unit.comments) => {}
             word => match unsupported::reason(word) {
                 reason if unsupported::is_common(reason) => unit.ignored_settings.push((word.to_owned(), reason)),
-                reason => unneeded.push((line.text(), reason)),
+                reason => ignored.push((line.text(), reason)),
             },
         }
     }
-    comment_ignored_settings(&mut unit.comments, &unneeded);
+    comment_ignored_settings(&mut unit.comments, &ignored);
     for address in &mut unit.addresses {
-        // `dev` may name the link with the virtual hardware address, which flip makes itself.
+        // `dev` may name the link with the virtual MAC address, which flip creates itself.
         let named =
             address.interface.take().filter(|dev| Some(dev) != vmac.as_ref() && !dev.starts_with("vrrp."));
         let named = named.map(|dev| interface_name(&dev, block, &mut unit.comments, report));
@@ -128,9 +128,9 @@ fn interface_name(
     {
         return real.to_owned();
     }
-    let place = &block.location;
+    let location = &block.location;
     report.note(format!(
-        "{place}: `{name}` is not the name of an interface; `auto` chooses the one in the same network"
+        "{location}: `{name}` is not the name of an interface; `auto` chooses the one in the same network"
     ));
     push_unique(
         comments,
@@ -159,28 +159,28 @@ fn attach_to_address(
 ) -> bool {
     let Ok(keys) = found else { return false };
     let ip = |text: &str| text.split('/').next().and_then(|ip| ip.parse::<IpAddr>().ok());
-    let kind = keys.values().filter_map(Value::as_str).find_map(ip);
-    let home = addresses.iter_mut().find(|address| {
-        address.ip.is_some_and(|ip| kind.is_none_or(|kind| kind.is_ipv4() == ip.is_ipv4()))
+    let family = keys.values().filter_map(Value::as_str).find_map(ip);
+    let target = addresses.iter_mut().find(|address| {
+        address.ip.is_some_and(|ip| family.is_none_or(|family| family.is_ipv4() == ip.is_ipv4()))
             && interface.as_ref().is_none_or(|interface| address.interface.as_ref() == Some(interface))
             && address.keys.get(key).and_then(Value::as_array).is_none_or(|list| list.len() < 16)
     });
-    let Some(home) = home else { return false };
+    let Some(target) = target else { return false };
     let new = Value::from(keys);
-    let list = home.keys.entry(key).or_insert_with(|| json!([])).as_array_mut();
+    let list = target.keys.entry(key).or_insert_with(|| json!([])).as_array_mut();
     list.filter(|list| !list.contains(&new)).into_iter().for_each(|list| list.push(new.clone()));
     true
 }
 
-/// Names the routes and rules that have no place in the item.
+/// Reports the routes and rules that fit no address of the item.
 pub fn report_unattached(unit: &mut VrrpUnit, report: &mut ImportMessages) {
     let VrrpUnit { comments, name, routes, rules, .. } = unit;
     let routes = routes.iter().map(|line| ("route", line, address::parse_route(line).0));
     for (what, line, found) in
         routes.chain(rules.iter().map(|line| ("rule", line, address::parse_rule(line))))
     {
-        let lacks = "it needs an address on the same interface in this item".to_owned();
-        let (why, text) = (found.err().unwrap_or(lacks), line.text());
+        let no_address = "it needs an address on the same interface in this item".to_owned();
+        let (why, text) = (found.err().unwrap_or(no_address), line.text());
         report.note(format!(
             "{}: the {what} `{text}` of {name} is missing in the result: {why}",
             line.location
@@ -203,7 +203,8 @@ pub fn read_garp_setting(word: &str, value: &str, keys: &mut Map<String, Value>)
             let refresh = seconds_to_millis(value, 0, 86_400_000);
             ("refresh", refresh.map(|ms| json!(if ms == 0 { 0 } else { ms.max(1000) })))
         }
-        // Without a pause, one lost moment would cost all of them: flip's own is short enough.
+        // Without a pause, one burst of loss would drop all announcements. flip's default is short
+        // enough.
         "garp_interval" if seconds_to_millis(value, 0, 60_000) == Some(0) => return true,
         "garp_interval" => ("interval", seconds_to_millis(value, 10, 60_000).map(Value::from)),
         _ => return false,
@@ -254,17 +255,17 @@ pub fn read_sync_group(
         }
         group.merge(&mut unit);
     }
-    let mut unneeded = Vec::new();
+    let mut ignored = Vec::new();
     for line in rest {
         match line.keyword() {
             "track_script" | "track_process" | "track_interface" => {
                 checks::read_track_block(line, "", host, &mut group, report)
             }
             _ if group.notify.read_line(line, "GROUP", &name, group.priority, &mut group.comments) => {}
-            word => unneeded.push((line.text(), unsupported::reason(word))),
+            word => ignored.push((line.text(), unsupported::reason(word))),
         }
     }
-    comment_ignored_settings(&mut group.comments, &unneeded);
+    comment_ignored_settings(&mut group.comments, &ignored);
     (!group.instances.is_empty()).then_some(group)
 }
 

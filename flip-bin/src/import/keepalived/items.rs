@@ -1,4 +1,4 @@
-//! Makes items of what the hosts say about their instances.
+//! Builds items from the merged instances of all hosts.
 
 use std::collections::HashSet;
 
@@ -21,9 +21,10 @@ pub fn build_systems(
     servers: &mut [ImportedServer],
     report: &mut ImportMessages,
 ) -> (ImportedSystem, Vec<ImportedSystem>) {
-    let usual: Vec<String> = (0..hosts.len()).map(|host| most_used_interface(&drafts, host, hosts)).collect();
-    let main = usual.first().cloned().unwrap_or_else(|| "eth0".to_owned());
-    for (server, interface) in servers.iter_mut().zip(&usual) {
+    let default_interfaces: Vec<String> =
+        (0..hosts.len()).map(|host| most_used_interface(&drafts, host, hosts)).collect();
+    let main = default_interfaces.first().cloned().unwrap_or_else(|| "eth0".to_owned());
+    for (server, interface) in servers.iter_mut().zip(&default_interfaces) {
         if *interface != main {
             server.interface = Some(interface.clone());
         }
@@ -35,8 +36,8 @@ pub fn build_systems(
     let mut names: HashSet<String> = HashSet::new();
     let mut system_names = HashSet::from(["ip".to_owned()]);
     let mut macs: Vec<Value> = Vec::new();
-    // Whether a comment has said where scripts may write.
-    let mut is_told = false;
+    // The comment on where scripts may write is added only once.
+    let mut write_hint_added = false;
     for mut draft in drafts {
         // The highest priority wins; equal ones stay in the order of the files.
         draft.sort_by_key(|(_, unit)| std::cmp::Reverse((unit.priority, unit.is_master)));
@@ -44,13 +45,15 @@ pub fn build_systems(
         let mut keys = Map::new();
         let Some((_, first)) = draft.first() else { continue };
         let name = unique_name(&mut names, &first.name);
-        let found = merge_addresses(&draft, hosts, &usual, &mut comments, report);
+        let found = merge_addresses(&draft, hosts, &default_interfaces, &mut comments, report);
         let mut new = Vec::new();
         for (ip, interface, value) in found {
             let place = (ip, interface);
             if seen.contains(&place) {
                 let ip = place.0;
-                report.note(format!("{ip} stands in {name} and once before that; only the first one counts"));
+                report.note(format!(
+                    "{ip} is listed in {name} and in an earlier item; only the first one counts"
+                ));
                 push_unique(
                     &mut comments,
                     format!("{ip} is listed before this, and can be in one place only."),
@@ -74,7 +77,7 @@ pub fn build_systems(
             }
             continue;
         }
-        if notify.is_some() && !std::mem::replace(&mut is_told, true) {
+        if notify.is_some() && !std::mem::replace(&mut write_hint_added, true) {
             let note = "notify: the systemd unit of flip lets scripts write below /var/lib/flip only. For a log in \
                         /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
             push_unique(&mut comments, note.to_owned());

@@ -13,7 +13,7 @@ use anyhow::bail;
 use super::super::source::SourceFile;
 use super::{include, repeat};
 
-/// More lines than any real file has: a file that includes or repeats itself ends here.
+/// More lines than any real file has: a file that includes or repeats itself hits this limit.
 const MAX_EXPANDED_LINES: usize = 1_000_000;
 /// Nested definitions and files.
 const MAX_EXPANSION_DEPTH: usize = 16;
@@ -38,15 +38,15 @@ pub struct ConfigLine {
     pub text: String,
 }
 
-/// The lines of a file that count for one host.
+/// The lines of a file that apply to one host.
 #[derive(Debug, Default)]
 pub struct PreprocessedLines {
     pub lines: Vec<ConfigLine>,
     /// The hosts that `@host` lines name.
     pub hosts: Vec<String>,
-    /// Lines that could not be followed.
+    /// Messages about lines that could not be interpreted.
     pub problems: Vec<String>,
-    /// The `include` lines whose files are not here, with whatever addresses these have.
+    /// The `include` lines whose files are missing. Their addresses are lost.
     pub missing_includes: Vec<String>,
     variables: HashMap<String, String>,
     /// How many lines were read, also those that gave none.
@@ -69,10 +69,10 @@ impl PreprocessedLines {
         let folder = source.path.parent().unwrap_or(Path::new(""));
         let mut text = source.text.lines().zip(1..);
         while let Some((first, line)) = text.next() {
-            let place = LineLocation { file: Rc::clone(&name), line };
+            let location = LineLocation { file: Rc::clone(&name), line };
             let mut whole = strip_comment(first).trim_end().to_owned();
-            // A definition may go on after a backslash. Comments in it are skipped; an empty line
-            // ends it.
+            // A definition may continue after a backslash. Comments in it are skipped; an empty
+            // line ends it.
             while is_definition(&whole) && whole.ends_with('\\') {
                 let Some((next, _)) = text.next().filter(|(next, _)| !next.trim().is_empty()) else { break };
                 let next = strip_comment(next).trim();
@@ -86,9 +86,7 @@ impl PreprocessedLines {
             self.variables.insert("_PWD".into(), folder.display().to_string());
             if let Some(pattern) = include_pattern(whole) {
                 if depth >= MAX_EXPANSION_DEPTH {
-                    bail!(
-                        "{place}: files include each other more than {MAX_EXPANSION_DEPTH} times; expected an end"
-                    );
+                    bail!("{location}: includes are nested more than {MAX_EXPANSION_DEPTH} levels deep");
                 }
                 match include::find(folder, pattern) {
                     Ok(files) => {
@@ -96,11 +94,11 @@ impl PreprocessedLines {
                             self.expand_file(&file, host, depth + 1)?;
                         }
                     }
-                    Err(why) => self.missing_includes.push(format!("{place}: {why:#}")),
+                    Err(why) => self.missing_includes.push(format!("{location}: {why:#}")),
                 }
                 continue;
             }
-            self.expand_line(whole, &place, host, 0)?;
+            self.expand_line(whole, &location, host, 0)?;
         }
         Ok(())
     }
@@ -108,7 +106,7 @@ impl PreprocessedLines {
     fn expand_line(
         &mut self,
         text: &str,
-        place: &LineLocation,
+        location: &LineLocation,
         host: &str,
         depth: usize,
     ) -> anyhow::Result<()> {
@@ -116,7 +114,7 @@ impl PreprocessedLines {
         if depth > MAX_EXPANSION_DEPTH || text.len() > MAX_LINE_BYTES || self.lines_read > MAX_EXPANDED_LINES
         {
             bail!(
-                "{place}: the definitions grow without an end; expected less than {MAX_EXPANDED_LINES} lines"
+                "{location}: the definitions expand endlessly; expected fewer than {MAX_EXPANDED_LINES} lines"
             );
         }
         let text = text.trim();
@@ -124,13 +122,13 @@ impl PreprocessedLines {
             let (name, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
             let other = name.strip_prefix('^');
             let named = other.unwrap_or(name).to_owned();
-            let counts = (named == host) != other.is_some();
+            let applies = (named == host) != other.is_some();
             // `@` before anything else than a name leaves the line out for everybody.
             let is_host = !named.is_empty() && named.chars().all(|c| is_name_char(c) || c == '-' || c == '.');
             if is_host && !self.hosts.contains(&named) {
                 self.hosts.push(named);
             }
-            return if counts { self.expand_line(rest, place, host, depth + 1) } else { Ok(()) };
+            return if applies { self.expand_line(rest, location, host, depth + 1) } else { Ok(()) };
         }
         if is_definition(text) {
             if let Some((name, value)) = text[1..].split_once('=') {
@@ -138,38 +136,38 @@ impl PreprocessedLines {
             }
             return Ok(());
         }
-        if let Some((turns, rest)) = repeat::parse_loop(text) {
-            for turn in turns {
-                self.variables.extend(turn);
-                self.expand_line(rest, place, host, depth + 1)?;
+        if let Some((iterations, rest)) = repeat::parse_loop(text) {
+            for bindings in iterations {
+                self.variables.extend(bindings);
+                self.expand_line(rest, location, host, depth + 1)?;
             }
             return Ok(());
         }
-        let text = self.replace_env_references(text, place);
+        let text = self.replace_env_references(text, location);
         let text = text.as_str();
         let replaced = self.substitute_variables(text);
         // A value may begin a comment, and so switch lines off.
         let replaced = if replaced == text { replaced } else { strip_comments(&replaced) };
         if replaced != text && (replaced.contains('\n') || replaced.starts_with(['@', '~', '$'])) {
             for part in replaced.split('\n') {
-                self.expand_line(part, place, host, depth + 1)?;
+                self.expand_line(part, location, host, depth + 1)?;
             }
         } else if replaced != text && replaced.contains('$') {
-            self.expand_line(&replaced, place, host, depth + 1)?;
+            self.expand_line(&replaced, location, host, depth + 1)?;
         } else if !replaced.is_empty() {
-            self.lines.push(ConfigLine { location: place.clone(), text: replaced });
+            self.lines.push(ConfigLine { location: location.clone(), text: replaced });
         }
         Ok(())
     }
 
     /// Replaces each `${_ENV NAME}` by the name, because only that host knows the value.
-    fn replace_env_references(&mut self, text: &str, place: &LineLocation) -> String {
+    fn replace_env_references(&mut self, text: &str, location: &LineLocation) -> String {
         let mut text = text.to_owned();
         while let Some((before, rest)) = text.split_once("${_ENV ")
             && let Some((name, after)) = rest.split_once('}')
         {
             self.problems.push(format!(
-                "{place}: {name} is a variable of keepalived's environment: write its value in place of {name}"
+                "{location}: {name} is a variable of keepalived's environment: write its value in place of {name}"
             ));
             text = format!("{before}{}{after}", name.trim());
         }
@@ -293,6 +291,6 @@ mod tests {
     fn definitions_that_contain_themselves_are_refused() {
         let source = SourceFile { path: "a.conf".into(), text: "$A=${A}${A}\nx ${A}\n".into() };
         let error = read(&source, "").unwrap_err().to_string();
-        assert!(error.starts_with("a.conf:2: the definitions grow"), "{error}");
+        assert!(error.starts_with("a.conf:2: the definitions expand"), "{error}");
     }
 }

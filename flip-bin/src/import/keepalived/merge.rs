@@ -13,7 +13,7 @@ use super::instance::{self, VrrpUnit};
 use super::items;
 use super::servers;
 
-/// The same item as its hosts describe it, each by its number.
+/// One item as each host describes it, with the index of that host.
 pub type ItemDraft = Vec<(usize, VrrpUnit)>;
 
 /// Returns the cluster of these hosts.
@@ -35,13 +35,13 @@ pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> Imp
             .server_comments
             .push("Each id should be the host name of its server. These are from router_id: replace them in the whole file.".into());
     }
-    let said: Vec<_> = hosts.iter().map(|host| (host.id.as_str(), &host.comments)).collect();
-    merge_comments(&said, &mut cluster.server_comments);
+    let host_comments: Vec<_> = hosts.iter().map(|host| (host.id.as_str(), &host.comments)).collect();
+    merge_comments(&host_comments, &mut cluster.server_comments);
     if let Some(delay) = hosts.iter().filter_map(|host| host.start_delay).max() {
         cluster.settings.push(ConfigSetting::new("start_delay", delay));
     }
     let units = drafts.iter().flatten().map(|(_, unit)| unit);
-    let unneeded: Vec<_> = units.flat_map(|unit| unit.ignored_settings.iter().cloned()).collect();
+    let ignored: Vec<_> = units.flat_map(|unit| unit.ignored_settings.iter().cloned()).collect();
     let (mut system, others) = items::build_systems(drafts, &hosts, &mut cluster.servers, report);
     if let Some(announce) = hosts.iter().find_map(|host| host.announce_keys.get("announce")) {
         system.config.push(ConfigSetting::new("announce", announce.clone()));
@@ -52,12 +52,12 @@ pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> Imp
     }
     cluster.systems.extend(others);
     if let Some(first) = cluster.systems.first_mut() {
-        comment_ignored_settings(&mut first.comments, &unneeded);
+        comment_ignored_settings(&mut first.comments, &ignored);
     }
     cluster
 }
 
-/// A sign that two hosts mean the same item.
+/// Units of different hosts that share one of these are the same item.
 #[derive(PartialEq, Eq, Hash)]
 enum UnitIdentity {
     Address(IpAddr),
@@ -78,29 +78,31 @@ fn identities(unit: &VrrpUnit) -> Vec<UnitIdentity> {
 /// together are one item for all.
 fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
     let mut drafts: Vec<Option<ItemDraft>> = Vec::new();
-    let mut places: HashMap<UnitIdentity, usize> = HashMap::new();
+    let mut draft_indexes: HashMap<UnitIdentity, usize> = HashMap::new();
     for (at, host) in hosts.iter_mut().enumerate() {
         for unit in std::mem::take(&mut host.units) {
-            let mut same: Vec<usize> =
-                identities(&unit).iter().filter_map(|sign| places.get(sign).copied()).collect();
+            let mut same: Vec<usize> = identities(&unit)
+                .iter()
+                .filter_map(|identity| draft_indexes.get(identity).copied())
+                .collect();
             same.sort_unstable();
             same.dedup();
             // Two items of one host stay two, unless another host says otherwise.
-            same.retain(|&place| drafts[place].iter().flatten().any(|(of, _)| *of != at));
-            let place = same.first().copied().unwrap_or(drafts.len());
-            let before: Vec<_> = same.iter().filter_map(|&place| drafts[place].take()).flatten().collect();
+            same.retain(|&index| drafts[index].iter().flatten().any(|(of, _)| *of != at));
+            let index = same.first().copied().unwrap_or(drafts.len());
+            let before: Vec<_> = same.iter().filter_map(|&index| drafts[index].take()).flatten().collect();
             let mut draft: ItemDraft = Vec::new();
             for (of, mut other) in before.into_iter().chain([(at, unit)]) {
-                places.extend(identities(&other).into_iter().map(|sign| (sign, place)));
+                draft_indexes.extend(identities(&other).into_iter().map(|identity| (identity, index)));
                 match draft.iter_mut().find(|(known, _)| *known == of) {
                     Some((_, known)) => known.merge(&mut other),
                     None => draft.push((of, other)),
                 }
             }
-            if place == drafts.len() {
+            if index == drafts.len() {
                 drafts.push(None);
             }
-            drafts[place] = Some(draft);
+            drafts[index] = Some(draft);
         }
     }
     drafts.into_iter().flatten().collect()
@@ -108,15 +110,15 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
 
 /// Adds the comments about several hosts. Those that do not hold for all begin with ids.
 pub fn merge_comments(hosts: &[(&str, &Vec<String>)], comments: &mut Vec<String>) {
-    for comment in hosts.iter().flat_map(|(_, said)| *said) {
-        let with = hosts.iter().filter(|(_, said)| said.contains(comment));
+    for comment in hosts.iter().flat_map(|(_, host_comments)| *host_comments) {
+        let with = hosts.iter().filter(|(_, host_comments)| host_comments.contains(comment));
         let ids: Vec<_> = with.map(|(id, _)| *id).collect();
         let all = ids.len() == hosts.len();
         push_unique(comments, if all { comment.clone() } else { format!("{}: {comment}", ids.join(", ")) });
     }
 }
 
-/// Returns an entry of `data` that only says something.
+/// Returns an entry of `data` that has only comments.
 pub fn comment_entry(comments: Vec<String>) -> ImportedItem {
     ImportedItem { comments, ..ImportedItem::default() }
 }

@@ -1,7 +1,7 @@
 //! Reads keepalived.conf, of one host or of several.
 //!
 //! ```text
-//! file -> lines (as one host reads them) -> blocks -> Host -> merge -> Cluster
+//! file -> lines (as one host reads them) -> blocks -> KeepalivedHost -> merge -> ImportedCluster
 //! ```
 
 mod address;
@@ -41,7 +41,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             Some(name) if files.len() > 1 => vec![Some(name)],
             _ => named.into_iter().map(Some).collect(),
         };
-        // A file that names one host, or none, also speaks of the one that it does not name.
+        // A file that names one host, or none, also describes the one that it does not name.
         if names.is_empty() || names.len() == 1 && files.len() == 1 {
             names.push(None);
         }

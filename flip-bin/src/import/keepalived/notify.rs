@@ -17,7 +17,7 @@ pub struct NotifyScripts {
 struct NotifyCall {
     state: NotifyState,
     command: String,
-    /// The last argument of a script that hears of every state.
+    /// The last argument of a script that is called for every state.
     priority: Option<u32>,
 }
 
@@ -35,8 +35,8 @@ enum NotifyState {
     Fault,
 }
 
-/// The events of flip, and the states of keepalived. Like keepalived, flip tells a standby at its
-/// start what it is.
+/// The events of flip, and the states of keepalived. Like keepalived, flip also notifies a server
+/// that starts as a standby.
 const EVENT_STATES: [(&str, NotifyState); 3] = [
     ("acquired", NotifyState::Master),
     ("released|standby", NotifyState::Backup),

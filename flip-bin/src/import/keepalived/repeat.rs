@@ -1,23 +1,23 @@
 //! Lines that a keepalived.conf repeats: `~SEQ(name, start, step, end)` counts, and
 //! `~LST({name, ...}, {value, ...}, ...)` goes through a list.
 
-/// The values of the names in one turn.
+/// The values of the variables in one iteration.
 pub type LoopBindings = Vec<(String, String)>;
 
-/// Longer sequences are not meant.
+/// A longer sequence is taken for a mistake.
 const MAX_ITERATIONS: i64 = 65_536;
 
-/// Returns the turns of a line, and what is repeated. None if the line does not begin so.
+/// Returns the iterations of a loop and its body. None if the line is not a loop.
 pub fn parse_loop(text: &str) -> Option<(Vec<LoopBindings>, &str)> {
     let (word, rest) = text.strip_prefix('~')?.split_once('(')?;
     let (inner, rest) = rest.split_once(')')?;
-    let turns = match word {
+    let iterations = match word {
         "SEQ" => expand_sequence(inner, false)?,
         "SEQx" => expand_sequence(inner, true)?,
         "LST" => expand_list(inner)?,
         _ => return None,
     };
-    Some((turns, rest.trim_start()))
+    Some((iterations, rest.trim_start()))
 }
 
 fn expand_sequence(inner: &str, hexadecimal: bool) -> Option<Vec<LoopBindings>> {
@@ -39,7 +39,7 @@ fn expand_sequence(inner: &str, hexadecimal: bool) -> Option<Vec<LoopBindings>> 
         return None;
     }
     let value = |number: i64| if hexadecimal { format!("{number:x}") } else { number.to_string() };
-    Some((0..=count).map(|turn| vec![(name.to_owned(), value(start + turn * step))]).collect())
+    Some((0..=count).map(|iteration| vec![(name.to_owned(), value(start + iteration * step))]).collect())
 }
 
 fn expand_list(inner: &str) -> Option<Vec<LoopBindings>> {
@@ -54,8 +54,8 @@ fn expand_list(inner: &str) -> Option<Vec<LoopBindings>> {
         rest = after.trim_start().trim_start_matches(',').trim_start();
     }
     let (names, values) = groups.split_first()?;
-    let turn = |values: &Vec<String>| names.iter().cloned().zip(values.iter().cloned()).collect();
-    Some(values.iter().map(turn).collect())
+    let iteration = |values: &Vec<String>| names.iter().cloned().zip(values.iter().cloned()).collect();
+    Some(values.iter().map(iteration).collect())
 }
 
 #[cfg(test)]
@@ -63,12 +63,14 @@ mod tests {
     use super::parse_loop;
 
     fn show(text: &str) -> Option<String> {
-        let (turns, rest) = parse_loop(text)?;
-        let turns: Vec<_> = turns
+        let (iterations, rest) = parse_loop(text)?;
+        let iterations: Vec<_> = iterations
             .iter()
-            .map(|turn| turn.iter().map(|(name, value)| format!("{name}{value}")).collect::<String>())
+            .map(|iteration| {
+                iteration.iter().map(|(name, value)| format!("{name}{value}")).collect::<String>()
+            })
             .collect();
-        Some(format!("{} {rest}", turns.join(" ")))
+        Some(format!("{} {rest}", iterations.join(" ")))
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The programs with which keepalived looks whether a server is fit.
+//! keepalived's health checks: `vrrp_script` and `vrrp_track_process`.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use super::super::push_unique;
 use super::blocks::ConfigBlock;
 use super::unsupported;
 
-/// The program that runs lines for the shell.
+/// Runs the commands that need a shell.
 pub const SHELL: &str = "/bin/sh";
 
 /// A `vrrp_script` or a `vrrp_track_process`.
@@ -16,7 +16,7 @@ pub struct TrackScript {
     pub name: String,
     pub check: Value,
     pub comments: Vec<String>,
-    /// A number that it adds to the priority. 0: its failure is that of the server.
+    /// Added to the VRRP priority. With 0, a failure puts the instance into the FAULT state.
     pub weight: i32,
     /// Whether the check succeeds where the program fails.
     pub inverted: bool,
@@ -75,7 +75,7 @@ pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
     let name = block.word(1).unwrap_or_default().to_owned();
     let mut found =
         TrackScript { name, check: Value::Null, comments: Vec::new(), weight: 0, inverted: false };
-    let mut whole = "-x";
+    let mut match_flag = "-x";
     let mut process = None;
     for line in &block.children {
         match line.keyword() {
@@ -84,15 +84,15 @@ pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
                 found.weight = line.word(1).and_then(|word| word.parse().ok()).unwrap_or(0);
                 found.inverted = line.word(2) == Some("reverse");
             }
-            "full_command" => whole = "-f",
+            "full_command" => match_flag = "-f",
             _ => push_unique(
                 &mut found.comments,
-                format!("{}: flip only looks whether the process runs", line.text()),
+                format!("{}: flip only checks whether the process runs", line.text()),
             ),
         }
     }
     if let Some(process) = process {
-        let args = json!(["-c", format!("pgrep {whole} {}", quote(&process))]);
+        let args = json!(["-c", format!("pgrep {match_flag} {}", quote(&process))]);
         found.check = json!({ "type": "exec", "command": SHELL, "args": args, "interval": 1000, "fall": 1 });
         if found.inverted {
             found.check = invert_check(&found.check);
@@ -106,13 +106,13 @@ pub fn invert_check(check: &Value) -> Value {
     let line = shell_command(check);
     let inner = line.strip_prefix("! { ").and_then(|rest| rest.strip_suffix("; }"));
     let line = inner.map_or_else(|| format!("! {{ {line}; }}"), str::to_owned);
-    let mut turned = check.clone();
+    let mut inverted = check.clone();
     for key in ["port", "host"] {
-        turned.as_object_mut().map(|keys| keys.shift_remove(key));
+        inverted.as_object_mut().map(|keys| keys.shift_remove(key));
     }
-    (turned["type"], turned["command"]) = ("exec".into(), SHELL.into());
-    turned["args"] = json!(["-c", line]);
-    turned
+    (inverted["type"], inverted["command"]) = ("exec".into(), SHELL.into());
+    inverted["args"] = json!(["-c", line]);
+    inverted
 }
 
 /// Returns the check that an interface has a carrier.
@@ -151,7 +151,7 @@ fn command_check(command: &str, inverted: bool) -> Value {
     json!({ "type": "exec", "command": SHELL, "args": ["-c", command] })
 }
 
-/// Returns a word that the shell takes as it is.
+/// Quotes a word for the shell, if necessary.
 pub fn quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@%".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -176,7 +176,7 @@ pub fn shell_command(check: &Value) -> String {
     }
 }
 
-/// Returns the address that a word begins with, for lines such as `10.0.0.2 min_ttl 5`.
+/// Reads the addresses of a `unicast_peer` block, from lines such as `10.0.0.2 min_ttl 5`.
 pub fn read_peers(block: &ConfigBlock) -> Vec<std::net::IpAddr> {
     let words = block.children.iter().flat_map(|line| &line.words);
     words

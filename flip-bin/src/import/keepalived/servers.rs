@@ -1,4 +1,4 @@
-//! The servers of a cluster: their ids and addresses, as the files of all hosts tell them.
+//! The servers of a cluster: their ids and addresses, as far as the files of all hosts name them.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -13,8 +13,8 @@ pub fn assign_unique_ids(hosts: &mut [KeepalivedHost], report: &mut ImportMessag
     let ids: Vec<_> = hosts.iter().map(|host| host.id.clone()).collect();
     let mut used: Vec<String> = Vec::new();
     for (at, host) in hosts.iter_mut().enumerate() {
-        let twice = ids.iter().enumerate().find(|(other, id)| *other != at && **id == ids[at]);
-        if let Some((other, id)) = twice {
+        let duplicate = ids.iter().enumerate().find(|(other, id)| *other != at && **id == ids[at]);
+        if let Some((other, id)) = duplicate {
             if other > at {
                 report.note(format!(
                     "several files have the router_id {id}; the servers are named after the files instead"
@@ -48,16 +48,16 @@ impl KnownAddresses {
 
 /// Returns the servers in the order of the files, and then those that are only named as peers.
 pub fn build_servers(hosts: &[KeepalivedHost], report: &mut ImportMessages) -> Vec<ImportedServer> {
-    let mut named = KnownAddresses {
+    let mut known = KnownAddresses {
         virtual_ips: hosts.iter().flat_map(|host| &host.virtual_ips).copied().collect(),
         own_ips: hosts.iter().flat_map(|host| &host.own_ips).copied().collect(),
     };
     let mut servers: Vec<ImportedServer> = Vec::new();
     for host in hosts {
-        let server = server_for_host(host, &named, &servers);
+        let server = server_for_host(host, &known, &servers);
         servers.push(server);
     }
-    // A host that does not tell its own address is the peer that the others name and it does not.
+    // A host that does not name its own address is the peer that the others name and it does not.
     for (at, host) in hosts.iter().enumerate().filter(|_| hosts.len() > 1) {
         if servers[at].ip.is_some() {
             continue;
@@ -65,21 +65,21 @@ pub fn build_servers(hosts: &[KeepalivedHost], report: &mut ImportMessages) -> V
         let others =
             hosts.iter().enumerate().filter(|(other, _)| *other != at).flat_map(|(_, other)| &other.peers);
         let fits = |ip: &&IpAddr| {
-            named.is_usable_server_ip(**ip) && !named.own_ips.contains(ip) && !host.peers.contains(ip)
+            known.is_usable_server_ip(**ip) && !known.own_ips.contains(ip) && !host.peers.contains(ip)
         };
         let candidates: HashSet<IpAddr> = others.filter(fits).copied().collect();
         if let (1, Some(ip)) = (candidates.len(), candidates.into_iter().next()) {
             servers[at].ip = Some(ip);
-            named.own_ips.insert(ip);
+            known.own_ips.insert(ip);
         }
     }
-    add_peer_only_servers(hosts, &named, &mut servers, report);
+    add_peer_only_servers(hosts, &known, &mut servers, report);
     servers
 }
 
 fn server_for_host(
     host: &KeepalivedHost,
-    named: &KnownAddresses,
+    known: &KnownAddresses,
     before: &[ImportedServer],
 ) -> ImportedServer {
     let mut server = ImportedServer { id: host.id.clone(), ..ImportedServer::default() };
@@ -90,7 +90,7 @@ fn server_for_host(
                 &mut server.comments,
                 format!("{file} names {ip} as its own address, as {} does.", other.id),
             );
-        } else if !named.is_usable_server_ip(ip) {
+        } else if !known.is_usable_server_ip(ip) {
             let why = "cannot be the `ip` of a server";
             push_unique(&mut server.comments, format!("{ip}, which {file} names as its own address, {why}."));
         } else if server.ip.is_none() {
@@ -108,11 +108,11 @@ fn server_for_host(
 /// Adds the servers that are only known as peers.
 fn add_peer_only_servers(
     hosts: &[KeepalivedHost],
-    named: &KnownAddresses,
+    known: &KnownAddresses,
     servers: &mut Vec<ImportedServer>,
     report: &mut ImportMessages,
 ) {
-    let mut seen = named.own_ips.clone();
+    let mut seen = known.own_ips.clone();
     let mut first: Vec<String> = Vec::new();
     for unit in hosts.iter().flat_map(|host| &host.units) {
         let peers: Vec<IpAddr> = unit.peers.iter().filter(|ip| seen.insert(**ip)).copied().collect();
@@ -137,7 +137,7 @@ fn add_peer_only_servers(
             let comments = vec![
                 "Known only as a peer. Replace its id by its host name, also where items name it.".to_owned(),
             ];
-            let ip = Some(*ip).filter(|ip| named.is_usable_server_ip(*ip));
+            let ip = Some(*ip).filter(|ip| known.is_usable_server_ip(*ip));
             servers.push(ImportedServer { comments, id: id.clone(), ip, interface: None });
             first.push(id);
         }

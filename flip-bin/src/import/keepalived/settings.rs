@@ -8,10 +8,11 @@ use super::checks;
 use super::host::KeepalivedHost;
 use super::merge::{ItemDraft, merge_comments};
 
-/// Items with a hardware address from the block of VRRP.
+/// The number of MAC addresses in VRRP's range.
 const MAX_VIRTUAL_MACS: usize = 255;
 
-/// Adds the keys of an item, and names where the hosts differ. The first host of the draft counts.
+/// Adds the keys of an item, and reports where the hosts differ. The first host of the draft takes
+/// precedence.
 pub fn add_item_settings(
     draft: &ItemDraft,
     hosts: &[KeepalivedHost],
@@ -21,19 +22,19 @@ pub fn add_item_settings(
     report: &mut ImportMessages,
 ) {
     let (first, main) = &draft[0];
-    let called = |host: &usize| hosts[*host].display_name(hosts);
+    let display_name = |host: &usize| hosts[*host].display_name(hosts);
     let id = |host: &usize| hosts[*host].id.clone();
     let ids: Vec<_> = draft.iter().map(|(host, _)| id(host)).collect();
-    let peers = |server: &ImportedServer| {
+    let is_peer = |server: &ImportedServer| {
         draft.iter().any(|(_, unit)| unit.peers.iter().any(|peer| server.ip == Some(*peer)))
     };
-    let may: Vec<_> = servers
+    let allowed: Vec<_> = servers
         .iter()
-        .filter(|server| ids.contains(&server.id) || peers(server))
+        .filter(|server| ids.contains(&server.id) || is_peer(server))
         .map(|server| &server.id)
         .collect();
-    if may.len() < servers.len() && hosts.len() > 1 {
-        keys.insert("servers".into(), json!(may));
+    if allowed.len() < servers.len() && hosts.len() > 1 {
+        keys.insert("servers".into(), json!(allowed));
     }
     let differ =
         draft.iter().any(|(_, unit)| (unit.priority, unit.is_master) != (main.priority, main.is_master));
@@ -42,7 +43,10 @@ pub fn add_item_settings(
     } else if draft.len() > 1 {
         push_unique(
             comments,
-            format!("Its servers have the same priority, {}. flip deals such items in turn.", main.priority),
+            format!(
+                "Its servers have the same priority, {}. flip assigns such items round-robin.",
+                main.priority
+            ),
         );
     } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
@@ -63,8 +67,9 @@ pub fn add_item_settings(
     if keep {
         keys.insert("when_all_fail".into(), "keep".into());
     }
-    let said: Vec<_> = draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.comments)).collect();
-    merge_comments(&said, comments);
+    let host_comments: Vec<_> =
+        draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.comments)).collect();
+    merge_comments(&host_comments, comments);
     for (host, unit) in draft {
         if host == first {
             continue;
@@ -75,21 +80,21 @@ pub fn add_item_settings(
         for key in named.into_iter().filter(|key| main.keys.get(*key) != unit.keys.get(*key)) {
             if key == "failback" {
                 // It is about a server that could take the item back, which is the first one here.
-                let says =
+                let setting =
                     if unit.keys.contains_key(key) { "nopreempt or preempt_delay" } else { "no nopreempt" };
-                push_unique(comments, format!("{} has {says}; that of {} counts.", id(host), id(first)));
+                push_unique(comments, format!("{} has {setting}; that of {} counts.", id(host), id(first)));
                 continue;
             }
             let theirs = unit.keys.get(key).map_or_else(|| "nothing".to_owned(), Value::to_string);
             push_unique(comments, format!("{} has other settings for `{key}`: {theirs}", id(host)));
-            let (one, other) = (called(first), called(host));
+            let (one, other) = (display_name(first), display_name(host));
             report.note(format!("{one} and {other} differ in `{key}` of {}; {one} counts", main.name));
         }
     }
 }
 
-/// Gives an item another hardware address if one before it has the same. Instances of IPv4 and
-/// IPv6, and those of other networks, may share a virtual router id.
+/// Gives an item another MAC address if one before it has the same. Instances of IPv4 and IPv6, and
+/// those of other networks, may share a virtual router id.
 pub fn ensure_unique_mac(
     keys: &mut Map<String, Value>,
     macs: &mut Vec<Value>,
@@ -100,11 +105,11 @@ pub fn ensure_unique_mac(
     if macs.len() >= MAX_VIRTUAL_MACS {
         keys.shift_remove("mac");
         report.note(format!(
-            "only {MAX_VIRTUAL_MACS} items can have a virtual hardware address; the others go without"
+            "only {MAX_VIRTUAL_MACS} items can have a virtual MAC address; the others get none"
         ));
         push_unique(
             comments,
-            format!("All {MAX_VIRTUAL_MACS} virtual hardware addresses are in use: this one has none."),
+            format!("All {MAX_VIRTUAL_MACS} virtual MAC addresses are in use: this one has none."),
         );
         return;
     }
@@ -112,7 +117,7 @@ pub fn ensure_unique_mac(
         let text = mac.as_str().unwrap_or_default();
         push_unique(
             comments,
-            format!("{text} belongs to an item above; this one gets the next free hardware address."),
+            format!("{text} belongs to an item above; this one gets the next free MAC address."),
         );
         *mac = "virtual".into();
     }

@@ -32,7 +32,7 @@ pub fn report_stray_addresses(
             });
             // Other words of a line, such as `smtp_server 10.0.0.9`, are no virtual addresses.
             if stray && (word == block.keyword() || block.keyword().starts_with("virtual_ipaddress")) {
-                let why = "it stands outside of the `virtual_ipaddress` of a vrrp_instance";
+                let why = "it is outside of the `virtual_ipaddress` of a vrrp_instance";
                 report.lost_address(format!("{}: {word} is not imported: {why}", block.location));
                 push_unique(&mut host.comments, format!("{word} ({}) is not here: {why}.", block.location));
             }

@@ -1,23 +1,23 @@
-//! Why flip does without a setting of keepalived, in words for a comment beside the item.
+//! Why flip ignores a setting of keepalived, as text for a comment beside the item.
 
 const VRRP: &str = "settings of VRRP, which flip does not use";
-const KEY: &str = "flip seals its packets with the key in `key_file` instead";
+const KEY: &str = "flip encrypts its packets with the key in `key_file` instead";
 const MAIL: &str = "flip sends no mail; let a program in `notify` do it";
 const SPEED: &str = "how soon a dead server is replaced is set for all items, by `profile`";
 const LOG: &str = "flip has its own log, `flip status` and `flip events`";
-const RIGHTS: &str = "flip starts programs with the rights of its daemon";
+const RIGHTS: &str = "flip starts programs with the privileges of its daemon";
 const PROCESS: &str = "about the process of keepalived; the service file of flip is the place for that";
 const LVS: &str = "for virtual servers, which flip does not have";
 const LINK: &str =
     "flip always watches the interface of an address, and moves its item when the link is dead";
 const ANNOUNCE: &str = "`announce` says when flip announces an address; it has no setting for this";
 const ACCEPT: &str = "flip's addresses always accept packets";
-const MAC: &str = "`mac` gives an item its own hardware address; it has no setting for this";
-const NETWORK: &str = "belongs into the network configuration of the host";
+const MAC: &str = "`mac` gives an item its own MAC address; it has no setting for this";
+const NETWORK: &str = "belongs in the network configuration of the host";
 const FIFO: &str =
     "flip has no FIFO; `notify` starts a program, and `flip events --follow` prints every event";
 const TRACK: &str =
-    "flip cannot follow this; write a program for `checks` that ends with 0 while all is well";
+    "flip cannot track this; write a program for `checks` that exits with 0 while it is healthy";
 
 const KEYWORDS_BY_REASON: &[(&str, &[&str])] = &[
     (
@@ -215,7 +215,7 @@ pub fn is_common(reason: &str) -> bool {
     [VRRP, KEY, SPEED, MAIL, ACCEPT].contains(&reason)
 }
 
-/// Returns why flip does without a setting. Unknown ones may be new, or misspelt.
+/// Returns why flip ignores a setting. Unknown ones may be new, or misspelt.
 pub fn reason(word: &str) -> &'static str {
     let process =
         ["_rcv_bufs", "_rcv_bufs_force", "_rlimit_rtime", "_rlimit_rttime", "_cpu_affinity", "_rt_priority"];
